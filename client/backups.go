@@ -11,7 +11,7 @@ import (
 type Backups struct{ c *Client }
 
 // Begin takes a consistent snapshot of the cluster. Taking the snapshot pauses all writes for a few
-// milliseconds. The argument without names the keyspaces and topics to exclude from the snapshot.
+// milliseconds. The argument `without` lists the keyspaces and topics to exclude from the snapshot.
 func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.BackupsBeginResponse, error) {
 	response := new(almanacv1.BackupsBeginResponse)
 	if err := b.c.unary(ctx, nonIdempotent, almanacv1.Backups_Begin_FullMethodName,

@@ -68,8 +68,8 @@ type DeleteResult struct {
 	Deleted  int64
 }
 
-// getCall and putCall each combine the messages of one call into a single allocation, which a
-// sync.Pool reuses.
+// getCall holds all protobuf messages of one get, so that they need only one allocation. putCall
+// does the same for a put. Both are reused through a sync.Pool.
 type getCall struct {
 	call    almanacv1.StreamCall
 	wrap    almanacv1.StreamCall_Get
@@ -188,8 +188,8 @@ func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 // For a write, id points to the request ID inside call, and roundTrip fills it in. For a read, id
 // is nil.
 //
-// The argument key selects the range, and the argument to selects a replica of that range. If the
-// client does not know that replica's node, it uses another node.
+// The argument `key` selects the range, and the argument `to` selects a replica of that range. If
+// the client does not know that replica's node, it uses another node.
 func (kv *KV) roundTrip(
 	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, error) {

@@ -12,7 +12,8 @@ type retryLimits struct{ retryFor, connectFor time.Duration }
 type transactionalKey struct{}
 
 // transactional marks the context of a call that is part of a transaction. The default retry limits
-// do not apply to such a call, because Update continues until its context ends.
+// do not apply to such a call, because Client.Update keeps retrying a transaction until its context
+// ends.
 func transactional(ctx context.Context) context.Context {
 	return context.WithValue(ctx, transactionalKey{}, true)
 }
@@ -35,17 +36,22 @@ func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen boo
 	if _, bounded := ctx.Deadline(); bounded || c.opts.Timeout < 0 {
 		return unlimited
 	}
-	// A scan has no default timeout, so without this limit its retries would never end.
+	// The context has no deadline, which happens because a scan has no default timeout. Limit the
+	// retries to Options.Timeout, or they would never end.
 	return c.opts.Timeout
 }
 
-// minRetryTime is the minimum time that must remain until the caller's deadline for the client to
-// retry after a server-side timeout. A server also times out shortly before the caller's deadline.
-// Retrying a commit that late would turn a definite failure into an unknown outcome.
+// minRetryTime limits retries after a server-side timeout. The client retries only if at least this
+// much time remains until the caller's deadline.
+//
+// A server times a request out shortly before the caller's deadline, and the commit has then
+// definitely failed. A retry that late would still be in flight at the deadline, so its outcome
+// would be unknown.
 const minRetryTime = time.Second
 
 // outlastsServer reports whether a call within a transaction timed out on the server while the
-// caller still has time to retry. After a server-side timeout, nothing has been written.
+// caller still has time to retry. Such a retry is safe, because a server-side timeout means that
+// nothing was written.
 func outlastsServer(ctx context.Context, e *Error) bool {
 	deadline, bounded := ctx.Deadline()
 	return e.Reason == ReasonDeadline && e.cause == nil && ctx.Value(transactionalKey{}) != nil &&

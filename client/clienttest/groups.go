@@ -33,9 +33,9 @@ type progress struct {
 	standing almanacv1.EventStanding // acked, retrying or dead; zero in any other state
 	holder   *session                // the member that holds the event; nil if none does
 	sinceMS  int64                   // when the event was delivered to holder
-	untilMS  int64                   // the ack deadline; 0 until the application takes the event
+	untilMS  int64                   // the ack deadline; 0 until the application receives the event
 	attempts uint32                  // number of deliveries
-	untaken  uint32                  // deliveries that were only prefetched, and so do not count
+	untaken  uint32                  // deliveries that never reached the application, and so do not count as attempts
 	failed   uint32                  // attempt number of the last failed delivery
 	failures uint32
 	nextMS   int64 // earliest time of the next delivery
@@ -138,8 +138,9 @@ func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error
 	return out, nil
 }
 
-// begin resets the group's cursor in a partition, and returns the effect of the reset. The argument
-// behind is the new cursor. In a dry run, begin changes nothing.
+// begin moves the group's cursor in a partition to the position `behind`. The result reports how
+// many events the move skips, and how many it causes to be delivered again. In a dry run, begin
+// changes nothing.
 func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *almanacv1.GroupReset {
 	out := &almanacv1.GroupReset{Partition: partition, Cursor: behind}
 	for _, e := range g.t.due() {
@@ -341,8 +342,8 @@ func (g *group) describe(partition uint32) *almanacv1.GroupPartition {
 	case g.members == 0:
 		out.State = almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
 	}
-	// The cursor advances while passes is true: while every event so far is acked, dead-lettered or
-	// waiting for a retry.
+	// passes stays true as long as every event so far is acked, dead-lettered or waiting for a
+	// retry. The cursor advances past those events.
 	passes := true
 	for _, e := range g.t.due() {
 		if e.GetPartition() != partition {

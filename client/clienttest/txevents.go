@@ -69,8 +69,8 @@ func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
 	return list, nil
 }
 
-// pending returns "" if a transaction can cancel or reschedule the event, and otherwise the outcome
-// that prevents it.
+// pending checks whether a transaction can cancel or reschedule the event. It returns "" if so.
+// Otherwise it returns the name of the EventAnswer that explains why not.
 func (t *topic) pending(ref *almanacv1.EventRef) string {
 	e := t.find(ref)
 	switch {

@@ -192,7 +192,7 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	for i, r := range m.GetRanges() {
 		nodes[r.GetNodeId()] = append(nodes[r.GetNodeId()], i)
 	}
-	defer func() { // a node that misses this request releases its snapshot after a minute
+	defer func() { // release the snapshot; a node that misses this request does so itself after a minute
 		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(nodes))}
 		_ = s.client.Backups.End(context.WithoutCancel(ctx), end)
 	}()
@@ -214,8 +214,8 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	for finished := false; !finished && err == nil; {
 		s.bytes, s.manifest.Ranges = 0, make([]archive.Range, len(m.GetRanges()))
 		all, shared := errgroup.WithContext(ctx)
-		// Read from all nodes concurrently. A node that had to wait for the others would release
-		// its snapshot as idle.
+		// Read from all nodes concurrently. If they were read one at a time, the later nodes would
+		// consider their snapshots idle and release them.
 		for _, ranges := range nodes {
 			all.Go(func() error {
 				for _, i := range ranges {

@@ -19,7 +19,8 @@ const (
 	hotKeys   = 16   // number of keys that are read and written concurrently
 )
 
-// writeShares are the write rates at which reads are measured, as fractions of the chain's maximum.
+// writeShares lists the background write rates under which the benchmark measures reads. Each is a
+// fraction of the chain's maximum write rate.
 var writeShares = []float64{0, 0.25, 0.5, 0.75, 1}
 
 // fill writes n keys of a keyspace, so that reads find them.
@@ -180,7 +181,7 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 			if share > 0 {
 				p.writes, p.writeCPU = done[1].PerSecond(), alone
 				if p.readCPU -= alone * float64(done[1].Ops) / float64(done[0].Ops); p.readCPU <= 0 {
-					p.readCPU = math.NaN() // measurement noise: the machine was busy, or the run too short
+					p.readCPU = math.NaN() // not positive due to noise: the machine was busy, or the run too short
 				}
 			}
 			points = append(points, p)
@@ -189,8 +190,8 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// compareMixed summarizes how writes reduce the reads per CPU second. It compares half of the
-// maximum write rate with no writes.
+// compareMixed summarizes how much concurrent writes reduce the number of reads served per CPU
+// second. It compares a run at half of the maximum write rate with a run without writes.
 func compareMixed(points []*point) (lines []string) {
 	paper := map[string]string{"craq": "all members (the paper: 68 %)", "cr": "the tail alone (the paper: 34 %)"}
 	for _, half := range points {
@@ -253,8 +254,8 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// pathCounted returns a generator of reads of the hot keys. It counts each read as clean (served
-// locally) or dirty (the tail was queried).
+// pathCounted returns a request generator that reads the hot keys. It counts each read as clean
+// (served locally) or dirty (the tail was queried).
 func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int) workload.Request {
 	return func(i int) workload.Request {
 		kv := readers[i%len(readers)].WithKeyspace(byChain)
@@ -273,7 +274,7 @@ func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int)
 	}
 }
 
-// compareSplit summarizes the share of reads that were clean (served without querying the tail) at
+// compareSplit summarizes what fraction of reads were clean (served without querying the tail) at
 // the maximum write rate.
 func compareSplit(points []*point) (lines []string) {
 	for _, p := range points {
@@ -316,7 +317,7 @@ func (c *chain) latency(ctx context.Context, size int) (points []*point, err err
 
 // compareLatency summarizes how write latency grows with the length of the chain.
 func compareLatency(points []*point) (lines []string) {
-	shorter := make(map[int]*point) // the point of the previous chain length, by value size
+	shorter := make(map[int]*point) // for each value size, the measurement at the previous chain length
 	for _, p := range points {
 		if p.mode != "write" || p.clients != 1 {
 			continue

@@ -80,8 +80,8 @@ func benchUpdates(ctx context.Context, a *cli.App, f *benchFlags) (r *cli.Record
 }
 
 // recoveries returns, for each node, how many transactions the node has resolved on behalf of an
-// unresponsive coordinator. It omits nodes that do not respond quickly, so that a node that died
-// under the load does not cost the benchmark its result.
+// unresponsive coordinator. It omits nodes that do not respond quickly, so that the benchmark still
+// reports its result if a node died under the load.
 func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()

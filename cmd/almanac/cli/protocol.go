@@ -27,8 +27,8 @@ type ProtocolProgress struct {
 	Ranges, Left uint32
 }
 
-// Show prints the progress of the change until all ranges have switched, and then prints the
-// result. The argument now is the initial progress, and the poll function fetches updates.
+// Show prints the progress of the protocol change until all ranges have switched, and then prints
+// the result. The argument `now` is the initial progress, and the poll function fetches updates.
 func (p *ProtocolChange) Show(
 	ctx context.Context, a *App, kind, name string, now ProtocolProgress,
 	poll func(context.Context) (ProtocolProgress, error),

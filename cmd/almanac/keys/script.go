@@ -23,8 +23,8 @@ type script struct {
 
 type condition func(context.Context, *client.Tx) (holds bool, err error)
 
-// step is a statement that reads or writes. Its function returns the keys that a `get` statement
-// read, and nil for other statements.
+// step is a statement that reads or writes. For a `get` statement, the step's function returns the
+// keys that were read. For other statements, it returns nil.
 type step struct {
 	line  int
 	event bool  // the statement publishes, cancels or moves an event
@@ -105,7 +105,8 @@ func (p *parser) split(line string) error {
 			return nil
 		}
 		if rest[0] == '#' {
-			// In `put door Gate #5`, the number is more likely part of the value than a comment.
+			// Reject an ambiguous line such as `put door Gate #5`. The user probably meant "#5" as
+			// part of the value, not as a comment.
 			if n := len(p.words); n > 1 && !p.words[n-1].quoted && len(rest) > 1 && '0' <= rest[1] && rest[1] <= '9' {
 				return fmt.Errorf("column %d: # followed by a digit could be a value or a comment; for a value, put "+
 					"it in quotes; for a comment, add a space after #", column)
@@ -153,8 +154,8 @@ func firstWord(text string) (w word, n int, err error) {
 }
 
 // checkUnchanged rejects a second change to the same key or event within one branch, because that
-// usually indicates a typo. Its string arguments describe the key or event, and name its keyspace
-// or topic.
+// usually indicates a typo. The argument `what` describes the key or event, and `of` names its
+// keyspace or topic.
 func (p *parser) checkUnchanged(column int, what, of string) error {
 	if of != "" {
 		what += " of " + of

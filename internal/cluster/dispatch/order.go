@@ -7,7 +7,7 @@ import (
 )
 
 // In ordered mode, at most one event per ordering key is in flight, and the events of a key are
-// delivered in position order. The others wait in the keyQueue of their key.
+// delivered in position order. The key's remaining events wait in its keyQueue.
 
 // keyQueue holds the tracked events of one ordering key.
 type keyQueue struct {
@@ -65,9 +65,9 @@ func (l *partitionDispatcher) leaveKeyQueue(it *item) {
 	l.wait(q.head)
 }
 
-// yield restores the order within an ordering key after a delivery has ended without an ack. An
-// earlier event with that key may have been redriven or replayed during the delivery. If so, the
-// earlier event becomes the head of the keyQueue.
+// yield restores the order of the events of one ordering key after a delivery has ended without an
+// ack. During the delivery, a redrive or replay may have queued an earlier event with the same key.
+// If so, that earlier event replaces the item as the head of the keyQueue.
 func (l *partitionDispatcher) yield(it *item) {
 	if q := l.keyQueues[it.key]; q.head == it && len(q.rest) > 0 && inOrder(q.rest[0], it) < 0 {
 		l.leaveKeyQueue(it)
@@ -75,8 +75,8 @@ func (l *partitionDispatcher) yield(it *item) {
 	}
 }
 
-// isKeyHead reports whether no other event with the same ordering key must be delivered before the
-// item. This is always true for an item without an ordering key, and in shared mode.
+// isKeyHead reports whether the item is first in line among the events with its ordering key. This
+// is always true if the item has no ordering key, or if the group is in shared (unordered) mode.
 func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	if it.key == 0 {
 		return true
@@ -84,8 +84,8 @@ func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	return l.keyQueues[it.key].head == it
 }
 
-// catchUp moves items from l.ahead into their key queues, once the read position l.scan has reached
-// them.
+// catchUp moves each item in l.ahead into the queue of its ordering key, once the read position
+// l.scan has reached that item.
 func (l *partitionDispatcher) catchUp() {
 	n := 0
 	for ; n < len(l.ahead) && (!l.more || l.ahead[n].pos.Compare(l.scan) <= 0); n++ {
@@ -109,8 +109,8 @@ func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	return o
 }
 
-// Opened records the outcome of a command that Opening returned. If the command was not applied,
-// the next call to Opening includes its partitions again.
+// Opened records the outcome of an OpenGroup command that the Opening method returned. If the
+// command was not applied, the next call to Opening includes the command's partitions again.
 func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	if !applied {
 		d.toOpen = append(d.toOpen, o.Partitions...)
@@ -124,9 +124,10 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	}
 }
 
-// requireOpen blocks deliveries to an ordered group until an OpenGroup command has fenced off the
-// deliveries of earlier leaders. One such command per leader is enough. The leader fences off its
-// own lost deliveries by recording them in the log.
+// requireOpen blocks deliveries to an ordered group until an OpenGroup command has been applied.
+// That command invalidates the deliveries that earlier leaders made. Each leader needs only one
+// such command. If one of its own deliveries is lost later, the leader invalidates that delivery by
+// recording the loss in the log.
 func (l *partitionDispatcher) requireOpen() {
 	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, requested := l.parent.opened[id]

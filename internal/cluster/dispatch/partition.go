@@ -18,30 +18,32 @@ type partitionDispatcher struct {
 	roundRobin int // index of the session that received the last batch
 
 	group         timeline.Group // the group's record, as last applied
-	scan          base.Position  // read position: every event up to here is in items or is settled
-	last          base.Position  // highest position delivered since the last call to begin
+	scan          base.Position  // read position: every event up to here is settled or tracked in l.items
+	last          base.Position  // highest position delivered since the begin method last reset l
 	skipMarks     bool           // some events after the read position may already be settled
 	more          bool           // there may be due events that have not been read yet
-	nextMS        int64          // no unread event is due before this oracle time
+	nextMS        int64          // no unread event is due before this time, in the timestamp oracle's milliseconds
 	busy          bool           // l is in Dispatcher.busy
 	retriesUnread bool           // the retry list has not been read yet, because memory was low
 
 	items    map[base.Position]*item
-	unlisted int // number of items not in the retry list, which hold back the cursor
+	unlisted int // number of items that are not in the retry list; these hold back the cursor
 	inFlight int // number of items that are in flight
 	waiting  queue
 	// blocked holds the items that wait for a transaction's lock or for the evaluation of their
 	// guard. It may still contain items that have since been dropped.
 	blocked   []*item
 	keyQueues map[uint64]keyQueue // by hash of the ordering key; nil in shared mode
-	// ahead holds the items beyond the read position, which cannot join a keyQueue yet. It may
-	// still contain items that have since been dropped.
+	// ahead holds the items that lie beyond the read position l.scan. They cannot join a keyQueue
+	// yet, because unread events with the same ordering key may precede them. The list may still
+	// contain items that have since been dropped.
 	ahead          []*item
-	awaitingOpen   bool // deliver nothing until an OpenGroup command has been applied
-	nextAsideCheck int  // cursorBlockers next searches at this number of out-of-order acks
+	awaitingOpen   bool // blocks deliveries until an OpenGroup command has fenced off earlier leaders
+	nextAsideCheck int  // number of out-of-order acks at which cursorBlockers runs its next search
 }
 
-// begin resets l to the replicated state of the group g, and discards all in-memory delivery state.
+// begin discards all in-memory delivery state of l, and starts again from the group's replicated
+// state g.
 func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.group, l.scan, l.skipMarks = g, g.Cursor, g.Acked > 0
 	l.nextMS = 0
@@ -88,7 +90,8 @@ func (l *partitionDispatcher) withCredit() int {
 	return n
 }
 
-// nextSession returns the next session with credits. There must be one.
+// nextSession returns the next session that has delivery credits left. The caller must ensure that
+// such a session exists.
 func (l *partitionDispatcher) nextSession() *session {
 	for {
 		l.roundRobin = (l.roundRobin + 1) % len(l.sessions)
@@ -114,7 +117,8 @@ func (l *partitionDispatcher) canDeliver() bool {
 
 // forgettable reports whether l can be discarded. That is normally the case if l has no sessions
 // and all its state can be read again from storage. When memory is low, l may be discarded even if
-// delivery counts that are not in the log are lost. A change of leader would lose those counts too.
+// it holds delivery counts that are not in the log yet. Losing those counts is acceptable, because
+// a change of leader would lose them too.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
@@ -140,7 +144,8 @@ func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	return it
 }
 
-// end ends an item's current delivery, and clears its unrecorded failure.
+// end marks an item as no longer in flight. It also discards any failure of the item that is still
+// waiting to be recorded in the log.
 func (l *partitionDispatcher) end(it *item) {
 	if it.flight != nil {
 		l.inFlight--
@@ -185,7 +190,8 @@ func (l *partitionDispatcher) markDue() {
 	l.markBusy()
 }
 
-// markBusy adds l to Dispatcher.busy, so that Pump visits it.
+// markBusy adds l to Dispatcher.busy, the list of partition dispatchers that Dispatcher.Pump checks
+// for events to deliver.
 func (l *partitionDispatcher) markBusy() {
 	if !l.busy {
 		l.busy = true
@@ -209,8 +215,9 @@ func (l *partitionDispatcher) giveBack(it *item) {
 	l.wait(it)
 }
 
-// wait queues an item for delivery. It does nothing if another event with the same ordering key
-// must go first, or if the item's last failure is not recorded in the log yet.
+// wait adds an item to l.waiting, the queue of events to deliver. It does nothing if another event
+// with the same ordering key must go first, or if the item's last failure is not recorded in the
+// log yet.
 func (l *partitionDispatcher) wait(it *item) {
 	if it.report == 0 && l.isKeyHead(it) {
 		l.waiting.add(it)
@@ -218,15 +225,15 @@ func (l *partitionDispatcher) wait(it *item) {
 	}
 }
 
-// settled stops tracking the given settled events, and advances the read position l.scan to the
-// group's cursor.
+// settled stops tracking the events at the given positions, which the group has settled. If the
+// group's cursor has passed the read position l.scan, settled advances l.scan to the cursor.
 func (l *partitionDispatcher) settled(positions []base.Position) {
 	for _, pos := range positions {
 		if it := l.items[pos]; it != nil {
 			l.drop(it)
 		}
-		// An event that this leader has not read yet can be settled if an earlier leader delivered
-		// it.
+		// The group can settle an event that this leader has not read yet, if an earlier leader
+		// delivered that event. Later reads must then skip the settled events.
 		l.skipMarks = l.skipMarks || pos.Compare(l.scan) > 0
 	}
 	if l.group.Cursor.Compare(l.scan) > 0 {
@@ -264,7 +271,7 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	it := l.items[e.Position]
 	if it == nil {
 		it = l.track(e.Position, e.KeyHash)
-		it.delivered = true // assume so, because an earlier leader may have delivered it
+		it.delivered = true // assume a delivery, because an earlier leader may have made one
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
 	if !it.listed {
@@ -296,14 +303,15 @@ func (l *partitionDispatcher) pause() wire.Pause {
 	return wire.NotPaused
 }
 
-// capacity returns how many new events may be delivered, and which limit determines that number. A
-// delivery may end in an ack or a failure. It therefore needs a free slot both in the window of
-// out-of-order acks and in the retry list.
+// capacity returns how many new events may be delivered, and which limit determines that number.
+// Each delivery needs two free slots, because it may end in an ack or a failure. An ack may take a
+// slot in the group's window of out-of-order acks. A failure takes a slot in the group's retry
+// list.
 //
-// Two exceptions for the lowest unsettled event prevent a deadlock:
+// To prevent a deadlock, the first unsettled event after the cursor gets two exceptions:
 //   - The event needs no slot in the window, because its ack advances the cursor.
 //   - The event needs no slot in the retry list if l.ahead is not empty. The retries in l.ahead
-//     cannot be delivered until the events before them have been read.
+//     occupy the retry list, but cannot be delivered until the events before them have been read.
 //
 // When memory is low, l delivers one event at a time.
 func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
@@ -386,9 +394,9 @@ func (l *partitionDispatcher) pickWaiting(
 }
 
 // blockIfHeld reports whether an event must be withheld from the group, and if so adds it to
-// l.blocked. An event is withheld until its guard has been evaluated. It is also withheld while an
-// unresolved transaction is acking, cancelling or moving it. Dispatcher.Released unblocks the
-// event.
+// l.blocked. An event is withheld until its guard (its condition on keys) has been evaluated. It is
+// also withheld while an unresolved transaction is acking, cancelling or rescheduling it.
+// Dispatcher.Released unblocks the event.
 func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
 	if ev.Undecided() {
 		l.blocked = append(l.blocked, it)
@@ -453,8 +461,8 @@ func (l *partitionDispatcher) pickNew(
 	return picked, nil
 }
 
-// unsettled filters out the events that the group has already acked out of order. All events must
-// lie in (from, l.scan].
+// unsettled removes the events that the group has already acked out of order, and returns the rest.
+// The caller must pass only events with positions in (from, l.scan].
 func (l *partitionDispatcher) unsettled(
 	r storage.Reader, from base.Position, events []timeline.Event,
 ) ([]timeline.Event, error) {
@@ -469,9 +477,10 @@ func (l *partitionDispatcher) unsettled(
 // cursorBlockers returns the slow events that hold back the group's cursor. The caller moves them
 // to the retry list, so that the cursor can advance.
 //
-// The result is empty until out-of-order acks fill half of the ack window. After that, an event is
-// returned if it precedes the median out-of-order ack and is either in flight or queued behind its
-// ordering key.
+// The result is empty until out-of-order acks fill half of the ack window. After that, an event
+// counts as slow if both of these hold:
+//   - It precedes the median out-of-order ack.
+//   - It is in flight, or is waiting for an earlier event with the same ordering key.
 func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, err error) {
 	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
 	if marks < max(half, 1) {

@@ -4,26 +4,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Some delivery failures are detected by the leader and not reported by a client, such as missed
-// ack deadlines and deliveries to closed sessions. This file collects those failures into Settle
-// commands, which record them in the log. The same commands move slow events to the retry list
-// (timeline.FailureAside).
+// The leader detects some delivery failures itself, without a nack from a client. Examples are
+// missed ack deadlines and deliveries to closed sessions. This file collects those failures into
+// Settle commands, which record them in the log. The same commands also move slow events to the
+// retry list (timeline.FailureAside), so that those events do not hold back the group's cursor.
 
 // maxReport is the maximum number of failures in one command.
 const maxReport = 1000
 
-// report queues a failure of the item's last delivery for recording in the log.
+// report queues a record of the failure of the item's last delivery. A later command writes the
+// record to the log.
 func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 	it.report = k
 	d.reports = append(d.reports, it)
 }
 
 // lost ends a delivery whose session has closed. The delivery counts as an attempt only if the
-// application had taken it.
+// application had received the event, as the argument `taken` indicates.
 //
-// In a shared group, the loss is recorded in the log only if the event has reached MaxDeliveries.
-// In an ordered group, the loss is always recorded. The next delivery then gets a new attempt
-// number, and a late ack of the lost delivery is rejected.
+// In a shared (unordered) group, the loss is recorded in the log only if the event has reached
+// MaxDeliveries. In an ordered group, the loss is always recorded. The next delivery then gets a
+// new attempt number, and a late ack of the lost delivery is rejected.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	cause := timeline.FailureLost
 	if !taken {
@@ -43,9 +44,9 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 // Reports returns a command with the delivery failures that are not in the log yet, or nil if there
 // are none. The caller must pass the command's outcomes to Reported.
 //
-// untakenSupported is true if the range's feature level allows timeline.FailureUntaken. If it is
-// false, deliveries that no application took are reported as timeline.FailureLost, and count
-// against MaxDeliveries.
+// timeline.FailureUntaken marks a delivery that never reached the application, and so does not
+// count against MaxDeliveries. untakenSupported is true if the range's feature level allows that
+// kind of failure. Otherwise such a delivery is reported as timeline.FailureLost, which does count.
 func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
 	var last *partitionDispatcher
@@ -80,13 +81,14 @@ var failureMessages = map[timeline.FailureKind]string{
 	timeline.FailureLost:    "the member went away without an ack",
 }
 
-// reporting reports whether the item has a failure that must still be recorded in the log. It
-// returns false if the event has been settled since the failure.
+// reporting reports whether the item's last delivery failed, and that failure is not in the log
+// yet. It returns false if the event has been settled since the failure.
 func (it *item) reporting() bool { return it.report != 0 && it.owner.items[it.pos] == it }
 
-// Reported processes the outcomes of a command that Reports returned. Empty outcomes mean that the
-// failures were not recorded, so the next call to Reports returns them again. Before calling
-// Reported, the caller must pass the command's effects to Changed.
+// Reported processes the outcomes of a Settle command that the Reports method returned. An empty
+// list of outcomes means that the command did not record the failures, so the next call to Reports
+// returns them again. Before calling Reported, the caller must pass the command's effects to the
+// Changed method.
 func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 	n := 0
 	for i := range s.Batches {
@@ -108,7 +110,7 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 				d.reports = append(d.reports, it)
 			case it.flight != nil:
 				it.report = 0
-			default: // the report had no effect, so redeliver the event without recording the failure
+			default: // the command could not record the failure, so redeliver the event without a record
 				l.giveBack(it)
 			}
 		}

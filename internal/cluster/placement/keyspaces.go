@@ -43,7 +43,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	}
 	history := catalogue.HistoryAuto
 	if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); err != nil && req.History == nil {
-		history = catalogue.HistoryForever // the behaviour of nodes that run an earlier version
+		history = catalogue.HistoryForever // some nodes are too old for automatic GC, so keep all history, as they do
 	} else if !ready {
 		return err
 	}
@@ -105,9 +105,9 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); !ready {
 			return err
 		}
-		// Wait for in-flight GC threshold updates, which were decided under the old policy.
-		// Otherwise they could drop history that the new policy retains after that policy has
-		// become visible.
+		// Wait for in-flight GC threshold updates, which were computed from the old history policy.
+		// Otherwise such an update could take effect after the new policy, and drop history that
+		// the new policy promises to keep.
 		if t.histories.raisingIn(k.ID) {
 			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
@@ -151,7 +151,7 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	return nil
 }
 
-// userKeyspace looks up a keyspace and rejects the system keyspace. The argument done names the
+// userKeyspace looks up a keyspace and rejects the system keyspace. The argument `done` names the
 // attempted operation in the error message, for example "deleted".
 func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 	k := t.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey(name))

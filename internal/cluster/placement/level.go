@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// supported returns the highest feature level that all nodes support, capped at the argument level.
-// It ignores nodes that have not reported yet. Those nodes learn the cluster's level when they
-// report, and exit if they do not support it.
+// supported returns the highest feature level that all nodes support, but at most `level`. It
+// ignores nodes that have not reported their own level yet. Those nodes learn the cluster's level
+// when they report, and exit if they do not support it.
 func supported(nodes []*catalogue.Node, level uint32) uint32 {
 	for _, n := range nodes {
 		if n.Level > 0 {
@@ -43,10 +43,12 @@ func (t *term) raiseLevel() {
 // splitDefault enables automatic splitting for the `default` keyspace of a new cluster, and then
 // resumes raising the feature level. It returns false if there is nothing to do.
 //
-// The keyspace starts with splitting disabled. Until all nodes support multi-range transactions, a
-// transaction from an etcd client must not cross a range boundary. In a cluster created by an
-// earlier version, splitting stays disabled. That cluster's clients may delete more keys at once
-// than a multi-range transaction allows.
+// The keyspace starts with splitting disabled, because a transaction from an etcd client may touch
+// any of its keys. Such a transaction could not cross a range boundary until all nodes support
+// multi-range transactions.
+//
+// In a cluster created by an earlier version, splitting stays disabled. Its existing clients may
+// rely on deleting more keys at once than a multi-range transaction allows.
 func (t *term) splitDefault() bool {
 	never := func(t *term) *catalogue.Keyspace {
 		if k := t.view.Catalogue.Keyspace(base.DefaultKeyspace); k != nil && k.SplitBytes == 0 && t.view.Split != 0 {
@@ -74,8 +76,9 @@ func (t *term) splitDefault() bool {
 	return true
 }
 
-// supportsProtocol reports whether the cluster's feature level allows a replication protocol. If
-// not, it returns an error or resubmits the request, as levelReached does.
+// supportsProtocol reports whether the cluster's feature level allows the replication protocol p.
+// If a node's version is too old, it also returns an error. If the level is about to be raised, it
+// returns false and resubmits the request after a short delay.
 func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	if p != base.ProtocolChain {
 		return true, nil
@@ -83,12 +86,12 @@ func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	return t.levelReached(command.ChainLevel, "chains", r)
 }
 
-// levelReached reports whether the cluster has reached a feature level. Once it has, nodes that
-// join later must support that level too.
+// levelReached reports whether the cluster has reached a feature level. Once the cluster has
+// reached a level, nodes that join later must support that level too.
 //
-// If a node's version is too old, levelReached returns an error, in which the argument `what` names
-// the feature. If the level is about to be raised, levelReached returns false and resubmits the
-// request after a short delay.
+// If a node's version is too old, levelReached returns an error. The argument `what` names the
+// feature in that error. If the level is about to be raised, levelReached returns false and
+// resubmits the request after a short delay.
 func (t *owners) levelReached(level uint32, what string, r *request) (bool, error) {
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= level {
 		return true, nil

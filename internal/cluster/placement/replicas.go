@@ -67,8 +67,8 @@ func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(
 }
 
 // destroy destroys the replicas of deleted ranges, and waits no longer than the deadline `until`.
-// It then calls done with the number of ranges that can no longer acknowledge writes. A range
-// counts if its log is sealed (permanently ended), or if too few of its replicas remain to commit.
+// It then calls done with the number of ranges that can no longer acknowledge writes. That is true
+// of a range if its log has been permanently ended, or if too few of its replicas remain to commit.
 func (t *term) destroy(
 	ranges []*base.RangeDescriptor, until clock.Mono, ended func(*base.RangeDescriptor) bool, done func(sealed int),
 ) {
@@ -123,8 +123,9 @@ func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return true
 }
 
-// survives reports whether a range could continue if it lost the given replicas. Unlike the
-// function commits, it assumes that a chain will evict the lost replicas.
+// survives reports whether a range could continue if it lost the given replicas. It differs from
+// the function `commits` only for a chain: survives assumes that the chain will evict the lost
+// replicas.
 func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
 		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -149,9 +150,9 @@ func (c *counter) add(ok bool) {
 	}
 }
 
-// create asks all nodes of a new range to create their replicas. Once a majority has done so, it
-// asks one replica to campaign. It prefers the first replica in the descriptor, and waits up to
-// preferredLeaderTimeout for that replica to be created.
+// create asks each node that should hold a replica of a new range to create that replica. Once a
+// majority has done so, create asks one replica to campaign. It prefers the first replica in the
+// descriptor, and waits up to preferredLeaderTimeout for that replica to be created.
 func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	order := func(to base.NodeID, campaign bool, done func(error)) {
 		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf},

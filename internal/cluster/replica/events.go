@@ -38,12 +38,13 @@ func (l *leaderState) failTimelineRead(err error) {
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
-// oracleTime returns a lower bound on the oracle's current time, in ms since 1970. The second
-// result is the minimum time that has passed since the oracle reached that millisecond.
+// oracleTime returns a lower bound on the timestamp oracle's current time. The result ms is in
+// whole milliseconds since 1970. The result ago is the remainder: the oracle reached ms at least
+// this long ago.
 func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 	if anchorMS, received, ok := l.r.env.OracleAnchor(); ok {
 		age := now.Sub(received)
-		age -= age / 500 // the oracle may run up to 0.2% slow (T2)
+		age -= age / 500 // the oracle's clock may run up to 0.2% slower than the local clock (T2)
 		ms, ago = anchorMS+age.Milliseconds(), age%time.Millisecond
 	}
 	if clockMS := l.r.state.Clock.Millis(); ms < clockMS && now >= l.firing.clockPassedAt {
@@ -53,7 +54,8 @@ func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 }
 
 // nextDispatchAt returns the local time at which the next event becomes ready for delivery. It
-// considers only events that wait for nothing except time, and returns 0 if there are none.
+// ignores events that are blocked by anything other than time. It returns 0 if there is no such
+// next event.
 func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	if l.events == nil || l.splitting() {
 		return 0
@@ -61,8 +63,8 @@ func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	return l.wakeAt(now, l.events.NextReady())
 }
 
-// wakeAt converts an oracle time, in ms since 1970, to the local monotonic time at which to wake
-// up. It maps 0 (never) to 0.
+// wakeAt converts a time on the timestamp oracle's clock, in ms since 1970, to the local monotonic
+// time at which to wake up. It maps 0 (never) to 0.
 func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	if ms == 0 {
 		return 0
@@ -71,12 +73,12 @@ func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	if pause := timerDelay(reached, ms, l.r.opts.Dispatch.TimerResolution); pause > 0 {
 		return now.Add(pause - ago + pause/499) // add back the 0.2% that oracleTime subtracts for drift
 	}
-	return now.Add(time.Millisecond) // the time has passed, but the work is blocked: poll
+	return now.Add(time.Millisecond) // the time has passed, but the work could not be done yet; check again in 1 ms
 }
 
-// proposeDispatchReports proposes the commands that the dispatcher needs in the log. There are two
+// proposeDispatchReports proposes the commands that the event dispatcher has queued. There are two
 // kinds:
-//   - A command that opens ordered consumer groups under this leader.
+//   - An OpenGroup command, which lets this leader start delivering to ordered consumer groups.
 //   - Commands that record failed deliveries for which the consumer sent no nack.
 func (l *leaderState) proposeDispatchReports() {
 	if l.splitting() || l.r.holds() {
@@ -100,8 +102,8 @@ func (l *leaderState) proposeDispatchReports() {
 	}
 }
 
-// dispatchDue delivers the events that are due, once leadership is confirmed (E7). It returns true
-// if more events are ready.
+// dispatchDue delivers the events that are due, once this replica has confirmed that it is still
+// the leader (E7). It returns true if more events are ready.
 func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	if l.events == nil || l.splitting() {
 		return false
@@ -120,7 +122,7 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 			return l.confirmDispatch(now)
 		}, l.r.emit)
 		if !confirming {
-			l.dispatchConfirmSince = 0 // the next batch needs a confirmation of its own
+			l.dispatchConfirmSince = 0 // the next batch of deliveries must confirm leadership again
 		}
 	}
 	if err != nil {
@@ -130,8 +132,8 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	return more
 }
 
-// confirmDispatch reports whether this replica has been confirmed as leader at some point since the
-// current batch of deliveries became ready.
+// confirmDispatch reports whether this replica has confirmed that it is still the leader. Only a
+// confirmation from after the current batch of deliveries became ready counts.
 func (l *leaderState) confirmDispatch(now clock.Mono) bool {
 	if l.dispatchConfirmSince == 0 {
 		l.dispatchConfirmSince = now
@@ -179,7 +181,7 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 		if err := l.openPartitions(now, id, m); err != nil {
 			return wire.SessionOpened{}, err
 		}
-		l.proposeDispatchReports() // an ordered group delivers nothing until it is opened in the log
+		l.proposeDispatchReports() // an ordered group gets no events until an OpenGroup command is applied
 	}
 	next, ok := l.events.Refresh(now, id, dispatch.SessionUpdate{
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,

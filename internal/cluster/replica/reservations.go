@@ -47,8 +47,8 @@ func (t *Reservation) deliver(r *Replica, now clock.Mono) {
 	l.resumeLockWaiters(now)
 }
 
-// releaseReservation releases the reservations of a transaction that has just committed in one
-// phase, so that its client does not have to.
+// releaseReservation releases the key reservations of a transaction that has just committed in one
+// phase. This saves the client a separate request to release them.
 func (l *leaderState) releaseReservation(now clock.Mono, p *Proposal) {
 	if l.reservations.Empty() {
 		return
@@ -79,8 +79,9 @@ func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
 }
 
 // readSetChanged reports whether a key in a prewrite's read set has changed since the client read
-// the key. Such a prewrite does not wait for reservations, because the state machine is certain to
-// reject it. The client then restarts the transaction and can make its own reservation.
+// the key. The state machine is certain to reject such a prewrite, so the leader does not make it
+// wait for other transactions' key reservations. After the rejection, the client restarts the
+// transaction and can reserve the keys itself.
 func (l *leaderState) readSetChanged(p *Proposal) bool {
 	c, err := command.Decode(p.Envelope)
 	if err != nil {

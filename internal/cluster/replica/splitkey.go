@@ -103,7 +103,7 @@ func (m *splitKeySearch) searchKeys(key []byte) {
 	for m.distance > m.half/8 && m.err == nil && len(key) < maxSplitKeyBytes {
 		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })
 		if next == 0 {
-			return // the midpoint lies within the data of a single key
+			return // no longer key can help, because the range's midpoint lies within one key's data
 		}
 		key = append(key, byte(next-1))
 	}

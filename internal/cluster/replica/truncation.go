@@ -10,11 +10,11 @@ import (
 // truncation decides when to discard the oldest entries of a replica's log.
 type truncation struct {
 	bytes int  // approximate size of the appended entries that have not been truncated
-	due   bool // truncate in the current iteration
+	due   bool // truncate in the current iteration of the worker loop
 }
 
-// truncateBytes is roughly how many bytes of log remain after a truncation that the log's size
-// triggered. Such a truncation happens when the log reaches twice truncateBytes.
+// truncateBytes is roughly how many bytes of log a size-based truncation keeps. Such a truncation
+// happens when the log grows to twice this size.
 const truncateBytes = 4 << 20
 
 // grew accounts for newly appended entries and returns their size in bytes.
@@ -27,8 +27,8 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 }
 
 // retained returns how many entries and bytes of the log to keep. The limits are higher while any
-// replica of the range is out of the chain or catching up, so that the replica can rejoin without a
-// snapshot.
+// replica of the range has dropped out of the chain or is catching up, so that the replica can
+// rejoin without a snapshot.
 func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {
@@ -37,7 +37,8 @@ func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	return r.opts.KeepEntries, truncateBytes
 }
 
-// worthwhile reports whether the log has grown to twice the retained size, and should be truncated.
+// worthwhile reports whether the log should be truncated. That is the case once the log has grown
+// to twice the size that a truncation keeps.
 func (t *truncation) worthwhile(r *Replica) bool {
 	entries, bytes := t.retained(r)
 	return r.state.Applied.Index+1 >= r.opts.Log.First()+2*entries || t.bytes >= 2*bytes

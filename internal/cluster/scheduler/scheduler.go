@@ -38,27 +38,31 @@ type Item interface{ Reject(cause error) }
 // worker calls its methods, in the order given in the package comment.
 type Replica interface {
 	Range() base.RangeID
-	// Deliver handles an item from the mailbox. It reports whether the replica has work to do in
-	// this iteration.
+	// Deliver handles an item from the worker's mailbox. It reports whether the replica has work to
+	// do in the current iteration of the worker loop.
 	Deliver(now clock.Mono, item Item) bool
 	// Tick is called once per tick interval, or less often while the replica is quiescent. Missed
-	// ticks are skipped. Tick reports whether the replica has work to do in this iteration.
+	// ticks are skipped. Tick reports whether the replica has work to do in the current iteration
+	// of the worker loop.
 	Tick(now clock.Mono) bool
 	// Quiescent is called after a tick. It reports whether the replica is idle and can do without
 	// ticks for a long time. Normal ticks resume as soon as the replica receives anything.
 	Quiescent() bool
 	// Notify is called at the time that Wake returned, or later.
 	Notify(now clock.Mono)
-	// Collect adds the replica's log writes and outgoing messages to the iteration.
+	// Collect adds the replica's log writes and outgoing messages to t, the current iteration of
+	// the worker loop.
 	Collect(now clock.Mono, t *Iteration)
 	// Finish applies committed entries. It returns true if another iteration should follow
 	// immediately.
 	Finish(now clock.Mono) bool
-	// Wake returns when to call Notify, or 0 for never. It is called after Finish, and the result
-	// stays in effect until the replica takes part in another iteration.
+	// Wake returns the time at which the worker should call Notify, or 0 for never. The worker
+	// calls Wake after Finish. The result stays in effect until the replica next takes part in an
+	// iteration of the worker loop.
 	Wake(now clock.Mono) clock.Mono
-	// Saved reports that an earlier iteration's log writes are durable. It is called once for each
-	// iteration in which the replica called NotifySaved, in the order of those iterations.
+	// Saved tells the replica that its log writes from an earlier iteration of the worker loop are
+	// durable. The worker calls it once for each iteration in which the replica called NotifySaved,
+	// in the order of those iterations.
 	Saved(now clock.Mono)
 	// Stop fails all waiting requests. No other call follows it.
 	Stop()
@@ -72,17 +76,17 @@ type Iteration struct {
 	save  save
 }
 
-// MustSync requests an fsync for the iteration's batch.
+// MustSync requests an fsync for the log writes of this worker iteration.
 func (t *Iteration) MustSync() { t.save.sync = true }
 
-// NotifySaved requests a call of r.Saved once the iteration's batch is durable. If the batch needs
-// no fsync, the call comes once all earlier batches are durable.
+// NotifySaved asks the worker to call r.Saved once this iteration's batch of log writes is durable.
+// If the batch needs no fsync, the worker calls r.Saved once all earlier batches are durable.
 func (t *Iteration) NotifySaved(r Replica) { t.save.notify = append(t.save.notify, r) }
 
-// SendEarly sends a message without waiting for the iteration's log write.
+// SendEarly queues a message that need not wait for this worker iteration's log writes.
 func (t *Iteration) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
 
-// SendLate sends a message after the iteration's log write has completed.
+// SendLate queues a message to be sent once this worker iteration's log writes have completed.
 func (t *Iteration) SendLate(to base.NodeID, m *replication.Message) { t.save.late.add(to, m) }
 
 // outbox groups messages by destination node. Nodes are listed in the order of their first message.
@@ -136,7 +140,7 @@ type Worker struct {
 	box         *mailbox
 	members     map[base.RangeID]*member
 	timers      *clock.Wheel[timer]
-	active      []*member // the replicas that take part in the current iteration
+	active      []*member // the replicas that have work in the current iteration of the worker loop
 	spare       []*member
 	iteration   Iteration
 	begun       uint64       // number of log writes submitted to the committer
@@ -169,18 +173,19 @@ func (w *Worker) Post(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item})
 }
 
-// Respond queues the response to one of a replica's own requests. It ignores the mailbox limit,
-// because the replica would wait indefinitely for a dropped response. The replica limits its own
-// outstanding requests, so responses cannot pile up.
+// Respond posts the response to a request that a replica has sent. The response goes into the
+// mailbox even if the mailbox is full, because the replica would wait indefinitely for a dropped
+// response. The replica limits its own outstanding requests, so responses cannot pile up.
 func (w *Worker) Respond(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item, isResponse: true})
 }
 
-// Do runs f in the worker's next iteration, before any items that are posted later. It returns
-// false if the worker is closed.
+// Do runs f in the next iteration of the worker loop, before any items that are posted later. It
+// returns false if the worker is closed.
 func (w *Worker) Do(f func(*Worker)) bool { return w.box.post(mail{run: f}) }
 
-// Add gives the worker a replica. Call it through Do.
+// Add gives the worker a replica. It must run on the worker's goroutine, so call it through
+// Worker.Do.
 func (w *Worker) Add(r Replica) {
 	m := &member{Replica: r, phase: w.nextPhase()}
 	w.members[r.Range()] = m
@@ -188,7 +193,8 @@ func (w *Worker) Add(r Replica) {
 	w.activate(m)
 }
 
-// Remove stops the replica of a range and removes it. Call it through Do.
+// Remove stops the replica of a range and removes it. It must run on the worker's goroutine, so
+// call it through Worker.Do.
 func (w *Worker) Remove(id base.RangeID) {
 	m, ok := w.members[id]
 	if !ok {
@@ -225,8 +231,8 @@ func (w *Worker) runSaveWaiters() {
 	}
 }
 
-// activate adds a replica to the current iteration. If that iteration is already finishing, the
-// replica joins the next iteration instead.
+// activate makes a replica take part in the current iteration of the worker loop. If that iteration
+// is already finishing, the replica takes part in the next iteration instead.
 func (w *Worker) activate(m *member) {
 	if !m.active {
 		m.active = true
@@ -234,14 +240,16 @@ func (w *Worker) activate(m *member) {
 	}
 }
 
-// Iterate runs one iteration, and reports whether another should follow immediately.
+// Iterate runs one iteration of the worker loop, and reports whether another should follow
+// immediately.
 func (w *Worker) Iterate() bool {
 	if w.failed {
 		return false
 	}
 	mails := w.box.drain()
-	// Read the clock after draining the mailbox. Every request in this iteration then arrived
-	// before now, so a lease that is valid now was valid after the request arrived (T1, K4).
+	// Read the clock after draining the mailbox, so that all drained requests arrived before the
+	// time `now`. If a lease is valid at `now`, it was then valid at a moment after each request
+	// arrived (T1, K4).
 	now := w.opts.Clock.Mono()
 	for _, m := range mails {
 		if w.failed {
@@ -294,7 +302,8 @@ func (w *Worker) submit() {
 	w.opts.Committer.submit(&s)
 }
 
-// saved notifies the replicas of an earlier iteration that its log writes are durable.
+// saved handles the completion of an earlier iteration's log writes. It notifies the replicas that
+// were waiting for those writes to become durable.
 func (w *Worker) saved(now clock.Mono, s *save) {
 	if s.err != nil {
 		w.failed = true // the committer has already reported the error
@@ -314,10 +323,11 @@ func (w *Worker) saved(now clock.Mono, s *save) {
 	w.runSaveWaiters()
 }
 
-// iterateRecovering calls Iterate and recovers from panics. A replica panics if it cannot continue,
-// for example because it cannot read its log. The other replicas may then be only halfway through
-// the iteration. Nothing from the iteration is therefore saved or sent, and the node stops. The
-// simulator calls Iterate directly and sees the panic.
+// iterateRecovering runs one iteration of the worker loop and recovers from panics. A replica
+// panics if it cannot continue, for example because it cannot read its log. At that point, the
+// worker's other replicas may have done only part of their work. The worker therefore discards all
+// log writes and messages of the iteration, and the node stops. The simulator calls Iterate
+// directly, so it sees the panic.
 func (w *Worker) iterateRecovering() (again bool) {
 	defer func() {
 		if cause := recover(); cause != nil {

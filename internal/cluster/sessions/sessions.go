@@ -20,7 +20,7 @@ import (
 // methods must not block.
 type Sink interface {
 	// Deliver receives a batch of deliveries. Deliveries are numbered consecutively within a
-	// session, and the argument first is the number of deliveries[0].
+	// session, and the argument `first` is the number of deliveries[0].
 	Deliver(first uint64, deliveries []wire.Delivery)
 	// End reports that the leader has ended the session.
 	End(why *fault.Error)
@@ -90,8 +90,9 @@ func (s *Sessions) Send(r base.RangeID, out dispatch.Batch) replica.Item {
 		sink := s.sink(out.Session.ID)
 		switch {
 		case sink == nil:
-			// The gateway no longer has this session. It asked the leader to close the session
-			// before it unregistered the sink, but that request may have been lost.
+			// The gateway no longer has this session, so tell the leader to close it. The gateway
+			// already sent a close request before it unregistered the sink, but that request may
+			// have been lost.
 			return replica.SessionClose{Session: out.Session, Returned: []wire.Numbers{numbers(&out)}}
 		case out.Deliveries == nil:
 			sink.End(out.End)

@@ -11,8 +11,8 @@ import (
 )
 
 // Propose submits a command to the local replica of a range; see replica.Proposal. The argument
-// from is the node that received the command from a client, or 0 for an internal command. The
-// command's memory is charged to the pool Options.Proposals until done is called.
+// `from` is the node that received the command from a client, or 0 for an internal command. The
+// command counts against the memory limit Options.Proposals until done is called.
 func (s *Store) Propose(
 	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error),
 ) {
@@ -57,7 +57,7 @@ func (s *Store) Propose(
 const maxCommand = transport.MaxMessage - 64<<10
 
 // proposalCopies is the number of copies of a command that are in memory until the command is
-// applied. They are the original, one copy in the log batch, and one copy in the network frame for
+// applied. The four copies are the original, one in the log batch, and one in the network frame to
 // each of two followers.
 const proposalCopies = 4
 

@@ -5,8 +5,8 @@ package base
 type RequestID struct {
 	Client uint64 // random ID of the client that generated Number
 	// Number combines a time and a counter. The lower RequestBits bits are the counter. The upper
-	// bits are a time in ms since 1970, which the timestamp oracle had already reached when the
-	// client first sent the request.
+	// bits are a time in ms since 1970. The timestamp oracle must already have reached that time
+	// when the client first sends the request.
 	Number uint64
 }
 
@@ -17,10 +17,11 @@ type RequestAttempt struct {
 	IsRetry bool // set if an earlier attempt may still be in flight
 }
 
-// RequestBits is the number of bits of the counter in a request's number.
+// RequestBits is the number of low bits of RequestID.Number that hold a counter.
 const RequestBits = 20
 
-// RequestNumberAt returns the first request number of a millisecond.
+// RequestNumberAt returns the lowest RequestID.Number for the given time, in milliseconds since
+// 1970.
 func RequestNumberAt(ms int64) uint64 { return uint64(ms) << RequestBits }
 
 // Since returns a lower bound for the request's commit timestamp. The bound holds for the first

@@ -6,10 +6,10 @@ type TopicPolicy struct {
 	Version       uint64 // increases with each change
 	MaxEventBytes uint64 // maximum size of an event's payload, headers, ID and key; 0 means no limit
 	MaxHorizonMS  int64  // how far in the future an event may be due; 0 means no limit
-	// DedupWindowMS is how long after a publish the topic treats the event's message ID as a
-	// duplicate. If the event is due later than that, the ID stays reserved until the due time. 0
-	// means DefaultDedupWindowMS. The value WhilePending releases the ID as soon as the event is
-	// due.
+	// DedupWindowMS is the deduplication window: how long a message ID stays reserved after an
+	// event is published. Another event with a reserved ID is a duplicate. If the first event is
+	// due after the window ends, its ID stays reserved until the due time. 0 means
+	// DefaultDedupWindowMS. The value WhilePending releases the ID as soon as the event is due.
 	DedupWindowMS int64
 	KeyIndex      bool // whether events are indexed by ordering key; fixed when the topic is created
 
@@ -34,7 +34,7 @@ func (p *TopicPolicy) Share(limit uint64) uint64 {
 }
 
 const (
-	// DefaultDedupWindowMS is 7 days.
+	// DefaultDedupWindowMS is the default deduplication window for message IDs: 7 days.
 	DefaultDedupWindowMS = 7 * 24 * 3600 * 1000
 	// WhilePending is the value of TopicPolicy.DedupWindowMS that releases a message ID as soon as
 	// its event is due.

@@ -130,8 +130,8 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 // omittedOwner returns a keyspace or topic that is included in the old backup but excluded from the
 // later backup. It returns nil if there is none.
 //
-// Manifests from older releases do not list exclusions. With such a manifest, every missing
-// keyspace or topic counts as excluded, even if it was in fact deleted.
+// Manifests from older releases do not list exclusions. If the later backup has such a manifest,
+// every keyspace or topic that it lacks counts as excluded, even one that was in fact deleted.
 func omittedOwner(later, old *Manifest) *Owner {
 	if old.Complete && len(later.Omitted) > 0 {
 		return &later.Omitted[0]

@@ -50,8 +50,8 @@ const (
 	// maxFieldBytes limits the length of the fields User, Method and Needs, which a client
 	// controls.
 	maxFieldBytes = 4 << 10
-	// maxFailureBytes limits the total size of the failure entries that Log remembers in order to
-	// count repetitions.
+	// maxFailureBytes limits the memory for counting repeated failures. It applies to the total
+	// size of the failed calls' entries that Log remembers.
 	maxFailureBytes = 8 << 20
 )
 
@@ -62,7 +62,7 @@ type Log struct {
 
 	mu     sync.Mutex
 	failed map[Entry]int // how often each failure has recurred since the last FlushRepeats
-	bytes  int           // total size of the keys of failed
+	bytes  int           // total size of the entries that are keys of the map `failed`
 }
 
 // New returns an audit log that writes its lines to out.
@@ -74,15 +74,16 @@ func New(out io.Writer, now func() time.Time) *Log {
 // next FlushRepeats writes the count.
 func (l *Log) Add(e Entry) {
 	for _, text := range [...]*string{&e.User, &e.Method, &e.Needs} {
-		*text = strings.Clone((*text)[:min(len(*text), maxFieldBytes)]) // a slice would keep the whole text in memory
+		// clone, because a substring would keep the whole text in memory
+		*text = strings.Clone((*text)[:min(len(*text), maxFieldBytes)])
 	}
 	if e.Outcome == Done || l.isFirstFailure(e) {
 		l.write(line{Entry: e})
 	}
 }
 
-// isFirstFailure reports whether e is a new failure that gets its own line. For any other failure,
-// it increments a repetition count and returns false.
+// isFirstFailure reports whether e is a new kind of failure, which gets its own line in the audit
+// log. Otherwise it increments a repetition count and returns false.
 func (l *Log) isFirstFailure(e Entry) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -132,5 +133,5 @@ func (l *Log) write(x line) {
 	if err != nil {
 		return // unreachable: Request is valid JSON, and the other fields always encode
 	}
-	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // out counts the lines that it cannot write
+	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // l.out itself counts the lines that it cannot write
 }

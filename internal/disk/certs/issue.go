@@ -83,8 +83,9 @@ func (d Dir) issueNode(to string, hosts []string) error {
 //   - lacks one of the hosts, or
 //   - was issued by another CA.
 //
-// There is one exception. If an operator has deliberately installed a certificate from another CA,
-// EnsureNode keeps that certificate and returns an error, because it cannot renew the certificate.
+// There is one exception. If an administrator has deliberately installed a certificate from another
+// CA, EnsureNode keeps that certificate and returns an error, because it cannot renew the
+// certificate.
 func (d Dir) EnsureNode(hosts ...string) error {
 	ca, err := d.issuer()
 	if err != nil {
@@ -107,22 +108,23 @@ func (d Dir) EnsureNode(hosts ...string) error {
 // issuedBy reports whether ca signed any certificate in tls.crt, either the leaf or an
 // intermediate.
 func (d Dir) issuedBy(ca *issuer) bool {
-	chain, _ := Read(filepath.Join(d.Path, pairFile)) // an unreadable file yields an empty chain, and thus false
+	// if the file is unreadable, the chain is empty and the result is false
+	chain, _ := Read(filepath.Join(d.Path, pairFile))
 	return slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return c.CheckSignatureFrom(ca.cert) == nil })
 }
 
-// hasReplacement reports whether an operator has replaced tls.crt with an unexpired certificate
-// from a CA other than ca. During a CA rotation, a node receives either a new ca.key or a new
-// tls.crt. The two files then belong to different CAs, and only their modification times show which
-// file is current.
+// hasReplacement reports whether an administrator has replaced tls.crt with an unexpired
+// certificate from a CA other than ca. During a CA rotation, a node receives either a new ca.key or
+// a new tls.crt. The two files then belong to different CAs. Only their modification times show
+// which of the two CAs is the new one.
 func (d Dir) hasReplacement(ca *issuer) bool {
 	chain, err := Read(filepath.Join(d.Path, pairFile))
 	if err != nil || d.Now().After(chain[0].NotAfter) || d.issuedBy(ca) || d.newer(authorityKeyFile, pairFile) {
 		return false
 	}
-	// A certificate whose CA is missing from ca.crt is ambiguous: the CA may have been removed, or
-	// may not have been added yet. If tls.crt is newer than ca.crt, assume that the CA will be
-	// added.
+	// If the certificate's CA is missing from ca.crt, there are two possible causes: the CA was
+	// removed, or it has not been added yet. If tls.crt is newer than ca.crt, assume that the CA
+	// will be added.
 	return ca.trusted.Verify(chain, d.Now()) == nil || d.newer(pairFile, authorityFile)
 }
 

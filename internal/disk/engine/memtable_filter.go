@@ -10,10 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// memtableFilter is a Bloom filter of the keys that may be in Pebble's memtables. It contains the
-// keys written since the flush before the latest flush. If a key is not in the filter, a lookup can
-// skip the memtables. This saves time because memtables, unlike SSTables, have no Bloom filters of
-// their own.
+// memtableFilter is a Bloom filter of the keys that may be in Pebble's memtables. It covers the
+// keys written since the second most recent flush. If a key is not in the filter, a lookup can skip
+// the memtables. This saves time because memtables, unlike SSTables, have no Bloom filters of their
+// own.
 //
 // Keys cannot be removed from a Bloom filter, so two filters alternate. Before a flush starts,
 // rotate retires the active filter and directs later writes to the other filter. When the flush has
@@ -21,7 +21,7 @@ import (
 type memtableFilter struct {
 	// mu is read-locked while a batch commits, so that no commit is in progress during a rotation.
 	mu           sync.RWMutex
-	rotations    atomic.Uint64 // its lowest bit is the index of the active filter
+	rotations    atomic.Uint64 // number of filter swaps; the lowest bit is the index of the active filter
 	retiredInUse bool          // the retired filter has not been cleared yet
 	flushPending bool          // a flush is in progress that will clear the retired filter
 	epoch        atomic.Uint64
@@ -53,9 +53,9 @@ func (f *bloomFilter) reset() {
 	f.families.Store(0)
 }
 
-// rotate prepares for a flush by swapping the active and the retired Bloom filter. It skips the
-// swap if the retired filter has not been cleared yet. If mustReport is true, the caller must pass
-// the outcome of its flush to the method flushed.
+// rotate prepares for a memtable flush by swapping the active and the retired Bloom filter. It
+// skips the swap if the retired filter has not been cleared yet. If rotate returns true, the caller
+// must call s.flushed with the outcome of its flush.
 func (s *memtableFilter) rotate() (mustReport bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -70,27 +70,28 @@ func (s *memtableFilter) rotate() (mustReport bool) {
 	return true
 }
 
-// flushed reports the end of a flush. If the flush succeeded, all writes from before the last
-// rotation are in SSTables, and the retired filter is cleared.
+// flushed must be called when a memtable flush has ended. If the flush succeeded, all writes from
+// before the last filter swap are in SSTables, and flushed clears the retired filter.
 func (s *memtableFilter) flushed(ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.flushPending = false; ok {
-		// Increment the epoch counter before clearing the filter. Open batches then stop using the
-		// filter, and cannot mistake a cleared key for an absent key.
+		// Increment the epoch counter before clearing the filter. Open batches notice the new value
+		// and stop using the filter. Otherwise they could wrongly conclude that a cleared key was
+		// never written.
 		s.epoch.Add(1)
 		s.blooms[(s.rotations.Load()+1)&1].reset()
 		s.retiredInUse = false
 	}
 }
 
-// batchFilter is one batch's handle on the memtableFilter. The handle becomes invalid when keys are
-// cleared from the filter, which increments the filter's epoch counter. The batch's iterator may be
-// too old to see the new SSTables with those keys. A batch with an invalid handle therefore always
-// searches the memtables.
+// batchFilter is one batch's reference to the memtableFilter. When flushed keys are cleared from
+// the filter, the filter's epoch counter increases, and the batch must stop using the filter. The
+// reason is that the batch's iterator may be too old to see the new SSTables that hold those keys.
+// From then on, the batch always searches the memtables.
 type batchFilter struct {
 	s                *memtableFilter
-	rotations, epoch uint64 // the counters of the memtableFilter when the batch was created
+	rotations, epoch uint64 // values of these memtableFilter counters when the batch was created
 }
 
 func (s *memtableFilter) begin() batchFilter {
@@ -149,7 +150,8 @@ func families(lower, upper []byte) (set uint64) {
 }
 
 // onlyFlushed reports whether a lookup of key needs to search only the SSTables. It returns true
-// only if the key is certainly not written or deleted in a memtable or in this batch.
+// only if it is certain that neither a memtable nor this batch contains a write or delete of the
+// key.
 func (b batchFilter) onlyFlushed(key []byte) bool {
 	if !isFiltered(key) {
 		return false

@@ -11,13 +11,13 @@ import (
 // mixes the entries of two protocols.
 //
 // The state store records the new protocol only when the first entry of the new log is applied, and
-// a crash can undo that. In the meantime, only this record states the range's protocol and
-// replicas.
+// a crash can lose that write. Until that write is durable, this record in the log store is the
+// only source of the range's protocol and replicas.
 type ProtocolEpoch struct {
 	Protocol base.Protocol
-	// Configuration is the replica configuration with which the protocol epoch starts. A message
-	// with a lower configuration epoch (version number) than this belongs to an earlier protocol
-	// epoch.
+	// Configuration is the replica configuration with which the protocol epoch starts. Its field
+	// Epoch is the configuration's version number. A message that carries a lower version number
+	// belongs to an earlier protocol epoch.
 	replication.Configuration
 }
 

@@ -94,8 +94,8 @@ func isChunkBoundary(key []byte, bytes, size int) bool {
 	return xxhash.Sum64(key) < uint64(bytes)*(math.MaxUint64/uint64(bytes+size))
 }
 
-// Load durably ingests records into range r. The records must be sorted by key. Load does not
-// invalidate the version cache, so it may be used only for keys that have never been read.
+// Load durably ingests records into range r. The caller must sort the records by key. Load does not
+// invalidate the cache of MVCC versions, so it may be used only for keys that have never been read.
 func Load(e engine.Engine, r base.RangeID, records []command.Record) (err error) {
 	var files []string
 	// Write one SSTable per key family, because keys of other ranges lie between the families.

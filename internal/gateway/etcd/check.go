@@ -46,9 +46,9 @@ func checkDelete(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn validates a transaction. The argument budget limits the length of each of its three
-// lists: compare, success and failure. For a nested transaction, the budget is reduced by the
-// length of the parent's longest list.
+// checkTxn validates a transaction. The argument `budget` limits the length of each of the
+// transaction's three lists: compare, success and failure. For a nested transaction, the budget is
+// reduced by the length of the parent's longest list.
 func checkTxn(r *pb.TxnRequest, budget, depth int) error {
 	longest := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
 	if longest > budget || depth > mvcc.MaxDepth {

@@ -99,8 +99,8 @@ func (s *accounts) ChangeAccess(
 		snapshot.AsOfMS = cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
 		to := &wire.ChangeAccess{Rules: snapshot.Rules}
 		to.Rules.Changes++
-		// The first change also creates the secret that signs login tokens. Every node thus has the
-		// secret by the time it learns of any password.
+		// The first change to the access control records also creates the secret that signs login
+		// tokens. Every node thus has the secret by the time it learns of any password.
 		if len(to.Rules.Secrets) == 0 {
 			to.Rules.Secrets = []rbac.Secret{newSecret(snapshot.AsOfMS)}
 		}
@@ -139,7 +139,8 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	remedy := "authenticate as an administrator with a long-lived credential: create one with almanac token add " +
 		"roots root >FILE, then pass --token-file FILE"
 	was, _ := snapshot.User(rbac.Root)
-	// If the change revokes root's credentials, a newly created token for root would not help.
+	// The default remedy suggests creating a token for root. That would not help if the access
+	// control change itself revokes root's credentials.
 	if root, _ := after.User(rbac.Root); root.Since != was.Since {
 		remedy = "authenticate with a password (--user root), or as another user with the admin permission"
 	}
@@ -275,7 +276,7 @@ func (s *accessServer) ListUsers(
 	return &almanacv1.ListUsersResponse{Users: byName(b.Users, userInfo)}, nil
 }
 
-// byName converts each record with the function info, and returns the results sorted by name.
+// byName converts each record with the callback `info`, and returns the results sorted by name.
 func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		list = append(list, info(all[name]))

@@ -124,9 +124,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	req.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
 	reply, err := s.keys.Read(ctx, req)
 	if err == nil && req.Newest && reply.At < max(1, reply.GCThreshold) {
-		// The reply's revision is that of the range's last write, which is below the GC threshold.
-		// The caller could not use that revision for further reads. Read again at a fresh
-		// timestamp, to return a usable revision.
+		// A read of the newest versions reports the revision of the range's last write. Here that
+		// revision is below the GC threshold, so the caller could not use it for further reads.
+		// Read again at a fresh timestamp, to return a usable revision.
 		req.Newest, req.Age, req.Behind = false, 0, 0
 		reply, err = s.keys.Read(ctx, req)
 	}
@@ -140,9 +140,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 }
 
 // singleResult returns the result of the only read in a reply, and the revision of that read. A
-// read of the newest versions does not fetch a timestamp from the oracle. Its revision is therefore
-// the higher of two values: the range's last timestamp, and the revision of the newest version
-// found.
+// read of the newest versions has no timestamp from the oracle to use as its revision. singleResult
+// therefore returns the higher of two values: the range's last timestamp (reply.At), and the
+// revision of the newest version found.
 func singleResult(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
 	if err != nil {
 		return mvcc.RangeResult{}, 0, err

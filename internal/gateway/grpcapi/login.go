@@ -24,8 +24,8 @@ const (
 	// longest that a client can request.
 	defaultLoginLifetime = time.Hour
 	maxLoginLifetime     = 8 * time.Hour
-	// secretRotationInterval is how long one secret is used to sign login tokens. A token expires
-	// long before the second rotation after it was signed.
+	// secretRotationInterval is how long one secret is used to sign login tokens. It is much longer
+	// than a token's lifetime, so a token expires long before the secret has been rotated twice.
 	secretRotationInterval = 24 * time.Hour
 
 	// renewTimeout bounds how long a login waits for a new signing secret. Without this timeout,
@@ -137,8 +137,9 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	// The command-line tool strips the byte order mark from a password file. In release 2026-12-25,
-	// it kept that mark as part of the password. Accept a stored hash with or without the mark.
+	// Accept a hash of the password with or without a leading byte order mark. The command-line
+	// tool now strips that mark from a password file. Release 2026-12-25 did not, so a stored hash
+	// may include the mark.
 	wrong := !matches(hash, password) && !matches(hash, "\uFEFF"+password)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -213,8 +214,9 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 		return "", err
 	}
 	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
-	// Sign the token using the same records against which the password was checked. If the password
-	// has changed in the meantime, the token is then invalid, like the old password.
+	// Sign the token with the user record that was used to check the password, not with a newer
+	// one. If the password has changed in the meantime, the token is then invalid, like the old
+	// password.
 	checked := *snapshot
 	if checked.Rules.Secrets, err = s.loginSecrets(ctx, snapshot.Rules, now); err != nil {
 		return "", err
@@ -251,8 +253,8 @@ func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64
 	if len(old) > 0 {
 		return old, nil
 	}
-	// The cluster had no signing secret. This happens at the first login if an earlier release,
-	// which created no secret, stored the passwords.
+	// The cluster had no signing secret until now. This happens at the first login after an
+	// upgrade, because earlier releases stored passwords without creating a secret.
 	if err == nil {
 		return to.Rules.Secrets, nil
 	}

@@ -104,8 +104,8 @@ func (c *Cluster) Add() (*Node, error) {
 	return c.addNode(loopback, ports), nil
 }
 
-// choosePorts returns three ports for each node, numbered from the port base. If base is 0 or one
-// of those ports is in use, choosePorts picks random free ports instead.
+// choosePorts returns three ports for each node, starting at the port number `base`. If base is 0
+// or one of those ports is in use, choosePorts picks random free ports instead.
 func choosePorts(base, nodes int) (ports []int, moved bool, err error) {
 	if base != 0 {
 		for i := range nodes {

@@ -52,8 +52,8 @@ func Audited(needs []rbac.Grant) bool {
 	})
 }
 
-// End records the result of the call and the allowed fields of its request. It does nothing if c
-// is nil.
+// End writes the call's audit entry, with its result and with those request fields that `allowed`
+// lists. It does nothing if c is nil.
 func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
 	if c == nil {
 		return

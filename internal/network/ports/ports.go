@@ -27,7 +27,7 @@ type Options struct {
 	// Connections is the maximum number of client connections; 0 means 10,000. Open lowers it if
 	// the process's limit of open files requires that.
 	Connections int
-	Observe     *observe.Listener // must be a result of observe.Join
+	Observe     *observe.Listener // must come from observe.Join, so that none of its callbacks is nil
 }
 
 // Ports holds the three ports of a node.
@@ -95,9 +95,9 @@ func Open(o Options) (*Ports, error) {
 // EnableTLS makes all ports encrypt new connections. Call it before creating their listeners.
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
 
-// divideFiles computes the connection limits of the three ports. The argument spare is the number
-// of file descriptors that the stores do not need. A tenth of those is reserved for outgoing
-// connections to other nodes.
+// divideFiles divides the available file descriptors among the three ports, and returns their
+// connection limits. The argument spare is the number of file descriptors that the stores do not
+// need. A tenth of those is reserved for outgoing connections to other nodes.
 func divideFiles(spare, requested int) (clients, peers, web int) {
 	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
 	return min(requested, spare-spare/10-peers-web), peers, web

@@ -38,17 +38,18 @@ type PlacementRequest struct {
 	Reports        bool
 	Survey         bool
 	Chains         bool
-	// Of is a span of range records in the catalogue. It selects the ranges for these queries:
-	//   - Reports includes the replicas of the selected ranges.
-	//   - Survey summarizes the selected ranges.
-	//   - Chains lists the selected ranges that use chain replication.
+	// Of is a span of range records in the catalogue. It selects the ranges that the following
+	// request fields apply to:
+	//   - Reports: the reply includes the replicas of the selected ranges.
+	//   - Survey: the reply summarizes the selected ranges.
+	//   - Chains: the reply lists the selected ranges that use chain replication.
 	Of           base.Span
-	Chain        base.RangeID // requests the state of this chain
+	Chain        base.RangeID // requests the state of the chain-replicated range with this ID
 	ChainOrder   *allocator.ChainOrder
 	Problems     bool
 	ChangeAccess *ChangeAccess
 	OpenRestored *OpenRestored
-	Fits         *Place // checks that the cluster's nodes can meet these constraints; else Invalid
+	Fits         *Place // asks whether the nodes can meet these constraints; fails with Invalid if not
 }
 
 // Reads reports whether the request is read-only.
@@ -85,18 +86,18 @@ type PlacementReply struct {
 	Survey    *allocator.Survey
 	Problems  []Problem // problems that the placement service cannot fix automatically
 	Operators []Operator
-	Settings  []allocator.Setting // the response to a request with either the field Settings or Set
+	Settings  []allocator.Setting // set if the request had the field Settings or the field Set
 	Bootstrap *catalogue.Bootstrap
 	Chains    []allocator.ChainState
 	Next      []byte // the catalogue key at which the next page of Chains begins; nil on the last page
-	Loses     string // a sentence that describes the data loss that a ChainOrder causes
+	Loses     string // a sentence that describes the data loss that the request's ChainOrder causes
 }
 
 // Problem describes a condition that needs an administrator's attention.
 type Problem struct {
 	Text string // one sentence
-	// Nodes and Ranges are the IDs that Text mentions. Only nodes at command.NamesLevel or above
-	// can decode them.
+	// Nodes and Ranges list the node IDs and range IDs that Text mentions. Only a receiver at
+	// feature level command.NamesLevel or above can decode these two fields.
 	Nodes  []base.NodeID
 	Ranges []base.RangeID
 }
@@ -109,7 +110,7 @@ type CreateTopic struct {
 	Replicas    int           // replication factor; 0 means the default
 	IfNotExists bool
 	catalogue.Domains
-	Limits base.TopicPolicy // Limits.Version is not set
+	Limits base.TopicPolicy // the sender does not set Limits.Version
 }
 
 // AlterTopic changes the policy of a topic.
@@ -188,8 +189,9 @@ type DeleteTopic struct {
 // CreateGroup asks the placement service to allocate an ID for a new consumer group. The caller
 // then creates the group's cursors, and marks the group as ready with SetGroup.
 //
-// Altering or deleting a group also takes two steps. First, the group's record gets the new policy
-// version or is marked as deleted. The change is complete once all partitions have applied it.
+// Altering or deleting a group also takes two steps. First, the group's catalogue record gets the
+// new policy version or is marked as deleted. Second, every partition of the topic applies the
+// change.
 type CreateGroup struct {
 	Topic     base.TopicID
 	TopicName string
@@ -202,8 +204,9 @@ type CreateGroup struct {
 // at Key.
 type Split struct {
 	Key []byte // a logical key
-	// SpanEpoch is the version of the range's span as the caller knows it. It makes retries safe:
-	// if a range with a higher SpanEpoch already starts at Key, the split has already been done.
+	// SpanEpoch is the version number of the range's boundaries, as the caller last saw it. It
+	// makes retries safe: if a range with a higher SpanEpoch already starts at Key, the split has
+	// already been done.
 	SpanEpoch uint64
 }
 
@@ -227,8 +230,8 @@ const (
 // It includes the operation's age and progress.
 type Operator struct {
 	allocator.Operator
-	Age   time.Duration // time since the current leader of the placement service first saw it
-	Stuck bool          // the operator has started but is making no progress
+	Age   time.Duration // time since the placement service's current leader first saw the task
+	Stuck bool          // the placement task has started but is making no progress
 }
 
 func appendOperator(b []byte, o *Operator) []byte {
@@ -456,9 +459,9 @@ func (x *PlacementReply) Append(b []byte) []byte {
 }
 
 // appendTrailer appends two optional sections at the end of the reply:
-//  1. The keyspace's history policy, and the sizes of old versions in the survey. Decoding this
-//     section requires feature level command.HistoryLevel.
-//  2. The node and range IDs that the problems mention. Decoding this section requires feature
+//   - The first has the keyspace's history policy, and the sizes of old MVCC versions for x.Survey.
+//     Decoding it requires feature level command.HistoryLevel.
+//   - The second has the node and range IDs that x.Problems mention. Decoding it requires feature
 //     level command.NamesLevel.
 //
 // Empty sections at the end are omitted, so that older nodes can decode the reply.
@@ -585,8 +588,8 @@ func (r *CreateTopic) Check() error {
 	return r.Domains.Check()
 }
 
-// Check validates the protocol. Validate Replicas with CheckTopicReplicas once the topic's protocol
-// is known.
+// Check validates only the protocol. The caller must validate x.Replicas with CheckTopicReplicas
+// once the topic's protocol is known.
 func (x *AlterTopic) Check() error {
 	return checkProtocol("topic", cmp.Or(x.Protocol, base.ProtocolRaft))
 }

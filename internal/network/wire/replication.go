@@ -64,9 +64,10 @@ func replicationSize(m *replication.Message) int {
 	return n
 }
 
-// Entries are delta-encoded. An entry is expected to have the same term as the previous entry, and
-// the next index. Each entry begins with its type and these two flags. If the index or the term is
-// not as expected, its flag is set and the difference follows. The entry's data comes last.
+// Entries are delta-encoded against the previous entry. Normally, an entry has the same term as the
+// previous entry and the next index, and neither value is encoded. Each entry begins with its type
+// and these two flags. If the index or the term has another value, its flag is set and the
+// difference follows. The entry's data comes last.
 const (
 	entryIndexDiffers = 1 << iota
 	entryTermDiffers

@@ -40,20 +40,21 @@ func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (er
 		origins[0].Opened = earlier.Opened // the interrupted restore may already have made some ranges available
 	}
 	if k := t.Owner.Keyspace; k != nil && t.SameCluster && k.Name == t.Name && !isDefault(k, t.Name) {
-		// The original keyspace has been deleted from this cluster. Store an origin record for its
-		// old ID too, because earlier releases deleted keyspaces without leaving a record.
+		// The backup comes from this cluster, and the keyspace that was backed up has since been
+		// deleted. A deletion normally leaves an origin record with the keyspace's ID and name, but
+		// earlier releases did not write that record. Write it now.
 		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
 	}
 	return b.record(ctx, origins...)
 }
 
-// prepare handles the remains of an interrupted restore. If the target t resumes that restore,
-// prepare returns the restore's origin record from the catalogue. It returns nil if t starts from
+// prepare deals with what an interrupted restore has left behind. If t resumes that restore,
+// prepare returns the restore's Origin record from the catalogue. It returns nil if t starts from
 // the beginning.
 //
-// A restore of different data may have left a keyspace or topic under t's temporary (interim) name.
-// prepare deletes that keyspace or topic, because its policy and range boundaries would be wrong
-// for t.
+// While a restore runs, its keyspace or topic has a temporary name. A restore of different data may
+// have left a keyspace or topic under t's temporary name. prepare deletes that keyspace or topic,
+// because its policy and range boundaries would be wrong for t.
 func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalogue.Origin, error) {
 	name := t.interimName()
 	if isDefault(t.Owner.Keyspace, t.Name) {
@@ -77,7 +78,7 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	case same && resumes:
 		return &c.origin, nil
 	case name == t.Name || same && c.origin.Opened == 0:
-		return nil, nil // the first Load command will empty the ranges
+		return nil, nil // keep the keyspace or topic; the first Load command will empty its ranges
 	}
 	return nil, b.delete(ctx, o)
 }
@@ -95,9 +96,9 @@ func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	return err
 }
 
-// Note returns a message for the user if the target cannot keep the placement policy from the
-// backup. Otherwise it returns the empty string. Call Note only after Backups.Check or
-// Backups.CreateTarget.
+// Note returns a message for the user if the restored keyspace or topic cannot keep the placement
+// policy from the backup. Otherwise it returns the empty string. Call Note only after Backups.Check
+// or Backups.CreateTarget.
 func (t *Target) Note() string {
 	was := t.Owner.placement()
 	if t.placement == was {

@@ -41,9 +41,9 @@ func (g Groups) DeadLetters(
 // boundToPresent returns a copy of s that selects only the dead letters that already exist. This
 // lets an operation terminate however fast new dead letters arrive.
 //
-// The cutoff time lies slightly in the future, because dead letters are timestamped by range
-// clocks, which may be ahead of the oracle. Once the returned duration has passed, every new dead
-// letter is certain to be later than the cutoff.
+// The cutoff time lies slightly in the future. A range timestamps its dead letters with its own
+// replicated clock, which may be ahead of the timestamp oracle. Once the returned duration has
+// passed, every new dead letter is certain to be later than the cutoff.
 func (g Groups) boundToPresent(
 	ctx context.Context, s *DeadLetterSelection,
 ) (_ *DeadLetterSelection, after time.Duration, err error) {
@@ -83,8 +83,8 @@ func (g Groups) eachLetters(
 	})
 }
 
-// lettersOf calls found with the selected dead letters of one partition, and returns how many there
-// were.
+// lettersOf calls the callback `found` with the dead letters of one partition that match s. It
+// returns the number of matching dead letters.
 func (g Groups) lettersOf(
 	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
@@ -124,8 +124,8 @@ func (g Groups) lettersOf(
 }
 
 // Redrive delivers the events of the selected dead letters to the group again. If rate is positive,
-// it is the limit in events per second. Redrive calls progress with the number of events so far. An
-// event that is dead-lettered again during the call is not redriven a second time.
+// it is the limit in events per second. Redrive calls progress with the number of events redriven
+// so far. An event that is dead-lettered again during the call is not redriven a second time.
 func (g Groups) Redrive(ctx context.Context, s *DeadLetterSelection, rate int, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, true, rate, progress)
 }

@@ -8,16 +8,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// commitDistinct removes the redundant items of a transaction, and passes the rest to the function
-// commit. This is needed because a range accepts only one item per event. If an item is rejected,
-// the error reports the item's index in the original list.
+// commitDistinct removes the items of a transaction that would have no effect, and passes the rest
+// to the callback `commit`. The removal is needed because a range accepts only one item per event.
+// If an item is rejected, the error reports the item's index in the original list.
 func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
 	redundant := g.redundantItems(items)
 	if len(redundant) == 0 {
 		return commit(items)
 	}
 	var distinct []timeline.Item
-	var indexes []uint32 // for each item of distinct, its index in items
+	var indexes []uint32 // indexes[i] is the index in items of distinct[i]
 	for i := range items {
 		if !redundant[i] {
 			distinct, indexes = append(distinct, items[i]), append(indexes, uint32(i))
@@ -33,11 +33,13 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	return &rejection
 }
 
-// redundantItems returns the indexes of the transaction items that would have no effect. For two
-// items with the same message ID, the rules match those outside a transaction:
-//   - A second publish is redundant if it would be deduplicated.
-//   - The first publish is redundant if its event is pending and the second publish replaces it.
-//   - A second cancel with IfPending is redundant, because it would find nothing to cancel.
+// redundantItems returns the indexes of the transaction items that would have no effect. If two
+// items have the same message ID, the same rules apply as outside a transaction:
+//   - The second of two publishes is redundant if it would be dropped as a duplicate.
+//   - The first of two publishes is redundant if its event is not due yet and the second publish
+//     replaces that event.
+//   - The second of two cancels with IfPending is redundant, because it would find nothing to
+//     cancel.
 //
 // In the remaining cases, both items are kept, and the range rejects the transaction.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
@@ -69,8 +71,9 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 			redundant[i] = true
 			continue
 		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
-			// Drop the replaced item. An item with an expect_last condition is kept instead,
-			// because the condition would otherwise go unchecked.
+			// This publish replaces the earlier one, so drop the earlier item. An earlier item with
+			// an expect_last condition is not dropped, because its condition would then go
+			// unchecked.
 			redundant[before] = true
 		}
 		latest[n] = i

@@ -30,8 +30,9 @@ type deadLetterProposer struct {
 	progress func(done uint64) error
 }
 
-// propose applies l in batches. l must have either Numbers or Replay, but not both. While the
-// group's retry list is full, propose retries with backoff for up to retryListFullTimeout.
+// propose splits l into batches and proposes each batch. The caller must set either l.Numbers or
+// l.Replay, but not both. While the group's retry list is full, propose retries with backoff for up
+// to retryListFullTimeout.
 func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterOp) error {
 	now := o.store.Clock().Mono
 	if o.began == 0 {
@@ -77,8 +78,8 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 	return nil
 }
 
-// left returns the items that still have to be proposed: those whose outcome is timeline.Full, and
-// those that were not part of the last batch.
+// left returns the items that still have to be proposed. These are the items that did not fit into
+// the last batch, and the items that were rejected because the retry list was full.
 func left[T any](items []T, outcomes []timeline.Outcome) (rest []T) {
 	for i, item := range items {
 		if i >= len(outcomes) || outcomes[i] == timeline.Full {

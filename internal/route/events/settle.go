@@ -21,9 +21,10 @@ func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID
 	return rt.Desc.Range, err
 }
 
-// Settle applies acks and failures, and returns the outcome of each, in order. All batches normally
-// go into one command. If their range has been split, each batch gets its own command. A call with
-// only acks shares its command with the acks of other subscribers.
+// Settle applies acks and delivery failures, and returns the outcome of each, in order. All batches
+// normally go into one command. If a split has put their partitions into different ranges, each
+// batch gets its own command. If the call contains only acks, they are merged into one command with
+// the acks of other subscribers.
 func (g *Gateway) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	span := base.PointSpan(keys.Partition(batches[0].Partition))
 	for i := range batches[1:] {
@@ -40,8 +41,9 @@ func (g *Gateway) settle(
 	ctx context.Context, span base.Span, batches []timeline.SettleBatch,
 ) ([]timeline.Outcome, error) {
 	body := &timeline.Settle{Batches: batches}
-	// Failures need an oracle time. They get their own command, so that other callers' acks do not
-	// wait for the oracle.
+	// A command that records failed deliveries needs the current time from the timestamp oracle.
+	// Propose it separately instead of merging it with other callers' acks, so that those acks do
+	// not wait for the oracle.
 	if h := command.SettleHeader(body); h.Timed {
 		res, err := g.router.Propose(ctx, span, h, body)
 		if err == nil {
@@ -84,7 +86,8 @@ func (p *ackPart) weight() (n int) {
 	return n
 }
 
-// proposeAcks proposes one command with the acks of all parts, and gives each part its outcomes.
+// proposeAcks proposes one command with the acks of several Settle calls (parts), and gives each
+// call its outcomes.
 func proposeAcks(parts []*ackPart) {
 	body, order := joinAcks(parts)
 	res, err := proposeShared(parts[0].gateway, parts, command.KindSettle, body)
@@ -112,8 +115,8 @@ func proposeAcks(parts []*ackPart) {
 	}
 }
 
-// take stores the outcomes of one attempt. A retry replaces only the outcomes that were
-// timeline.Locked; all others are kept from the earlier attempt.
+// take stores the outcomes of one attempt to commit the acks. On a retry, take replaces only the
+// stored outcomes that are timeline.Locked, and keeps the others.
 func (p *ackPart) take(outcomes []timeline.Outcome) {
 	if p.outcomes == nil {
 		p.outcomes = outcomes
@@ -143,12 +146,12 @@ type ackBatchKey struct {
 	generation uint64
 }
 
-// joinAcks builds a command with one batch per group, partition and generation. The members of a
-// group usually ack adjacent events. Merging their acks lets the cursor pass those events at once,
-// without storing out-of-order acks.
+// joinAcks merges the acks of several callers (parts) into one command, with one batch per group,
+// partition and generation. The members of a group usually ack adjacent events. Merging their acks
+// lets the cursor pass those events at once, without storing out-of-order acks.
 //
-// The second result maps the acks back to their callers. order[i] is the index that the command's
-// i-th ack has when the acks of all parts are concatenated.
+// The result `order` maps the merged acks back to their callers. Number the acks of all parts
+// consecutively, in their original order. Then order[i] is the number of the command's i-th ack.
 func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	body = &timeline.Settle{}
 	var from [][]int

@@ -19,7 +19,7 @@ type Op struct {
 	Publish   []timeline.NewEvent
 	Partition *uint32 // see Batch.Partition
 	Cancel    []Ref
-	IfPending bool // a Cancel of an event that is not pending is a no-op, not an error
+	IfPending bool // if set, cancelling an event that is not pending is a no-op instead of an error
 	Move      *Ref
 	To        timeline.Move // new due time and payload for Move; Event and Partition are ignored
 	Group     string        // name of the group that Ack applies to
@@ -43,9 +43,9 @@ type Acked struct {
 }
 
 // WithTxnItems translates ops into per-partition items, preserving their order, and passes the
-// items to the function commit. If a topic turns out to have been deleted and recreated,
-// WithTxnItems translates ops again and repeats the commit. The RequestID argument identifies the
-// transaction's request.
+// items to the callback `commit`. If a topic turns out to have been deleted and recreated,
+// WithTxnItems translates ops again and repeats the commit. The argument `by` is the request ID of
+// the transaction.
 func (g *Gateway) WithTxnItems(
 	ctx context.Context, by base.RequestID, ops []Op, commit func([]timeline.Item) error,
 ) error {
@@ -83,7 +83,8 @@ func (g *Gateway) WithTxnItems(
 	}
 }
 
-// items translates ops into per-partition items.
+// items converts a transaction's event operations to timeline items, each of which addresses one
+// partition.
 func (g *Gateway) items(
 	ctx context.Context, by base.RequestID, topics map[string]*catalogue.Topic, ops []Op,
 ) (items []timeline.Item, err error) {
@@ -143,9 +144,9 @@ func (g *Gateway) items(
 	return items, nil
 }
 
-// explainQuota detects a quota rejection that retrying cannot fix, and changes its reason to
-// fault.TooLarge. This is the case if the transaction alone publishes more bytes to a partition
-// than that partition's share of the quota.
+// explainQuota changes the reason of a quota rejection to fault.TooLarge if retrying cannot help.
+// That is the case if this transaction's own events for one partition exceed that partition's
+// entire share of the quota.
 func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	var f *fault.Error
 	if !errors.As(err, &f) || f.Item == nil || f.Item.Reason != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// maxParallelReads is the maximum number of requests that one call of the function `each` runs
-// concurrently.
+// maxParallelReads is the maximum number of concurrent requests when a read fans out to several
+// ranges.
 const maxParallelReads = 16
 
 // readParts reads spans that lie in several ranges, all at one timestamp. It uses a fresh timestamp
@@ -71,8 +71,8 @@ func (r *Router) readSpan(
 	return read.Options.Merge(results), nil
 }
 
-// each calls f for 0 to n-1, with at most maxParallelReads calls running concurrently, and returns
-// the first error.
+// each calls f(ctx, i) for every i in [0, n), and returns the first error. At most maxParallelReads
+// calls run concurrently.
 func each(ctx context.Context, n int, f func(ctx context.Context, i int) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxParallelReads)

@@ -67,8 +67,9 @@ func (p *proposal) Done(err error) {
 }
 
 // Order proposes a command to the range's leader, as one attempt of a request. The command carries
-// the span epoch from the cached route, so the range rejects the command if its boundaries have
-// changed. done is called once, within timeout, and must not block.
+// the span epoch (the version of the range's boundaries) from the cached route. The range rejects
+// the command if its boundaries have changed since. done is called once, within timeout, and must
+// not block.
 func (r *Router) Order(
 	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
 ) {
@@ -114,9 +115,9 @@ func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, 
 }
 
 // ProposeEach proposes a command to each range that overlaps a span, one range after another. The
-// function body builds the command for the part of the span in one range. Set repeatable if the
-// command is idempotent. The router's timeout applies to each range separately, because there may
-// be thousands of ranges.
+// callback `body` builds the command for the part of the span that lies in one range. Set
+// `repeatable` if the command is idempotent. The router's timeout applies to each range separately,
+// because there may be thousands of ranges.
 func (r *Router) ProposeEach(
 	ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any,
 ) error {
@@ -196,7 +197,7 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 	if at, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, withCallerMargin(time.Until(at)))
 	}
-	if timeout < MinAsyncTimeout { // longer timeouts need no timer: the store enforces them
+	if timeout < MinAsyncTimeout { // the store checks deadlines once per tick, too rarely for a short timeout
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -248,9 +249,10 @@ var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier attempt of t
 const maxRequestTimeLead = 5 * time.Second
 
 // AssignRequestID generates a request ID if the client supplied none. If the client supplied an ID,
-// AssignRequestID checks that the time in the ID is not too far ahead. Both steps use this node's
-// estimate of the oracle's time. A result of false means that the estimate is missing or may be too
-// old. The caller must then call CheckRequest, which asks the oracle.
+// AssignRequestID checks that the time embedded in the ID is not too far in the future. Both cases
+// use this node's estimate of the timestamp oracle's time. A result of false means that the
+// estimate is missing or may be too old. The caller must then call CheckRequest, which asks the
+// oracle.
 func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()
@@ -259,9 +261,9 @@ func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	return id.Since().Millis() <= r.store.Timestamps().OracleTime()+maxRequestTimeLead.Milliseconds()
 }
 
-// CheckRequest fetches a fresh timestamp from the oracle. It rejects the request ID if the time in
-// the ID is too far ahead of that timestamp. After CheckRequest has succeeded, AssignRequestID
-// returns true.
+// CheckRequest validates the time that is embedded in a request ID. It fetches a fresh timestamp
+// from the oracle, and rejects the ID if its time is too far ahead of that timestamp. After
+// CheckRequest has succeeded, a call of AssignRequestID returns true.
 func (r *Router) CheckRequest(ctx context.Context, id base.RequestID) error {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err == nil && id.Since().Millis() > fresh.Millis()+maxRequestTimeLead.Milliseconds() {
@@ -290,8 +292,8 @@ type hull struct {
 	nonEmpty bool
 }
 
-// add extends the hull to contain s. The parameter named is the key that the request used to
-// specify s.
+// add extends the hull to contain s. The argument `named` is the key with which the request
+// specified s; add keeps the highest such key in h.last.
 func (h *hull) add(s base.Span, named []byte) {
 	if h.nonEmpty {
 		s = Join(h.span, s)

@@ -103,8 +103,9 @@ func New(o Options) *Router {
 // Runtime returns the router's Runtime, for callers that build on asynchronous requests.
 func (r *Router) Runtime() *Runtime { return &r.opts.Runtime }
 
-// Enter acquires an admission slot of the range that holds key, for an operation that consists of
-// several Requests. The caller must call leave to release the slot.
+// Enter acquires one of the admission slots that limit concurrent requests to the range that holds
+// key. It is for an operation that consists of several Requests. The caller must call leave to
+// release the slot.
 func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error) {
 	rt, err := r.Lookup(ctx, key)
 	if err == nil {

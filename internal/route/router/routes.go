@@ -22,8 +22,8 @@ type Route struct {
 	Leader base.NodeID // 0 if unknown
 }
 
-// routeCache caches routes by span. An entry may be stale; the replica that receives a misrouted
-// request returns the correction (R5).
+// routeCache caches routes by span. An entry may be stale. A replica that receives a misrouted
+// request returns newer routing information, which corrects the cache (R5).
 type routeCache struct {
 	mu     sync.RWMutex
 	routes []*Route // sorted by start key; the spans do not overlap
@@ -52,9 +52,9 @@ func (c *routeCache) get(key []byte) (*Route, bool) {
 
 // put caches the descriptor d of the range that holds key, with its probable leader (0 if unknown).
 //
-// d is outdated if it overlaps a cached descriptor that is newer, for example after a split. If the
-// newer range holds key, put ignores d. Otherwise put trims the overlap from d's span, keeping the
-// side that contains key.
+// d may overlap a newer cached descriptor, for example after a split. If that newer descriptor's
+// range holds key, put ignores d. Otherwise put trims the overlap from d's span, keeping the side
+// that contains key.
 func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,9 +81,9 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 	c.routes = slices.Insert(c.routes, i, &Route{Desc: d, Leader: leader})
 }
 
-// newer reports whether descriptor a is more recent than the overlapping descriptor b. The span
-// epochs of different ranges can be compared, because the epoch increases whenever a key moves to
-// another range.
+// newer reports whether descriptor a is more recent than the overlapping descriptor b. It compares
+// their span epochs, the version numbers of their boundaries. This works even for different ranges,
+// because a key always moves to a range with a higher span epoch.
 func newer(a, b *base.RangeDescriptor) bool {
 	return a.SpanEpoch > b.SpanEpoch ||
 		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
@@ -110,9 +110,9 @@ func (r *Route) after(node base.NodeID) base.NodeID {
 	return node
 }
 
-// markUnresponsive records that a node did not respond, and so may be hung. If requests for the
-// range were sent to that node first, they are sent to the next replica from now on. That replica
-// can redirect them to the leader.
+// markUnresponsive records that a node did not respond, and so may be hung. If that node was the
+// first choice for the range's requests, the next replica becomes the first choice. That replica
+// can redirect the requests to the leader.
 func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -211,9 +211,9 @@ func (q *Request) lookedUp(err error) {
 	}
 }
 
-// cacheDescriptors adds range descriptors from the catalogue to the route cache. The first
-// descriptor is expected to contain key. If no descriptor contains key, the returned error explains
-// why.
+// cacheDescriptors adds the range descriptors that a catalogue lookup returned to the route cache.
+// Normally, the first of those ranges contains key. If none of them contains key, the returned
+// error explains why.
 func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 	holds := false
 	for i := range kvs {
@@ -264,7 +264,8 @@ func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if len(rt.Desc.Replicas) == 0 {
 		return r.store.Node()
 	}
-	// Every third attempt follows a leader hint, and the others visit the replicas round-robin.
+	// Every third attempt goes to the presumed leader. Leave those attempts out of the count, so
+	// that the other attempts visit the replicas round-robin.
 	round := attempt - (attempt+1)/3
 	return rt.Desc.Replicas[round%len(rt.Desc.Replicas)].Node
 }

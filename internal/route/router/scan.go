@@ -15,14 +15,14 @@ type scan struct {
 	*Router
 	options mvcc.RangeOptions
 	found   func(at base.Timestamp, kvs []mvcc.KeyValue) error
-	final   finalReplica // lets later chunks of the same range skip the read index
+	final   finalReplica // lets later chunks of the same range skip the read index request
 }
 
 // Scan reads a span of any size at the timestamp o.At, or at a fresh timestamp if o.At is 0. It
 // reads in chunks of about o.Bytes bytes, each with its own timeout.
 //
-// The callback `found` is first called without keys, to report the timestamp, and then once for
-// each chunk. If the callback returns an error, the scan stops.
+// Scan first calls the callback `found` with no keys, to report the read timestamp. It then calls
+// the callback once for each chunk. If the callback returns an error, the scan stops.
 func (r *Router) Scan(
 	ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 ) error {
@@ -60,7 +60,8 @@ func (s *scan) span(ctx context.Context, span base.Span) error {
 	return nil
 }
 
-// part scans a span that lies in one range according to the route cache.
+// part scans one part of the span. According to the route cache, that part lies within a single
+// range.
 func (s *scan) part(ctx context.Context, part base.Span) error {
 	for {
 		bounded, cancel := s.WithTimeout(ctx)

@@ -24,20 +24,21 @@ import (
 // have not changed. A guard therefore sees every write that was acknowledged before its event was
 // due.
 
-// maxDecisions is the maximum number of guards that one transaction decides.
+// maxDecisions is the maximum number of event guards that one transaction evaluates.
 const maxDecisions = 256
 
 // decideTimeout limits the duration of one transaction that evaluates guards, because the range's
 // other guards must wait until that transaction ends.
 const decideTimeout = 2 * time.Second
 
-// Decide starts evaluating the guards of all due events in a range. It does not block, so it is
-// safe to call on a store worker's goroutine. Guards that cannot be evaluated are left for the next
-// call.
+// Decide starts evaluating the guards (conditions on keys) of all due events in a range. It does
+// not block, so it is safe to call on a store worker's goroutine. Guards that cannot be evaluated
+// are left for the next call.
 func (t *Transactions) Decide(r base.RangeID) {
 	t.mu.Lock()
 	_, runs := t.deciding[r]
-	// If a pass is already running, request another, because the running pass may miss new guards.
+	// If a pass over the range's guards is already running, request another pass after it. The
+	// running pass may miss events that have only just fallen due.
 	t.deciding[r] = runs
 	t.mu.Unlock()
 	if !runs {
@@ -45,8 +46,8 @@ func (t *Transactions) Decide(r base.RangeID) {
 	}
 }
 
-// GuardKeyspace returns the ID of the keyspace that the guard of a new event will read. It fails
-// unless all nodes support guards.
+// GuardKeyspace returns the ID of the named keyspace, for use in the guard (condition on keys) of a
+// new event. It fails unless all nodes support guards.
 func (k Keys) GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	if k.txns.store.Level() < command.GuardLevel {
 		return 0, fault.New(fault.Unavailable,
@@ -83,12 +84,14 @@ type decider struct {
 	*Transactions
 	ranges  Ranges
 	rangeID base.RangeID
-	dueMS   int64 // events that are due after this time belong to the next pass
+	dueMS   int64 // the next pass handles the events that are due after this time
 	batch   int   // maximum number of events in the next transaction
 
-	successors map[base.KeyspaceID]base.KeyspaceID // replacements of deleted keyspaces; see followRestores
+	// maps deleted keyspaces to their restored copies; see followRestores
+	successors map[base.KeyspaceID]base.KeyspaceID
 
-	// The following fields select the guards that are postponed to the next pass.
+	// The following fields select the event guards that this pass skips. The next pass tries them
+	// again.
 	unreadable []base.Span      // guards that read any of these spans
 	failing    map[string]bool  // guards whose encoding is in this set
 	postponed  map[eventID]bool // guards of these events
@@ -100,7 +103,8 @@ type eventID struct {
 	position  base.Position
 }
 
-// run makes the pass, and reports whether it decided any guard.
+// run makes one pass over the range's due events, and reports whether it evaluated and committed
+// any guard.
 func (d *decider) run() (progress bool) {
 	for pause := firstPause; ; {
 		list, err := d.next()
@@ -130,9 +134,10 @@ func (d *decider) recordFailure(err error) {
 	d.stalled[d.rangeID] = err
 }
 
-// postpone handles a failed transaction by postponing the responsible guards to the next pass. If
-// the error does not identify those guards, postpone halves the batch size. It returns false if the
-// failure affects all guards, so that the pass should end.
+// postpone handles a failed attempt to evaluate a batch of event guards. It postpones the guards
+// that caused the failure to the next pass. If the error does not identify those guards, postpone
+// halves the batch size. It returns false if the failure affects all guards. The caller should then
+// end the pass.
 func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	down := cause.Kind == fault.Deadline || cause.Kind == fault.Unavailable
 	if cause.Kind == fault.Stopped || down && (cause.Range == d.rangeID || cause.Range == base.SystemRange) {
@@ -161,8 +166,8 @@ func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	return true
 }
 
-// spanOf returns the span of the range with the given ID. It returns false unless the route cache
-// shows that this range overlaps the span `in`.
+// spanOf looks in the route cache for the range with the given ID, among the ranges that overlap
+// the span `in`. It returns that range's span, or false if it does not find the range.
 func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	for key := in.Start; len(key) > 0 && in.ContainsKey(key); {
 		rt, ok := d.router.CachedRoute(key)
@@ -177,8 +182,9 @@ func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	return base.Span{}, false
 }
 
-// next returns the next batch of events to decide in this pass. Events are batched together if the
-// first compares of their guards read from the same range.
+// next returns the next batch of events whose guards this pass evaluates. To form a batch, next
+// looks at the first compare of each guard. Events go into the same batch if those compares read
+// from the same range.
 func (d *decider) next() (list []guarded, err error) {
 	var at base.RangeID
 	err = d.store.OpenEvents(d.rangeID, func(e store.OpenEvent) bool {
@@ -208,7 +214,8 @@ func (d *decider) next() (list []guarded, err error) {
 	return list, err
 }
 
-// maxCounted is the number of overdue guards per range at which Undecided stops counting.
+// maxCounted is the maximum number of events with overdue guards that Undecided counts in one
+// range.
 const maxCounted = 1000
 
 // Undecided describes the due events of one range whose guards have not been evaluated in time.
@@ -220,8 +227,8 @@ type Undecided struct {
 	Cause  error         // the last failure; nil if nothing failed and the node is only slow
 }
 
-// Describe returns a sentence for the cluster status about the events that are waiting for their
-// guards. topic is the name of the topic.
+// Describe returns a sentence for the cluster status. The sentence reports the due events whose
+// guards (conditions on keys) have not been evaluated yet. topic is the name of their topic.
 func (u *Undecided) Describe(topic string) string {
 	subject := fmt.Sprintf("the guards of %d events are", u.Count)
 	switch u.Count {
@@ -249,8 +256,9 @@ func (u *Undecided) Describe(topic string) string {
 	}
 }
 
-// Undecided reports the ranges in which due events have waited at least the duration atLeast for
-// their guards to be evaluated. It covers only the ranges that this node leads.
+// Undecided reports the ranges that have due events whose guards (conditions on keys) are still not
+// evaluated. It counts only events that have been due for the duration atLeast or longer, and only
+// ranges that this node leads.
 func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	t.mu.Lock()
 	causes := maps.Clone(t.stalled)
@@ -261,7 +269,8 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	nowMS := t.store.Timestamps().OracleTime()
 	for _, r := range slices.Sorted(maps.Keys(causes)) {
 		u := Undecided{Range: r, Cause: causes[r]}
-		// A store error can be ignored here: the decider has already recorded it as the cause.
+		// Ignore a store error. The pass that evaluates the guards has already recorded it, and it
+		// is reported in u.Cause.
 		_ = t.store.OpenEvents(r, func(e store.OpenEvent) bool {
 			if waited := time.Duration(nowMS-e.Position.DueMS) * time.Millisecond; waited >= atLeast {
 				u.Topic, u.Count, u.Waited = e.Partition.Topic, u.Count+1, max(u.Waited, waited)
@@ -275,14 +284,15 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	return list
 }
 
-// guarded is an event with its guard.
+// guarded is an event together with its guard, the condition on keys that decides whether it is
+// delivered.
 type guarded struct {
 	store.OpenEvent
 	*mvcc.Guard
 }
 
-// decide evaluates the guards of a batch of events, and commits the decision to deliver or skip
-// each event.
+// decide evaluates the guards (conditions on keys) of a batch of events, and commits the decision
+// to deliver or skip each event.
 func (d *decider) decide(list []guarded) error {
 	ctx, cancel := context.WithTimeout(context.Background(), decideTimeout)
 	defer cancel()
@@ -292,8 +302,8 @@ func (d *decider) decide(list []guarded) error {
 	if err != nil {
 		return err
 	}
-	// The request ID is used only to identify a key reservation. The commit does not need the ID,
-	// because guard decisions write no keys.
+	// The request ID serves only to identify this transaction if it reserves keys. The commit needs
+	// no ID for deduplication, because evaluating guards writes no keys.
 	var id base.RequestID
 	if !d.router.AssignRequestID(&id) {
 		return fault.New(fault.Unavailable,
@@ -311,8 +321,9 @@ func (d *decider) decide(list []guarded) error {
 	})
 }
 
-// decisions evaluates guards. It returns the read set, as an Update without writes, and one
-// decision for each event.
+// decisions evaluates the guards of the events in list. It returns two things: the keys that the
+// guards read, in the form of an Update without writes, and a deliver-or-skip decision for each
+// event.
 func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mvcc.Update, []timeline.Item, error) {
 	txn := &mvcc.Txn{Then: make([]mvcc.Op, len(list))} // one nested transaction for each guard
 	for i := range list {
@@ -336,9 +347,9 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	return u, items, nil
 }
 
-// deletedKeyspaces returns the deleted keyspaces among those that the guards read. Guards treat a
-// deleted keyspace as empty. Such a read needs no validation at commit, because keyspace IDs are
-// never reused.
+// deletedKeyspaces returns those keyspaces that the event guards in list read and that have been
+// deleted. A guard treats a deleted keyspace as empty. The commit need not validate such a read:
+// keyspace IDs are never reused, so the keyspace stays empty.
 func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
 	gone := make(map[base.KeyspaceID]bool)
 	for i := range list {
@@ -364,8 +375,8 @@ func keyspaceOf(span base.Span) base.KeyspaceID {
 	return id
 }
 
-// readExcept executes reads. A read from a deleted keyspace, listed in the map gone, returns an
-// empty result.
+// readExcept executes the reads in ops. The map `gone` lists deleted keyspaces. A read from one of
+// those returns an empty result.
 func (s *snapshot) readExcept(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results := make([]mvcc.RangeResult, len(ops))
 	var there []mvcc.Op

@@ -35,13 +35,14 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 	return err
 }
 
-// errAwaitsKeyspace is reported if a topic has been restored from a backup, but the keyspace that
-// its event guards read has not.
+// errAwaitsKeyspace means that a topic has been restored from a backup, but its events have guards
+// (conditions on keys) that read a keyspace that has not been restored yet.
 var errAwaitsKeyspace = fault.New(fault.NotFound,
 	"cannot evaluate the guards of restored events: the keyspace that the guards read does not exist yet")
 
-// redirect returns a copy of g that reads the keyspace that replaced g's keyspace in a restore. It
-// returns g itself if d.successors lists no replacement.
+// redirect handles an event guard g whose keyspace was deleted and then restored from a backup. It
+// returns a copy of g that reads the restored keyspace instead. It returns g itself if d.successors
+// lists no replacement for g's keyspace.
 func (d *decider) redirect(g *mvcc.Guard) *mvcc.Guard {
 	successor, ok := d.successors[g.Keyspace]
 	if !ok {

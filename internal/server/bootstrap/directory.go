@@ -46,12 +46,11 @@ func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 }
 
 // Meet records the descriptor that a peer presented when it connected. It rejects the peer if a
-// more recent process has used the same node ID. It also rejects a new process while another
-// process is still running with that ID, which the caller indicates by setting the parameter
-// `elsewhere`.
+// more recent process has used the same node ID. The caller sets `elsewhere` if another process is
+// still running with that ID. Meet then rejects a newly started peer too.
 //
-// Meet accepts an unknown node, because the placement service has assigned that node's ID and will
-// report the node soon.
+// Meet accepts a node that is not in the directory yet. The placement service has assigned that
+// node's ID, and will soon tell this node about it.
 func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

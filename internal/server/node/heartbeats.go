@@ -98,9 +98,10 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// syncPermissions updates the node's users and permissions if they are out of date. The parameter
-// `change` is the number of the latest access control change, from a heartbeat response. It is 0 if
-// the placement service knows of no change or is unsure. sentAt is when that heartbeat was sent.
+// syncPermissions updates the node's users and permissions if they are out of date. The argument
+// `change` comes from a heartbeat response, and is the sequence number of the latest access control
+// change. It is 0 if the placement service knows of no change or is unsure. sentAt is when that
+// heartbeat was sent.
 func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt clock.Mono) error {
 	now, known := h.authorizer.Known()
 	if known && change <= now {
@@ -132,8 +133,8 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 }
 
 // fallBackToRoot loads the saved credentials of the user root if a restarted node cannot reach the
-// placement service. Root can then use this node, as it could if the node had lost contact without
-// restarting.
+// placement service. Root can then still authenticate on this node. A node that loses contact
+// without restarting allows that too.
 func (h *heartbeats) fallBackToRoot() {
 	if _, known := h.authorizer.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
 		return
@@ -149,9 +150,9 @@ func (h *heartbeats) fallBackToRoot() {
 	}
 }
 
-// expelled makes the process exit after the node was removed from its cluster. A node without
-// replicas was decommissioned properly, and exits cleanly. A node that still has replicas exits
-// with an error.
+// expelled makes the process exit after the node was removed from its cluster. If the node has no
+// replicas left, it was decommissioned properly and exits cleanly. If it still has replicas, it
+// exits with an error.
 func (h *heartbeats) expelled() {
 	reason := fmt.Sprintf("node %d was removed from the cluster", h.store.Node())
 	if len(h.store.Replicas()) > 0 {

@@ -98,8 +98,9 @@ func newMember(n *Node) (m *member, err error) {
 		Store: m.store, Peers: m.peers,
 		// Limit how many client requests this node has in flight for each range. Almanac's clients
 		// send all requests for a range to the leader's node, so the limit must allow the range's
-		// full load. That means several full group commits, or 7,500 requests per second over a 100
-		// ms link. A much higher limit would only add queueing delay.
+		// full load. This limit is enough to fill several group commits, or to sustain 7,500
+		// requests per second over a link with 100 ms of latency. A much higher limit would only
+		// add queueing delay.
 		RangeLimiter: &admission.RangeLimiter{
 			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
 			OnReject: func() { n.listener.Busy(observe.Range) },
@@ -193,7 +194,7 @@ func (m *member) stop(ctx context.Context) {
 	}
 	m.transport.Close()
 	m.servers.peer.Stop()
-	m.stats.inFlight.Wait() // these handlers read the state store
+	m.stats.inFlight.Wait() // handlers of statistics requests may still be reading the state store
 }
 
 // lingerAfterTransfer is how long a node keeps running after it has transferred leadership, so that
@@ -270,7 +271,7 @@ func (m *member) transportListener() transport.Listener {
 // until the peers notice that the previous process has exited.
 type duplicateDetector struct {
 	mu          sync.Mutex
-	first, last time.Time // first and latest report in the current unbroken series
+	first, last time.Time // times of the first and the latest report since the last 5 s pause in reports
 }
 
 func (t *duplicateDetector) persists(now time.Time) bool {
@@ -363,8 +364,9 @@ func (m *member) createInitialReplicas() error {
 	}
 	for _, d := range id.Bootstrap.Ranges() {
 		if own, ok := d.ReplicaOn(id.Node); !ok || own.Instance != id.Instance {
-			// Skip ranges without a replica for this instance. A founding node that was down during
-			// bootstrap gets its replicas from the placement service later.
+			// Skip a range that has no replica on this incarnation of the node. If one of the
+			// cluster's initial nodes was down during bootstrap, it gets its replicas from the
+			// placement service later.
 			continue
 		}
 		if err := m.store.CreateReplica(d, base.MaxTimestamp); err != nil {

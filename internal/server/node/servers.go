@@ -47,7 +47,8 @@ func newServers(m *member) *servers {
 		s.waits.NotePressure()
 		n.listener.Busy(observe.Memory)
 	}}
-	// admitting returns a registrar that puts services under admission control.
+	// admitting returns a gRPC service registrar that applies admission control to each service
+	// that it registers.
 	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
 		return &admission.Registrar{
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,

@@ -111,25 +111,28 @@ func (f *statsServer) encodedStats() []byte {
 	return f.body
 }
 
-// Stats implements the gateway's Node.
+// Stats implements grpcapi.Node. It fetches the statistics of the given node.
 func (s status) Stats(ctx context.Context, of base.NodeID) (*wire.Stats, error) {
 	x := &wire.Stats{}
 	return x, s.callNode(ctx, of, wire.MethodStats, nil, x)
 }
 
-// GroupHour implements the gateway's Node.
+// GroupHour implements grpcapi.Node. It fetches a consumer group's activity on the given node
+// during the last hour.
 func (s status) GroupHour(ctx context.Context, at base.NodeID, of *wire.GroupHourRequest) (*wire.GroupHour, error) {
 	x := &wire.GroupHour{}
 	return x, s.callNode(ctx, at, wire.MethodGroupHour, of.Append(nil), x)
 }
 
-// Locks implements the gateway's Node.
+// Locks implements grpcapi.Node. It sends a LocksRequest to the node `at`, and returns the
+// response.
 func (s status) Locks(ctx context.Context, at base.NodeID, of *wire.LocksRequest) (*wire.Locks, error) {
 	x := &wire.Locks{}
 	return x, s.callNode(ctx, at, wire.MethodLocks, of.Append(nil), x)
 }
 
-// Parts implements the gateway's Node.
+// Parts implements grpcapi.Node. It sends a PartsRequest to the node `at`, and returns the
+// response.
 func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartsRequest) (*wire.Parts, error) {
 	x := &wire.Parts{}
 	return x, s.callNode(ctx, at, wire.MethodParts, of.Append(nil), x)

@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// recovered returns the step that restarts the chain from the data of the replica on one node. The
-// restart waits until no other replica can serve reads. Every other replica in the list all becomes
-// an orphan: it keeps its data but is no longer part of the chain. The result loses shows the user
-// which log entries may be lost.
+// recovered returns the decision to restart the chain from the data of the replica on the node
+// `on`. The restart waits until no other replica can serve reads. Every other replica in the
+// argument `all` becomes an orphan: it keeps its data but is no longer part of the chain. The
+// result `loses` is a message that tells the user which log entries may be lost.
 func (c *Chain) recovered(
 	d *base.RangeDescriptor, on base.NodeID, all []Member,
 ) (next Decision, loses string, err error) {
@@ -53,8 +53,9 @@ func (c *Chain) recovered(
 	return c.afterRelease(record, fmt.Sprintf("a user requested recovery from the data of node %d", on)), loses, nil
 }
 
-// discarded returns the step that removes an orphaned replica (see Chain.Orphans) from the chain's
-// record. The replica's node then destroys the data.
+// discarded returns the decision to remove an orphaned replica from the chain's catalogue record.
+// An orphan still has its data but is no longer part of the chain (see Chain.Orphans). After the
+// removal, the replica's node destroys the data.
 func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decision, loses string, err error) {
 	i := slices.IndexFunc(c.Orphans, func(m Member) bool { return m.Node == on })
 	if r, there := d.ReplicaOn(on); !there {

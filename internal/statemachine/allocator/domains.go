@@ -20,10 +20,12 @@ import (
 
 // nearBits sets the weights of the locality labels in the nearness score. Each label weighs
 // 2^nearBits times as much as the label one level below it, for example a region compared with a
-// zone. That factor exceeds the number of node pairs in any range.
+// zone. That factor exceeds the number of node pairs in any range, so one shared region outweighs
+// any number of shared zones.
 const nearBits = 14
 
-// sharing[n] is the nearness score of two nodes that share their n outermost labels.
+// sharing[n] is the nearness score of two nodes that share their n outermost locality labels, such
+// as region and zone.
 var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	for i := range catalogue.MaxLabels {
 		sums[i+1] = sums[i] + 1<<(nearBits*(catalogue.MaxLabels-1-i))
@@ -31,8 +33,9 @@ var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	return sums
 }()
 
-// near returns the nearness score of two localities. Two nodes that cannot be distinguished by
-// their labels get the maximum score, because they may be in the same failure domain.
+// near returns the nearness score of two localities, which grows with the number of labels that
+// they share. Two nodes that cannot be distinguished by their labels get the maximum score, because
+// they may be in the same failure domain.
 func near(a, b base.Locality) int64 {
 	shared, same := a.Shared(b)
 	if same {
@@ -41,8 +44,8 @@ func near(a, b base.Locality) int64 {
 	return sharing[shared]
 }
 
-// nearTo returns the sum of the nearness scores between h and each node in others. It skips the
-// node passed as the last argument.
+// nearTo returns the sum of the nearness scores between h and each node in others, except the node
+// `but`. A higher score means more shared locality labels.
 func nearTo(h *host, others []*host, but *host) (sum int64) {
 	for _, o := range others {
 		if o != but {
@@ -52,7 +55,8 @@ func nearTo(h *host, others []*host, but *host) (sum int64) {
 	return sum
 }
 
-// nearness returns the sum of the nearness scores of all pairs of hosts.
+// nearness returns the nearness score of a set of hosts, summed over all pairs. The more locality
+// labels the hosts share, the higher the score.
 func nearness(hosts []*host) (sum int64) {
 	for i, h := range hosts {
 		sum += nearTo(h, hosts[:i], nil)
@@ -63,7 +67,8 @@ func nearness(hosts []*host) (sum int64) {
 // farthest greedily picks n nodes, each as far as possible from the nodes already picked. Ties go
 // to the node that is listed first. It also returns the nearness score of the picked nodes.
 func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64) {
-	left, to := slices.Clone(nodes), make([]int64, len(nodes)) // to[i] is the nearness of left[i] to list
+	// to[i] is the nearness score between left[i] and the nodes picked so far
+	left, to := slices.Clone(nodes), make([]int64, len(nodes))
 	for len(list) < n && len(left) > 0 {
 		next := slices.Index(to, slices.Min(to))
 		list, sum = append(list, left[next]), sum+to[next]
@@ -88,7 +93,7 @@ func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 }
 
 // checkDomains returns an error if there are too few live nodes to satisfy the placement constraint
-// or the leader preference in x. alive lists the live nodes that match the constraint.
+// or the leader preference in x. The argument alive lists the live nodes that match the constraint.
 func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 	if missing := replicas - len(alive); x.In != "" && missing > 0 {
 		return fault.New(fault.Invalid, "cannot place %d replicas in %s: that locality needs %d more live nodes",
@@ -107,15 +112,15 @@ func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) er
 	return nil
 }
 
-// area selects a set of nodes. A node belongs to the area if it lies within the locality area.at
-// and has the label area.in.
+// area selects a set of nodes. A node belongs to the area if it lies within the locality `at` and
+// also has the locality label `in`.
 type area struct {
 	at base.Locality
 	in string
 }
 
-// lowest returns the node in area x that has the fewest replicas. It considers only nodes that can
-// accept another replica, and returns nil if there is none.
+// lowest returns the node with the fewest replicas among the nodes that x selects. It considers
+// only nodes that can accept another replica, and returns nil if there is none.
 func (p *Pass) lowest(x area) *host {
 	best, known := p.lowestCache[x]
 	if known {
@@ -136,8 +141,8 @@ type replicaShape struct {
 	in       string
 }
 
-// bestNearness returns the lowest nearness score that a range can achieve on the usable nodes,
-// given the replica count and required label in x.
+// bestNearness returns the lowest (best) nearness score that a range could achieve on the usable
+// nodes. x gives the range's number of replicas and the locality label that their nodes must have.
 func (p *Pass) bestNearness(x replicaShape) int64 {
 	sum, known := p.minNearness[x]
 	if !known {
@@ -186,12 +191,12 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	return best
 }
 
-// maxSearchesPerPass limits the number of ranges for which one pass searches all nodes for a better
-// failure domain. Later passes handle the remaining ranges.
+// maxSearchesPerPass limits the work of one planning pass. A pass searches all nodes for a better
+// failure domain for at most this many ranges. Later passes handle the remaining ranges.
 const maxSearchesPerPass = 256
 
-// diversityMove returns the replica move that lowers the range's nearness score the most, or nil if
-// no move lowers it.
+// diversityMove returns the replica move that best spreads the range across failure domains, which
+// is the move that lowers its nearness score the most. It returns nil if no move lowers the score.
 func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
 	if least <= p.bestNearness(replicaShape{len(hosts), p.domains(d).In}) || p.searched == maxSearchesPerPass {
@@ -219,8 +224,9 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 	return from, to
 }
 
-// balanceMove returns the replica move that best evens out the nodes' replica counts without
-// raising the range's nearness score, or nil if the counts are even enough.
+// balanceMove returns the replica move that best evens out the nodes' replica counts. It considers
+// only moves that do not reduce the range's failure-domain diversity (raise its nearness score). It
+// returns nil if the counts are even enough.
 func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	in, maxGap := p.domains(d).In, p.slack
 	any := p.lowest(area{in: in})
@@ -239,9 +245,9 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 	return from, to
 }
 
-// voterToReplace is for a range that already has a learner on the target node of a move. It returns
-// the node whose voter the learner should replace. It returns nil if no replacement would improve
-// failure-domain diversity or balance.
+// voterToReplace picks the source node of a replica move, for a range that already has a learner on
+// the target node `to`. The learner should replace the voter on the returned node. The result is
+// nil if no replacement would improve failure-domain diversity or balance.
 func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)

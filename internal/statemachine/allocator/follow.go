@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Newer reports whether a descriptor reported by a range's leader (is) supersedes a catalogue
-// record (was). The record may belong to another range that covered the same keys. For a chain,
-// Newer ignores the configuration epoch, because the catalogue is authoritative for chain
+// Newer reports whether the descriptor `is`, which a range's leader reported, supersedes the
+// catalogue record `was`. The record may belong to another range that covered the same keys. For a
+// chain, Newer ignores the configuration epoch, because the catalogue is authoritative for chain
 // membership.
 func Newer(is, was *base.RangeDescriptor) bool {
 	return is.SpanEpoch > was.SpanEpoch ||
@@ -18,9 +18,9 @@ func Newer(is, was *base.RangeDescriptor) bool {
 }
 
 // follow returns the catalogue record to write for a descriptor that a leader reported. The
-// argument was is the range's current record, or nil if there is none. For a chain, follow keeps
-// the members in the current record, because the reporting replica may not have received the latest
-// member list yet.
+// argument `was` is the range's current record, or nil if there is none. For a chain, follow keeps
+// the member list of the current record, because the reporting replica may not have received the
+// latest list yet.
 func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	if reported.Protocol != base.ProtocolChain || was == nil {
 		return reported
@@ -33,7 +33,8 @@ func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 // Follow computes the catalogue update for a descriptor that a range's leader reported (R1). It
 // returns the records to delete and the records that replace them. The new records have higher
 // epochs and cover exactly the same keys as the old records, so every key always belongs to one
-// range. If the descriptors reported so far do not cover all of those keys, Follow returns nothing.
+// range. Covering those keys may take descriptors from several leaders, for example after a split.
+// Follow returns nothing until all of them have been reported.
 func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDescriptor) {
 	old = v.Catalogue.Over(reported.Span)
 	if len(old) == 0 {

@@ -35,17 +35,17 @@ type ProtocolChange struct {
 const (
 	// maxProtocolChanges is the maximum number of ranges that change their protocol concurrently.
 	maxProtocolChanges = 2
-	// sealTimeout is how long a protocol switch waits for replicas that have not reached the seal,
-	// the last entry of the old protocol's log. After the timeout, those replicas are dropped and
+	// sealTimeout is how long a protocol switch waits for lagging replicas to reach the last entry
+	// of the old protocol's log (the seal). After the timeout, the lagging replicas are dropped and
 	// replaced.
 	sealTimeout = 3 * time.Second
-	// majoritySealTimeout is the longer timeout that replaces sealTimeout while only half of the
-	// replicas or fewer have reached the end of the old protocol's log.
+	// majoritySealTimeout replaces sealTimeout until a majority of the replicas has reached the end
+	// of the old protocol's log.
 	majoritySealTimeout = time.Minute
 )
 
-// next returns the protocol that a range is switching to. It returns 0 until a member reports that
-// it has reached the end of the old protocol's log.
+// next returns the protocol that a range is switching to. It returns 0 until one of the range's
+// replicas reports that it has reached the end of the old protocol's log.
 func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	for _, r := range r.of(d.Range) {
 		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica &&
@@ -56,8 +56,9 @@ func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	return 0
 }
 
-// Endings returns the ranges that should start a protocol switch now by sealing (ending) their
-// logs. It also records these ranges in p.Switching.
+// Endings returns the ranges that should now begin to switch their replication protocol. Each of
+// them must first end its current log with a final entry. Endings also records these ranges in
+// p.Switching.
 func (p *Pass) Endings() (list []Ending) {
 	if !p.Complete(p.now) {
 		return nil
@@ -122,10 +123,10 @@ func (p *Pass) absentReplica(d *base.RangeDescriptor) string {
 	return ""
 }
 
-// MayChangeProtocol returns an error if a set of ranges should not change their protocol now. The
-// argument records is the span of their catalogue records, and from is the protocol in their
-// current policy. It returns nil if a switch is already in progress, so that a user can always
-// reverse that switch.
+// MayChangeProtocol returns an error if a set of ranges should not change their replication
+// protocol now. The argument `records` is the span of their catalogue records, and `from` is the
+// protocol in their current policy. MayChangeProtocol returns nil if a switch is already in
+// progress, so that a user can always reverse that switch.
 func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err error) {
 	for d := range p.Catalogue.Ranges.In(records) {
 		if d.Protocol != from || p.reports.next(d) != 0 {
@@ -140,8 +141,8 @@ func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err err
 	return err
 }
 
-// ProtocolChanges returns the next step for each range that has sealed (ended) its log in order to
-// switch protocols.
+// ProtocolChanges returns the next step for each range that is switching its replication protocol
+// and has already ended its old log.
 func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
@@ -165,14 +166,14 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	return steps
 }
 
-// protocolSwitch decides the record with which a range continues under its new protocol. The record
-// lists only replicas that have reached the seal (the last entry of the old protocol's log), so
-// they have all data. The record's epoch is higher than every epoch and term that the replicas
-// report. If a reachable replica lags behind, the decision is to wait for it until the seal timeout
-// expires.
+// protocolSwitch computes the catalogue record that a range will have under its new protocol. The
+// record lists only replicas that have reached the last entry of the old protocol's log, so they
+// have all data. The record's configuration epoch is higher than every epoch and term that the
+// replicas report. If a reachable replica lags behind, protocolSwitch decides to wait for it, until
+// sealTimeout (or majoritySealTimeout) expires.
 func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d Decision) {
 	patient := waited < sealTimeout || waited < majoritySealTimeout && c.reached(to) <= len(c.Members)/2
-	if len(c.Orphans) > 0 { // a Raft configuration cannot hold orphaned replicas
+	if len(c.Orphans) > 0 { // Raft has no role for orphans (former chain members that kept their data)
 		return Decision{
 			Waits: c.Orphans[0].Node,
 			Reason: fmt.Sprintf(
@@ -191,8 +192,9 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {
 					if d := repairs.first(c); d.Reason != "" {
-						// Repair the chain first. The lagging replica needs a working chain to
-						// learn that the old log's last entry is committed.
+						// Repair the chain before waiting for the lagging replica. Only a working
+						// chain can tell that replica that the last entry of the old protocol's log
+						// is committed.
 						return d
 					}
 				}
@@ -258,12 +260,13 @@ func (c *Chain) reached(to base.Protocol) (n int) {
 	return n
 }
 
-// nextMembers returns the members of a range under its new protocol. The first list (there) holds
-// the reachable replicas, and the second list (away) the unreachable replicas. All of them have the
-// complete log of the old protocol.
+// nextMembers returns the members of a range under its new protocol. The argument `there` lists the
+// reachable replicas, and `away` lists the unreachable replicas. All of them have the complete log
+// of the old protocol.
 //
-// A chain gives the unreachable replicas the role `out`, so that they can rejoin later. Raft keeps
-// them as voters if they are a minority, and drops them otherwise.
+// If the new protocol is a chain, the unreachable replicas get the role RoleOut, so that they can
+// rejoin later. If it is Raft, they stay as voters if they are a minority, and are dropped
+// otherwise.
 func nextMembers(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	here, others := base.RoleVoter, base.RoleVoter
 	if to == base.ProtocolChain {

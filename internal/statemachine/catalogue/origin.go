@@ -13,11 +13,12 @@ import (
 // records of all keyspaces are adjacent.
 const tableOrigin = "origin/"
 
-// Origin records which restore filled a keyspace or topic. Gateways write these records.
+// Origin is a catalogue record that identifies the restore from which a keyspace or topic got its
+// data. Gateways write these records during a restore.
 //
-// The placement service does not read them, but it writes an Origin when it deletes a keyspace.
-// That record holds only the keyspace's ID and name. It is needed because event guards may still
-// refer to the deleted keyspace by ID.
+// The placement service never reads these records, but it writes one when it deletes a keyspace.
+// That record holds only the keyspace's ID and name. It is needed because event guards (conditions
+// on keys) may still refer to the deleted keyspace by ID.
 type Origin struct {
 	Keyspace base.KeyspaceID // 0 for a topic
 	Topic    base.TopicID    // 0 for a keyspace
@@ -69,24 +70,24 @@ func KeyspaceOriginsSpan() base.Span {
 const nameRefBit = 1 << 62
 
 // NameRef returns a placeholder ID that refers to a keyspace by name. A restore writes this ID into
-// an event guard if the guard's keyspace does not exist in the cluster yet. The result is stored on
-// disk, so this function must never change.
+// an event's guard (its condition on keys) if the keyspace that the guard reads does not exist in
+// the cluster yet. The result is stored on disk, so this function must never change.
 func NameRef(name string) base.KeyspaceID {
 	sum := sha256.Sum256([]byte(name))
 	return base.KeyspaceID(nameRefBit | binary.BigEndian.Uint64(sum[:])>>2)
 }
 
-// IsNameRef reports whether id is a result of NameRef.
+// IsNameRef reports whether id is a placeholder that refers to a keyspace by name; see NameRef.
 func IsNameRef(id base.KeyspaceID) bool { return id&nameRefBit != 0 }
 
 // Successors maps the ID of each deleted keyspace to the ID of its successor. The successor is the
-// existing keyspace that was restored, or is being restored, under the same name. origins must be
-// sorted by ID.
+// existing keyspace that was restored, or is being restored, under the same name. The caller must
+// sort origins by ID.
 //
-// There is a special case if the most recently deleted keyspace of a name was an unfinished
-// restore. The event guards that refer to that keyspace keep waiting for a replacement, so any
-// keyspace with that name counts as the successor. Until such a keyspace exists, the successor is
-// the placeholder NameRef(name).
+// A special case arises if a keyspace was deleted before its restore had finished, and is the most
+// recently deleted keyspace with its name. Event guards that refer to that keyspace keep waiting
+// for a replacement. Any keyspace with that name then counts as the successor, even one that was
+// not restored. Until such a keyspace exists, the successor is the placeholder NameRef(name).
 func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.KeyspaceID {
 	names := make(map[base.KeyspaceID]string, len(existing))
 	for i := range existing {
@@ -94,7 +95,8 @@ func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.
 	}
 	restored := make(map[string]base.KeyspaceID)
 	for i := range origins {
-		// A complete restore takes precedence over one that still has its interim name.
+		// If two restores have the same name, prefer the complete one. An unfinished restore is
+		// recognizable because its keyspace still has a temporary name.
 		o := &origins[i]
 		if name, exists := names[o.Keyspace]; exists && (name == o.Name || restored[o.Name] == 0) {
 			restored[o.Name] = o.Keyspace

@@ -8,14 +8,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// link is the replication state for a downstream neighbour: the successor in the write path, or a
-// syncing replica fed by the tail.
+// link is this replica's replication state for one downstream neighbour. The neighbour is either
+// the next replica in the chain, or a replica that is catching up (syncing) from the tail.
 type link struct {
 	to base.ReplicaDescriptor
 
-	// greeted is set once the neighbour has requested entries with a hello message. The fields end
-	// and from hold the last log entry and the commit index that the neighbour reported in that
-	// message.
+	// greeted is set once the neighbour has requested entries with a hello message. That message
+	// also supplies the next two fields: `end` is the neighbour's last log entry, and `from` is its
+	// commit index.
 	greeted bool
 	end     base.LogMark
 	from    uint64
@@ -26,15 +26,15 @@ type link struct {
 	inFlight int // bytes sent but not yet acknowledged
 	acked    uint64
 	commit   uint64 // the neighbour's commit index
-	lastSent body   // the body of the last message sent to it
+	lastSent body   // the body of the last message sent to the neighbour
 
-	invited      bool       // the neighbour was recently asked for a hello, or does not need to be asked
+	invited      bool       // no need to ask the neighbour for a hello message now, e.g. because it was just asked
 	probe        bool       // the next message must request a reply
-	ticks        int        // ticks since its last response or the last probe
-	waitingSince clock.Mono // since when a response has been outstanding; 0 if none is
+	ticks        int        // ticks since the neighbour's last response or the last probe
+	waitingSince clock.Mono // when the wait for the neighbour's response began; 0 if not waiting
 	stranded     bool       // the neighbour needs entries that this replica has already truncated
 
-	sending          bool // a snapshot is being sent to it
+	sending          bool // a snapshot is being sent to the neighbour
 	snapshotCooldown int  // ticks until another snapshot may be sent
 }
 
@@ -53,8 +53,8 @@ const probeTicks = 2
 
 func (l *link) syncs() bool { return l.to.Role == base.RoleSyncing }
 
-// greet resets a link after the neighbour has sent a hello message. The argument end is the last
-// entry of the neighbour's log, and from is the neighbour's commit index.
+// greet resets a link after the neighbour has requested entries with a hello message. The argument
+// `end` is the last entry of the neighbour's log, and `from` is the neighbour's commit index.
 func (l *link) greet(end base.LogMark, from uint64) {
 	was := *l
 	*l = link{
@@ -72,15 +72,15 @@ func (l *link) greet(end base.LogMark, from uint64) {
 }
 
 // begin determines the index from which to send the log to a neighbour, and reports whether sending
-// can proceed. Sending must wait until this replica's log is known to match the head's up to the
-// neighbour's commit index. If a syncing neighbour needs entries that were already truncated, it
-// gets a snapshot instead.
+// can proceed. Sending can start only when this replica knows that its own log matches the head's
+// log, at least up to the neighbour's commit index. A neighbour that is catching up gets a snapshot
+// instead if it needs entries that were already truncated.
 func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	p := &m.place
 	if l.begun && l.next >= m.log.before() {
 		return true
 	}
-	if l.begun { // the log was truncated past the position of a slow neighbour
+	if l.begun { // this replica has truncated entries that the slow neighbour has not been sent
 		*l = link{to: l.to, waitingSince: l.waitingSince}
 	}
 	if !l.greeted || !p.matched || p.verified < l.from {
@@ -88,7 +88,7 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	}
 	next := l.from
 	if l.end.Index <= p.verified && m.log.has(l.end) {
-		next = l.end.Index // the neighbour's log is a prefix of this log, so nothing is resent
+		next = l.end.Index // the neighbour's log is a prefix of this log, so resend nothing
 	}
 	if next < m.log.before() {
 		l.stranded = !l.syncs()
@@ -142,7 +142,8 @@ func (m *Machine) emptyAppend(l *link, content *body) replication.Outgoing {
 	return msg
 }
 
-// hasUpdate reports whether content must be sent to the neighbour even without new entries.
+// hasUpdate reports whether the message body `content` has progress information that the neighbour
+// lacks. If so, the body must be sent even if there are no new entries.
 func (l *link) hasUpdate(content *body) bool {
 	if l.syncs() {
 		return content.commit > l.lastSent.commit
@@ -150,10 +151,10 @@ func (l *link) hasUpdate(content *body) bool {
 	return content.saved > l.lastSent.saved || content.rounds != l.lastSent.rounds
 }
 
-// noteSent records that content was sent to the neighbour.
+// noteSent records that the message body `content` was sent to the neighbour.
 func (l *link) noteSent(content *body) {
-	// Keep the higher index. Machine.announce may already have queued a message with a higher
-	// index, to be sent after a save.
+	// Never lower lastSent.saved. Machine.announce may already have queued a message with a higher
+	// saved index, which is sent once the log write has completed.
 	saved := max(l.lastSent.saved, content.saved)
 	l.lastSent, l.probe = *content, false
 	l.lastSent.saved = saved
@@ -185,8 +186,8 @@ func (l *link) responseDue(commit uint64) bool {
 	switch {
 	case !l.begun:
 		return !l.greeted || l.stranded
-	// An acknowledgement is due even if all entries are committed, because the flow-control window
-	// may be full.
+	// Expect an acknowledgement of all sent entries, even if they are already committed. The
+	// flow-control window may be full, and only an acknowledgement frees it.
 	case l.acked < l.next:
 		return true
 	case l.syncs():
@@ -215,8 +216,8 @@ func (l *link) tick(now clock.Mono, commit uint64) bool {
 	return true
 }
 
-// snapshotSent records the result of a snapshot transfer. After a failure, the neighbour's next
-// hello starts a new transfer.
+// snapshotSent records the result of a snapshot transfer. After a failure, a new transfer starts
+// when the neighbour next requests entries with a hello message.
 func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	for i := range m.place.links {
 		if l := &m.place.links[i]; l.to.Replica == n.To && l.sending {
@@ -228,11 +229,11 @@ func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	}
 }
 
-// tick retransmits the messages that may have been lost: hellos (requests for entries), probes and
-// confirmation rounds.
+// tick retransmits the messages that may have been lost. These are hellos (requests for entries),
+// probes (requests for a reply), and the messages of a confirmation round.
 func (m *Machine) tick() {
 	p := &m.place
-	m.pending = m.pending || m.diskStalledSince() != 0 // so that the host publishes the disk stall
+	m.pending = m.pending || m.diskStalledSince() != 0 // force an update, so that the caller reports the disk stall
 	if !p.active || !p.saved {
 		return
 	}

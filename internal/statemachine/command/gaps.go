@@ -37,7 +37,7 @@ func (g *Gaps) End() base.Timestamp {
 	return (*g)[len(*g)-1].Before
 }
 
-// List returns the gaps. The receiver may be nil.
+// List returns the gaps in the range's history. The receiver may be nil.
 func (g *Gaps) List() Gaps {
 	if g == nil {
 		return nil
@@ -45,9 +45,9 @@ func (g *Gaps) List() Gaps {
 	return *g
 }
 
-// with returns the history gaps of a restored range: the backup's own gaps g, followed by the
-// newest gap, `last`, which the restore creates. It drops the gaps below the GC threshold, because
-// reads there are rejected anyway. It also drops the gaps that begin within the newest gap.
+// with returns the history gaps of a restored range. These are the gaps g from the backup, followed
+// by the gap `last`, which this restore creates. Two kinds of gap in g are omitted: gaps that begin
+// within `last`, and gaps below the GC threshold, where reads are rejected anyway.
 func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	all := Gaps{}
 	for _, gap := range g {

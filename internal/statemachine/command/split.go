@@ -72,8 +72,8 @@ func applySplit(a application, s *Split) (Result, error) {
 	return Result{Split: &right}, nil
 }
 
-// check returns an error if the split is not allowed on the range. The function fence has already
-// checked that the range contains the split key.
+// check returns an error if the split is not allowed on the range. It need not check that the range
+// contains the split key, because the function named fence has already done so.
 func (s *Split) check(r *base.RangeDescriptor) error {
 	switch {
 	case r.Keyspace == base.SystemKeyspace:
@@ -106,7 +106,7 @@ func (s *Split) check(r *base.RangeDescriptor) error {
 	return nil
 }
 
-// countLocks returns the number of key locks and event intent records in a span.
+// countLocks returns the number of locks that transactions hold in a span, on both keys and events.
 func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 	locks, err := mvcc.CountLocks(r, span)
 	if err != nil {
@@ -118,8 +118,8 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 
 // Inherit returns the initial state of the new range that a split creates; st is the state of the
 // original range. The new range inherits everything except the descriptor, the log position and the
-// lock count. As a result, the clock, the last timestamp and the GC threshold never go backwards
-// for a key. The reader r must contain the keys of both ranges.
+// lock count. A key that moves to the new range therefore never sees its range's clock, last
+// timestamp or GC threshold go backwards. The reader r must contain the keys of both ranges.
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark

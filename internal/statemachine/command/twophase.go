@@ -30,7 +30,8 @@ func encodePrewrite(w *twophase.Prewrite) (p parts) {
 	return p
 }
 
-// items appends event operations as one length-prefixed list for each partition.
+// items encodes event operations. It appends one length-prefixed list of operations for each
+// partition.
 func (p *parts) items(items []timeline.Item) {
 	for from := 0; from < len(items); {
 		to, id := from, items[from].Partition
@@ -43,7 +44,8 @@ func (p *parts) items(items []timeline.Item) {
 	}
 }
 
-// items decodes the event operations of every partition that remains in the command's write list.
+// items consumes the rest of the command's write list, in which each span names a partition. It
+// decodes and returns the event operations of those partitions.
 func (d *bodyDecoder) items() (items []timeline.Item) {
 	for len(d.writes) > 0 && !d.Failed() {
 		id := d.partition()
@@ -86,10 +88,10 @@ func prewriteGrows(body any) bool {
 const (
 	writePut = iota
 	writeDelete
-	writeTrace // requires TraceLevel
+	writeTrace // only records the request ID; requires feature level TraceLevel
 )
 
-// keyWrites appends writes of single keys. There must be at least one.
+// keyWrites encodes a list of single-key writes. The caller must pass at least one write.
 func (p *parts) keyWrites(writes []mvcc.Write) {
 	for i := range writes {
 		w := &writes[i]
@@ -105,7 +107,8 @@ func (p *parts) keyWrites(writes []mvcc.Write) {
 	}
 }
 
-// keyWrites decodes one write for each span that remains in the write list.
+// keyWrites consumes the rest of the command's write list, and decodes one key write for each span
+// in it.
 func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	if len(d.writes) == 0 {
 		d.Fail("the command must write at least one key, but its write list is empty")
@@ -256,7 +259,7 @@ func readResponses(d *codec.Reader) []twophase.Response {
 	return responses
 }
 
-// transactions returns the view of the range that the two-phase commit commands operate on.
+// transactions returns the parts of the range's state that the two-phase commit commands need.
 func (a application) transactions() *twophase.Range {
 	st := a.state
 	r := &twophase.Range{

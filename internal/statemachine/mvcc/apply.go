@@ -10,13 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Commit holds the parameters with which a transaction is applied.
+// Commit holds the parameters for applying a transaction, such as its commit timestamp.
 type Commit struct {
-	At          base.Timestamp  // the commit timestamp, higher than that of every version in the view
+	At          base.Timestamp  // the commit timestamp, higher than that of every stored version
 	GCThreshold base.Timestamp  // reads below this timestamp are rejected
 	Respond     bool            // a client is waiting for the result
-	Live        *int64          // if not nil, Apply adds the change in LiveBytes to *Live
-	Old         *int64          // if not nil, Apply adds the change in OldBytes to *Old
+	Live        *int64          // if not nil, Apply adds the size change of the keys' newest versions
+	Old         *int64          // if not nil, Apply adds the size change of superseded versions and tombstones
 	RequestLog  RangeRequestLog // recently applied request IDs, which speed up deduplication
 	// Touches lists the spans that the transaction may read or write. Apply checks these spans for
 	// locks. Touches is nil if the range has no locks.
@@ -33,12 +33,12 @@ type Commit struct {
 // attempt. Recomputing fails with Compacted if the result needs versions below the GC threshold.
 // Apply still returns the timestamp of the earlier attempt in that case.
 //
-// If c.Respond is false, Apply does not read ranges or previous values, because only a client needs
-// them. The result then contains only Succeeded.
+// If c.Respond is false, Apply skips range reads and does not fetch previous values, because only a
+// client needs them. The result then contains only Succeeded.
 //
 // An error of kind Invalid, NotFound, Locked, Compacted or FutureRevision rejects the transaction,
 // which then changes no key. Any other error is a storage failure or corruption, after which the
-// view must be discarded.
+// caller must discard v.
 func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -70,7 +70,7 @@ type applier struct {
 	Commit
 	view     storage.View
 	read     reader
-	wrote    bool    // this attempt, or the earlier attempt that it replays, wrote a key
+	wrote    bool    // the request wrote a key, in this attempt or in an earlier attempt that took effect
 	newest   newest  // cached newest version of the last key that deduplication examined
 	branches []bool  // the outcome of the compares of each nested transaction, in execution order
 	first    [1]bool // initial storage for branches; most transactions have no nested ones
@@ -85,9 +85,9 @@ func (c *Commit) applier(v storage.View) *applier {
 }
 
 // checkWritable rejects a transaction if another transaction has locked one of its keys, or if the
-// range is closed. Locks are checked first, because a lock may belong to another attempt of this
-// request that can still commit. The error for a closed range is final, so it must not be returned
-// in that case.
+// range is closed to writes. It checks locks first. A lock may belong to another attempt of this
+// same request, which can still commit. The error for a closed range would wrongly tell the client
+// that the request has definitely failed.
 func (a *applier) checkWritable() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil {
 		return err
@@ -178,9 +178,9 @@ func errNoKeyToKeep() error {
 	return fault.New(fault.NotFound, "a put cannot keep the current value or lease, because the key does not exist")
 }
 
-// CheckAt validates the read timestamp at. It returns fault.Compacted if the timestamp is below
-// gcThreshold, and fault.FutureRevision if it is greater than the parameter newest. A timestamp of
-// 0 requests the latest version and is always accepted.
+// CheckAt validates the read timestamp `at`. It returns fault.Compacted if the timestamp is below
+// gcThreshold, and fault.FutureRevision if it is above `newest`. A timestamp of 0 requests the
+// latest version and is always accepted.
 func CheckAt(at, gcThreshold, newest base.Timestamp) error {
 	switch {
 	case at == 0:
@@ -208,8 +208,9 @@ func (a *applier) holdAll(cs []Compare) (bool, error) {
 	return true, nil
 }
 
-// holds evaluates a compare. The function visit supplies the data. It must pass the visible version
-// of each key in the compare's span to its callback, and stop when the callback returns false.
+// holds evaluates a compare against the keys that the function `visit` supplies. visit must call
+// its callback with the visible version of each key in the compare's span, and stop when the
+// callback returns false.
 func (c *Compare) holds(visit func(func(*KeyValue) bool) error) (bool, error) {
 	any, ok := false, true
 	err := visit(func(kv *KeyValue) bool {
@@ -252,7 +253,7 @@ func (c *Compare) matches(kv *KeyValue) bool {
 	return false
 }
 
-// run executes the operations of the branches that the decide method has chosen.
+// run executes the operations of the transaction branches that a.decide has chosen.
 func (a *applier) run(txn *Txn, res *TxnResult) error {
 	res.Succeeded = a.branches[0]
 	a.branches = a.branches[1:]
@@ -331,9 +332,9 @@ func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err e
 	return a.read.get(key, a.At, value)
 }
 
-// write stores a version, except during the replay of an earlier attempt, which has already stored
-// it. The parameters live and old are the amounts by which the write changes LiveBytes and
-// OldBytes.
+// write stores an MVCC version. It stores nothing while recomputing the result of an earlier
+// attempt, because that attempt has already stored the version. The arguments `live` and `old` are
+// the amounts by which the write changes LiveBytes and OldBytes.
 func (a *applier) write(key, value []byte, live, old int) error {
 	a.wrote = true
 	if a.read.redo != 0 {

@@ -38,9 +38,9 @@ func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err erro
 		last := len(res.KVs) - 1
 		switch {
 		case live && kv.ModRevision != ts:
-			continue // an unchanged copy of the previous version, written only to record a request ID
+			continue // skip a copy of the previous version that was written only to record a request ID
 		case !live && last >= 0 && res.KVs[last].Version == 0:
-			res.KVs[last].ModRevision = ts // consecutive tombstones: report the oldest
+			res.KVs[last].ModRevision = ts // merge consecutive tombstones into one, with the oldest revision
 			continue
 		case !live:
 			kv.ModRevision = ts

@@ -3,12 +3,13 @@ package mvcc
 import "github.com/almanacdb/almanac/internal/core/base"
 
 // RequestLog remembers the request IDs that a set of ranges has applied recently. For most
-// requests, the log can confirm that no earlier attempt was applied, which avoids a search of the
-// MVCC versions. That search is slow on frequently written keys, because it reads every version
-// since the request was created. A publish request is logged as one request for each timeline.Part.
+// requests, the log can confirm that no earlier attempt was applied. Without the log, deduplication
+// must search the MVCC versions for the request ID. That search is slow on frequently written keys,
+// because it reads every version since the request was created. Each timeline.Part of a publish
+// request is logged as a separate request.
 type RequestLog struct {
 	current, previous requestSet
-	forgotten         base.Timestamp // the log has every request that was applied after this timestamp
+	forgotten         base.Timestamp // requests applied at or before this timestamp may have been evicted
 
 	// applier is reused to avoid an allocation per transaction. This is safe because the ranges
 	// that share the log apply one transaction at a time.
@@ -21,16 +22,17 @@ type requestSet struct {
 	last    base.Timestamp
 }
 
-// maxLoggedRequests is the maximum size of each of the two sets of a RequestLog. Together they take
-// about 1.5 MB.
+// maxLoggedRequests is the maximum number of request IDs in each of the two sets of a RequestLog.
+// The two sets together take about 1.5 MB.
 var maxLoggedRequests = 1 << 15 // tests lower it
 
-// Above returns the view of the log for one range. The view knows only about commands after the
-// timestamp `at`. The caller must use it to apply all of the range's commands after that timestamp.
+// Above returns a RangeRequestLog through which one range uses t. The result knows only about the
+// range's commands after the timestamp `at`. The caller must use the result for every such command
+// that it applies, so that t misses no request.
 func (t *RequestLog) Above(at base.Timestamp) RangeRequestLog { return RangeRequestLog{t, at} }
 
-// RangeRequestLog is the view of a RequestLog for one range. The zero value is valid, and treats
-// every request as possibly applied before.
+// RangeRequestLog gives one range access to a shared RequestLog. The zero value is valid, and
+// treats every request as possibly applied before.
 type RangeRequestLog struct {
 	all   *RequestLog
 	above base.Timestamp
@@ -55,8 +57,8 @@ func (r RangeRequestLog) first(id base.RequestID) bool {
 	return !young && !old && id.Since() > t.forgotten
 }
 
-// New records an attempt that is being applied, and reports whether it is certainly the first
-// attempt of its request.
+// New records that an attempt of the request id is being applied. It returns true if this is
+// certainly the first attempt of the request to be applied.
 func (r RangeRequestLog) New(id base.RequestID, at base.Timestamp) bool {
 	first := r.first(id)
 	r.add(id, at)

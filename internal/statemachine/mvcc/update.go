@@ -22,8 +22,8 @@ type Write struct {
 	Key    []byte
 	Value  []byte
 	Delete bool
-	// Trace makes the write leave the key unchanged and only record the request ID, so that other
-	// attempts of the request can see that it was executed (K10).
+	// If Trace is set, the write leaves the key's value unchanged and only records the request ID.
+	// Other attempts of the request can then see that it was already executed (K10).
 	Trace bool
 }
 
@@ -31,10 +31,12 @@ type Write struct {
 // attempt has already taken effect, ApplyUpdate returns the timestamp of that attempt.
 //
 // An error of kind Conflict, Compacted or FutureRevision rejects the update and all of its later
-// attempts. A later attempt cannot miss a conflict, because the conflicting version is kept until
-// the GC threshold passes the snapshot. An error of kind Locked means that a key is locked, and
-// NotFound means that the range is closed. Any other error is a storage failure or corruption,
-// after which the view must be discarded.
+// attempts. After a conflict, for example, a later attempt finds the same conflicting version. That
+// version is kept until the GC threshold passes the update's snapshot.
+//
+// An error of kind Locked means that a key is locked. NotFound means that the range is closed to
+// writes. Any other error is a storage failure or corruption, after which the caller must discard
+// v.
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -56,8 +58,8 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 }
 
 // alreadyApplied returns the timestamp at which an earlier attempt committed the update, or 0 if
-// none did. Checking one key is enough, because every write stores the request ID. That includes a
-// delete of a key that does not exist.
+// none did. It checks only one of the update's keys, because an update stores its request ID with
+// every key that it writes. Even a delete of a key that does not exist stores the ID.
 func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) {
 		return 0, nil
@@ -157,7 +159,7 @@ func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte
 			return nil, 0, fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
 		}
 		switch {
-		case at > upTo: // the seek finds an older version of this key, or the next key
+		case at > upTo: // this version is too new: seek to an older version of the key, or to the next key
 			r.buf = keys.AppendVersion(r.buf[:0], logical, upTo)
 			ok = it.SeekGE(r.buf)
 		case at > since:

@@ -68,7 +68,8 @@ func OnTopic(a Action, name string) Grant { return Grant{a, "", base.PointSpan([
 // OnKeyspace returns a grant on a keyspace as a whole.
 func OnKeyspace(a Action, name string) Grant { return Grant{Action: a, Keyspace: name} }
 
-// OnCluster returns a grant on the cluster, or on all topics.
+// OnCluster returns a grant that names no resource. Depending on the action, the grant applies to
+// the cluster or to all topics.
 func OnCluster(a Action) Grant { return Grant{Action: a} }
 
 // Permissions is the union of several grants. It is immutable.
@@ -112,7 +113,8 @@ func (r *Permissions) add(a Action, keyspace string, s base.Span) {
 	r.spans[a][keyspace] = append(r.spans[a][keyspace], s)
 }
 
-// empty reports whether the permissions allow nothing. Every grant implies either View or See.
+// empty reports whether the permissions allow nothing. Checking the actions View and See is enough,
+// because every grant implies one of them.
 func (r *Permissions) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
 
 // Allow reports whether the permissions cover the whole of the needed grant.

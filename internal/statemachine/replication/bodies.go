@@ -6,8 +6,8 @@ type Bodies struct{ chunk []byte }
 // bodiesChunk is the size of one allocation in bytes, enough for about twenty messages.
 const bodiesChunk = 512
 
-// Room returns an empty slice with capacity for n bytes. Append a body to it, and pass the result
-// to Keep.
+// Room returns an empty slice with capacity for n bytes. The caller appends an encoded message body
+// to the slice, and passes the result to Keep.
 func (e *Bodies) Room(n int) []byte {
 	if cap(e.chunk)-len(e.chunk) < n {
 		e.chunk = make([]byte, 0, max(n, bodiesChunk))

@@ -138,11 +138,12 @@ func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, er
 	return next, ok, nil
 }
 
-// After returns the configuration that results from a change. ok is false if the change is invalid
-// or stale and must be ignored. The result is deterministic, so all replicas agree.
+// After returns the configuration that results from a membership change. ok is false if the change
+// is invalid or stale and must be ignored. The result is deterministic, so all replicas agree.
 //
 // A valid change adds or removes one learner, enters a joint configuration, or leaves it. A joint
-// configuration can promote only learners, so that new voters already have the log.
+// configuration can add a voter only by promoting a learner, which ensures that the new voter
+// already has the log.
 func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	next = Configuration{Epoch: c.Epoch + 1, Members: x.Members}
 	switch {

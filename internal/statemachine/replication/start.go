@@ -27,8 +27,9 @@ type Start struct {
 	ElectionTicks int
 
 	// Lease returns the times of the read lease that the placement service has granted to this
-	// node. The result sent is when the node sent the heartbeat that obtained the lease, and until
-	// is when the lease expires. Both are 0 if the node has no lease that covers this range.
+	// node. The result `sent` is when the node sent the heartbeat that obtained the lease, and
+	// `until` is when the lease expires. Both are 0 if the node has no lease that covers this
+	// range.
 	Lease func() (sent, until clock.Mono)
 	// Steady detects whether the monotonic clock has paused. A pause invalidates a Raft leader
 	// lease, which is measured on that clock.
@@ -38,8 +39,8 @@ type Start struct {
 	// granted a vote lease (a promise not to help elect another leader) that it no longer
 	// remembers.
 	Restarted bool
-	// Started is the start time of the process. Any vote lease that the replica has forgotten was
-	// granted before this time.
+	// Started is the start time of the process. If the replica granted a vote lease and forgot it
+	// in a restart, it granted that lease before this time.
 	Started clock.Mono
 }
 
@@ -49,8 +50,8 @@ const Limit = uint64(1) << 62
 
 // CheckLog verifies that the persisted state is consistent with the log, which crash recovery
 // should guarantee (S4). If no hard state has been saved yet, CheckLog derives it from the start of
-// the log. An inconsistency is returned as an error of kind Corrupt that names protocol p. An error
-// from reading the log is returned unchanged.
+// the log. An inconsistency is returned as an error of kind Corrupt, whose message names the
+// protocol p. An error from reading the log is returned unchanged.
 func (s *Start) CheckLog(p base.Protocol) error {
 	first, last := s.Log.First(), s.Log.Last()
 	if first == 0 || last+1 < first || last >= Limit || s.HardState.Term >= Limit {
@@ -94,7 +95,7 @@ func (s *Start) Corrupt(p base.Protocol, format string, args ...any) error {
 // A failure to read the log is fatal (S6). The state machine panics if Entries returns an error, or
 // if Term returns an error for an index that is in bounds.
 type Log interface {
-	First() uint64 // the first index in the log: the truncated index + 1
+	First() uint64 // the index of the first entry, which follows the last truncated entry
 	Last() uint64  // the last index in the log; First − 1 if the log is empty
 	// Term returns the term of entry i, which lies in [First − 1, Last].
 	Term(i uint64) (uint64, error)

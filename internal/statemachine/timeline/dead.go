@@ -28,14 +28,14 @@ type DeadLetter struct {
 	Deliveries uint32
 	Failures   uint32
 	Reason     DeadReason
-	DiedMS     int64  // range clock when the event was dead-lettered
+	DiedMS     int64  // the range's replicated time when the event was dead-lettered
 	Error      string // error message of the last failure
 	Event      Event
 }
 
-// deadLetter writes a dead letter for an event. If the parameter listed is true, the event is in
-// the retry list, and deadLetter removes it from there. value is the encoded event, as stored in
-// the timeline.
+// deadLetter writes a dead letter for an event. The caller sets `listed` if the event is in the
+// retry list, and deadLetter then removes it from that list. The argument value is the encoded
+// event, as stored in the partition.
 func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
 	d := DeadLetter{
 		Number:     s.g.NextDead,
@@ -155,7 +155,8 @@ type DeadLetterOp struct {
 	Replay  []base.Position // events to put into the retry list, even if the group has settled them
 }
 
-// Len returns the number of outcomes: one for each of Numbers, followed by one for each of Replay.
+// Len returns the number of outcomes that the command produces: one for each element of l.Numbers,
+// followed by one for each element of l.Replay.
 func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 
 // ApplyDeadLetterOp applies l and returns an outcome for each item:
@@ -164,8 +165,8 @@ func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 //   - NotFound if there is no such dead letter or event;
 //   - Full if the retry list is at capacity.
 //
-// retrying lists the positions of the events with the outcome Retrying; it is nil if the group's
-// record did not change. Every error is fatal.
+// The result `retrying` lists the positions of the events with the outcome Retrying. It is nil if
+// the group's record did not change. Every error is fatal.
 func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
@@ -232,9 +233,9 @@ func (s *settler) replay(pos base.Position) (Outcome, error) {
 	return s.redrive(&e)
 }
 
-// redrive puts an event into the retry list. It adds no entry if the group will receive the event
-// anyway, for example after a reset of the group's cursor. A cancelled event is never delivered
-// again, so its outcome is Done.
+// redrive puts an event into the group's retry list, so that the event is delivered again. It adds
+// no entry if the group will receive the event anyway, for example after a reset of the group's
+// cursor. For a cancelled event, which is never delivered again, redrive only returns Done.
 func (s *settler) redrive(e *Event) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Done, nil

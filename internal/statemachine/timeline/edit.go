@@ -28,8 +28,8 @@ func (e *editor) open(id base.PartitionID) (err error) {
 	return err
 }
 
-// close writes the partition's meta record if it has changed, and a count checkpoint if one is
-// needed.
+// close writes the partition's meta record if it has changed. If enough events have been added,
+// close also writes a count checkpoint, which stores the partition's running totals.
 func (e *editor) close() error {
 	if e.meta == e.before {
 		return nil
@@ -43,9 +43,9 @@ func (e *editor) close() error {
 	return e.v.Set(e.p.metaKey(), e.value)
 }
 
-// add writes ev with the next sequence number and sets ev.Position. For a new event, which has no
-// handle yet, it also sets ev.Handle to that position. dueMS must not be below e.clockMS. The
-// caller must record the event's message ID for deduplication.
+// add writes ev with the next sequence number and sets ev.Position. For a new event, add also sets
+// ev.Handle, the event's permanent reference, to that position. dueMS must not be below e.clockMS.
+// The caller must record the event's message ID for deduplication.
 func (e *editor) add(dueMS int64, ev *Event) error {
 	ev.Position = base.Position{DueMS: dueMS, Seq: e.meta.NextSeq}
 	if ev.Handle == (base.Position{}) {
@@ -99,8 +99,8 @@ func (e *editor) sum(ev *Event, size int) Sum {
 	return s
 }
 
-// unindex deletes an event's entries in the index of moved events and in the index by ordering key.
-// The deduplication entry of its message ID remains.
+// unindex deletes an event's entries from two indexes: the index of rescheduled events, and the
+// index by ordering key. It keeps the deduplication entry of the event's message ID.
 func (e *editor) unindex(ev *Event) error {
 	if ev.Handle != ev.Position {
 		if err := e.v.Delete(e.p.movedKey(ev.Handle.Seq)); err != nil {

@@ -12,16 +12,17 @@ type Move struct {
 	Partition base.PartitionID
 	Event     Ref
 	DueMS     int64  // new due time in Unix milliseconds; 0 to use DelayMS
-	DelayMS   int64  // delay relative to the range clock; used if DueMS is 0
+	DelayMS   int64  // delay from the range's replicated current time; used if DueMS is 0
 	Payload   []byte // the new payload, if Replace is set
 	Replace   bool
-	// Marked is set if transactions may hold locks in the range, so that the command must check for
-	// locks. The field is not encoded in the command.
+	// Marked is set if transactions may hold locks in the range. ApplyMove then checks whether the
+	// event is locked. The field is not encoded in the command.
 	Marked bool
 }
 
-// ApplyMove reschedules an event and returns its new position. clock is the range clock after this
-// command has advanced it, and revision becomes the event's revision.
+// ApplyMove reschedules an event and returns its new position. The argument clock is the range's
+// replicated current time, as advanced by this command. The argument revision becomes the event's
+// revision.
 //
 // If the new due time or payload violates the topic's limits, the command is rejected with
 // fault.Invalid or fault.TooLarge. If a transaction has locked the event, the command is rejected
@@ -54,7 +55,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	if err := p.move(&ev, size, &moved); err != nil {
 		return Changed{}, fatal(err)
 	}
-	if was.DueMS <= p.clockMS { // it was due but its guard was undecided, so it may be blocking cursors
+	if was.DueMS <= p.clockMS { // the event was due and waiting for its guard, so group cursors may have stopped at it
 		if err := p.releaseGroups([]base.Position{was}); err != nil {
 			return Changed{}, fatal(err)
 		}
@@ -79,9 +80,9 @@ func (m *Move) apply(ev *Event) NewEvent {
 	return to
 }
 
-// alreadyApplied reports whether the event already has the requested due time and payload. In that
-// case the command may be the retry of a move whose response was lost, and it succeeds even though
-// the event has since fallen due.
+// alreadyApplied reports whether the event already has the requested due time and payload. If so,
+// the command may be a retry whose first attempt succeeded but lost its response. Such a retry must
+// succeed even if the event has since fallen due.
 func (m *Move) alreadyApplied(ev *Event) bool {
 	return m.DueMS == ev.Position.DueMS && (!m.Replace || bytes.Equal(m.Payload, ev.Payload))
 }

@@ -26,8 +26,8 @@ func (a *publisher) openQuota() error {
 }
 
 // growth returns the number of bytes that an event adds to the partition. If the event replaces a
-// pending event, the old event's size is subtracted. The parameter taken is the deduplication entry
-// of the event's message ID.
+// pending event, the old event's size is subtracted. The argument `taken` is the deduplication
+// entry of the event's message ID.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
 	if a.old || taken.replaced || taken.now.DueMS <= a.clockMS {
@@ -37,8 +37,8 @@ func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	return n - int64(len(value)), err
 }
 
-// reserve accounts for an event that has passed validation but is not written yet, so that the
-// following events are checked against the right quota usage.
+// reserve charges an event to the quota after it has passed validation but before it is written.
+// The quota checks of the following events then take this event into account.
 func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	a.quota.reserved += j.growth
 	if j.taken.freeMS != 0 {
@@ -61,9 +61,9 @@ func (a *publisher) overQuota(growth int64) *fault.Error {
 		WithRemedy("raise quota_bytes, set a retention, purge dead letters, or cancel events")
 }
 
-// Forecast is a dry run of a publish, which the leader makes before it proposes the command. Its
-// purpose is that duplicates and invalid events do not count against the topic's rate limit. A
-// Forecast does not see commands that have not been applied yet.
+// Forecast is a dry run of a publish, which the leader makes before it proposes the command. The
+// dry run finds duplicates and invalid events, so that the leader does not count them against the
+// topic's rate limit. A Forecast does not see commands that have not been applied yet.
 type Forecast struct{ a publisher }
 
 // readOnly is a storage view for dry runs. It discards all writes.
@@ -75,7 +75,8 @@ func (readOnly) Delete([]byte) error { return nil }
 
 func (readOnly) DeleteRange(_, _ []byte) error { return nil }
 
-// NewForecast returns the forecast for a batch. clock is the range's clock.
+// NewForecast prepares a dry run of publishing the batch b. The argument clock is the range's
+// replicated current time.
 func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, b *Batch) (*Forecast, error) {
 	f := &Forecast{publisher{editor: editor{v: readOnly{r}, policy: policy, clockMS: clock.Millis()}}}
 	err := f.a.open(b.Partition)
@@ -88,7 +89,8 @@ func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolic
 	return f, err
 }
 
-// Known reports whether an earlier attempt of the request has already published this Part.
+// Known reports whether an earlier attempt of the same publish request has already published the
+// events of `part`.
 func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	if part.Request != (base.RequestID{}) {
 		_, ok, err = f.a.v.Get(f.a.p.requestKey(part))
@@ -97,10 +99,11 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 }
 
 // Accepts predicts the number and total size of the events that the partition will accept. The
-// argument is either a single event or the events of an atomic Part.
+// argument is either a single event, or a set of events that is published atomically.
 //
-// An event counts as accepted even if its expect_last condition fails. The condition may refer to
-// an event whose publish is still in flight.
+// An event counts as accepted even if its expect_last condition fails in this dry run. The
+// condition may refer to an event whose publish is still in flight, and so may hold when the
+// command is applied.
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.evaluate(&events[i], true)
@@ -114,8 +117,8 @@ func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	return n, bytes, nil
 }
 
-// Pass records that events will be included in the command, so that later events with the same
-// message IDs are forecast as duplicates.
+// Pass tells the forecast that the given events will be included in the command. The forecast then
+// treats later events with the same message IDs as duplicates.
 func (f *Forecast) Pass(events []NewEvent) {
 	for i := range events {
 		if e := &events[i]; e.MessageID != "" {

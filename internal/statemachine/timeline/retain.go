@@ -10,11 +10,12 @@ import (
 
 // Retention deletes the oldest events of a partition with one range delete. It then raises the
 // retention floor, which is the position up to which all events are deleted. Normally, retention
-// stops before the first event that a group still needs. Hard retention (TopicPolicy.RetentionHard)
-// deletes such events too.
+// stops before the first event that a consumer group still needs. Hard retention
+// (TopicPolicy.RetentionHard) deletes such events too.
 //
-// The partition's totals stay exact without a scan of all deleted events. Count checkpoints supply
-// the totals up to the last checkpoint, and only the few events after that checkpoint are read.
+// The partition keeps exact totals of its events and bytes, so retention must know how much it
+// deletes. To avoid scanning all deleted events, retention uses count checkpoints, which store the
+// running totals at a position. Only the few events after the last usable checkpoint are read.
 
 // expiry describes which events of a partition exceed the topic's retention by age or by size.
 type expiry struct {
@@ -45,8 +46,9 @@ func deadBytes(groups []Group) (n uint64) {
 	return n
 }
 
-// covers reports whether the event at pos exceeds the retention by age or by size. The second
-// argument holds the totals of all earlier events, including deleted events.
+// covers reports whether the event at pos has expired, either by age or because the partition is
+// too large. The argument `before` holds the total count and size of all earlier events, including
+// deleted events.
 func (x *expiry) covers(pos base.Position, before Sum) bool {
 	return pos.DueMS <= x.beforeMS || before.Bytes-x.gone.Bytes < x.surplusBytes
 }
@@ -88,9 +90,10 @@ func (s *sweeper) retain(groups []Group) error {
 	return s.raiseFloor(at, total)
 }
 
-// skipByCheckpoints finds how far retention can delete events without reading them. It returns a
-// count checkpoint (a position and the totals up to it) at or before limit. It stops before events
-// that have index entries, because those entries must be deleted one by one.
+// skipByCheckpoints finds how far retention can delete events without reading them. It uses count
+// checkpoints, each of which stores a position and the total count and size of the events up to it.
+// The returned checkpoint lies at or before limit. The search stops before events that have index
+// entries, because those entries must be deleted one by one.
 func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
 	at, total = s.meta.Floor, s.meta.Gone
 	if limit.Compare(at) <= 0 {
@@ -117,9 +120,10 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 	return at, total, it.Error()
 }
 
-// skipByEvents finds further expired events by reading them one by one, starting after the given
-// position. It deletes their index entries, but not the events. It returns the position of the last
-// expired event, and the totals of all events up to that position.
+// skipByEvents finds expired events by reading them one by one, starting after the position `from`.
+// It deletes their index entries, and leaves the events for the caller to delete. It returns the
+// position of the last expired event, and the total count and size of all events up to that
+// position.
 func (s *sweeper) skipByEvents(
 	x *expiry, from base.Position, total Sum, limit base.Position,
 ) (base.Position, Sum, error) {
@@ -146,9 +150,9 @@ func (s *sweeper) skipByEvents(
 	return from, total, w.Close()
 }
 
-// raiseFloor deletes all events and count checkpoints up to the given position, and records that
-// position in meta.Floor. total holds the totals of all events up to that position, including
-// events deleted earlier.
+// raiseFloor deletes all events and count checkpoints (stored running totals) up to the position
+// `to`, and records that position in meta.Floor. The argument total is the count and size of all
+// events up to that position, including events deleted earlier.
 func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.checkpointKey} {
 		lower := append(bytes.Clone(key(s.meta.Floor)), 0)
@@ -164,8 +168,9 @@ func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 }
 
 // overtake applies hard retention, which deletes events even if a group still needs them. It
-// advances the group's cursor to at least the given position, so the group loses its unsettled
-// events up to there. An event survives only if its retry entry contains a copy of it.
+// advances the group's cursor to at least the position `to`, so the group loses its unsettled
+// events up to that position. The group can still receive such an event only if the event's retry
+// entry contains a copy of it.
 func (s *sweeper) overtake(g *Group, to base.Position) error {
 	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
 	if g.Retrying > 0 {
@@ -190,8 +195,8 @@ func (s *sweeper) overtake(g *Group, to base.Position) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// dropRetries deletes the retry entries with after < position ≤ upTo, and counts their events as
-// dropped.
+// dropRetries deletes the group's retry entries with positions in (after, upTo], and counts their
+// events as dropped.
 func (s *settler) dropRetries(after, upTo base.Position) error {
 	w, err := newPositions(s.v, s.p.id, s.p.groupPrefix(keys.FamilyRetry, s.g.Group), after, upTo)
 	if err != nil {
@@ -236,8 +241,8 @@ func (s *settler) skip(to base.Position) (err error) {
 	return s.events.err
 }
 
-// unneeded returns the position up to which all groups are finished with the partition's events, so
-// that retention may delete them.
+// unneeded returns the highest position up to which no consumer group needs the partition's events
+// any more. Retention may delete those events.
 func (p *partition) unneeded(
 	r storage.Reader, meta *Stats, groups []Group, clockMS int64,
 ) (last base.Position, err error) {
@@ -250,8 +255,8 @@ func (p *partition) unneeded(
 		if g.Retrying == 0 {
 			continue
 		}
-		// Start after meta.Floor. Retention has already deleted the events up to there, and any
-		// retry entries for those events contain their own copy.
+		// Skip the retry entries up to the retention floor, meta.Floor. Retention has already
+		// deleted those events, and their retry entries contain copies of them.
 		w, err := newPositions(r, p.id, p.groupPrefix(keys.FamilyRetry, g.Group), meta.Floor, last)
 		if err != nil {
 			return last, err

@@ -66,8 +66,8 @@ func ReadParts(r *codec.Reader) []Part {
 	return parts
 }
 
-// read returns the transaction record that an attempt has under the anchor key, or a zero Record if
-// there is none.
+// read returns the transaction record of a commit attempt, or a zero Record if there is none. The
+// record is stored under the anchor, the lowest key that the attempt writes in the range.
 func read(r storage.Reader, anchor []byte, of base.Attempt) (Record, error) {
 	value, ok, err := r.Get(recordKey(anchor, of))
 	if err != nil || !ok {

@@ -30,10 +30,10 @@ type Part struct{ First, Last []byte }
 // command.
 type Prewrite struct {
 	Attempt  base.Attempt
-	Primary  []byte         // key under which the primary stores its transaction record
+	Primary  []byte         // the key under which the primary range stores its transaction record
 	Snapshot base.Timestamp // the client's read timestamp; 0 if it read nothing
 	// Reads lists the keys in Writes that the transaction has also read. The coordinator validates
-	// the rest of the read set later, with a Check.
+	// the rest of the read set later, with a Check request.
 	Reads  []base.Span
 	Writes []mvcc.Write    // sorted by key
 	Items  []timeline.Item // sorted by partition
@@ -90,8 +90,8 @@ type Probe struct {
 	Anchor  []byte
 }
 
-// Sweep deletes the abort records of expired attempts. Those records exist only to reject delayed
-// prewrites, and a prewrite of an expired attempt is rejected anyway.
+// Sweep is the command that deletes the abort records of expired commit attempts. Those records
+// exist only to reject delayed prewrites, and a prewrite of an expired attempt is rejected anyway.
 type Sweep struct{}
 
 // Close makes a range reject new writes permanently. Ranges that are later split off from it are
@@ -129,5 +129,5 @@ type Response struct {
 	// NeverPrepared is set by the sender of a failed Prewrite, not by the range. It means that the
 	// prewrite has not taken effect, and that no copy of it is still in flight.
 	NeverPrepared bool
-	InUse         bool // after a Close: transactions still depend on the range
+	InUse         bool // set in the response to a Close if transactions still depend on the range
 }

@@ -77,7 +77,7 @@ type group struct {
 
 	entries      []base.Entry // the entries that any replica has applied, in log order
 	proposed     map[base.LogMark]string
-	acknowledged uint64 // the highest index acknowledged to its proposer
+	acknowledged uint64 // the highest log index whose write has been acknowledged
 	reads        int    // number of completed reads
 }
 
@@ -102,8 +102,9 @@ type peer struct {
 type pendingRead struct {
 	since    clock.Mono
 	minIndex uint64 // the read must see all entries up to this index
-	// lastIndex is the leader's last log index when the read arrived, for a read that uses Confirm.
-	// It is 0 for a read of the newest versions, which uses Reads.
+	// lastIndex is set for a read that is admitted through Machine.Confirm. It is the leader's last
+	// log index when the read arrived. It is 0 for a read of the newest versions, which is admitted
+	// through Machine.Reads instead.
 	lastIndex uint64
 }
 
@@ -263,7 +264,7 @@ func (g *group) send(list []replication.Outgoing, faults bool) {
 	for _, out := range list {
 		copies := 1
 		if r := g.rng.IntN(20); faults && r < 2 {
-			copies = 2 * r // drop or duplicate the message
+			copies = 2 * r // 0 copies drop the message, and 2 copies duplicate it
 		}
 		for range copies {
 			late := 1

@@ -112,7 +112,7 @@ func walk(t *rapid.T, it storage.Iterator, w contentMap, lower, upper []byte) {
 		k := genKey.Draw(t, "to")
 		ge, _ := slices.BinarySearch(ks, string(k))
 		if move == 4 && (string(k) < string(lower) || upper != nil && string(k) >= string(upper)) {
-			move = 2 // prefix seeks must stay inside the bounds
+			move = 2 // k is outside the bounds, which SeekPrefixGE does not allow, so use SeekGE
 		}
 		var ok bool
 		switch move {
