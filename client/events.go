@@ -120,8 +120,8 @@ type NewEvent struct {
 	// is not treated as a duplicate.
 	Replace bool
 	// ExpectLast provides optimistic concurrency control per ordering key. The event is published
-	// only if the last event with its OrderingKey has this sequence number. -1 means that the key
-	// must have no event. The topic must have a KeyIndex.
+	// only if the last event with the same OrderingKey has the sequence number *ExpectLast. The
+	// value -1 requires that no event has that key. The topic must have KeyIndex enabled.
 	ExpectLast *int64
 	// OnlyIf is the event's guard: a condition on keys that is evaluated when the event falls due.
 	// The event is delivered only if the condition is true. Until the evaluation, the event can be
@@ -329,14 +329,14 @@ var errPending = &Error{Reason: ReasonUnavailable}
 // pending reports whether the event has no result yet, or failed with a retryable error.
 func (p *Published) pending() bool { return p.Err != nil && idempotent.mayRetry(p.Err) }
 
-// open reports whether the event's outcome is still undecided. Each attempt resends all events, so
-// any retry may publish an undecided event, whichever event caused the retry.
+// open reports whether the event's outcome is still undecided. Every retry resends all events of
+// the request. An undecided event may therefore be published by a retry that another event caused.
 func (p *Published) open() bool {
 	return p.Err != nil && (p.Outcome == 0 || p.pending())
 }
 
-// markOpenUnknown sets e as the error of every event whose outcome is undecided. e has
-// ReasonUnknownOutcome.
+// markOpenUnknown sets e as the error of every event whose outcome is undecided. The caller must
+// pass an error whose reason is ReasonUnknownOutcome.
 func markOpenUnknown(results []Published, e *Error) {
 	for i := range results {
 		if results[i].open() {
@@ -419,7 +419,7 @@ func checkEvents(r *almanacv1.PublishRequest) *Error {
 
 // eventBytes estimates the size of an event in a request.
 func eventBytes(e *almanacv1.NewEvent) int {
-	const framing = 16 // bytes for tags, lengths and times; an overestimate for a header
+	const framing = 16 // protobuf overhead of an event in bytes; more than enough for a header too
 	n := framing + len(e.GetPayload()) + len(e.GetMessageId()) + len(e.GetOrderingKey())
 	for _, h := range e.GetHeaders() {
 		n += framing + len(h.GetName()) + len(h.GetValue())
@@ -456,8 +456,8 @@ func recordResults(results []Published, responses []*almanacv1.Published, check 
 		if to.pending() && (retryErr == nil || to.Err.Reason == ReasonUnknownOutcome) {
 			retryErr = to.Err
 		}
-		// The new error applies only to this attempt. An earlier attempt may still have published
-		// the event.
+		// Keep the outcome unknown if an earlier attempt may have published the event. The new
+		// error shows only that this attempt failed.
 		if before.ambiguous() && to.open() && !to.Err.final() {
 			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
 		}

@@ -40,7 +40,7 @@ type mux struct {
 	load     *readLoad     // the server's read statistics
 	wake     chan struct{} // signals the sender that frames are waiting
 	ended    chan struct{} // closed once err is set
-	flights  sync.Pool     // idle flights, for reuse
+	flights  sync.Pool     // unused flight structs (the state of one call), for reuse
 
 	mu       sync.Mutex
 	waiting  []*frame
@@ -64,7 +64,7 @@ type flight struct {
 	frame           uint64
 	receivedAtStart uint64        // value of mux.received when the call began
 	done            chan struct{} // signalled when reply or err is set
-	timer           *time.Timer   // for the deadline or the check interval; nil before its first use
+	timer           *time.Timer   // fires at the call's deadline or its next check; nil before its first use
 	reply           *almanacv1.StreamReply
 	err             *Error
 }
@@ -79,7 +79,7 @@ func (f *flight) alarm(d time.Duration) <-chan time.Time {
 	return f.timer.C
 }
 
-// release resets the flight and returns it to the pool.
+// release resets f, the state of a finished call, and returns it to the pool.
 func (m *mux) release(f *flight) {
 	if f.timer != nil {
 		f.timer.Stop()
@@ -110,7 +110,8 @@ func openMux(s *server) (*mux, *Error) {
 	return m, nil
 }
 
-// overdue is the value that remaining returns for a deadline that has passed.
+// overdue is the timeout that the function remaining returns if the deadline has passed. It is not
+// 0, because 0 means no deadline.
 const overdue = time.Nanosecond
 
 // remaining returns the time until a deadline, or 0 if there is no deadline. If the deadline has
@@ -192,7 +193,7 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	return reply, nil
 }
 
-// unresponsive reports whether the server has sent no reply to any call since the flight began.
+// unresponsive reports whether the server has sent no reply to any call since the call f began.
 func (m *mux) unresponsive(f *flight) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -272,7 +273,8 @@ func (m *mux) send(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		// Yield while the frame keeps growing, so that runnable callers can add their calls to it.
+		// Yield to other goroutines as long as the frame keeps growing, so that callers that are
+		// ready to run can add their calls to the frame before it is sent.
 		for was := int64(-1); was != m.load.frame.Load(); {
 			was = m.load.frame.Load()
 			runtime.Gosched()
@@ -296,7 +298,7 @@ func (m *mux) send(ctx context.Context) {
 				continue
 			}
 			if err := m.stream.SendMsg(f); err != nil {
-				if !errors.Is(err, io.EOF) { // after io.EOF, the receiver gets the real error
+				if !errors.Is(err, io.EOF) { // on io.EOF, the receiving goroutine gets the actual error
 					m.fail(fromStatus(err))
 				}
 				return
@@ -364,7 +366,7 @@ func (m *mux) fail(e *Error) {
 		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || rejected
 		c.lost = !c.notSent
 		if !rejected && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
-			c.Reason = ReasonUnavailable // the stream failed, not this particular call
+			c.Reason = ReasonUnavailable // the stream's error is not specific to this call
 		}
 		f.err = &c
 		f.done <- struct{}{}
@@ -458,7 +460,7 @@ func (framePool) Get(n int) *[]byte {
 // Put implements mem.BufferPool.
 func (p framePool) Put(*[]byte) {
 	if cap(p.f.bytes) > frameBytes {
-		return // too large to keep
+		return // the buffer is too large to keep in the pool
 	}
 	p.f.bytes, p.f.calls = p.f.bytes[:0], 0
 	frames.Put(p.f)

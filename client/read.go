@@ -54,8 +54,8 @@ func Local() ReadOption {
 type ReadSource uint64
 
 const (
-	// Auto is the default. With chain replication, it balances reads over the nodes that can serve
-	// reads without consulting the leader. It prefers nodes with low latency and load.
+	// Auto is the default. With chain replication, the client balances reads over the nodes that
+	// can serve them without consulting the leader. It prefers nodes with low latency and load.
 	Auto ReadSource = 0
 	// Leader selects the range's Raft leader or the head of its chain, according to the client's
 	// routing table.
@@ -89,7 +89,7 @@ type ReadInfo struct {
 	// Staleness is an upper bound on the staleness of the result, with a resolution of 1 ms. It is
 	// negative if the node cannot determine it.
 	Staleness time.Duration
-	Behind    uint32 // number of writes to the keys that the node knew of, but that the result omits
+	Behind    uint32 // number of writes to the keys that the node knew of but the result does not reflect
 	Epoch     uint64 // version of the range's replica configuration; 0 if the keys span several ranges
 }
 

@@ -2,7 +2,8 @@ package client
 
 import "fmt"
 
-// nodeMessageBytes is the size above which a node's gRPC server drops a message unread.
+// nodeMessageBytes is the size limit of a node's gRPC server. The server rejects a larger message
+// without reading it.
 const nodeMessageBytes = 32 << 20
 
 // explainTooLarge rewrites gRPC's error for an oversized request, so that it states the node's

@@ -77,7 +77,7 @@ func (c Compare) String() string {
 	return strings.TrimRight(keys+" "+what+" "+is+" "+operand, " ")
 }
 
-// word formats a key as a token of a script, and quotes it if necessary.
+// word formats a key for a transaction script of "almanac txn", and quotes the key if necessary.
 func word(key []byte) string {
 	text := string(key)
 	quoted := strconv.Quote(text)
@@ -132,7 +132,8 @@ func compareNumber(t almanacv1.Compare_Target, key []byte, r Relation, n int64) 
 // Op is an operation of a transaction.
 type Op struct{ p *almanacv1.Op }
 
-// OpRange reads a span in the state that the transaction sees. options.Read must be zero.
+// OpRange reads a span of keys as the transaction sees them. The caller must leave options.Read at
+// its zero value.
 func OpRange(span Span, options RangeOptions) Op {
 	return Op{&almanacv1.Op{Op: &almanacv1.Op_Range{Range: span.rangeRequest(options)}}}
 }

@@ -41,12 +41,12 @@ type Faults struct {
 	// Ack intercepts each ack. If it returns a result, the server reports that result and does not
 	// apply the ack.
 	Ack func(*almanacv1.Ack) *almanacv1.AckResult
-	// Notice returns a notice that is sent to each new subscriber.
+	// Notice returns an informational message that the server sends to each new subscriber.
 	Notice func() *almanacv1.Error
 	// Open may return an error to reject a subscription.
 	Open func(*almanacv1.SubscribeOpen) error
-	// Listed is called after each event of a list has been sent, and may return an error to break
-	// the stream.
+	// Listed is called after the server has sent each event of a listing. It may return an error to
+	// break the stream.
 	Listed func(*almanacv1.StoredEvent) error
 	// Leave is called when a subscriber half-closes its stream. The server ends the stream only
 	// after Leave returns.
@@ -78,7 +78,7 @@ type Server struct {
 	mu        sync.Mutex
 	cut       chan struct{} // closed to break all streams
 	frames    int           // number of KV frames received
-	calls     int           // number of calls in those frames
+	calls     int           // number of calls in the received KV frames
 	revision  uint64
 	spaces    map[string]keyspace
 	topics    map[string]*topic
@@ -180,7 +180,7 @@ func (s *Server) intercept(
 // Network is an in-memory network that maps addresses to servers.
 type Network map[string]*Server
 
-// DialOption makes a client connect through the network.
+// DialOption returns a gRPC option that makes a client connect to the in-memory servers in n.
 func (n Network) DialOption() grpc.DialOption {
 	return grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 		s := n[address]

@@ -20,7 +20,7 @@ type topic struct {
 	info    *almanacv1.Topic // copy-on-write, because responses share it
 	events  []*event         // sorted by position
 	ids     map[messageID]*event
-	open    []*event // events whose guards have not been evaluated
+	open    []*event // events whose guards (conditions on keys) have not been evaluated yet
 	next    uint64   // sequence of the next event
 	groups  map[string]*group
 	changed chan struct{} // closed and replaced when there may be an event to deliver

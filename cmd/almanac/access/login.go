@@ -23,7 +23,7 @@ or else from a prompt. Save the token in a file, and pass that file to other com
 		Example: "almanac login ann\nalmanac login ann --password-file password --ttl 8h",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if ttl != 0 && ttl < time.Second { // a login's expiry is in whole seconds
+			if ttl != 0 && ttl < time.Second { // a login token stores its expiry in whole seconds
 				return cli.Usage(errors.New("--ttl must be at least 1s"), "use a lifetime from 1s to 8h")
 			}
 			password, err := a.ReadPassword(cmd.Context(), file, "password for "+args[0])

@@ -96,9 +96,9 @@ almanac restore --abort`,
 	return cmd
 }
 
-// checkArgs validates the arguments. It rejects --abort in combination with FROM or a restore flag.
-// --abort discards all unfinished restores, and flags such as --keyspace or --dry-run would wrongly
-// suggest a smaller effect.
+// checkArgs validates the arguments. It rejects --abort in combination with the argument FROM or a
+// restore flag. The reason is that --abort always discards all unfinished restores, while a flag
+// such as --keyspace or --dry-run would suggest a smaller effect.
 func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
@@ -230,7 +230,7 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 			has, found := []string{}, false
 			for i := range m.Owners {
 				switch o := &m.Owners[i]; name(o) {
-				case "": // o is of the other kind (keyspace or topic)
+				case "": // o is a topic while a keyspace is wanted, or the reverse
 				case old:
 					found = true
 					add(o, renamed)
@@ -264,7 +264,8 @@ func rename(spec string, known func(string) bool) (old, renamed string) {
 	return spec[:at], spec[at+1:]
 }
 
-// results returns one output record for each target that was restored, or would be in a dry run.
+// results returns one output record for each restored target. In a dry run, the records describe
+// the targets that would be restored.
 func results(m *archive.Manifest, targets []target) []*cli.Record {
 	list := make([]*cli.Record, len(targets))
 	for i := range targets {

@@ -31,7 +31,7 @@ type restoreRun struct {
 	// confirmed is set by --yes.
 	confirmed bool
 
-	keyspaces map[uint64]*guardedKeyspace // indexed by the keyspace IDs that guards in the backup contain
+	keyspaces map[uint64]*guardedKeyspace // the keyspaces that event guards refer to, by their IDs in the backup
 
 	mu    sync.Mutex
 	meter interface {
@@ -144,7 +144,8 @@ func (w *restoreRun) load(caller context.Context) error {
 	if w.noThrottle {
 		slots = make(chan struct{}, maxConcurrency)
 	}
-	// Send the i-th chunk of every range in round i, which spreads the work over all nodes.
+	// Interleave the ranges: send the first chunk of every range, then the second chunk of every
+	// range, and so on. This spreads the work over all nodes.
 	for i, more := 0, true; more && ctx.Err() == nil; i++ {
 		more = false
 		for j := range w.targets {
@@ -199,8 +200,8 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 			t.kind(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
 			WithRemedy("restart the nodes with more --memory")
 	}
-	// Send the halves in order. A resumed restore checks only the last record of a request to
-	// decide whether the request was already loaded.
+	// Send the halves in order. A resumed restore assumes that a request was fully loaded if its
+	// last record is present, so earlier records must never be loaded after later ones.
 	for half := range slices.Chunk(list, (len(list)+1)/2) {
 		var part []byte
 		for _, r := range half {
@@ -242,7 +243,7 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 			return err
 		}
 		for _, g := range groups {
-			if !g.GetPolicy().GetPaused() { // the user resumed it after an earlier run
+			if !g.GetPolicy().GetPaused() { // the user has resumed the group since an earlier run of the restore
 				continue
 			}
 			known, err := w.client.Groups.Describe(ctx, t.Name, g.GetName())

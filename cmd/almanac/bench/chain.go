@@ -22,13 +22,13 @@ type chainFlags struct {
 	seed           uint64
 }
 
-// figure is one experiment of `almanac bench chain`. Each experiment reproduces a figure of the
-// CRAQ paper (chain replication with apportioned queries).
+// figure is one experiment of `almanac bench chain`. Each experiment reproduces a figure from the
+// paper on CRAQ (chain replication with apportioned queries).
 type figure struct {
 	name           string
 	members, sizes []int // default chain lengths and value sizes
 	measure        func(*chain, context.Context, int) ([]*point, error)
-	compare        func([]*point) []string // summarizes the results and compares them with the paper
+	compare        func([]*point) []string // summarizes the results and compares them with the CRAQ paper
 }
 
 var figures = []figure{
@@ -214,8 +214,8 @@ type point struct {
 	p50, p95, p99          float64 // latency in ms
 	at                     float64 // ms since the load began
 
-	// share is the write rate as a fraction of the chain's maximum. Only the experiments "mixed"
-	// and "split" set it.
+	// share is the write rate as a fraction of the chain's maximum write rate. Only the experiments
+	// "mixed" and "split" set it.
 	share float64
 	// writeGap and readGap are the longest intervals without a successful write and without a
 	// successful read, since the node was killed. Only the experiment "failure" sets them.

@@ -46,7 +46,7 @@ func Positional(cmd *cobra.Command) (names []string, required int) {
 // CheckArgs validates the positional arguments against the command's usage line.
 func CheckArgs(cmd *cobra.Command, args []string) error {
 	names, required := Positional(cmd)
-	// the last argument is variadic
+	// If the last parameter is variadic, validate its extra arguments separately.
 	if n := len(names); n > 0 && strings.HasSuffix(names[n-1], "...") && len(args) > n {
 		if slices.Contains(args[n:], "") {
 			return Usagef("argument %s must not be empty", strings.TrimSuffix(names[n-1], "..."))

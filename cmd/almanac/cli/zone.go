@@ -91,7 +91,7 @@ func zoneName(zone *time.Location) string {
 func NameOfZone(zone *time.Location) (string, error) {
 	name := zone.String()
 	if zone == time.Local {
-		link, _ := os.Readlink("/etc/localtime") // without a link the zone has no name
+		link, _ := os.Readlink("/etc/localtime") // if this is not a symlink, the local zone has no known name
 		_, name, _ = strings.Cut(link, "zoneinfo/")
 		if _, offset := time.Now().Zone(); name == "" && offset == 0 {
 			name = "UTC"

@@ -12,14 +12,14 @@ const (
 	// maxStderrBytes is how many bytes from the end of a command's stderr are kept as the error
 	// text of a nack.
 	maxStderrBytes = 512
-	// maxPipeBytes is more than a pipe can buffer. Any output beyond this amount after the command
-	// has exited must come from background processes.
+	// maxPipeBytes is more than a pipe can buffer. If more than this many bytes arrive after the
+	// command has exited, they must come from the command's background processes.
 	maxPipeBytes = 2 << 20
 )
 
-// commandOutput forwards one output stream of the --exec command through a pipe. If the command
-// wrote directly to the destination, a closed destination would make the command fail. Its event
-// would then be nacked although nothing is wrong with the event.
+// commandOutput forwards one output stream of the --exec command through a pipe. The pipe shields
+// the command from a closed destination. Without it, the command would fail on its next write, and
+// the event that it is processing would be nacked although nothing is wrong with that event.
 type commandOutput struct {
 	pipe      *os.File // the command writes here
 	forwarded chan struct{}
@@ -41,8 +41,8 @@ func forwardOutput(w io.Writer, exited <-chan struct{}) (*commandOutput, error) 
 	go func() {
 		o.forward(w, chunks, exited)
 		close(o.forwarded)
-		// Keep reading, because a background process of the command would die if its pipe were
-		// closed.
+		// Keep draining the pipe instead of closing it. The command may have left a background
+		// process, which would die if it wrote to a closed pipe.
 		for chunk := range chunks {
 			_, _ = w.Write(chunk)
 		}
@@ -56,9 +56,9 @@ func (o *commandOutput) wait() {
 	<-o.forwarded
 }
 
-// forward copies chunks to w until the channel is closed. After the command has exited, it waits at
-// most pipeTimeout in total for more output. Time spent writing to w does not count, so a slow
-// reader loses no output.
+// forward copies output from the channel chunks to w until that channel is closed. After the
+// command has exited, forward waits at most pipeTimeout in total for more output. The time spent
+// writing to w does not count toward that limit, so no output is lost if w is slow.
 func (o *commandOutput) forward(w io.Writer, chunks <-chan []byte, exited <-chan struct{}) {
 	for running := true; running; {
 		select {

@@ -19,8 +19,8 @@ const (
 	// busyPauseFactor is the ratio when the CPU is saturated.
 	idlePauseFactor = 0.4
 	busyPauseFactor = 100
-	// sentCost estimates the cost of reading, sending and storing records, as a multiple of the
-	// cost of only reading them.
+	// sentCost weights the work for records that the node also sends. Reading, sending and storing
+	// records is estimated to cost sentCost times as much as only reading them.
 	sentCost = 5
 	// minPause is the shortest pause that the throttle takes, because timers are imprecise below
 	// it. Shorter pauses accumulate until their sum reaches minPause.
@@ -39,8 +39,8 @@ func (p *throttle) delay(now clock.Mono) time.Duration {
 	return 0
 }
 
-// charge extends the pause in proportion to the work just done. spare is the number of idle CPU
-// cores.
+// charge extends the pause before the next backup read, in proportion to the work just done. The
+// argument spare is the number of idle CPU cores.
 func (p *throttle) charge(now clock.Mono, work time.Duration, spare float64) {
 	lack := max(0, 1-spare)
 	// The factor grows quadratically with the CPU shortage, so light load barely slows a backup.

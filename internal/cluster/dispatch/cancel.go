@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// MayHaveDelivered reports whether this Dispatcher may have delivered a due event to any group.
+// MayHaveDelivered reports whether this Dispatcher may have delivered the event at pos to any
+// group. The event must be due.
 func (d *Dispatcher) MayHaveDelivered(p base.PartitionID, pos base.Position) bool {
 	return pos.Compare(d.deliveredUpTo[p]) <= 0 ||
 		slices.ContainsFunc(d.partitions[p], func(l *partitionDispatcher) bool { return l.mayHaveDelivered(pos) })
@@ -23,8 +24,9 @@ func (l *partitionDispatcher) mayHaveDelivered(pos base.Position) bool {
 	return pos.Compare(l.last) <= 0 && (it == nil || it.delivered)
 }
 
-// saveDeliveredBound must be called before l discards its items. It records in the Dispatcher that
-// every event up to l.last may have been delivered, which keeps MayHaveDelivered conservative.
+// saveDeliveredBound must be called before l discards its in-memory records of events. It records
+// in the Dispatcher that every event up to l.last may have been delivered. MayHaveDelivered
+// therefore never wrongly returns false for those events.
 func (l *partitionDispatcher) saveDeliveredBound() {
 	if l.last.Compare(l.parent.deliveredUpTo[l.partition]) > 0 {
 		l.parent.deliveredUpTo[l.partition] = l.last
@@ -32,8 +34,8 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 	l.last = base.Position{}
 }
 
-// Cancelled is called after a cancel of due events has been applied. It stops tracking those events
-// for all groups.
+// Cancelled is called after a command has cancelled events that were already due. It stops tracking
+// those events for all groups.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil

@@ -14,10 +14,10 @@ type Phase uint8
 // The phases, in the order in which an oracle passes through them after an election.
 const (
 	Idle      Phase = iota // this node does not lead the system range
-	Anchoring              // collecting the voters' wall clocks to set oracle time
-	Starting               // waiting for the node to apply the first entry of its term
-	Waiting                // waiting for oracle time to pass the previous oracle's bound
-	Issuing                // issuing timestamps below the persisted bound
+	Anchoring              // collecting the voters' wall clocks to set the oracle's time
+	Starting               // waiting for the node to apply the first log entry of its Raft term
+	Waiting                // waiting until its time exceeds every timestamp that the previous oracle may have issued
+	Issuing                // issuing timestamps below the persisted upper bound
 )
 
 var phases = [...]string{"idle", "anchoring", "starting", "waiting", "issuing"}
@@ -50,18 +50,21 @@ type EventKind uint8
 
 // The event kinds. Each comment names the fields of Event that are set.
 const (
-	Anchored           EventKind = iota + 1 // oracle time was first set; Event.Voters is the number of clocks used
-	RoundFailed                             // no quorum responded; Event.Voters is the number of responses
-	WaitingForBound                         // oracle time must advance by Event.By to pass the previous oracle's bound
-	ContinuedFromBound                      // oracle time jumped to the previous oracle's bound; Event.By is the jump
+	// the oracle's time was first set; Event.Voters is the number of clocks used
+	Anchored EventKind = iota + 1
+	// no quorum responded to a clock poll; Event.Voters is the number of responses
+	RoundFailed
+	// the oracle's time must advance by Event.By to pass its predecessor's upper bound
+	WaitingForBound
+	ContinuedFromBound // the oracle's time jumped by Event.By to its predecessor's upper bound
 	// Serving means that the oracle has started to issue timestamps. Event.By is the time since the
-	// first entry of the term was applied.
+	// node applied the first log entry of its Raft term.
 	Serving
-	SteppedForward // oracle time was too far behind and jumped forward; Event.By is the jump
+	SteppedForward // the oracle's time lagged too far and jumped forward by Event.By
 	// HandedOver means that this node's wall clock is wrong, so Event.Node should take over
 	// leadership. Event.By is how far the clock is ahead of the median.
 	HandedOver
-	BoundRetried // a proposed upper bound was not applied in time; Event.By is the time waited
+	BoundRetried // a new upper bound on timestamps was not persisted within Event.By
 )
 
 var eventKinds = [...]string{
@@ -108,21 +111,22 @@ func (o *Oracle) emit(e Event) { o.events = append(o.events, e) }
 // Counters holds cumulative counts since New, across all terms.
 type Counters struct {
 	Issued       uint64        // timestamps issued
-	Rounds       uint64        // sampling rounds in which a quorum responded
-	RoundsFailed uint64        // sampling rounds without a quorum
-	Steps        uint64        // forward steps of oracle time
-	SteppedBy    time.Duration // total size of the forward steps
-	Continued    uint64        // failovers in which oracle time stepped to the previous bound
-	Transfers    uint64        // leadership transfers because this node's clock was wrong
-	BoundRetries uint64        // proposed bounds that were not applied in time
-	BoundStalls  uint64        // requests rejected because the oracle had reached its bound
+	Rounds       uint64        // polls of the voters' clocks in which a quorum responded
+	RoundsFailed uint64        // polls of the voters' clocks in which no quorum responded
+	Steps        uint64        // number of times that the oracle's time jumped forward
+	SteppedBy    time.Duration // total time by which the oracle's time jumped forward
+	Continued    uint64        // failovers in which the oracle's time jumped to its predecessor's upper bound
+	Transfers    uint64        // leadership transfers caused by a wrong clock on this node
+	BoundRetries uint64        // times that a new upper bound on timestamps was not persisted in time
+	BoundStalls  uint64        // requests rejected because the oracle had reached its upper bound on timestamps
 }
 
-// VoterClock describes a voter's wall clock, as of the last round in which the voter responded.
+// VoterClock describes a voter's wall clock, as of the last clock poll to which the voter
+// responded.
 type VoterClock struct {
 	Node    base.NodeID
-	Known   bool          // the voter responded in the last successful round
-	Ahead   time.Duration // offset from the median; negative if behind
+	Known   bool          // the voter responded to the last successful clock poll
+	Ahead   time.Duration // offset from the median of the voters' clocks; negative if behind
 	Outside bool          // the offset exceeds the maximum clock offset
 }
 
@@ -130,8 +134,8 @@ type VoterClock struct {
 type Status struct {
 	Phase   Phase
 	Term    uint64
-	TimeMS  int64         // oracle time as Unix milliseconds; 0 until it is first set in this term
-	Ahead   time.Duration // how far oracle time is ahead of the median; negative if behind
+	TimeMS  int64         // the oracle's time in Unix milliseconds; 0 until it is first set in this term
+	Ahead   time.Duration // how far the oracle's time is ahead of the voters' median clock; may be negative
 	Bound   base.Timestamp
 	Latest  base.Timestamp // see Oracle.Latest
 	Clocks  []VoterClock   // sorted by node ID

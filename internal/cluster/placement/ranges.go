@@ -16,8 +16,8 @@ import (
 )
 
 // A range's own log is the source of truth for its span and its replicas. The catalogue is updated
-// from the descriptors that leaders report. A catalogue record never overrides a replica's
-// descriptor that has higher epochs than the record (R1).
+// from the descriptors that leaders report. If a replica's descriptor has higher epochs (version
+// numbers) than the catalogue's record, the descriptor takes precedence (R1).
 
 // noteDescriptors remembers descriptors reported by range leaders, keeping the newest for each
 // range.
@@ -29,8 +29,8 @@ func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 	}
 }
 
-// follow updates the catalogue from the reported descriptors as far as possible, and then calls
-// done.
+// follow writes the range descriptors that leaders have reported into the catalogue, as far as
+// possible. It then calls the callback `done`.
 func (t *term) follow(done func(error)) {
 	for _, id := range slices.Sorted(maps.Keys(t.view.Reported)) {
 		d := t.view.Reported[id]
@@ -44,12 +44,13 @@ func (t *term) follow(done func(error)) {
 			ops = append(ops, remove(base.PointSpan(catalogue.RangeKey(was.Span))))
 		}
 		for _, is := range now {
-			is.Target = old[0].Target // reports lack the target replica count, which only the catalogue stores
+			is.Target = old[0].Target // only the catalogue stores the target replica count, so keep its value
 			key := catalogue.RangeKey(is.Span)
 			ops = slices.DeleteFunc(ops, func(op mvcc.Op) bool { return bytes.Equal(op.Span.Start, key) })
 			ops = append(ops, put(key, catalogue.RangeTable.Encode(is)))
 		}
-		if len(t.view.Catalogue.Over(d.Span)) == 0 { // the range was split from a range of a deleted topic
+		// the range belongs to a topic that was deleted after the range was split off
+		if len(t.view.Catalogue.Over(d.Span)) == 0 {
 			delete(t.view.Reported, id)
 			ops = []mvcc.Op{put(catalogue.DroppedKey(id), catalogue.RangeTable.Encode(d))}
 		}
@@ -76,9 +77,9 @@ const (
 )
 
 // split asks a range's leader to split the range at a key, and responds when the new range is
-// serving. A split with an unknown outcome is retried. Retrying is safe: the command contains the
-// range's epochs (version numbers), which a successful split changes, so the command cannot take
-// effect twice.
+// serving. If the outcome is unknown, the split is retried. A retry cannot split the range twice:
+// the command contains the range's version numbers (epochs), and a successful split changes those
+// numbers.
 func (t *term) split(r *request, req *wire.Split) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
@@ -88,8 +89,8 @@ func (t *term) split(r *request, req *wire.Split) error {
 	}
 	d := owners[0]
 	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
-	// A range that starts at the split key may be the result of an earlier attempt of this split.
-	// That is impossible if d is the first range of its topic or keyspace.
+	// If d already starts at the split key, an earlier attempt of this split may have created d.
+	// The exception is the first range of a topic or keyspace, which no split has created.
 	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
 	switch {
 	case d.Keyspace == base.SystemKeyspace:

@@ -75,8 +75,9 @@ func (p *Placement) later(do func(t *term)) {
 	p.submit(&request{serialized: true, done: func([]byte, error) {}, do: func(t *term, _ *request) { do(t) }})
 }
 
-// request passes a router's request to the matching handler. If request returns an error, the
-// caller must send it as the response. Otherwise the handler responds to r, possibly later.
+// request passes a request from a node's router to the matching handler. If this method returns an
+// error, the caller must send that error as the response. Otherwise the handler responds to r,
+// possibly later.
 func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	req := &wire.PlacementRequest{}
 	if err := req.Decode(body); err != nil {
@@ -148,8 +149,9 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	return nil
 }
 
-// problems returns the problems that the placement service cannot fix by itself. It omits the
-// fields that the requesting node's version cannot decode.
+// problems returns the problems that the placement service cannot fix by itself. If the requesting
+// node runs an older version, each problem contains only its text, because that node cannot decode
+// the other fields.
 func (t *term) problems(to base.NodeID) []wire.Problem {
 	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished())
 	if n := t.view.Catalogue.Node(to); n == nil || n.Level < command.NamesLevel {
@@ -188,9 +190,10 @@ func (t *term) createGroup(r *request, req *wire.CreateGroup) error {
 	return t.commit(r, &wire.PlacementReply{Group: &g}, putCounters(&c), put(key, catalogue.GroupTable.Encode(&g)))
 }
 
-// setGroup updates the record of a consumer group. Every change increments the policy version. This
-// keeps a delayed confirmation of an old version from undoing a newer change. The record of a
-// deleted group is removed once all partitions have dropped the group.
+// setGroup updates the record of a consumer group. Every change increments the version of the
+// group's policy. The version lets setGroup recognize a delayed request that confirms an older
+// policy, so that such a request cannot undo a newer change. The record of a deleted group is
+// removed once all partitions have dropped the group.
 func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	key := catalogue.GroupKey(g.Topic, g.Name)
 	now := t.view.Catalogue.Groups.Get(key)
@@ -213,12 +216,12 @@ func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	return t.commit(r, &wire.PlacementReply{Group: g}, put(key, catalogue.GroupTable.Encode(g)))
 }
 
-// register assigns a node ID to a new instance, and returns the same ID if the instance retries. A
-// founding node that has never registered takes over the record reserved for its address.
+// register assigns a node ID to a joining node, and returns the same ID if that node retries. A
+// founding node that has never registered takes over the record that was reserved for its address.
 //
-// The new instance may have the address of an existing node. If that node is still alive, the
-// registration is rejected. Otherwise that node is considered gone: the address is removed from its
-// record, and its replicas are replaced immediately.
+// The joining node may have the same address as an existing node. If the existing node is still
+// alive, register rejects the request. Otherwise the existing node is considered gone: its record
+// loses the address, and its replicas are replaced immediately.
 func (t *term) register(r *request, n base.NodeDescriptor) error {
 	if n.Peer == "" || n.Address == "" {
 		return fault.New(fault.Invalid, "cannot register a node without a peer address and a client address").

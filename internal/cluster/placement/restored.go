@@ -51,8 +51,8 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			named := *topic
 			named.Name = o.Name
 			ops = append(ops, put(catalogue.TopicKey(o.Name), catalogue.TopicTable.Encode(&named)))
-			// Remove groups that were created under the interim name. They have no cursors, and
-			// their IDs may collide with those of restored groups.
+			// Remove any consumer groups that were created while the topic had its temporary name.
+			// They have no cursors, and their IDs may collide with those of restored groups.
 			for early := range all.Groups.In(catalogue.GroupsSpan(topic.ID)) {
 				if !slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Name == early.Name }) {
 					ops = append(ops, remove(base.PointSpan(catalogue.GroupKey(topic.ID, early.Name))))
@@ -68,7 +68,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 				o.Name).WithRemedy("restore it again")
 		}
 	}
-	if len(ops) == 0 { // already renamed by an earlier attempt, or `default`, which keeps its name
+	if len(ops) == 0 { // an earlier attempt did the renaming, or only the keyspace `default` was restored
 		r.respond(&wire.PlacementReply{}, nil)
 		return nil
 	}

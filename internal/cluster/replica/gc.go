@@ -15,15 +15,17 @@ import (
 // read from this replica's store. It is not a replicated command. Each replica collects garbage
 // independently, up to a timestamp derived from its own applied state.
 type Collect struct {
-	// Descriptor is the range descriptor that the replica had published when the GC pass began. The
-	// replica rejects the step if it has published another descriptor since, which ends the pass.
-	// Every snapshot, split and protocol change publishes a new descriptor. After such a change,
-	// the store may again contain versions that the pass has already deleted.
+	// Descriptor is the range descriptor that the replica had published when the GC pass began. If
+	// the replica has published another descriptor since then, it rejects this Collect, which ends
+	// the pass. The replica publishes a new descriptor after every snapshot, split and protocol
+	// change. After any of those, the store may again contain versions that the pass has already
+	// deleted.
 	Descriptor *base.RangeDescriptor
 	Garbage    mvcc.Garbage
-	// Counted is set if the pass has measured the total size of the range's superseded versions.
-	// The replica keeps its own running total in State.Old. Missing is then the measured size minus
-	// that running total, in bytes, and the replica adds it to correct State.Old.
+	// Counted is set if this GC pass has measured the total size of the range's superseded
+	// versions. The replica keeps a running total of that size in State.Old. If Counted is set,
+	// Missing is the measured size minus the running total, in bytes. The replica adds Missing to
+	// State.Old to correct it.
 	Counted bool
 	Missing int64
 	Done    func(error) // called once, on the worker; it must not block
@@ -56,8 +58,8 @@ func (c *Collect) commit(r *Replica) error {
 	if c.Counted {
 		r.state.Old, r.state.OldEpoch = r.state.Old+c.Missing, r.state.Descriptor.SpanEpoch
 	}
-	// State.Old can be too low if the node previously ran a release that did not maintain it, so
-	// stop at zero.
+	// Do not let State.Old (the size of superseded versions) become negative. The stored value can
+	// be too low if the node previously ran a release that did not update it.
 	r.state.Old = max(0, r.state.Old-c.Garbage.Bytes)
 	batch := r.opts.Engine.NewBatch(false)
 	defer batch.Close()

@@ -49,7 +49,8 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 			r.id).OnRange(r.id))
 	default:
 		l.appendLazy()
-		// respondToHold checks later in this iteration whether the range has already drained.
+		// The range may already have no writes in flight. The worker checks that by calling
+		// respondToHold later in the current iteration of its loop.
 		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Duration)}
 		l.awaitingTimestamp = l.dropPrewrites(l.awaitingTimestamp)
 	}
@@ -97,10 +98,10 @@ func (l *leaderState) endHold(now clock.Mono) {
 
 // Release ends a backup's pause of a range (see Hold).
 //
-// A nonzero At field is the backup timestamp, and means that the node has taken its engine
-// snapshot. Release then succeeds only if the pause is still in effect and this replica confirms
-// its leadership. It also acts as a read at the backup timestamp, so all later writes get higher
-// timestamps.
+// If the field At is nonzero, the node has taken its storage engine snapshot, and At is the backup
+// timestamp. Release then succeeds only if the pause is still in effect and this replica confirms
+// its leadership. Release also counts as a read at the backup timestamp, so all later writes get
+// higher timestamps.
 type Release struct {
 	ReadIndex
 	Backup  uint64
@@ -134,8 +135,8 @@ func (r *Replica) bypassesHold(k command.Kind) bool {
 }
 
 // rejectPrewrite rejects p and returns true if p is a prewrite and the range is paused for a
-// backup. A prewrite must not wait for the pause to end. Its transaction may already hold locks in
-// other ranges, and the backup waits for those locks to be released.
+// backup. Making the prewrite wait could deadlock. Its transaction may already hold locks in other
+// ranges, and the backup waits for those locks to be released.
 func (l *leaderState) rejectPrewrite(p *Proposal) bool {
 	rejected := l.hold != nil && p.isPrewrite
 	if rejected {
@@ -146,8 +147,9 @@ func (l *leaderState) rejectPrewrite(p *Proposal) bool {
 	return rejected
 }
 
-// dropPrewrites rejects the prewrites in a list of writes if the range is paused for a backup. It
-// returns the remaining writes, which can safely wait.
+// dropPrewrites rejects the prewrites (the first phase of two-phase commit) in a list of writes if
+// the range is paused for a backup. It returns the remaining writes, which can safely wait for the
+// pause to end.
 func (l *leaderState) dropPrewrites(writes []*Proposal) []*Proposal {
 	return slices.DeleteFunc(writes, l.rejectPrewrite)
 }

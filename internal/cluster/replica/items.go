@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Item is anything that a worker delivers to a replica from its mailbox: a request, a response to
-// one of the replica's own requests, or a notification from the node. Reject completes a request
-// with an error.
+// Item is anything that is queued in a replica's mailbox: a request, a response to one of the
+// replica's own requests, or a notification from the node. The replica's worker goroutine delivers
+// the items. The method Reject completes a request with an error.
 type Item interface {
 	scheduler.Item
 	// Deadline returns when the caller stops waiting, or 0 if it waits indefinitely.
@@ -80,8 +80,9 @@ func (c Configure) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
 }
 
-// Fence asks a chain replica to stop participating in all chain configurations up to and including
-// the given epoch. Visible.Place shows when the replica has durably recorded the request.
+// Fence asks a chain replica to stop participating in every chain configuration whose epoch
+// (version) is at most the given epoch. The sender can check Visible.Place to see when the replica
+// has durably recorded the request.
 type Fence struct {
 	notice
 	Epoch uint64

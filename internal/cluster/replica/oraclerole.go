@@ -35,8 +35,9 @@ func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// ClockSample is the result of reading a voter's wall clock for the oracle (T2). The oracle assumes
-// that the clock was read at the moment when the sample arrives.
+// ClockSample is the wall clock time of one voter of the system range, as collected for the
+// timestamp oracle (T2). The oracle treats the sample as if the clock had been read at the moment
+// when the sample arrives.
 type ClockSample struct {
 	notice
 	Node        base.NodeID
@@ -65,7 +66,7 @@ type oracleRole struct {
 	status          *oracle.Status      // as of the last tick
 	waiting         []*TimestampRequest // waiting for the oracle to be ready or for leadership confirmation
 	bound           base.Timestamp      // the persisted upper bound on timestamps, as last passed to the oracle
-	epoch           uint64              // configuration epoch of the oracle's current set of voters
+	epoch           uint64              // version of the replica list from which the oracle took its voters
 	pendingTransfer *Transfer           // a leadership transfer that is waiting for the oracle to prepare
 }
 
@@ -93,7 +94,8 @@ func (w *oracleRole) tick(now clock.Mono) {
 	}
 }
 
-// publishStatus captures the oracle's status for Visible.
+// publishStatus saves the oracle's current status, which the replica publishes in its Visible
+// state.
 func (w *oracleRole) publishStatus(now clock.Mono) {
 	st := w.oracle.Status(now)
 	w.status = &st
@@ -152,8 +154,8 @@ func (w *oracleRole) step(now clock.Mono) {
 }
 
 // request issues timestamps immediately if this replica holds the leader lease. Otherwise it queues
-// the request until a quorum confirms leadership. The confirming round must begin after the request
-// arrived (T1).
+// the request until a quorum confirms leadership. Only a heartbeat round that begins after the
+// request arrived counts as confirmation (T1).
 func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {

@@ -10,15 +10,15 @@ import (
 // origins measures what share of a range's writes enters the cluster through each replica's node.
 // The placement service uses the shares to choose the head of a chain.
 type origins struct {
-	shares base.Shares // percentages for the last full minute
+	shares base.Shares // each node's percentage of the writes in the last full minute
 	counts [base.MaxChain]int
 	total  int
-	epoch  uint64 // configuration epoch of the replica list; counts[i] belongs to replica i
+	epoch  uint64 // version (ConfigEpoch) of the replica list whose indexes the field counts uses
 	since  clock.Mono
 }
 
-// minWritesPerMinute is the lowest write rate at which the shares are meaningful for choosing a
-// chain's head. Below this rate, all shares are reported as zero.
+// minWritesPerMinute is the lowest write rate at which each node's share of the writes is
+// meaningful for choosing a chain's head. Below this rate, all shares are reported as zero.
 const minWritesPerMinute = 60
 
 // count records a command that a client sent through the given node. It ignores internal commands,

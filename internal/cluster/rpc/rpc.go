@@ -180,9 +180,10 @@ func (p *Peers) Lost(n base.NodeID) {
 	}
 }
 
-// Unsent reports that the transport has dropped queued messages to a node. The calls among those
-// messages fail as definitely not sent. Other pending calls to the node stay pending, because they
-// may be about to be queued and may still be sent.
+// Unsent is called when the transport has dropped queued messages to a node. It fails the calls in
+// those messages, with an error that says that they were definitely not sent. It does not fail the
+// other pending calls to the node. Their messages may not have reached the queue yet, and may still
+// be sent.
 func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 	for i := range msgs {
 		if m := msgs[i].Call; m != nil {

@@ -14,9 +14,9 @@ import (
 )
 
 // Send asynchronously sends a snapshot of the range's current state, followed by the replication
-// message. It sends one file at a time and waits for each acknowledgement. The replica receives the
-// result as a replica.SnapshotSent. If there is no memory for another snapshot, Send returns false
-// and no SnapshotSent follows.
+// message in out. It sends one file at a time and waits for each acknowledgement. The sending
+// replica then receives the result as a replica.SnapshotSent. If there is no memory for another
+// snapshot, Send returns false and no SnapshotSent follows.
 func (s *Snapshots) Send(out replication.Outgoing) bool {
 	m := out.Message
 	if !s.opts.Memory.Take(sendingBytes) {
@@ -89,8 +89,8 @@ func (t *sending) send(file []byte, last bool) {
 	})
 }
 
-// finish ends the transfer. Unless it failed, finish sends the replication message that follows the
-// files.
+// finish ends the transfer. If all files were sent successfully, finish then sends the replication
+// message that belongs to the snapshot.
 func (t *sending) finish(err error) {
 	o := &t.snapshots.opts
 	defer o.Memory.Put(sendingBytes)
@@ -106,7 +106,7 @@ func (t *sending) finish(err error) {
 	t.snapshots.ended(&t.message, err)
 }
 
-// ended reports the result of a transfer to the replica.
+// ended reports the result of a transfer to the local replica that sent the snapshot.
 func (s *Snapshots) ended(m *replication.Message, err error) {
 	s.opts.Observe.SnapshotSent(observe.Snapshot{Range: m.Range, Index: m.Snapshot.Mark.Index, To: m.To, Err: err})
 	s.store.Respond(m.Range, replica.SnapshotSent{To: m.To, OK: err == nil})

@@ -45,8 +45,8 @@ type Store interface {
 	Respond(r base.RangeID, item replica.Item)
 	// DiskScarce returns an error if there is too little disk space to accept new data for a range.
 	DiskScarce(r base.RangeID) error
-	// Expect returns an error if this node cannot currently create the replica with the given ID
-	// from a snapshot whose state is st.
+	// Expect checks whether this node can currently create the replica with the given ID from a
+	// snapshot, and returns an error if not. The argument st is the range state in the snapshot.
 	Expect(st *command.State, id base.ReplicaID) error
 	// Begin creates the replica with the given ID from a fully received snapshot. If the replica
 	// cannot be created, Begin discards the snapshot's files.

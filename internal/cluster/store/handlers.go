@@ -184,8 +184,8 @@ func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.awaitFence(c.Range, m.Epoch, h.peers.Deadline(c), done)
 }
 
-// fencePollInterval is how often awaitFence checks whether a replica has durably stopped
-// participating in its chain.
+// fencePollInterval is how often awaitFence polls a replica. awaitFence waits until the replica has
+// durably recorded that it no longer takes part in its chain.
 const fencePollInterval = 2 * time.Millisecond
 
 func (h handlers) awaitFence(id base.RangeID, epoch uint64, until clock.Mono, done rpc.Done) {

@@ -72,9 +72,9 @@ func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 // therefore keeps fewer entries per log, aiming at about a million entries across all logs.
 func keepEntries(replicas int) uint64 { return uint64(min(max((1<<20)/(replicas+1), 128), 4096)) }
 
-// own returns this node's replica in a range descriptor. It fails if the replica belonged to an
-// earlier instance of this node, from before the node lost its data. That replica may have cast
-// votes and acknowledged entries that this instance does not remember.
+// own returns this node's replica in a range descriptor. It fails if the replica was assigned to
+// this node before the node lost its data, that is, to an earlier instance of the node. That
+// replica may have cast votes and acknowledged entries that the node no longer remembers.
 func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	r, ok := d.ReplicaOn(s.opts.Node)
 	if !ok {
@@ -107,8 +107,9 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 				"replica must start from a snapshot",
 			d.Range).OnRange(d.Range)
 	}
-	// Check that the protocol is supported before writing anything. Otherwise every restart would
-	// try to reopen the replica.
+	// Check that this node supports the range's replication protocol before writing anything.
+	// Otherwise the node would store a replica that it cannot run, and try to reopen it at every
+	// restart.
 	if _, err := s.opts.Machines.of(&d); err != nil {
 		return err
 	}
@@ -161,7 +162,8 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 
 // follow passes a chain's latest configuration from the placement service to this node's replica.
 // If the replica does not exist yet, follow requests a snapshot from the chain's tail instead. The
-// replica is then created from the snapshot, and gets its configuration from a later call.
+// node creates the replica when the snapshot arrives, and a later call of follow passes the
+// configuration to it.
 func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
 		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})

@@ -42,7 +42,8 @@ func (l *protocolSwitcher) Machine(st *command.State, hs replication.HardState) 
 	return l.machine(st, hs, false)
 }
 
-// machine creates a replica's replication protocol instance, as specified by its range descriptor.
+// machine creates the state machine of the replication protocol (Raft or chain) that the replica's
+// range descriptor specifies.
 func (l *protocolSwitcher) machine(
 	st *command.State, hs replication.HardState, restarted bool,
 ) (replica.Machine, error) {

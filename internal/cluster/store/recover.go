@@ -72,17 +72,19 @@ func firstState(log *logstore.Log) (*command.State, error) {
 	return st, nil
 }
 
-// leftovers holds the contents of the log store and the state store during recovery. Its methods
-// update the map in the states field until it holds exactly the replicas that must be reopened.
+// leftovers holds what recovery finds in the log store and the state store. Its methods add and
+// remove entries in the map `states`. In the end, that map holds exactly the replicas that must be
+// reopened.
 type leftovers struct {
 	log    *logstore.Store
 	engine engine.Engine
 	states map[base.RangeID]*command.State
 }
 
-// finishRemovals deletes the state of every replica that has a tombstone. It also deletes the
-// range's log, unless the log belongs to a newer replica of the range on this node. The initial
-// state that is stored with the log identifies the log's replica.
+// finishRemovals completes the removal of every replica that has a tombstone. It deletes the
+// replica's state. It also deletes the range's log, unless the log belongs to a newer replica of
+// the range on this node. To tell which replica a log belongs to, it reads the initial state record
+// that is stored with the log.
 func (l *leftovers) finishRemovals() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -110,10 +112,12 @@ func (l *leftovers) finishRemovals() error {
 	return nil
 }
 
-// addFirstStates adds the replicas that were created but never flushed to the state store. The only
-// state record of such a replica is the initial record in its log. If the replica has a tombstone,
-// addFirstStates deletes the log instead. It deletes no keys, because the replica's state is
-// already gone and other ranges may now own parts of its initial span.
+// addFirstStates adds the replicas that were created but never flushed to the state store. For such
+// a replica, the only state record is the initial record in its log.
+//
+// If the replica has a tombstone, addFirstStates deletes the log instead of adding the replica. It
+// deletes no keys from the state store: the replica's state is already gone, and other ranges may
+// now own parts of the replica's initial span.
 func (l *leftovers) addFirstStates() error {
 	for _, id := range l.log.Ranges() {
 		if l.states[id] != nil {
@@ -141,8 +145,9 @@ func (l *leftovers) addFirstStates() error {
 	return nil
 }
 
-// deleteLog deletes the log of a removed replica. Such a log can be left only by an earlier
-// release, which deleted a replica's state before its log and could crash in between.
+// deleteLog deletes the log of a removed replica. Only an earlier release can have left such a log
+// behind. That release deleted a replica's state before its log, and could crash between the two
+// steps.
 func (l *leftovers) deleteLog(r base.RangeID) error {
 	b := l.log.NewBatch()
 	b.DeleteRange(r)
@@ -173,8 +178,9 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 }
 
 // checkBothStores returns a Corrupt error if a replica is in the log store but not in the state
-// store, or the reverse. New replicas are exempt (S3). A crash may lose either the log or the state
-// of a range that was just split off, and replaying the split recreates the lost part.
+// store, or the reverse. New replicas are exempt (S3). After a split, a crash may lose either the
+// log or the state of the new range. That is harmless, because replaying the split recreates the
+// lost part.
 func (l *leftovers) checkBothStores() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {

@@ -41,7 +41,7 @@ type cachedEngine struct {
 // versionCache maps each key, without its version suffix, to the key's newest MVCC version. The map
 // is sharded by a hash of the key.
 type versionCache struct {
-	limit  int // maximum size of one generation of one shard, in bytes
+	limit  int // maximum bytes in each of a shard's two generations (young and old)
 	shards [16]shard
 }
 
@@ -53,7 +53,7 @@ type shard struct {
 	bytes      int // size of the young generation
 	young, old map[string]*cachedVersion
 
-	changes     uint64 // incremented by every change to the shard's keys, committed or not
+	changes     uint64 // counts all writes to the shard's keys, including uncommitted ones
 	openBatches int    // number of batches with uncommitted changes to the shard's keys
 }
 
@@ -187,8 +187,8 @@ func (s *shard) change(i uint64, touched *uint16) {
 	}
 }
 
-// invalidate is called when a batch deletes an MVCC version. It removes the key's cache entry. A
-// cached version that is newer than the deleted version stays in the cache.
+// invalidate is called when a batch deletes an MVCC version. It removes the key's cache entry,
+// unless the cached version is newer than the deleted one.
 func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	i := xxhash.Sum64(prefix) % uint64(len(h.shards))
 	s := &h.shards[i]
@@ -284,8 +284,8 @@ type cachedBatch struct {
 	touched uint16 // bit set of the shards that the batch has changed
 }
 
-// Head implements storage.VersionCache. It always returns the zero HeadTicket, which causes Learn
-// not to cache the result. Versions that are read through a batch are never cached.
+// Head implements storage.VersionCache. Versions that are read through a batch must not enter the
+// cache. Head therefore always returns the zero HeadTicket, which makes Learn discard the version.
 func (b *cachedBatch) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	suffix, value, _, ok = b.cache.Head(prefix)
 	return suffix, value, t, ok

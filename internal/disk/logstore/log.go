@@ -33,19 +33,22 @@ func (m *meta) truncate(mark base.LogMark) {
 	}
 }
 
-// Log is the handle of a range's log. Only one worker at a time may use a handle, but different
-// handles are independent. The changes of a batch become visible through the handle only when the
-// batch is published. The exception is truncation: truncated entries disappear as soon as the batch
-// is finalized.
+// Log gives access to the log of one range. Only one worker at a time may use a Log, but the Logs
+// of different ranges are independent.
+//
+// A batch of changes is first finalized and later published. Its changes become visible through the
+// Log only when the batch is published. The exception is truncation: truncated entries disappear as
+// soon as the batch is finalized.
 type Log struct {
 	s         *Store
 	r         base.RangeID
 	published meta
-	next      meta   // the metadata that the log will have once batch b is published
+	next      meta   // the log's metadata once the batch in the field b is published (visible)
 	b         *Batch // the latest unpublished batch that changes this log, or nil
 
-	// pendingTruncation is the truncation point of the latest finalized batch. It is zero again
-	// once that batch is published.
+	// pendingTruncation is the point up to which the latest finalized batch truncates the log. A
+	// truncation takes effect before the batch's other changes become visible. The field is reset
+	// to zero when those changes are published.
 	pendingTruncation base.LogMark
 }
 
@@ -76,7 +79,7 @@ func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.published.protocolEpoch 
 // Exists reports whether the store has any record of the range.
 func (l *Log) Exists() bool { return l.published.exists }
 
-// Initial returns the first state record of the range, if the log has one (S3).
+// Initial returns the state record with which the replica was created, if the log stores one (S3).
 func (l *Log) Initial() (record []byte, ok bool, err error) {
 	key := appendRecord(nil, l.r, recordInitial)
 	v, ok, err := l.s.e.Get(key)

@@ -11,7 +11,7 @@ import (
 // command that initializes the range's counter of live bytes. The scan may take seconds. If the
 // callback `more` returns false, CountLive stops and fails with Unavailable.
 func (s *Store) CountLive(r base.RangeID, more func() bool) (h command.Header, c *command.CountLive, err error) {
-	snap := s.e.NewSnapshot() // the keys must be consistent with the state record
+	snap := s.e.NewSnapshot() // read the keys and the range's state record from one snapshot
 	defer snap.Close()
 	st, err := StateIn(snap, r)
 	if err != nil {

@@ -23,7 +23,7 @@ type encrypted interface {
 	CommonName() string // the common name in the client's certificate
 }
 
-// requireUserCertificate allows TLS clients without a user certificate to reach only /healthz and
+// requireUserCertificate restricts TLS clients that have no user certificate to /healthz and
 // /readyz. The restriction applies only while access control is disabled. With access control
 // enabled, each request is authorized individually and may carry other credentials.
 func (s *Server) requireUserCertificate(next http.Handler) http.Handler {

@@ -10,7 +10,8 @@ import (
 )
 
 // maxTrackedGroups is the maximum number of consumer groups for which a node keeps the last hour of
-// statistics. A group that has been idle for an hour is dropped, which makes room for a new group.
+// statistics. The node drops the statistics of a group that has been idle for an hour, which makes
+// room for a new group.
 const maxTrackedGroups = 180
 
 // minutesPerHour is the number of data points kept for each consumer group, one per minute.

@@ -116,8 +116,8 @@ func laggingReasons(ctx context.Context, m Member) []string {
 }
 
 // leaderlessReasons returns messages that list the ranges without a known leader. It considers only
-// ranges with a replica on this node. A leaderless system range is detected in any case, because
-// checkOracle then fails: the system range's leader runs the timestamp oracle.
+// ranges with a replica on this node. If this node has no replica of the system range, checkOracle
+// still detects a missing leader there, because that leader runs the timestamp oracle.
 func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 	var others []string
 	for _, v := range replicas {

@@ -65,8 +65,8 @@ func (m *metric) draw(c chart, labels ...string) *metric {
 	return m
 }
 
-// These are the metric definitions. Users choose the label values only of the consumer group
-// metrics. Options.Groups limits the cardinality of those metrics.
+// These are the metric definitions. Only the consumer group metrics have label values that users
+// choose. Options.Groups limits the cardinality of those metrics.
 var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
 		"Always 1. The label `version` holds the node's version of Almanac.")

@@ -103,7 +103,7 @@ type txnProber struct {
 	ctx    context.Context
 	nodes  []wire.NodeReport
 	queued []twophase.Probe
-	known  map[string]wire.Part // indexed by probeKey; Part.Range is 0 if no range responded
+	known  map[string]wire.Part // results by probeKey; Part.Range is 0 if no range responded
 }
 
 func probeKey(of base.Attempt, anchor []byte) string { return fmt.Sprintf("%x %s", of.Random, anchor) }

@@ -21,8 +21,8 @@ import (
 )
 
 // authServer implements etcd's Auth service. It operates on the same users and roles as Almanac's
-// Access service. etcd's model can express a grant only if the grant belongs to a role and covers
-// keys of one keyspace. authServer neither shows nor changes other grants, such as grants given
+// Access service. etcd can express only those grants (permissions) that belong to a role and cover
+// keys of one keyspace. authServer neither shows nor changes other grants, such as those given
 // directly to a user.
 type authServer struct {
 	*Server
@@ -56,9 +56,10 @@ func (s *authServer) change(
 	pending, err := s.access.ChangeAccess(ctx, f)
 	switch kind := fault.KindOf(err); {
 	case kind == fault.PermissionDenied || kind == fault.TooLarge:
-		// StatusOf would report etcd's "permission denied" or "request is too large", which would
-		// be misleading. The request itself is permitted and small enough; only the resulting state
-		// is unacceptable. So keep the original message.
+		// Do not convert these errors with StatusOf. It would report etcd's "permission denied" or
+		// "request is too large", which would be misleading here. The request itself is permitted
+		// and small enough, but the users and roles that would result from it are not acceptable.
+		// Return the original message instead.
 		return nil, status.Error(codes.FailedPrecondition, messageWithRemedy(fault.As(err)))
 	case err != nil:
 		return nil, StatusOf(ctx, err)
@@ -97,8 +98,8 @@ func (s *authServer) changeRole(
 	}
 	span := userSpan(key, rangeEnd)
 	if bytes.Equal(key, firstKey) && len(rangeEnd) > 0 {
-		// Almanac writes "from the first key" as an empty start. The meaning is the same, because
-		// no key is empty.
+		// Almanac represents "from the first key" as an empty start key, while etcd uses the key
+		// "\x00". Both cover the same keys, because no key is empty.
 		span.Start = nil
 	}
 	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {

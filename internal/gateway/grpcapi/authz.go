@@ -336,15 +336,15 @@ func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, n
 // Otherwise it returns nil.
 func (s *clusterServer) visibleKey(ctx context.Context, keyspace string, bound []byte) []byte {
 	if keyspace == "" || len(bound) == 0 || s.authorizer.May(ctx, onKey(rbac.Read, keyspace, bound)) {
-		return bound // the bounds of a topic's range are partition numbers, which are not secret
+		return bound // no keyspace means a topic, whose range bounds are only partition numbers
 	}
 	return nil
 }
 
 // visibleRoutes returns the routes that the caller is allowed to see. The boundaries of a range are
-// user keys, so they may be confidential. If the caller may not read a boundary, the route is
-// narrowed to the keys that the caller may read or write. For keys without a route, the client
-// calls an arbitrary node, which takes longer.
+// user keys, so they may be confidential. If the caller may not read a boundary, visibleRoutes
+// narrows the route to the keys that the caller may read or write. A client can still reach keys
+// that have no route: it calls an arbitrary node, which is slower.
 func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
 	c, err := s.authorizer.Caller(ctx)
 	if err != nil {
@@ -378,9 +378,9 @@ func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *alm
 	}
 	whole := base.Span{Start: r.Start, End: r.End}
 	part, ok := c.Part(rbac.OnKeys(rbac.Read, r.Keyspace, whole))
-	// Add the part of the range that the caller may write. Each end of that part comes either from
-	// a grant or from a range boundary. Skip the part if it would reveal a boundary that the caller
-	// may not read.
+	// Extend the route by the keys in the range that the caller may write. Those keys form a span,
+	// and each end of that span is either the end of a grant or a boundary of the range. Skip the
+	// span if it would reveal a range boundary that the caller may not read.
 	written, also := c.Part(rbac.OnKeys(rbac.Write, r.Keyspace, whole))
 	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) &&
 		!(endHidden && bytes.Equal(written.End, r.End)) {

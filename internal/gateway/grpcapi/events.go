@@ -119,8 +119,8 @@ func dedupWindow(ms *int64) *int64 {
 		return ms
 	}
 	if *ms < 0 {
-		// Keep a negative window invalid, but make sure that it differs from base.WhilePending
-		// (-1).
+		// A negative window must fail validation later. Subtract 1, so that an input of -1 is not
+		// mistaken for base.WhilePending, which is also -1.
 		return new(*ms - 1)
 	}
 	return new(int64(base.WhilePending))

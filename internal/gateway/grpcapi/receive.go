@@ -150,8 +150,9 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 			return receiveResponse(batch, member.Group().ID), nil
 		}
 		member.Close()
-		// NotFound from a pooled subscription means that its topic or group was deleted after the
-		// last call. In that case, retry with a new subscription. Return any other error.
+		// If a subscription from the pool fails with NotFound, its topic or group has been deleted
+		// since the previous call. Retry with a new subscription in that case. Return all other
+		// errors.
 		if fresh || fault.KindOf(err) != fault.NotFound {
 			return nil, err
 		}

@@ -138,15 +138,16 @@ func parseInstant(v string) (ms int64, err error) {
 	return t.UnixMilli(), err
 }
 
-// A Unix time between these bounds was probably given in seconds by mistake. Read as seconds, the
-// bounds are in the years 2001 and 5138. Read as milliseconds, they are in 1970 and 1973.
+// A Unix time between these bounds was probably given in seconds instead of milliseconds. As
+// seconds, the bounds are in the years 2001 and 5138, which is plausible. As milliseconds, they are
+// in 1970 and 1973.
 const (
 	minEpochSeconds = 1e9
 	maxEpochSeconds = 1e11
 )
 
-// checkMillis rejects a Unix time in milliseconds that is so small that the client must have meant
-// seconds. The last argument is the lowest value to reject; smaller values are accepted.
+// checkMillis detects a Unix time that the client gave in seconds instead of milliseconds. It
+// returns an error if ms is at least `lowest` and below maxEpochSeconds.
 func checkMillis(parameter string, ms, lowest int64) error {
 	if ms < lowest || ms >= maxEpochSeconds {
 		return nil

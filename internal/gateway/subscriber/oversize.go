@@ -26,7 +26,7 @@ import (
 // connection.
 type SizeLimit struct {
 	bytes    int  // message size that the client is known to accept
-	declared bool // the field bytes holds a limit that the client declared
+	declared bool // the client declared its limit, and the field bytes holds that limit
 	// rejectsLarge is set once the client has closed a stream on this connection after receiving a
 	// message above gRPC's default limit.
 	rejectsLarge *atomic.Bool

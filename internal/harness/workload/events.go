@@ -31,7 +31,8 @@ type Events struct {
 	Groups      int    // consumer groups, each receiving all events; 0 means 1
 	Members     int    // members per group; 0 means 1
 	NackPercent int    // percentage of events that are nacked on every delivery
-	// Held is the number of events that the first member of each group acks late, after HoldTime.
+	// Held is a number of events whose acks are delayed. The first member of each group acks that
+	// many events only after HoldTime.
 	Held      int
 	Keys      int          // number of ordering keys, assigned round-robin; 0 means none
 	Ordered   bool         // put the groups in ordered mode
@@ -43,9 +44,9 @@ type Events struct {
 // AtOnce is a due-time function for Publish that makes every event due immediately.
 func AtOnce(int64) time.Time { return time.Time{} }
 
-// Publish returns a function for Load.Request that publishes numbered events. Its argument is a
-// function that returns the due time of the nth event. The zero time means that the event is due
-// immediately.
+// Publish returns a function for Load.Request that publishes numbered events. The callback due
+// receives an event's number and returns that event's due time. If the callback returns the zero
+// time, the event is due immediately.
 func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 	return func(i int) Request {
 		c := e.Publishers[i%len(e.Publishers)]

@@ -12,14 +12,15 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Handle measures transactional event processing. It first publishes events. The load's clients
-// then join one consumer group and process l.Count events in batches, one transaction per batch.
-// For every event, the transaction writes a key, publishes a follow-up event and acks the original
-// event. Latency is the time to receive one batch and commit its transaction.
+// Handle measures transactional event processing. It first publishes events. The clients of the
+// load l then join one consumer group, and process l.Count events in batches, with one transaction
+// per batch. For every event, the transaction writes a key, publishes a follow-up event and acks
+// the original event. The reported latency is the time to receive one batch and commit its
+// transaction.
 func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Writer) (Tally, error) {
 	fmt.Fprintln(w, "publishing the events")
-	// Publish extra events, because members that have finished still hold prefetched events, which
-	// the other members cannot receive.
+	// Publish more events than needed. A group member that has finished still holds the events that
+	// it prefetched, and the other members cannot receive those events.
 	first := Load{
 		Clients: 16, Batch: 1000, Count: l.Count + int64(3*l.Clients*l.Batch), Seed: l.Seed, Request: e.Publish(AtOnce),
 	}

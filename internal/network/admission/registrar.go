@@ -24,18 +24,18 @@ type Registrar struct {
 	Status func(context.Context, error) error
 	// Unary, if set, is called around the handlers of unary methods.
 	Unary grpc.UnaryServerInterceptor
-	// Waits, if set, ends calls and streams that wait too long for their client. It requires that
-	// the gRPC server was created with the option that the function Codec returns.
+	// Waits, if set, cancels calls and streams that wait too long for their client. To use it,
+	// create the gRPC server with the server option that the function Codec returns.
 	Waits *Waits
 
 	mu      sync.Mutex
 	streams map[any]int // number of open streams by connection; the key is the connection's address value
 }
 
-// RegisterService implements grpc.ServiceRegistrar. It registers unary methods as streams with one
-// message in each direction, which makes no difference to clients. This is necessary to account for
-// the memory of both messages. For an ordinary unary method, gRPC receives the request before the
-// handler runs, and sends the response after the handler has returned.
+// RegisterService implements grpc.ServiceRegistrar. It registers each unary method as a stream with
+// one message in each direction, which makes no difference to clients. Only a stream handler can
+// account for the memory of both messages. For an ordinary unary method, gRPC receives the request
+// before the handler runs, and sends the response after the handler has returned.
 func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	wrapped := *d
 	wrapped.Methods = nil
@@ -107,8 +107,8 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 }
 
 // countStream adds a new stream to its connection's count. One connection may use at most a quarter
-// of the memory for streams; above that limit, countStream returns a Busy error. On success, the
-// caller must call the returned function when the stream ends.
+// of the memory that is set aside for streams. Above that limit, countStream returns a Busy error.
+// On success, the caller must call the returned function when the stream ends.
 func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || r.MemoryLimiter.Streams == nil {

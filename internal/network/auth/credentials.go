@@ -22,8 +22,9 @@ type credentials struct {
 	cached     atomic.Pointer[cachedAuth]
 }
 
-// cachedAuth is the result of authenticating credentials. It is valid until the Authorizer installs
-// new records, which replaces the accessState.
+// cachedAuth is the result of authenticating credentials. It is valid only as long as its
+// accessState is current. The Authorizer replaces the accessState whenever it installs new access
+// control records.
 type cachedAuth struct {
 	state  *accessState
 	caller *rbac.Caller

@@ -19,7 +19,7 @@ type watch struct {
 
 	mu            sync.Mutex
 	needs         []rbac.Grant
-	authenticated bool // the rule is Authenticated
+	authenticated bool // the call needs valid credentials, but no particular grant
 	denial        error
 }
 
@@ -63,7 +63,8 @@ func (w *watch) close() {
 	w.cancel(nil)
 }
 
-// require records the result of the call's rule, and checks the caller against it.
+// require records the permissions that the call needs, and checks that the caller has them. The
+// arguments are the results of the call's authorization rule.
 func (w *watch) require(needs []rbac.Grant, err error) {
 	w.mu.Lock()
 	if w.authenticated = errors.Is(err, errAuthenticated); !w.authenticated {
@@ -73,8 +74,9 @@ func (w *watch) require(needs []rbac.Grant, err error) {
 	w.check()
 }
 
-// check cancels the call if the caller has lost permission for it. A stream that needs no grants of
-// its own is not checked here, because each call that it carries is authorized separately.
+// check cancels the watched call or stream if the caller has lost permission for it. It skips a
+// stream that needs no grants of its own, because each request on such a stream is authorized
+// separately.
 func (w *watch) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -102,8 +104,9 @@ func (w *watch) denied() error {
 // AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them.
 // Call it periodically, because credentials also expire.
 func (g *Authorizer) AuthorizeStreams() {
-	// A check waits until records are installed, and the goroutine that installs them also calls
-	// this method. So skip the checks while there are no records.
+	// Skip the checks until the access control records have been installed. A check would block
+	// until then, which would deadlock: the goroutine that installs the records also calls this
+	// method.
 	if !g.hasRecords() || g.Open() && !g.opts.Encrypted {
 		return
 	}

@@ -28,7 +28,7 @@ type Queue[K comparable, T any] struct {
 	Limit int
 
 	mu   sync.Mutex
-	keys map[K]keyQueue[T] // only keys that currently have a sender
+	keys map[K]keyQueue[T] // has entries only for the keys that currently have a sender
 }
 
 type keyQueue[T any] struct {

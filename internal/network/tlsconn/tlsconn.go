@@ -49,7 +49,8 @@ type Layer struct {
 	open map[*Conn]struct{}
 }
 
-// New returns the TLS layer of a node whose certificates are in dir.
+// New returns the TLS layer of a node whose certificates are in dir. If the second argument is
+// true, the node also allows plaintext connections.
 func New(dir certs.Dir, both bool) (*Layer, error) {
 	set, err := dir.Load()
 	if err != nil {
@@ -69,7 +70,7 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 type Conn struct {
 	*tls.Conn
 	layer        *Layer
-	verifiedWith *certs.Set // the CAs against which the other end was last verified; guarded by layer.mu
+	verifiedWith *certs.Set // the CAs that last verified the other end's certificate; guarded by layer.mu
 	// expires is when the other end's certificate chain expires; zero if it presented none.
 	expires time.Time
 }

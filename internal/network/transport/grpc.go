@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// With the gRPC carrier, the dialing node opens a client stream of google.protobuf.BytesValue
-// messages. Both nodes send their handshakes as metadata. The values carry the bytes of the frames,
-// and a large frame spans several values.
+// With gRPC as the wire protocol, the dialing node opens a client stream of
+// google.protobuf.BytesValue messages. Both nodes send their handshakes as metadata. The messages
+// carry the bytes of the transport's frames, and a large frame spans several messages.
 const (
 	grpcService = "almanac.peer.v1.Transport"
 	grpcMethod  = "Messages"
@@ -28,7 +28,7 @@ const (
 	maxValue    = 512 << 10 // well below the peer port's limit of 1 MiB per message
 )
 
-// grpcStream carries frames to a peer as values of a client stream.
+// grpcStream sends frames to a peer as the BytesValue messages of a gRPC client stream.
 type grpcStream struct {
 	grpc.ClientStream
 	client *grpc.ClientConn
@@ -117,7 +117,8 @@ func readMetadata(md metadata.MD) (handshake, error) {
 	return readHandshake(bytes.NewReader([]byte(values[0])))
 }
 
-// Register adds the service for the gRPC carrier to the server of the peer port.
+// Register adds the gRPC service that receives messages from other nodes. The argument s is the
+// gRPC server of the peer port.
 func (t *Links) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: grpcService,
@@ -157,7 +158,7 @@ func (t *Links) acceptGRPC(_ any, stream grpc.ServerStream) error {
 	}
 }
 
-// valueReader reads the values of a stream as one sequence of bytes.
+// valueReader reads the BytesValue messages of a gRPC stream as one sequence of bytes.
 type valueReader struct {
 	stream grpc.ServerStream
 	rest   []byte

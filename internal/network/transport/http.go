@@ -24,7 +24,7 @@ import (
 // The other node responds with its own handshake in the same header, while the request is still
 // being sent. The chunks of the request body carry the frames. The response body stays empty.
 const (
-	httpPreface = "POST" // the first bytes on such a connection
+	httpPreface = "POST" // the first bytes that the dialing node sends
 	httpPath    = "/almanac.peer.v1/messages/"
 	httpPeer    = "Almanac-Peer"
 	maxHead     = 16 << 10 // maximum size of the header of a request or a response, in bytes
@@ -91,7 +91,7 @@ func readHeader(header http.Header) (handshake, error) {
 	return readHandshake(bytes.NewReader(b))
 }
 
-// acceptHTTP reads the request of a peer that uses the HTTP carrier, and responds to it.
+// acceptHTTP reads the request of a peer that sends its messages over HTTP, and responds to it.
 func (t *Links) acceptHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
 	head := &io.LimitedReader{R: io.MultiReader(strings.NewReader(httpPreface), conn), N: maxHead}
 	request, err := http.ReadRequest(bufio.NewReader(head))

@@ -9,9 +9,9 @@ import (
 )
 
 // Links is the Transport that uses network connections. It dials one connection for each peer and
-// class, and uses it only for sending. Each outgoing link has one goroutine that dials and sends,
-// and one that detects the end of the connection. Each incoming connection has a goroutine that
-// receives. Links is safe for concurrent use.
+// message class, and uses that connection only for sending. Each outgoing connection has two
+// goroutines: one dials and sends, and the other detects when the connection ends. Each incoming
+// connection has one goroutine that receives. Links is safe for concurrent use.
 type Links struct {
 	opts   Options
 	ctx    context.Context // cancelled by Close
@@ -74,8 +74,8 @@ func (t *Links) Send(to base.NodeID, class Class, msgs ...wire.Message) bool {
 	return false
 }
 
-// link returns the link to a peer for a class, and starts it if necessary. It returns nil if
-// the node is unknown or the transport has closed.
+// link returns the outgoing link for one peer and message class, and starts the link if necessary.
+// It returns nil if the node is unknown or the transport has closed.
 func (t *Links) link(key linkKey) *link {
 	t.mu.RLock()
 	l := t.links[key]
@@ -111,7 +111,7 @@ func (t *Links) Kick(node base.NodeID) {
 	defer t.mu.RUnlock()
 	for class := range classes {
 		if l := t.links[linkKey{node, class}]; l != nil {
-			l.queue.open() // from now on, messages such as replies wait for the new connection
+			l.queue.open() // queue new messages, such as replies, until the link has reconnected
 			l.wake()
 		}
 	}

@@ -67,9 +67,9 @@ const (
 	nameLookupTimeout = 2 * time.Second
 )
 
-// Backlogs returns the number of pending events, and the backlogs of up to maxGroups groups in
-// order of decreasing lag. The last entry has no name, and is the sum of all other groups. That sum
-// includes any group whose name could not be looked up.
+// Backlogs returns the number of events that are not due yet, and the backlogs of up to maxGroups
+// groups in order of decreasing lag. The last entry in the list has no name, and sums up all other
+// groups. Groups whose names could not be looked up also count toward that last entry.
 func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -139,7 +139,8 @@ func (s *Surveys) survey() {
 		if now() > until {
 			break
 		}
-		// Survey fails if the range was just removed or split. The next call picks up the change.
+		// Survey fails if the range was just removed or split. Ignore the error, because the next
+		// refresh sees the new ranges.
 		if found, err := s.gateway.store.Survey(v.Descriptor.Range); err == nil {
 			led[v.Descriptor.Range] = surveyed{found, v.Descriptor.Topic, v.Applied.Index, now()}
 		}

@@ -35,9 +35,9 @@ func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, r
 	return g.cancelAll(ctx, id, topic, refs)
 }
 
-// changeID returns the request ID for the commands of a cancel or a move. If the client supplied no
-// ID, changeID generates one, because the router's own retries must be idempotent too. It returns
-// zero until all nodes support request IDs on these commands.
+// changeID returns the request ID for the commands that cancel or reschedule events. If the client
+// supplied no ID, changeID generates one, because the router's own retries must be idempotent too.
+// It returns zero if some nodes do not support request IDs on these commands yet.
 func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.RequestID, error) {
 	if g.store.Level() < command.ChangeOnceLevel {
 		return base.RequestID{}, nil
@@ -48,11 +48,11 @@ func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.Request
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	err := g.router.CheckRequest(ctx, id)
-	g.router.AssignRequestID(&id) // generating an ID needs the oracle time, which CheckRequest has fetched
+	g.router.AssignRequestID(&id) // an ID needs a timestamp from the oracle, which CheckRequest has fetched
 	return id, err
 }
 
-// cancelAll sends the commands of a cancel to the partitions of its events.
+// cancelAll cancels the given events by sending commands to the partitions that hold them.
 func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	results := make([]Changed, len(refs))
 	var partial atomic.Bool // set if a command has or may have taken effect
@@ -96,10 +96,10 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 // Cancels counts the events that CancelWhere cancelled, by result.
 type Cancels struct{ Cancelled, Withdrawn, HandedOut uint64 }
 
-// CancelWhere cancels the events of a topic that match a filter, in batches in the order of their
-// due times. It skips events that are published after the operation started. After each batch, it
-// calls the function progress with that batch's counts and a continuation token. If the parameter
-// dry is true, CancelWhere only counts the events.
+// CancelWhere cancels the events of a topic that match a filter. It works in batches, in order of
+// due time, and skips events that are published after the operation started. After each batch, it
+// calls the callback `progress` with that batch's counts and a continuation token. If the parameter
+// `dry` is true, CancelWhere only counts the events.
 func (g *Gateway) CancelWhere(
 	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, progress func(Cancels, Mark) error,
 ) error {
@@ -109,8 +109,9 @@ func (g *Gateway) CancelWhere(
 	return g.List(ctx, topic, nil, from, timeline.List{Filter: f, Bare: true},
 		func(found []timeline.Listed, next Mark) error {
 			found = slices.DeleteFunc(found, func(e timeline.Listed) bool {
-				// Skip events that were published after the operation started. Do not skip moved
-				// events, because a move also gives an older event a new revision.
+				// Skip events that were published after the operation started, which their revision
+				// shows. Do not skip rescheduled events. Rescheduling also assigns a new revision,
+				// so such an event may have been published earlier.
 				return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position
 			})
 			if dry {
@@ -118,10 +119,12 @@ func (g *Gateway) CancelWhere(
 			}
 			refs := make([]Ref, len(found))
 			for i := range found {
-				// Use the handle, which stays valid if the event is moved concurrently.
+				// Identify the event by its handle (its original position), which stays valid if
+				// the event is rescheduled concurrently.
 				refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle
 			}
-			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs) // needs no request ID: handles are unique
+			// a retry by handle affects the same events, so it needs no request ID
+			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs)
 			if err != nil {
 				return err
 			}
@@ -140,7 +143,8 @@ func (g *Gateway) CancelWhere(
 		})
 }
 
-// cancel cancels the events with these indexes, which are all in one partition.
+// cancel cancels the events that the list `indexes` selects from refs. All of those events must be
+// in partition p.
 func (g *Gateway) cancel(
 	ctx context.Context, id base.RequestID, p base.PartitionID, refs []Ref, indexes []int, results []Changed,
 ) error {

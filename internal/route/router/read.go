@@ -14,22 +14,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// readTask is a Task that reads from one range. It uses the local replica if this node has one that
-// is not lagging. Otherwise it uses a remote replica.
+// readTask is a Task that reads from one range. It uses this node's replica if that replica exists
+// and is not lagging. Otherwise it uses a replica on another node.
 type readTask struct {
 	Request
 	req          wire.ReadRequest
-	mustExist    bool          // an empty result means that the catalogue is not written yet; retry
-	path         wire.ReadPath // how the local replica can serve the read alone; see replica.Visible.LocalPath
+	mustExist    bool          // retry if the result is empty, because the catalogue is not written yet
+	path         wire.ReadPath // how the local replica can serve the read without other replicas; 0 if it cannot
 	reply        wire.ReadReply
 	done         func(wire.ReadReply, error) // callback of an asynchronous read
 	ownTimestamp bool                        // req.At was chosen by retryAtFixedTimestamp, not by the caller
-	final        *finalReplica               // shared with earlier reads at the same timestamp; may be nil
+	final        *finalReplica               // lets reads at the same timestamp share one read index; may be nil
 }
 
-// finalReplica identifies a local replica that has already obtained a read index for a span and a
-// timestamp (K4). The replica's data in that span can no longer change at or below the timestamp.
-// Later reads of the span at the same timestamp therefore need no read index.
+// finalReplica identifies a local replica that has already obtained a read index for a read of some
+// span at some timestamp (K4). That replica's data in the span is final up to the timestamp. Later
+// reads of the same span at the same timestamp therefore need no new read index.
 type finalReplica struct {
 	id        base.RangeID
 	replica   base.ReplicaID
@@ -50,8 +50,8 @@ func newReadTask(req wire.ReadRequest) *readTask {
 }
 
 // Read reads several spans at one timestamp. If the spans lie in several ranges and req.At is 0,
-// the read is linearizable, even if req allows stale data. A timestamp that the oracle has not
-// issued fails with FutureRevision (K5).
+// the read is linearizable, even if req allows stale data. If req.At is a timestamp that the oracle
+// has not issued yet, Read fails with FutureRevision (K5).
 func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
 	if all := r.store.Level(); req.Reads[0].Options.History && all < command.HistoryLevel {
 		return wire.ReadReply{}, fault.New(fault.Unavailable,
@@ -85,9 +85,9 @@ func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 	}
 }
 
-// overtakenByGC reports whether a read of the latest versions failed because the GC threshold
-// passed the fresh timestamp that was chosen for it (K8). Such a read is restarted at a later
-// timestamp.
+// overtakenByGC reports whether a read of the latest versions lost a race with garbage collection
+// (K8). The read was given a fresh timestamp, but the GC threshold passed that timestamp before the
+// read ran. Such a read is restarted at a later timestamp.
 func overtakenByGC(req *wire.ReadRequest, err error) bool {
 	return fault.KindOf(err) == fault.Compacted && req.At == 0 &&
 		!slices.ContainsFunc(req.Reads, func(r wire.Read) bool { return r.Options.At != 0 })
@@ -103,9 +103,10 @@ func (t *readTask) await(ctx context.Context, r *Router) (wire.ReadReply, error)
 	return t.reply, nil
 }
 
-// BeginRead starts an asynchronous read of the latest versions, which any node may serve. done is
-// called once, within timeout, on a goroutine that also serves other reads. If BeginRead returns
-// false, it has started nothing, and the caller should fall back to Read.
+// BeginRead starts an asynchronous read of the latest versions, which any node may serve. The
+// callback `done` is called once before the timeout expires, on a goroutine that also serves other
+// reads. If BeginRead returns false, it has started nothing, and the caller should fall back to
+// Read.
 func (r *Router) BeginRead(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error),
 ) bool {
@@ -121,8 +122,9 @@ func (r *Router) BeginRead(
 }
 
 // BeginReadAt starts an asynchronous read of one range, at a timestamp that the oracle has already
-// issued. The read fails with Locked after maxLockRetries attempts have run into locks. done is
-// called once, within timeout, and must not block. timeout must be at least MinAsyncTimeout.
+// issued. The read fails with Locked after maxLockRetries attempts have run into locks. The
+// callback `done` is called once before the timeout expires, and must not block. The timeout must
+// be at least MinAsyncTimeout.
 func (r *Router) BeginReadAt(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, maxLockRetries int,
 	done func(wire.ReadReply, error),
@@ -214,8 +216,9 @@ func (t *readTask) handleResult(err error) {
 	t.handleError(err)
 }
 
-// retryAtFixedTimestamp pins a read that ran into a lock to a fresh timestamp, and then retries it.
-// The read therefore waits for the transaction that holds the lock, but not for later ones.
+// retryAtFixedTimestamp retries a read that ran into a lock. It fetches a fresh timestamp, and uses
+// that timestamp for all further attempts. The read therefore waits for the transaction that holds
+// the lock, but not for later transactions.
 func (t *readTask) retryAtFixedTimestamp(cause error) {
 	t.state.Store(waiting)
 	t.router.store.Timestamps().FetchTimestamps(1, func(at base.Timestamp, err error) {
@@ -250,7 +253,7 @@ func (t *readTask) serveRemote() {
 		})
 }
 
-// handleRemoteReply accounts for the memory of another node's reply, and decodes it.
+// handleRemoteReply reserves memory for a reply from another node, and decodes the reply.
 func (t *readTask) handleRemoteReply(b []byte, err error) {
 	if err == nil {
 		if err = admission.Hold(t.ctx, len(b)); err == nil {
@@ -269,8 +272,9 @@ func (t *readTask) Done(err error) {
 	t.done(t.reply, nil)
 }
 
-// readIndexKey identifies the reads that can share a read index request: those on the same range
-// that need the same kind of timestamp.
+// readIndexKey identifies the reads that can share a read index request. Such reads are on the same
+// range, and have the same value of ReadRequest.Newest, which says whether a read needs a
+// timestamp.
 type readIndexKey struct {
 	id     base.RangeID
 	newest bool
@@ -299,8 +303,8 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 	latest = min(latest, r.store.Clock().Mono().Add(r.opts.Attempt))
 	r.allow(&batch[0].Request, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest,
 		func(at base.Timestamp, err error) {
-			// This callback runs on the goroutine of a worker or a connection, so all further work
-			// is passed to other goroutines.
+			// This callback runs on the goroutine of a replica worker or of a network connection,
+			// which must not be delayed. Pass all further work to other goroutines.
 			if next := r.readIndexes.Take(b); next != nil {
 				r.opts.Background(func() { r.requestReadIndex(b, next) })
 			}
@@ -310,7 +314,7 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 
 // allowed resumes a batch of reads after their read index request has completed. Each synchronous
 // read continues on its caller's goroutine. The asynchronous reads run one after another in the
-// background. The contents of the batch slice are overwritten.
+// background. This method overwrites the elements of the slice `batch`.
 func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 	begun := batch[:0]
 	for _, t := range batch {
@@ -331,8 +335,8 @@ func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 	}
 }
 
-// allow obtains a read index from the leader, and calls done once the local replica has applied it
-// and may serve the read.
+// allow obtains a read index from the leader. It calls the callback `done` once the local replica
+// has applied the log up to that index, and so may serve the read.
 func (r *Router) allow(t *Request, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error)) {
 	b.Until = deadline
 	r.store.AwaitReadIndex(t.route.Desc.Range, t.Leader(), b, done)

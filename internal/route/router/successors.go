@@ -8,9 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Successors maps obsolete or symbolic keyspace IDs in event guards to the keyspaces that those
-// guards must read. The ID of a deleted keyspace maps to the keyspace that was restored in its
-// place. A reference by name (catalogue.NameRef) maps to the keyspace that has that name.
+// Successors returns a map that redirects the keyspace IDs in event guards. A guard is an event's
+// condition on keys, and refers to its keyspace by ID. The map has two kinds of entry:
+//   - The ID of a deleted keyspace maps to the keyspace that was restored in its place.
+//   - An ID that stands for a name (catalogue.NameRef) maps to the keyspace with that name.
 func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error) {
 	results, _, err := r.Range(ctx, SuccessorReads(), 0, false)
 	if err != nil {

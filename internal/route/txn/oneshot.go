@@ -24,7 +24,7 @@ func (t *Transactions) Txn(
 		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
 		}
-		t.router.AssignRequestID(&by.Request) // succeeds, because CheckRequest fetched a timestamp
+		t.router.AssignRequestID(&by.Request) // now succeeds: CheckRequest has fetched the timestamp that an ID needs
 	}
 	res, at, err := t.router.Txn(ctx, by, txn)
 	if err == nil || !errors.Is(err, fault.New(fault.CrossRange, "")) || t.store.Level() < command.TwophaseLevel {
@@ -115,7 +115,7 @@ type oneShot struct {
 	ctx    context.Context
 	by     base.RequestAttempt
 	txn    *mvcc.Txn
-	legacy bool // some gateways are too old to search for other attempts before they commit
+	legacy bool // some nodes run a version that commits without looking for other attempts
 
 	found  bool // a committed attempt was found, so the request's outcome is known
 	result *mvcc.TxnResult
@@ -126,8 +126,8 @@ type oneShot struct {
 // returns retry = true and the spans that the transaction read or wrote.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx, search: searches(x.txn, x.by.Request)}
-	// Search for an earlier attempt in a separate read, because the transaction's own reads may
-	// fail.
+	// On a retry, first look for an earlier attempt that has committed. Use a separate read for
+	// this search, so that it succeeds even if the transaction's own reads fail.
 	if x.by.IsRetry {
 		if _, err = s.read(nil); err == nil && x.legacy {
 			err = fault.New(fault.Unavailable,
@@ -148,8 +148,9 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	case err == nil && len(u.Writes) > 0:
 	case x.by.IsRetry:
 		// The client will be told that nothing was written, so a delayed attempt of this request
-		// must not write either. To stop such an attempt, commit a trace: an unchanged version of a
-		// key that carries the request ID.
+		// must not write either. To stop such an attempt, commit a trace. A trace is a new version
+		// of a key that keeps the key's value and carries the request ID. The delayed attempt is
+		// then treated as a duplicate.
 		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
 	case err != nil:
 		return nil, false, err
@@ -168,8 +169,9 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return touched, true, err
 	case err != nil:
 		return nil, false, err
-	// The commit may have been deduplicated against an earlier attempt that took another branch, so
-	// recompute the result.
+	// An earlier attempt of this request may have committed first, in which case the commit above
+	// was ignored as a duplicate. That attempt may have taken the other branch of the transaction,
+	// so recompute the result.
 	case x.by.IsRetry:
 		return nil, false, x.replay(at)
 	}
@@ -178,8 +180,8 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	return nil, false, err
 }
 
-// replay recomputes the result of the attempt that committed at the given timestamp, possibly
-// through another gateway.
+// replay recomputes the result of an attempt that has already committed at the given timestamp.
+// That attempt may have run on another gateway node.
 func (x *oneShot) replay(at base.Timestamp) error {
 	x.found = true
 	s := &snapshot{r: x.r, ctx: x.ctx, at: at - 1}
@@ -187,7 +189,7 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	switch {
 	case s.failed:
 		return resultLost(err, at)
-	case err != nil: // that attempt was rejected, and only recorded its request ID
+	case err != nil: // the committed attempt also failed, and wrote only its request ID
 		return err
 	}
 	s.at = at
@@ -195,8 +197,9 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	return err
 }
 
-// searches returns the reads that detect another attempt of the request. They look for a version
-// with the request ID in every span that the transaction may write, in any branch.
+// searches returns reads that detect whether another attempt of the same request has committed. The
+// reads look for an MVCC version that carries the request ID. They cover every span that any branch
+// of the transaction may write.
 func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	txn.Any(func(op *mvcc.Op) bool {
 		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
@@ -213,15 +216,16 @@ type snapshot struct {
 	r   Ranges
 	ctx context.Context
 	at  base.Timestamp
-	// search holds the reads that look for another attempt of the request. They are sent together
-	// with the first read, to save a round trip. If they find an attempt, its commit timestamp is
-	// stored in the field executed, and the read fails with errExecuted.
+	// search holds the reads that look for another committed attempt of the same request. They are
+	// sent together with the transaction's first read, to save a round trip. If they find such an
+	// attempt, the field `executed` receives its commit timestamp, and the read fails with
+	// errExecuted.
 	search   []mvcc.Op
 	executed base.Timestamp
 
 	spans     []base.Span // the read set
 	failed    bool        // a read failed
-	compacted bool        // the read failed because the GC threshold passed the snapshot
+	compacted bool        // the read failed because garbage collection passed the snapshot timestamp
 }
 
 var errExecuted = errors.New("another attempt of the request has taken effect")
@@ -264,8 +268,9 @@ func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, erro
 		return nil, nil, err
 	}
 	u, err := e.Update(s.read)
-	// If nothing was read, skip the search for other attempts. All attempts then write the same
-	// keys, so the ranges can deduplicate them.
+	// The search for other attempts is sent with the first read. If the transaction has read
+	// nothing, drop the search. All attempts of such a transaction write the same keys, so the
+	// ranges can deduplicate them without a search.
 	s.search = nil
 	return e, u, err
 }

@@ -16,8 +16,8 @@ import (
 // starving under contention: other writers of those keys wait until the transaction has finished.
 type Reservation struct {
 	// First is the request ID of the transaction's first attempt. It determines the transaction's
-	// age, and so its priority under wound-wait. Request is the ID with which the current attempt
-	// will commit.
+	// age. In a conflict, the older transaction has priority (wound-wait). Request is the ID with
+	// which the current attempt will commit.
 	First, Request base.RequestID
 	Spans          []base.Span // the spans that only this transaction may write
 	// Snapshot and Reads are the read timestamp and the read set so far. Both are zero if the
@@ -87,7 +87,8 @@ func reservationError(ctx context.Context) error {
 		WithRemedy("retry the transaction")
 }
 
-// BeginReserve is the asynchronous form of Reserve. It calls done once, and done must not block.
+// BeginReserve is the asynchronous form of Reserve. It calls the callback `done` exactly once. The
+// callback must not block.
 func (t *Transactions) BeginReserve(timeout time.Duration, reservation *Reservation, done func(error)) {
 	t.beginReservation(context.Background(), timeout, reservation, false, done)
 }
@@ -116,7 +117,8 @@ func (t *Transactions) beginReservation(
 				done(err)
 				return
 			}
-			t.run.Background(func() { next(q.rest) }) // do not hold up a worker's goroutine
+			// this callback runs on a replica worker, which must not be delayed
+			t.run.Background(func() { next(q.rest) })
 		}
 		t.router.Begin(ctx, max(timeout, router.MinAsyncTimeout), &q.Request)
 	}
@@ -129,7 +131,7 @@ type reservationRequest struct {
 	router.Request
 	router      *router.Router
 	reservation *Reservation
-	spans, rest []base.Span // rest is the part of the spans that lies in later ranges
+	spans, rest []base.Span // spans to process; rest holds their parts beyond the current range
 	release     bool
 	done        func(error)
 }

@@ -26,14 +26,14 @@ const (
 // resolution delivers a transaction's outcome (commit or abort) to the ranges that hold its locks,
 // one range after another. It starts with the range that holds the transaction record.
 //
-// If the field decides is set, the outcome is only a proposal. Delivery then stops after the first
-// range if the record there already holds the opposite outcome.
+// If the field `decides` is set, the outcome is only a proposal. If the transaction record already
+// holds the opposite outcome, the proposal is not delivered to the other ranges.
 type resolution struct {
 	twophase.Outcome
 	decides bool
 	lazy    bool // no client waits for the response
 	done    func(twophase.Response, error)
-	rest    []base.Span // the spans beyond the range that currently receives the outcome
+	rest    []base.Span // the spans that lie beyond the current range and still need the outcome
 }
 
 // resolve sends a transaction's outcome (commit or abort) to the ranges that hold its locks.
@@ -51,7 +51,7 @@ func (t *Transactions) resolve(e *resolution) {
 func (t *Transactions) enqueueResolution(e *resolution) {
 	rt, ok := t.router.CachedRoute(e.First())
 	if !ok {
-		t.sendResolve([]*resolution{e}, func() {}) // no cached route: send it alone
+		t.sendResolve([]*resolution{e}, func() {}) // the range is unknown, so this outcome cannot join a batch
 		return
 	}
 	if t.resolutions.Add(rt.Desc.Range, e) {
@@ -59,8 +59,8 @@ func (t *Transactions) enqueueResolution(e *resolution) {
 	}
 }
 
-// sendNextResolve sends a range the transaction outcomes that are queued for it, batch by batch,
-// until the queue is empty.
+// sendNextResolve sends the transaction outcomes that are queued for one range. It sends one batch
+// at a time, until the queue is empty.
 func (t *Transactions) sendNextResolve(to base.RangeID) {
 	if list := t.resolutions.Take(to); list != nil {
 		t.sendResolve(list, func() { t.run.Background(func() { t.sendNextResolve(to) }) })
@@ -90,7 +90,7 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 		})
 	o.begin(func(res command.Result, err error) {
 		over()
-		if sent == nil || twophase.Gone(err) { // the error applies only to the first outcome's key
+		if sent == nil || twophase.Gone(err) { // the error concerns only the first outcome; queue the others again
 			sent, others = list[:1], list[1:]
 		}
 		if err == nil && len(res.Responses) != len(sent) {
@@ -110,8 +110,8 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	})
 }
 
-// handleResolved processes one range's response, and forwards the outcome to the next range if
-// spans remain.
+// handleResolved processes one range's response to a transaction's outcome. If the transaction has
+// locks in further ranges, handleResolved forwards the outcome to the next of those ranges.
 func (t *Transactions) handleResolved(e *resolution, res command.Result, err error) {
 	a, err := twophase.ResponseOf(res.Responses, err)
 	rest, more := e.Next(e.rest, e.decides, a)

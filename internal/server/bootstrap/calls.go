@@ -32,12 +32,13 @@ type joinRequest struct {
 	Level uint32 `json:"level"` // highest supported feature level; 0 means defaultLevel
 }
 
-// defaultLevel is the feature level assumed for a node that registers without reporting a level. It
-// is the level of the last release that did not report its level.
+// defaultLevel is the feature level assumed for a node that registers without reporting one. Only
+// old releases omit the level, and the last of those releases had this level.
 const defaultLevel = 2
 
-// membership assigns a node its ID in a cluster. It is the body of an offer to a founder, and the
-// response to a registration.
+// membership is the message that assigns a node its ID in a cluster. When a cluster is formed, each
+// founding node receives it as an offer. A node that joins later receives it as the response to its
+// registration.
 type membership struct {
 	Node      base.NodeID           `json:"node"`
 	Bootstrap catalogue.Bootstrap   `json:"bootstrap"`
@@ -170,8 +171,8 @@ func describe(ctx context.Context, dial Dial, addr string) (*describeReply, erro
 }
 
 // describeFounder is like the function describe, but for a node listed in --join. It fails if the
-// node advertises an address other than addr. Otherwise a node that is listed under two addresses
-// would count twice toward a majority.
+// node advertises an address other than addr. Without this check, a node that is listed under two
+// addresses would count twice toward a majority.
 func describeFounder(ctx context.Context, dial Dial, addr string) (*describeReply, error) {
 	rep, err := describe(ctx, dial, addr)
 	if err == nil && rep.Node.Peer != addr {

@@ -49,9 +49,12 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 }
 
 // Wait blocks until the node has joined a cluster or ctx is done. The node joins in one of two
-// ways. In a new cluster, it accepts the coordinating founder's offer. If a node in --join already
-// belongs to a cluster, Wait registers with that node. Wait returns an error if the cluster
-// requires a newer version of Almanac.
+// ways:
+//   - If a new cluster is being formed, the node accepts an offer of membership from the founding
+//     node that coordinates the formation.
+//   - If a node listed in --join already belongs to a cluster, Wait registers with that node.
+//
+// Wait returns an error if the cluster requires a newer version of Almanac.
 func (f *Bootstrapper) Wait(ctx context.Context) error {
 	t := time.NewTicker(300 * time.Millisecond)
 	defer t.Stop()

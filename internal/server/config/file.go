@@ -23,8 +23,8 @@ import (
 var pathSettings = []string{"data-dir", "certs", "audit"}
 
 // InputPath returns the path to open for an input file that the user specified. Unlike
-// datadir.LocalPath, it accepts any path that exists, because reading cannot create a file in the
-// wrong place.
+// datadir.LocalPath, it accepts any path that exists. The stricter checks keep files from being
+// created in the wrong place, and reading creates no files.
 func InputPath(path string) (string, error) {
 	if _, err := os.Stat(path); err == nil {
 		return path, nil
@@ -129,8 +129,8 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 }
 
 // checkTypedPath validates a path setting that YAML parses as a number or a boolean, such as 007 or
-// true. Earlier releases used the parsed value, so 007 meant the directory 7. If only that
-// directory exists, checkTypedPath fails, so that the node does not start with a new, empty
+// true. Earlier releases used the parsed value, so 007 meant the directory "7". If "7" exists but
+// "007" does not, checkTypedPath fails, so that the node does not start with a new, empty
 // directory.
 func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	converted := fmt.Sprint(typed)
@@ -161,7 +161,8 @@ func syntaxError(text []byte, err error) error {
 			return f.WithRemedy("line %d is indented with a tab: use spaces", i+1)
 		case strings.Contains(line, "\u00a0"):
 			return f.WithRemedy("line %d contains a no-break space: replace it with a normal space", i+1)
-		// Skip lines with NUL bytes. They indicate UTF-16, which the YAML parser accepts.
+		// Do not report the encoding if the line has NUL bytes. They indicate UTF-16, which the
+		// YAML parser accepts.
 		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"):
 			return f.WithRemedy("save the file as UTF-8")
 		}

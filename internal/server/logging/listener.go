@@ -15,8 +15,8 @@ import (
 func Listener(log *slog.Logger) observe.Listener {
 	cuts := rateLimited(3, time.Second)
 	rejections := rateLimited(0, 10*time.Second)
-	// A store retries a failed operation indefinitely, so these events repeat until the cause is
-	// fixed.
+	// Rate-limit these events. A store retries a failed operation indefinitely, so the events
+	// repeat until the cause is fixed.
 	flushes, full := rateLimited(0, 10*time.Second), rateLimited(0, 10*time.Second)
 	peers := rateLimited(10, time.Second)
 	return observe.Listener{
@@ -100,8 +100,9 @@ func oracleFields(e observe.OracleEvent) (fields []any) {
 	return fields
 }
 
-// rateLimited returns a function that calls its argument f at most once per interval for each key.
-// The parameter `first` is the number of initial calls per key that are exempt from the limit.
+// rateLimited returns a function that takes a key and a callback. That function runs the callback
+// at most once per interval for each key. The parameter `first` is the number of initial calls per
+// key that are exempt from the limit.
 func rateLimited(first int, interval time.Duration) func(key string, f func()) {
 	var mu sync.Mutex
 	limits := make(map[string]*rate.Sometimes)

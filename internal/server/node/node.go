@@ -121,8 +121,8 @@ func (n *Node) open() (err error) {
 			"raise it with ulimit -n or LimitNOFILE",
 			"connections", limit, "asked", o.Limits.Connections)
 	}
-	// Create n.self after the ports are open, because it needs their addresses. Create it before
-	// the stores are opened, because that step loads the node's identity into n.self.
+	// Create n.self after the ports are open, because n.self needs their addresses. Create n.self
+	// before the stores are opened, because opening them loads the node's identity into n.self.
 	n.self = bootstrap.NewSelf(base.NodeDescriptor{
 		Address: n.ports.Client.Address, Peer: n.ports.Peer.Address, HTTP: n.ports.HTTP.Address, Version: o.Version,
 		Incarnation: base.Incarnation{Process: rand.Uint64()},
@@ -143,8 +143,8 @@ func (n *Node) open() (err error) {
 	return nil
 }
 
-// begin starts serving. A node that has an identity, or that forms a single-node cluster, serves as
-// a member. Any other node waits to join a cluster.
+// begin starts serving. The node serves as a cluster member if it has joined a cluster before, or
+// if it forms a single-node cluster. Otherwise it waits to join a cluster.
 func (n *Node) begin(ctx context.Context) error {
 	if id := n.self.Identity(); id != nil && id.AccessControl {
 		// Deny access to metrics and profiles for now. They require credentials, which the node
@@ -205,7 +205,7 @@ func (n *Node) serve(ctx context.Context) error {
 	n.waiting, n.member = nil, m
 	n.mu.Unlock()
 	if w != nil {
-		w.stop() // free the ports for the member's servers
+		w.stop() // stop the servers of the waiting phase, so that the member's servers can use the ports
 	}
 	return m.start(ctx)
 }

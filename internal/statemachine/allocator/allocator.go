@@ -1,10 +1,10 @@
 // Package allocator decides on which nodes replicas and leaders are placed. Its decisions depend
-// only on a View of the cluster and on the time passed in. Package placement fills the view from
-// heartbeats and the catalogue, and has the nodes carry out the decisions.
+// only on a View of the cluster and on the time passed in. Package placement builds the View from
+// heartbeats and the catalogue, and tells the nodes to carry out the decisions.
 //
-// Ranges replicated by Raft change their members through learners and joint consensus. Ranges
-// replicated by a chain (CRAQ) have no elections: the allocator acts as their configuration master,
-// and decides each new configuration record.
+// Ranges replicated by Raft change their members through learners and joint consensus. Ranges that
+// use chain replication (CRAQ) have no elections. For those ranges, the allocator acts as the
+// configuration master, and decides each new configuration record.
 package allocator
 
 import (
@@ -22,7 +22,7 @@ import (
 type View struct {
 	Settings
 	Catalogue *catalogue.Memory
-	Since     clock.Mono            // when the term began
+	Since     clock.Mono            // when the current leader's term began
 	DeadAfter time.Duration         // a node counts as dead after this long without a report
 	Nodes     map[base.NodeID]*Node // the nodes that have reported in this term
 	Moved     map[base.RangeID]Moved
@@ -38,19 +38,19 @@ type View struct {
 
 	reports          reports
 	tallies          map[base.NodeID]tally
-	dirty            map[base.RangeID]bool // ranges that may need work; every pass visits them
-	lastHosts        map[base.NodeID]*host // the nodes as the previous pass saw them
+	dirty            map[base.RangeID]bool // ranges that may need work; every allocator pass visits them
+	lastHosts        map[base.NodeID]*host // the nodes as of the allocator's previous pass
 	scanCursor       []byte                // catalogue key at which the scan resumes; nil to start at the beginning
 	scanLimit        int                   // maximum number of ranges that a pass scans besides the dirty ones
 	nodesChanged     bool                  // nodes or leaders have changed since the last pass
-	fastScanLeft     int                   // number of ranges still to scan at full speed after the last change
+	fastScanLeft     int                   // ranges left in the fast scan that follows a change in the cluster
 	catalogueChanges uint64                // the catalogue's change counter at the last pass
 }
 
 // Node holds the contents of a node's latest heartbeat.
 type Node struct {
 	LastHeard     clock.Mono
-	CatalogueAsOf base.Timestamp // the catalogue version (a timestamp) that the node has received
+	CatalogueAsOf base.Timestamp // timestamp of the catalogue version that the node has received
 	Process       base.Incarnation
 	Number        uint64 // sequence number of the process's latest report
 	Capacity      Capacity
@@ -71,9 +71,9 @@ type Capacity struct {
 	CPUs        uint32
 }
 
-// Reserve returns the number of bytes that a node keeps free on its disk. A node that accepts no
-// new data still needs this space for flushes, compactions, and the logs of ranges that other nodes
-// lead.
+// Reserve returns the number of bytes that a node keeps free on its disk. Even when the node
+// accepts no new data, it needs space for flushes and compactions. It also needs space for the logs
+// of its follower replicas.
 func (c Capacity) Reserve() uint64 {
 	const minReserve, maxReserve = 64 << 20, 1 << 30
 	return min(max(c.DiskTotal/20, minReserve), maxReserve, c.DiskTotal/4)
@@ -97,9 +97,9 @@ type Replica struct {
 	ConfigEpoch uint64 // for a chain, the epoch of the installed configuration record
 	SpanEpoch   uint64
 	NextDueMS   int64 // when the range's next event falls due; 0 if none is pending
-	// Next is the replication protocol that the range is switching to, or 0 if there is none. It is
-	// set once the replica has durably reached the seal, the entry that ends the old protocol's
-	// log.
+	// Next is the replication protocol that the range is switching to, or 0 if the range is not
+	// switching. It is set once the replica has durably reached the seal, which is the final log
+	// entry under the old protocol.
 	Next base.Protocol
 	// Old is the size in bytes of superseded MVCC versions, and GCThreshold is the oldest timestamp
 	// that can still be read. Both are 0 if unknown, or if the feature level is below
@@ -110,13 +110,13 @@ type Replica struct {
 	// The remaining fields are set only for chain replicas.
 
 	Active    bool   // the replica participates in the installed configuration; false if it is fenced
-	Effective bool   // the replica has applied the log entry of that configuration
+	Effective bool   // the replica has applied the log entry of the installed configuration
 	Saved     uint64 // the log is durable up to this index
 	EntrySize uint64 // mean size of the log entries, in bytes
 	// WaitsFor is the replica whose response this replica is waiting for. It is this replica's own
 	// ID if its disk is stalled.
 	WaitsFor base.ReplicaID
-	WaitedMS uint64 // how long it has been blocked, in milliseconds
+	WaitedMS uint64 // how long the replica has been waiting for WaitsFor, in milliseconds
 	// Writes is set only at the head. For each member of the chain, it holds the percentage of
 	// writes that arrived through that member's node.
 	Writes base.Shares

@@ -32,7 +32,7 @@ type Chain struct {
 	Spare             func() (base.NodeID, base.InstanceID, bool)
 	Head              base.NodeID    // the node that should become the head; 0 to keep the current head
 	Tail              base.NodeID    // the node that should become the tail when the head changes; 0 for any
-	RecentlyReordered bool           // the chain was reordered recently, so optional reordering is suspended
+	RecentlyReordered bool           // the order changed recently, so optional reordering is suspended
 	Move              catalogue.Move // the replica move that a user has requested; zero if none
 }
 
@@ -40,19 +40,19 @@ type Chain struct {
 // of its health.
 type Member struct {
 	base.ReplicaDescriptor
-	Report    Replica    // the latest reported state; zero if not reported in this term
-	LastHeard clock.Mono // time of its node's latest heartbeat; 0 if none in this term
+	Report    Replica    // the latest reported state; zero if none has reached this placement leader
+	LastHeard clock.Mono // its node's latest heartbeat; 0 if none has reached this placement leader
 	Alive     bool       // its node is sending heartbeats
 	Lapsed    bool       // its node's lease has certainly expired
 	Lost      string     // if not empty, why the replica is considered permanently lost
 	Fails     string     // if not empty, why it must leave the write path immediately
-	// Stops is true if Fails is set because the node is shutting down. The replica keeps working
-	// until the node exits.
+	// Stops is true if the reason in the field Fails is that the node is shutting down. The replica
+	// keeps working until the node exits.
 	Stops   bool
 	LowDisk bool   // its node is low on disk space, so it should not be the head
 	Leaves  string // if not empty, why it should be replaced by a replica on another node
-	// Fenced is true if the replica has confirmed that it is inactive in the chain's current epoch
-	// and in all earlier epochs.
+	// Fenced is true if the replica has confirmed that it no longer takes part in the chain's
+	// current configuration or in any earlier one.
 	Fenced bool
 	// RejoinDelayed is set if the replica was evicted several times recently, and must wait before
 	// it rejoins the write path. The delay is skipped if the chain would store only one copy of new
@@ -60,16 +60,17 @@ type Member struct {
 	RejoinDelayed bool
 }
 
-// Decision is the next step for a chain: write a new configuration record, fence a replica, or wait
-// for a node. The zero value means that there is nothing to do.
+// Decision is the next step for a chain: write a new configuration record, fence (deactivate) a
+// replica, or wait for a node. The zero value means that there is nothing to do.
 type Decision struct {
 	Record *replication.Configuration // the record to write; nil if none should be written yet
 	// Protocol is the replication protocol of the new record if the range is switching protocols,
 	// and 0 otherwise.
 	Protocol base.Protocol
-	// Lapsed lists the replicas that Record removes from the write path without fencing them.
-	// Removing them is safe only because their nodes' leases have expired. Those nodes must
-	// therefore get no new lease until the outcome of writing Record is known.
+	// Lapsed lists the replicas that the new Record removes from the write path, although they have
+	// not confirmed that they are inactive. Removing them is safe only because the read leases of
+	// their nodes have expired. Those nodes must therefore get no new lease until it is known
+	// whether Record was written.
 	Lapsed []base.ReplicaDescriptor
 	Fence  base.ReplicaDescriptor // the replica to fence (deactivate) in the chain's current epoch; zero if none
 	Waits  base.NodeID            // the node that the chain is waiting for; 0 if none
@@ -88,9 +89,9 @@ const (
 	maxJoinLag = 1024
 )
 
-// change is one kind of membership change. Its propose function returns the members of the next
-// record, and a reason to show to operators. The member list is nil if the chain does not need this
-// change.
+// change is one kind of membership change of a chain. The function in its field propose returns the
+// members of the next configuration record, and a reason to show to administrators. The member list
+// is nil if the chain does not need this change.
 type change struct {
 	cause   observe.Cause
 	propose func(*Chain) ([]base.ReplicaDescriptor, string)
@@ -116,8 +117,9 @@ var (
 	}
 )
 
-// Next returns the next step for the chain. The step depends only on the record and the reports, so
-// a new placement leader resumes where the previous one stopped.
+// Next returns the next step for the chain. The step depends only on the chain's configuration
+// record and the replicas' reports. After a failover of the placement service, the new leader
+// therefore resumes where the previous one stopped.
 func (c *Chain) Next() Decision {
 	if d := repairs.first(c); d.Reason != "" {
 		return d
@@ -125,9 +127,9 @@ func (c *Chain) Next() Decision {
 	return improvements.first(c)
 }
 
-// first returns the decision for the first change in the list that the chain needs. If no serving
-// replica is reachable, no change is safe, and the decision is to wait until a serving replica
-// returns.
+// first goes through the list in order, and returns the decision for the first change that the
+// chain needs. If no serving replica is reachable, no change is safe. The decision is then to wait
+// until a serving replica returns.
 func (list changes) first(c *Chain) Decision {
 	if m := c.awaitedReplica(); m != nil {
 		return Decision{
@@ -147,8 +149,8 @@ func (list changes) first(c *Chain) Decision {
 	return Decision{}
 }
 
-// decide builds the chain's next record from the member list to. The head is the first member that
-// has the role `serving` in both the old and the new record.
+// decide builds the chain's next configuration record from the given member list. The new head is
+// the first member that has the role `serving` in both the old and the new record.
 func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	head := to[slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		m := c.member(r.Replica)
@@ -172,8 +174,9 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	return c.afterRelease(next, cause)
 }
 
-// nextRecord returns a record with the given members for the next epoch, and starts a new term. The
-// record also lists the orphaned replicas that still have their data.
+// nextRecord returns the chain's next configuration record, with the given members, the next epoch
+// and a new term. The record also lists the orphans (replicas that a forced recovery left out) that
+// still have their data.
 func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *replication.Configuration {
 	for _, m := range orphans {
 		if m.Lost == "" {
@@ -184,9 +187,10 @@ func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *repli
 	return &replication.Configuration{Epoch: c.Epoch + 1, Term: c.Epoch + 1, Members: to}
 }
 
-// afterRelease returns the decision to write the record next, if that is safe now. It is unsafe
-// while a replica that the record removes from the write path can still serve reads. In that case,
-// the decision is to fence that replica or to wait for its lease to expire.
+// afterRelease returns the decision to write the given configuration record, if that is safe now.
+// The record may remove a replica from the write path. Writing it is unsafe while that replica can
+// still serve reads. In that case, the decision is to fence (deactivate) the replica, or to wait
+// for its lease to expire.
 func (c *Chain) afterRelease(next *replication.Configuration, cause string) Decision {
 	d := Decision{Record: next, Reason: cause}
 	if m := c.blockingReader(next); m != nil && m.Alive && m.Lost == "" {
@@ -204,9 +208,9 @@ func (c *Chain) afterRelease(next *replication.Configuration, cause string) Deci
 	return d
 }
 
-// awaitedReplica returns nil if any serving replica is reporting. Otherwise the chain must wait for
-// a serving replica to return, and awaitedReplica returns the serving replica that reported most
-// recently.
+// awaitedReplica returns the replica that the chain must wait for, or nil if it need not wait. The
+// chain must wait if none of its serving replicas appears in current heartbeats. The result is then
+// the serving replica that reported most recently.
 func (c *Chain) awaitedReplica() (last *Member) {
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -251,9 +255,9 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 	return to, cause
 }
 
-// handedOver makes another replica the head if the current head is about to leave or is low on disk
-// space. The old head stays in the write path for this step, so that it learns the outcomes of the
-// writes that it accepted.
+// handedOver makes another replica the head if the current head is about to leave the chain or is
+// low on disk space. The new configuration keeps the old head in the write path, so that the old
+// head learns the outcomes of the writes that it accepted.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
 	if !head.Stops && head.Leaves == "" && (!head.LowDisk || head.Fails != "") || !head.effective(c.Epoch) {
@@ -271,9 +275,9 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 		noSpace(head.Node))
 }
 
-// withoutFailing evicts one replica that blocks the chain or should stop serving. If that replica
-// is the only healthy serving replica and blocks a neighbour, the blocked neighbour is evicted
-// instead.
+// withoutFailing evicts one replica that blocks the chain or should stop serving. There is one
+// exception: the chain cannot spare its only healthy serving replica. If that replica blocks a
+// neighbour, withoutFailing evicts the neighbour instead.
 func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	for i := len(c.Members) - 1; i >= 0; i-- {
 		m := &c.Members[i]
@@ -307,8 +311,9 @@ func (c *Chain) canSpare(m *Member) bool {
 // failure returns the reason why m must leave the write path immediately, or "" if m may stay. If
 // the reason is that a neighbour cannot reach m, failure also returns that neighbour.
 //
-// The neighbour's report counts only if m's node kept sending heartbeats after the stall began.
-// Otherwise m's node is dead or restarting, and other kinds of change handle those cases.
+// A neighbour's report that it is waiting for m counts only if m's node kept sending heartbeats
+// after the wait began. Otherwise m's node is dead or restarting, and other membership changes
+// handle those cases.
 func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
@@ -324,7 +329,7 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 		case !o.Role.Writes() || !o.reporting() || !o.Report.Active || o.Report.ConfigEpoch != c.Epoch ||
 			o.Report.WaitsFor != m.Replica:
 		case m.Report.WaitsFor != 0 && m.Report.WaitsFor != o.Replica && m.Report.WaitsFor != m.Replica:
-			// m is itself blocked by a third replica
+			// m is waiting for a third replica, so m is not the cause of the stall.
 		case o.Replica != m.Replica && waited >= stallTimeout && m.LastHeard.Sub(o.LastHeard)+waited >= stallTimeout:
 			return fmt.Sprintf("node %d cannot reach node %d", o.Node, m.Node), o
 		}
@@ -332,9 +337,10 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	return "", nil
 }
 
-// resumed requests a new record with the same members if a member has restarted. A restarted
-// replica stays inactive until it receives a new record. resumed waits until every replica in the
-// write path is reporting, so that the replicas of a new chain become active together.
+// resumed requests a new configuration record with the same members if a member has restarted. A
+// restarted replica stays inactive until it receives a new record. The request is made only when
+// every replica in the write path is reporting, so that the replicas of a new chain become active
+// together.
 func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reporting() }) {
 		return nil, ""
@@ -456,8 +462,9 @@ func (c *Chain) withPreferredEnds() ([]base.ReplicaDescriptor, string) {
 	return to, fmt.Sprintf("node %d should be the head", c.Head)
 }
 
-// withoutLostOrphans requests a new record if an orphaned replica (see Chain.Orphans) has lost its
-// data. nextRecord omits that replica from the new record.
+// withoutLostOrphans requests a new configuration record if an orphan has lost its data. An orphan
+// is a replica that a forced recovery left out of the chain. The method nextRecord then omits that
+// replica from the new record.
 func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	for _, m := range c.Orphans {
 		if m.Lost != "" {
@@ -467,8 +474,8 @@ func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// commit returns the highest commit index reported by a replica in the write path. The tail's
-// commit index advances first.
+// commit returns the highest commit index reported by a replica in the write path. In a chain, the
+// tail is the first replica to learn that an entry is committed.
 func (c *Chain) commit() (commit uint64) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role.Writes() {
@@ -503,7 +510,8 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 	return nil
 }
 
-// reporting reports whether the replica is not lost and appears in the heartbeats of a live node.
+// reporting reports whether the replica appears in the heartbeats of a live node, and is not
+// considered permanently lost.
 func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Report.Replica == m.Replica }
 
 // waited returns how long the replica had been waiting for Report.WaitsFor at the time of its
@@ -522,8 +530,8 @@ func (m *Member) fenced(epoch uint64) bool {
 	return m.Fenced || m.Report.Replica == m.Replica && !m.Report.Active && m.Report.ConfigEpoch >= epoch
 }
 
-// effective reports whether the replica is active in the given epoch and has applied the log up to
-// that epoch's configuration entry.
+// effective reports whether the replica is active in the chain configuration with the given epoch,
+// and has applied the log entry that introduced that configuration.
 func (m *Member) effective(epoch uint64) bool {
 	return m.reporting() && m.Report.Active && m.Report.Effective && m.Report.ConfigEpoch == epoch
 }

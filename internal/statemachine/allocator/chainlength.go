@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// position returns the move that will put a new replica at the requested place in the chain once
-// the replica has caught up. It returns nil if the replica should stay at the tail. The argument
-// moves is true if the range already has a move in progress.
+// position returns a move that will put a new replica at the requested position in the chain. The
+// move happens once the replica has caught up. The result is nil if the replica should stay at the
+// tail. The caller sets the last argument if the range already has a move in progress.
 func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.Move, error) {
 	last := len(writePath(new(replication.ConfigurationOf(d)))) + 1
 	switch {
@@ -28,8 +28,8 @@ func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.M
 	return &catalogue.Move{Range: d.Range, To: o.Nodes[0], Position: o.At}, nil
 }
 
-// extended returns the decision that adds a replica on a node. If the chain already has its target
-// number of replicas, extended raises the target by one.
+// extended returns the decision that adds a replica on the given node to the chain. If the chain
+// already has its target number of replicas, the decision also raises the target by one.
 func (c *Chain) extended(on *host) (next Decision, err error) {
 	if len(c.Members) >= base.MaxChain {
 		return next, fault.New(fault.Invalid, "the chain already has %d replicas, which is the maximum",
@@ -43,9 +43,10 @@ func (c *Chain) extended(on *host) (next Decision, err error) {
 	return next, c.Allows(next.Record)
 }
 
-// positioned returns the member list with the replica on node m.To moved to m.Position. It returns
-// nil if that replica is not serving yet or is already in place. If m.Position is beyond the end of
-// the write path, the replica becomes the tail.
+// positioned returns the member list after the move m: the replica on node m.To takes the position
+// m.Position in the chain. It returns nil if that replica is not serving yet or is already in that
+// position. If m.Position is beyond the last replica that takes part in writes, the moved replica
+// becomes the tail.
 func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaDescriptor {
 	i := slices.IndexFunc(list, func(r base.ReplicaDescriptor) bool {
 		return r.Node == m.To && r.Role == base.RoleServing
@@ -63,9 +64,9 @@ func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaD
 	return slices.Insert(slices.Delete(slices.Clone(list), i, i+1), at, list[i])
 }
 
-// shortened returns the decision that removes the replica on a node, and lowers the chain's target
-// replica count by one. Removing the head takes two steps: the first decision only makes another
-// replica the head.
+// shortened returns the decision that removes the chain's replica on the given node, and lowers the
+// chain's target replica count by one. Removing the head takes two decisions. The first one only
+// makes another replica the head.
 func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decision, err error) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == on })
 	if _, there := d.ReplicaOn(on); !there {

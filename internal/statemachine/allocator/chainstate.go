@@ -19,7 +19,7 @@ type ChainState struct {
 	Topic       base.TopicID
 	Epoch, Term uint64 // from the chain's configuration record
 	State       string // one of the Chain constants, such as ChainServing
-	// Waits explains to the operator what the chain is waiting for and what to do about it. It is
+	// Waits tells an administrator what the chain is waiting for and what to do about it. It is
 	// empty if the chain is not waiting.
 	Waits   string
 	Wanted  int // the target number of replicas
@@ -133,7 +133,7 @@ func (p *Pass) chainState(d *base.RangeDescriptor) ChainState {
 	return s
 }
 
-// chainHealth returns the state of a chain, and a sentence that explains to the operator what the
+// chainHealth returns the state of a chain, and a sentence that tells an administrator what the
 // chain is waiting for.
 func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	if m := c.awaitedReplica(); m != nil {
@@ -207,7 +207,7 @@ func (m *Member) describe(now clock.Mono) string {
 // removed and has not lost its stores.
 func (p *Pass) mayReturn(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
 
-// notServingReason explains to the operator why a replica is not fully serving. It returns "" for a
+// notServingReason tells an administrator why a replica is not fully serving. It returns "" for a
 // replica that is fully serving.
 func (c *Chain) notServingReason(m *Member) string {
 	switch {

@@ -15,7 +15,7 @@ type Settings struct {
 	DownAfter   time.Duration // how long a node may be unreachable before its replicas are replaced
 	Split       uint64        // size in bytes above which ranges of topics split automatically; 0 for never
 	NoRebalance bool          // rebalancing of replicas and leaders is disabled
-	Arrivals    int           // new replicas that a node receives concurrently; each needs a snapshot
+	Arrivals    int           // maximum number of new replicas that a node receives at once, by snapshot
 	Snapshots   uint64        // limit on snapshot traffic per node and direction, in bytes per second
 }
 

@@ -64,7 +64,8 @@ func appendCluster(b []byte, c *Cluster) []byte { return append(b, c.ID[:]...) }
 
 func readCluster(r *codec.Reader, c *Cluster) { copy(c.ID[:], r.Take(uint64(len(c.ID)))) }
 
-// AppendNode appends a node in the encoding that both its record and messages use.
+// AppendNode appends the encoding of a node. Catalogue records and network messages use the same
+// encoding.
 func AppendNode(b []byte, n *Node) []byte {
 	return binary.AppendUvarint(codec.AppendBytes(codec.AppendNode(b, &n.NodeDescriptor), n.Locality), uint64(n.Level))
 }
@@ -84,7 +85,8 @@ func readCounters(r *codec.Reader, c *Counters) {
 	c.Topic, c.Group = base.TopicID(r.Uvarint()), base.GroupID(r.Uvarint())
 }
 
-// AppendKeyspace appends a keyspace without its history policy, in the encoding that messages use.
+// AppendKeyspace appends the encoding of a keyspace that network messages use. That encoding omits
+// the history policy.
 func AppendKeyspace(b []byte, k *Keyspace) []byte {
 	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name)
 	b = binary.AppendVarint(append(b, byte(k.Protocol)), int64(k.Replicas))
@@ -134,12 +136,13 @@ func AppendDomains(b []byte, d *Domains) []byte {
 // ReadDomains decodes the placement constraints that AppendDomains encoded.
 func ReadDomains(r *codec.Reader, d *Domains) { d.In, d.LeadersIn = r.Text(), r.Text() }
 
-// AppendMove appends a move in the encoding that both its record and messages use.
+// AppendMove appends the encoding of a replica move. Catalogue records and network messages use the
+// same encoding.
 func AppendMove(b []byte, m *Move) []byte {
 	return append(codec.AppendNumbers(b, uint64(m.Range), uint64(m.From), uint64(m.To)), m.Position)
 }
 
-// ReadMove reads a move.
+// ReadMove decodes a replica move that AppendMove encoded.
 func ReadMove(r *codec.Reader, m *Move) {
 	m.Range, m.From, m.To, m.Position = base.RangeID(r.Uvarint()), base.NodeID(r.Uvarint()),
 		base.NodeID(r.Uvarint()), r.Byte()
@@ -169,7 +172,8 @@ func appendGCThreshold(b []byte, h *GCThreshold) []byte { return binary.AppendUv
 
 func readGCThreshold(r *codec.Reader, h *GCThreshold) { h.At = base.Timestamp(r.Uvarint()) }
 
-// AppendTopic appends a topic in the encoding that both its record and messages use.
+// AppendTopic appends the encoding of a topic. Catalogue records and network messages use the same
+// encoding.
 func AppendTopic(b []byte, t *Topic) []byte {
 	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(t.ID)), t.Name)
 	b = binary.AppendUvarint(b, uint64(t.Partitions))
@@ -187,7 +191,8 @@ func ReadTopic(r *codec.Reader, t *Topic) {
 	t.Known = Knowledge(r.Byte())
 }
 
-// AppendGroup appends a consumer group in the encoding that both its record and messages use.
+// AppendGroup appends the encoding of a consumer group. Catalogue records and network messages use
+// the same encoding.
 func AppendGroup(b []byte, g *Group) []byte {
 	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(g.ID), uint64(g.Topic)), g.Name)
 	b = timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)

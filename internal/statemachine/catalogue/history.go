@@ -6,9 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// History is a keyspace's retention period for old MVCC versions, in milliseconds. The period
-// starts when a newer version of the key is written. The values are stored on disk and appear in
-// the API.
+// History is a keyspace's retention period for old MVCC versions, in milliseconds. For each
+// version, the period starts when a newer version of its key is written. History values are stored
+// on disk and appear in the API.
 type History int64
 
 const (
@@ -35,11 +35,11 @@ func (h History) startMS(nowMS int64) int64 {
 	return nowMS - int64(h)
 }
 
-// Alter changes the history policy of a keyspace.
+// Alter changes the history policy of a keyspace, which says how long old versions are retained.
 //
-// A longer history cannot cover versions that the previous policy allowed to be deleted. Even if
-// those versions still exist, a range may delete them at any later time. Alter therefore records in
-// SinceMS the time from which the history is complete.
+// A longer retention period does not protect versions that the previous policy already allowed to
+// be deleted. Even if those versions still exist, a range may delete them at any later time. Alter
+// therefore records in SinceMS the time from which all versions are retained.
 func (k *Keyspace) Alter(h History, nowMS int64) {
 	since := max(k.SinceMS, k.History.startMS(nowMS))
 	if k.History, k.SinceMS = h, since; since <= h.startMS(nowMS) {

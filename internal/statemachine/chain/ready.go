@@ -9,10 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// notePublished sets p.publishedAt once the host has certainly published a status with the
-// replica's durable epoch. The host publishes the status at the end of the iteration in which the
-// epoch becomes durable. The time can therefore be recorded only in a later iteration.
-// notePublished returns true to request that extra iteration.
+// notePublished sets p.publishedAt, a time by which the host has certainly published this replica's
+// status with its durable configuration epoch.
+//
+// The host runs the replica in a loop. It publishes the status at the end of the loop iteration in
+// which the epoch becomes durable, so notePublished can record the time only in a later iteration.
+// It returns true to ask the host for that extra iteration.
 func (p *place) notePublished(now clock.Mono) bool {
 	switch {
 	case !p.saved || p.publishedAt != 0:
@@ -34,8 +36,8 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	}
 	m.pending = m.place.notePublished(now)
 	m.save(&out)
-	// Send nothing until the epoch is durable. Otherwise a crash could make the replica enter the
-	// same epoch twice.
+	// Send nothing until the current configuration epoch is saved on disk. Otherwise the replica
+	// could crash, forget that it has taken part in the epoch, and enter the same epoch again.
 	if m.place.active && m.place.saved {
 		m.replyUpstream(&out)
 		for i := range m.place.links {
@@ -67,8 +69,8 @@ func (m *Machine) save(out *replication.Ready) {
 	s.inFlight = append(s.inFlight, save{end: s.submitted, epoch: m.epoch, begun: m.now})
 }
 
-// announce queues a message that informs the successor that the entries in this Ready are durable.
-// The host sends the message as soon as it has saved those entries.
+// announce queues a message for the next replica in the chain. The message states that the entries
+// in this Ready are durable. The host sends the message as soon as it has saved those entries.
 func (m *Machine) announce(out *replication.Ready) {
 	p := &m.place
 	if !out.Save || len(p.links) == 0 {
@@ -84,8 +86,8 @@ func (m *Machine) announce(out *replication.Ready) {
 		&body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
 }
 
-// apply adds the next entries to apply to the Ready. An entry qualifies once it is both committed
-// and locally durable.
+// apply adds entries to the Ready for the host to apply. It adds an entry once the entry is both
+// committed and locally durable.
 func (m *Machine) apply(out *replication.Ready) {
 	end := min(m.commit, m.saving.saved)
 	if m.dispatched >= end {

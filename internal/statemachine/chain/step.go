@@ -24,7 +24,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	case kindAppend:
 		return m.handleAppend(&got)
 	case kindInvite:
-		// The predecessor has just entered the epoch, or has truncated entries that this replica
+		// The predecessor asks this replica for a hello message (a request for entries). It does so
+		// when it has just entered a new configuration, or has truncated entries that this replica
 		// needs.
 		if !p.invited || p.helloSince == 0 {
 			p.invited, p.helloSince = true, m.now
@@ -41,13 +42,14 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	return nil
 }
 
-// handleAppend handles an append, which carries entries that the predecessor has verified against
-// the head's log.
+// handleAppend handles an append message from the previous replica in the chain. The sender has
+// already verified that the entries match the head's log.
 func (m *Machine) handleAppend(msg *received) error {
 	p := &m.place
 	end := msg.Prev.Index + uint64(len(msg.Entries))
-	// Accept an append without new entries if this replica is waiting for a response to its hello
-	// message. That can happen after a snapshot.
+	// Normally only an append with new entries needs processing. The exception is when this replica
+	// has sent a hello message (a request for entries) and is waiting for the response. After a
+	// snapshot, that response may contain no new entries.
 	if !p.matched || end > p.verified || p.helloSince != 0 && end == p.verified {
 		if !m.log.has(msg.Prev) || !p.matched && msg.Prev.Index < m.commit {
 			p.requestAppend(m.now)
@@ -105,9 +107,9 @@ func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p.requestAppend(m.now)
 }
 
-// handleAck handles an acknowledgement from a downstream neighbour. If the neighbour is the
-// successor in the write path, this replica adopts its commit index, because that index originates
-// at the tail.
+// handleAck handles an acknowledgement from a downstream neighbour. In a chain, the commit index
+// originates at the tail and travels upstream. If the neighbour is the next replica in the write
+// path, this replica therefore adopts the neighbour's commit index.
 func (m *Machine) handleAck(msg *received) {
 	l := m.place.link(msg.From)
 	l.arrived(msg.Prev.Index)
@@ -191,7 +193,7 @@ func (msg *received) checkEntries() error {
 		term = e.Term
 		switch e.Type {
 		case base.EntryCommand, base.EntryProtocolSwitch, base.EntryNoop:
-			// no-ops may remain from a time when the range used Raft
+			// A chain's log can contain no-ops from a time when the range used Raft.
 		case base.EntryConfiguration:
 			if err := new(replication.Configuration).Decode(e.Data); err != nil {
 				return msg.reject(fault.Corrupt, "carries a configuration that does not parse")

@@ -176,7 +176,8 @@ func applyOpenGroup(a application, o *timeline.OpenGroup) (Result, error) {
 	return Result{}, err
 }
 
-// changed records the effects of a command that creates, resets or deletes a consumer group.
+// changed records the side effects of a command that creates, resets or deletes a consumer group in
+// a.Effects.
 func (a application) changed(g base.GroupID, partitions []base.PartitionID, err error) (Result, error) {
 	if err == nil && a.Effects != nil {
 		for _, p := range partitions {
@@ -209,8 +210,8 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	return Result{}, err
 }
 
-// each adds the partitions to the command's write list, and appends the partition count to the
-// body.
+// each adds the partitions to the command's write list, which names what the command writes. It
+// appends only the number of partitions to the command's body.
 func (p *parts) each(partitions []base.PartitionID) {
 	p.body = binary.AppendUvarint(p.body, uint64(len(partitions)))
 	for _, id := range partitions {
@@ -218,7 +219,8 @@ func (p *parts) each(partitions []base.PartitionID) {
 	}
 }
 
-// each consumes the rest of the write list as partitions.
+// each decodes a list of partitions that parts.each encoded. It consumes all remaining entries of
+// the command's write list.
 func (d *bodyDecoder) each() (partitions []base.PartitionID) {
 	if n := d.Uvarint(); n != uint64(len(d.writes)) {
 		d.Fail("the body declares %d partitions, but the envelope lists %d", n, len(d.writes))

@@ -15,7 +15,7 @@ const (
 	KindNoop           Kind = 1
 	KindTxn            Kind = 2
 	KindPublish        Kind = 3
-	KindAdvance        Kind = 4 // only advances the range clock (E2)
+	KindAdvance        Kind = 4 // only advances the range's replicated time (E2)
 	KindSettle         Kind = 5
 	KindCreateGroup    Kind = 6
 	KindSetGCThreshold Kind = 7
@@ -30,7 +30,7 @@ const (
 	KindCountLive      Kind = 16
 	KindOpenGroup      Kind = 17
 	KindSweep          Kind = 18
-	KindSettleSparing  Kind = 19 // a KindSettle that returns deliveries that no application received
+	KindSettleSparing  Kind = 19 // a KindSettle that includes a failure of the kind FailureUntaken
 	KindUpdate         Kind = 20
 	KindPrewrite       Kind = 21
 	KindResolve        Kind = 22
@@ -44,11 +44,11 @@ const (
 type kind struct {
 	name           string
 	needsTimestamp bool   // the leader assigns the command a commit timestamp (K3)
-	raisesClock    bool   // Header.Timestamp and Header.Time advance the range clock (E2)
+	raisesClock    bool   // Header.Timestamp and Header.Time advance the range's replicated time (E2)
 	gated          bool   // the command is a client write, subject to admission control
 	unlocks        bool   // the command finishes transactions, so it may run while a backup pauses the range
 	loads          bool   // the command is allowed while the range is being restored from a backup
-	internal       bool   // the leader may propose the command for its own range, with SpanEpoch 0
+	internal       bool   // the leader may propose the command for its own range without a SpanEpoch (0)
 	level          uint32 // the feature level that the range must have reached
 	changedAt      uint32 // the feature level at which the command's semantics changed
 
@@ -94,7 +94,8 @@ var kinds = [...]kind{
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
 	KindSetGCThreshold: withBody(kind{name: "GC threshold", raisesClock: true},
 		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
-	// SetBound carries neither a commit timestamp nor a time (T3).
+	// Unlike most commands, SetBound has no commit timestamp and no current time in its header
+	// (T3).
 	KindSetBound: withBody(kind{name: "oracle bound", internal: true},
 		encodeSetBound, decodeSetBound, applySetBound),
 	KindRaiseFeature: withBody(kind{name: "feature level", raisesClock: true, internal: true, loads: true},
@@ -131,7 +132,8 @@ var kinds = [...]kind{
 		decodeNothing[twophase.Close], applyClose),
 }
 
-// withBody adds the encode, decode and apply functions to k, for a kind whose body is a *T.
+// withBody adds the encode, decode and apply functions to k. Use it for a kind of command whose
+// body has the type *T.
 func withBody[T any](
 	k kind, encode func(*T) parts, decode func(bodyDecoder) (*T, error), apply func(application, *T) (Result, error),
 ) kind {

@@ -85,6 +85,6 @@ func applyRaiseFeature(a application, r *RaiseFeature) (res Result, err error) {
 	return res, err
 }
 
-// legacyEvents reports whether the range is below timeline.Level, so that commands on events keep
-// their old semantics.
+// legacyEvents reports whether the range's feature level is below timeline.Level. In that case,
+// commands on events keep their old semantics.
 func (a application) legacyEvents() bool { return a.state.FeatureLevel < timeline.Level }

@@ -22,8 +22,8 @@ import (
 const (
 	flagTombstone = 1 << iota
 	flagLease
-	flagRequest // a 16-byte request ID follows: client and number
-	flagKept    // the version is an unchanged copy that only records a request ID; see applier.trace
+	flagRequest // a 16-byte request ID follows: the client's ID and the request number
+	flagKept    // this version repeats the previous value, only to record a request ID; see applier.trace
 )
 
 // appendVersion appends the stored value of a version that is not a tombstone. The parameter at is

@@ -12,8 +12,10 @@ import (
 
 // pbProtocolSwitch is an entry type that Almanac adds to the three types of etcd's Raft library.
 // The library only checks whether an entry is a configuration change, and passes any other type
-// through unchanged. The library's no-op is a normal entry without data, so a command must always
-// have data.
+// through unchanged.
+//
+// The library represents its no-op as a normal entry without data. A command must therefore always
+// have data, or it would be mistaken for a no-op.
 const pbProtocolSwitch pb.EntryType = 4
 
 // All entries share these type pointers. That is safe because messages and entries are immutable.
@@ -71,9 +73,10 @@ func fromPB(e *pb.Entry) base.Entry {
 	return out
 }
 
-// converter converts the Raft library's entries to base.Entry, and caches the results for one
-// Ready. The same run of entries typically appears several times: in the save, in the append to
-// each follower, and among the committed entries.
+// converter converts the Raft library's entries to base.Entry, and caches the results for the
+// duration of one Ready. The cache helps because the same entries typically appear several times in
+// a Ready: among the entries to persist, in the append to each follower, and among the committed
+// entries.
 type converter struct {
 	runs []run
 }
@@ -88,7 +91,8 @@ func (c *converter) convert(entries []*pb.Entry) []base.Entry {
 		return nil
 	}
 	for _, r := range c.runs {
-		// Indexes in a run are consecutive, so comparing the first and last entries is enough.
+		// Check whether the entries lie within a slice that is already converted. The indexes in
+		// both slices are consecutive, so it is enough to compare the first and last entries.
 		first := entries[0].GetIndex() - r.to[0].Index
 		last := first + uint64(len(entries)) - 1
 		if last < uint64(len(r.to)) && first <= last && r.from[first] == entries[0] &&
@@ -115,9 +119,10 @@ func snapshotToPB(s *replication.SnapshotMeta) *pb.Snapshot {
 	}}
 }
 
-// The Body of a hard state encodes the ID of the candidate that this replica voted for in the term,
-// or 0 if it has not voted. An empty Body means that the vote is unknown. The replica then acts as
-// if it had voted for itself, so it cannot vote twice in that term.
+// encodeVote encodes the Body of a hard state. The Body holds the ID of the candidate that this
+// replica voted for in the term, or 0 if the replica has not voted. An empty Body means that the
+// vote is unknown. The replica then acts as if it had voted for itself, so it cannot vote twice in
+// that term.
 
 func encodeVote(vote uint64) string { return string(binary.AppendUvarint(nil, vote)) }
 

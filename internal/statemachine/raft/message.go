@@ -17,9 +17,10 @@ type body struct {
 	// commit is the sender's commit index, capped at the part of the log that the receiver has.
 	commit uint64
 	hint   uint64 // in a rejection of an append, the highest index at which the logs may match
-	// round is the send time from which leader leases are measured. In an append or heartbeat, it
-	// is the leader's monotonic send time. In a response, it echoes the latest send time that the
-	// follower has handled in the term. 0 means none.
+	// round is a send time on the leader's monotonic clock. Leader leases are measured from that
+	// time. In an append or heartbeat, it is the time at which the leader sent the message. In a
+	// response, the follower echoes the latest such time that it has received in the term. 0 means
+	// none.
 	round    clock.Mono
 	reject   bool
 	transfer bool // the vote request is part of a leadership transfer

@@ -18,8 +18,9 @@ import (
 const transferContext = "CampaignTransfer"
 
 // Step handles a message from another replica. If the message could not have come from a correct
-// replica, Step returns an error and leaves the Machine unchanged. Stale messages are dropped
-// without an error. So are election messages that a vote lease forbids this replica to act on.
+// replica, Step returns an error and leaves the Machine unchanged. Step drops stale messages
+// without an error. It also drops election messages that would break this replica's vote lease,
+// which is its promise not to help elect a new leader for a while.
 func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	m.at(now)
 	got := received{Message: &msg}
@@ -46,15 +47,17 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 		return got.errInvalid(fault.Invalid, err.Error())
 	}
 	m.observe()
-	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term { // the Raft library has not started the campaign yet
+	// the Raft library ignored the request; retry it later
+	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term {
 		m.timeoutNow = &in.message
 	}
 	m.afterStep(&got)
 	return nil
 }
 
-// mustIgnore reports whether this replica must drop a message. It drops election messages that
-// would break its vote lease. While it declines leadership, it also drops requests to take over.
+// mustIgnore reports whether this replica must drop a message. The replica drops election messages
+// that would break its vote lease, which is its promise not to help elect a new leader for a while.
+// If the replica currently declines leadership, it also drops requests to take over as leader.
 func (m *Machine) mustIgnore(msg *received) bool {
 	switch msg.kind {
 	case pb.MsgVote:
@@ -69,9 +72,9 @@ func (m *Machine) mustIgnore(msg *received) bool {
 	return false
 }
 
-// afterStep updates the lease state after a message has been handled. A follower records the
-// leader's send time and renews its vote lease. A leader records the send time that the follower
-// has echoed.
+// afterStep updates the lease state after a message has been handled. A follower records when the
+// leader sent the message, and renews its vote lease (its promise not to help elect another
+// leader). A leader records the send time that the follower has echoed in its response.
 func (m *Machine) afterStep(msg *received) {
 	if msg.term != m.status.Term {
 		return
@@ -81,11 +84,12 @@ func (m *Machine) afterStep(msg *received) {
 		if m.status.Leader == msg.From && msg.round > 0 {
 			m.rounds.handled = max(m.rounds.handled, msg.round)
 			m.voteLease.until = m.now.Add(m.voteLease.length)
-			m.succession = succession{} // the leader is alive, or a new one has been elected
+			m.succession = succession{} // there is a live leader, so drop the plan to replace it
 			m.deferredTicks = 0
 		}
 	case pb.MsgAppResp, pb.MsgHeartbeatResp:
-		// A follower grants a vote lease even when it rejects the append.
+		// Count the response toward the leader lease even if it rejects the append. The follower
+		// has still promised not to help elect another leader.
 		if m.status.IsLeader {
 			m.rounds.echo(msg.From, msg.round)
 			m.rounds.setDeclined(msg.From, msg.declines)
@@ -104,8 +108,9 @@ func (m *Machine) check(msg *received) error {
 	case !validReplica(msg.From) || msg.From == m.opts.Replica:
 		return msg.errInvalid(fault.Invalid, "has an invalid sender")
 	case msg.Epoch < m.storage.members.Epoch && m.storage.members.NodeOf(msg.From) == 0:
-		// Only removed members are rejected. Current members learn of a change at different times,
-		// and must be able to communicate across epochs.
+		// Reject a message from an older membership (epoch) only if its sender has been removed.
+		// Current members learn of a membership change at different times, so they must be able to
+		// communicate while their epochs differ.
 		return msg.errInvalid(fault.Invalid, "comes from a former member")
 	case msg.term == 0 || msg.term >= limit || msg.Prev.Term > msg.term && msg.kind != pb.MsgAppResp ||
 		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
@@ -143,8 +148,9 @@ func (m *Machine) checkLeader(msg *received) error {
 	case pb.MsgApp:
 		return msg.checkEntries()
 	case pb.MsgHeartbeat:
-		// A heartbeat's commit index covers only entries that this replica has persisted and
-		// acknowledged in the term.
+		// The leader caps a heartbeat's commit index at the entries that this replica has persisted
+		// and acknowledged in this term. A commit index beyond the end of the local log therefore
+		// means that this replica has lost entries.
 		if msg.term >= m.status.Term && msg.commit > m.logEnd.max {
 			msg.panicLostLog(m.logEnd.max)
 		}
@@ -154,10 +160,10 @@ func (m *Machine) checkLeader(msg *received) error {
 	return nil
 }
 
-// panicLostLog panics because entries that this replica had persisted are missing. A log that lost
-// its tail looks like a shorter valid log, so only the leader's commit index reveals the loss. The
-// leader will not resend those entries. Without the panic, the replica would be stuck and report no
-// error.
+// panicLostLog panics because entries that this replica had persisted are missing. A log that has
+// lost its last entries looks like a shorter valid log, so only the leader's commit index reveals
+// the loss. The leader will not resend those entries, because the replica has already acknowledged
+// them. Without the panic, the replica would be stuck and report no error.
 func (msg *received) panicLostLog(last uint64) {
 	panic(fault.New(fault.Corrupt,
 		"raft, replica %d: acknowledged entries have been lost: this replica acknowledged index %d to replica %d, "+
@@ -223,8 +229,8 @@ type incoming struct {
 	reject                                       bool
 }
 
-// incoming converts a validated message to the Raft library's format, and updates the bounds on the
-// log's last index.
+// incoming converts a validated message to the Raft library's format. It also updates m.logEnd, the
+// lower and upper bound on the log's last index.
 func (m *Machine) incoming(msg *received) *incoming {
 	in := &incoming{
 		kind: msg.kind,
@@ -237,9 +243,10 @@ func (m *Machine) incoming(msg *received) *incoming {
 		m.logEnd.mayBe(msg.Prev.Index + uint64(len(msg.Entries)))
 		in.message.Entries = toPB(msg.Entries)
 	case pb.MsgHeartbeat:
-		// Cap the commit index so that it cannot exceed the log's last index. Only a lower bound on
-		// that index is known, because appends since the last Ready may have truncated the log. The
-		// cap is harmless, because the next message carries the commit index again.
+		// The commit index must not exceed the log's last index. The exact last index is unknown
+		// here, because appends since the last Ready may have truncated the log. So cap the commit
+		// index at a known lower bound. A cap that is too low is harmless, because the next message
+		// carries the commit index again.
 		in.commit = min(in.commit, max(m.logEnd.min, m.status.Commit))
 	case pb.MsgSnap:
 		m.logEnd.mayBe(msg.Snapshot.Mark.Index)

@@ -96,9 +96,10 @@ func conflict(expected, last int64) Published {
 	}
 }
 
-// dueMS returns the due time of a new event. This is the requested time, but never earlier than the
-// range clock, because no event may be inserted in the past (E3). The result is at least 1, because
-// due time 0 is reserved for the zero position, which sorts before every event.
+// dueMS returns the due time of a new event. This is the requested time, but never earlier than
+// clockMS, the range's replicated current time. No event may be inserted in the past (E3). The
+// result is at least 1, because due time 0 is reserved for the zero position, which sorts before
+// every event.
 func dueMS(clockMS int64, e *NewEvent) int64 {
 	switch {
 	case e.DueMS != 0:

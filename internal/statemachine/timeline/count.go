@@ -24,10 +24,10 @@ type Count struct {
 
 // Step is one bucket of a histogram of events by due time.
 type Step struct {
-	FromMS        int64 // start of the step in Unix milliseconds; 0 if Count.StepMS is 0
+	FromMS        int64 // start of the bucket in Unix milliseconds; 0 if Count.StepMS is 0
 	Events, Bytes uint64
 	Estimated     bool
-	Waiting       uint64 // due events that some group has not settled, excluding cancelled ones
+	Waiting       uint64 // due events that some group has not finished, excluding cancelled events
 	Dead          uint64 // events that some group has dead-lettered, except those in Waiting
 }
 
@@ -35,7 +35,7 @@ const (
 	// maxCountScans is the number of events that a Count request may scan, summed over its
 	// partitions. The remaining events are estimated.
 	maxCountScans = 200_000
-	// maxSteps is the maximum number of steps in the result of a Count.
+	// maxSteps is the maximum number of histogram buckets in the result of a Count.
 	maxSteps = 50_000
 )
 
@@ -43,7 +43,7 @@ const (
 type Sizes func(lower, upper []byte) (uint64, error)
 
 // ReadCount counts the events in the partitions [from, to) of a topic, and returns the non-empty
-// steps in time order. clockMS is the range clock.
+// histogram buckets in time order. clockMS is the range's replicated current time.
 func ReadCount(
 	r storage.Reader, sizes Sizes, t base.TopicID, from, to base.Partition, clockMS int64, c *Count,
 ) ([]Step, error) {
@@ -58,8 +58,9 @@ func ReadCount(
 	return all.steps.sorted(), nil
 }
 
-// Join merges histogram buckets. It replaces the start time of each Step with move(FromMS), and
-// sums the Steps that then have the same start time. The result is in time order.
+// Join merges histogram buckets. It passes the start time of each bucket to the callback `move`,
+// which returns a new start time. It then sums the buckets that have the same new start time. The
+// result is in time order.
 func Join(list []Step, move func(ms int64) int64) []Step {
 	joined := make(steps)
 	for _, s := range list {
@@ -69,7 +70,7 @@ func Join(list []Step, move func(ms int64) int64) []Step {
 	return joined.sorted()
 }
 
-// steps maps the start time of a step to its counts.
+// steps maps the start time of each histogram bucket to the bucket's counts.
 type steps map[int64]*Step
 
 func (m steps) add(s *Step) {
@@ -89,7 +90,7 @@ func (m steps) sorted() []Step {
 	return list
 }
 
-// counter counts the events of one partition after another.
+// counter holds the state of a Count request while it visits the partitions one by one.
 type counter struct {
 	*Count
 	r       storage.Reader
@@ -111,8 +112,9 @@ func (c *counter) partition() error {
 		upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
 		return c.scan(&meta, after, upTo, c.add)
 	}
-	// Fast path without a full scan. The partition's meta record has the total number of events.
-	// The count checkpoints (stored prefix sums) give the number of events up to any past position.
+	// Fast path that avoids a full scan. The partition's meta record holds the total number of
+	// events. The count checkpoints, which are stored prefix sums, give the number of events up to
+	// any position that is already due.
 	total := Step{Events: meta.Events, Bytes: meta.Bytes}
 	if upTo.Compare(now) <= 0 {
 		if total, err = c.upTo(&meta, upTo); err != nil {
@@ -130,8 +132,9 @@ func (c *counter) partition() error {
 	return nil
 }
 
-// upTo counts the events at or before pos, which must not be later than the range clock. It scans
-// only the events after the nearest count checkpoint.
+// upTo counts the events at or before pos, which must not be later than the range's replicated
+// current time. It starts from the nearest count checkpoint (a stored prefix sum), and scans only
+// the events after that checkpoint.
 func (c *counter) upTo(meta *Stats, pos base.Position) (total Step, err error) {
 	from, known, err := c.p.checkpointBefore(c.r, meta, pos)
 	if err != nil {
@@ -156,11 +159,12 @@ func (c *counter) add(s Step) {
 	c.steps.add(&s)
 }
 
-// scan calls add for the events with after < position ≤ upTo that match the filter.
+// scan calls the callback `add` for the matching events whose positions are in the interval (after,
+// upTo].
 //
-// Unless c.Exact is set, scanning stops when the budget c.left is spent. The remaining histogram
-// buckets are then estimated from SSTable sizes. If the filter matches every event, scan also
-// estimates any bucket that appears to hold more events than the remaining budget.
+// Unless c.Exact is set, scan stops reading events when it has used up the budget c.left. It then
+// estimates the remaining histogram buckets from SSTable sizes. If the filter matches every event,
+// scan also estimates any bucket that appears to hold more events than the budget has left.
 func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (err error) {
 	w, err := c.p.events(c.r, after, upTo)
 	if err != nil {
@@ -186,7 +190,7 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 				return err
 			}
 			if share*float64(meta.Events) > float64(c.left) && share > 0 {
-				if seen > 0 { // an earlier scan of this partition may have spent the whole budget
+				if seen > 0 { // seen is 0 if an earlier scan of this partition used up the budget
 					share *= float64(found) / float64(seen)
 				}
 				s := Step{
@@ -199,7 +203,7 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 					s.Waiting = s.Events
 				}
 				add(s)
-				w.seek(endOf(end.DueMS)) // skips the step: no event has the maximum sequence number
+				w.seek(endOf(end.DueMS)) // seek past the last event of this histogram bucket
 				continue
 			}
 			c.left = max(c.left, fewEvents)
@@ -229,8 +233,8 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 	return nil
 }
 
-// endOfStep returns the last position of the histogram bucket that contains the given position. The
-// result is capped at upTo.
+// endOfStep returns the last event position of the histogram bucket that contains the position
+// `at`. The result is capped at upTo.
 func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	if c.StepMS <= 0 {
 		return upTo
@@ -241,9 +245,9 @@ func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	return upTo
 }
 
-// A key span smaller than fewBytes is scanned instead of estimated, because the storage engine
-// knows sizes only at block granularity. fewEvents is the approximate number of events in fewBytes
-// bytes.
+// The counter scans a key span that is smaller than fewBytes, instead of estimating its events. The
+// storage engine knows sizes only at block granularity, which is too coarse for such a span.
+// fewEvents is the approximate number of events in a span of that size.
 const (
 	fewBytes  = 64 << 10
 	fewEvents = 1000

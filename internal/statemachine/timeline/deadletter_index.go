@@ -10,18 +10,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A dead letter contains a copy of its event, and can outlive the original. A cancel must therefore
-// flag the copy as well: after retention has deleted the original, nothing else would record that
-// the event was cancelled.
+// A dead letter contains a copy of its event, and can outlive the original event. Cancelling an
+// event must therefore mark the copy as cancelled too. Otherwise no record of the cancellation
+// would remain after retention has deleted the original.
 //
-// To find the copies without a scan, each group has an index from an event's sequence number to the
-// numbers of its dead letters. The index is stored under the same key prefix as the dead letters.
-// Rescheduling an event gives it a new sequence number, so a rescheduled event is indexed under
-// both its current and its original number.
+// To find the copies without a scan, each group has an index that maps an event's sequence number
+// to the numbers of the dead letters that contain the event. The index is stored under the same key
+// prefix as the dead letters. Rescheduling an event gives it a new sequence number, so a
+// rescheduled event is indexed under both its current and its original sequence number.
 
-// byEvent is the byte that distinguishes the keys of the dead letter index from the keys of the
-// dead letters. It follows the group ID. In a dead letter's key, this byte is the length of the
-// encoded dead letter number, which is never 0xff.
+// byEvent is a marker byte in the keys of the dead letter index, where it follows the group ID. The
+// key of a dead letter has the length of the encoded dead letter number in that place. That length
+// is never 0xff, so the two kinds of key cannot collide.
 const byEvent = 0xff
 
 func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
@@ -29,8 +29,8 @@ func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
 	return p.buf
 }
 
-// copies returns the numbers of the group's dead letters that contain the event with sequence
-// number seq.
+// copies looks up the group's dead letters that contain a copy of the event with the sequence
+// number seq. It returns their dead letter numbers.
 func (p *partition) copies(r storage.Reader, g base.GroupID, seq uint64) ([]uint64, error) {
 	value, ok, err := r.Get(p.copiesKey(g, seq))
 	if !ok || err != nil {
@@ -87,8 +87,8 @@ func (e *Event) sequences() []uint64 {
 }
 
 // copyOf checks whether the group has a deliverable copy of an event in its retry list or
-// dead-letter queue. pos is the event's position or handle. If there is a copy, copyOf returns the
-// event's position.
+// dead-letter queue. The argument pos is either the event's current position or its handle (its
+// original position). If there is a copy, copyOf returns the event's position.
 func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at base.Position, ok bool, err error) {
 	if g.Retrying > 0 {
 		if _, ok, err = p.readRetry(r, g.Group, pos); ok || err != nil {

@@ -33,8 +33,8 @@ type CreateGroup struct {
 	Start      Start
 	Policy     Policy // zero fields mean the defaults
 	Partitions []base.PartitionID
-	// Old is set if the range's feature level is below the constant Level, which selects the older
-	// behaviour. The field is not encoded in the command.
+	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
+	// below timeline.Level. The field is not encoded in the command.
 	Old bool
 }
 
@@ -44,8 +44,8 @@ type ChangeGroup struct {
 	Partitions []base.PartitionID
 	Delete     bool
 	To         Start // the new cursor; ignored if Delete is set
-	// Old is set if the range's feature level is below the constant Level, which selects the older
-	// behaviour. The field is not encoded in the command.
+	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
+	// below timeline.Level. The field is not encoded in the command.
 	Old bool
 }
 
@@ -53,8 +53,8 @@ type ChangeGroup struct {
 type Group struct {
 	Group      base.GroupID
 	Start      StartRule     // 0 if the group was deleted
-	Generation uint64        // fences old deliveries: their acks and nacks get the outcome Expired
-	Cursor     base.Position // every event up to here is settled or in the retry list
+	Generation uint64        // acks and nacks for deliveries of an older generation get the outcome Expired
+	Cursor     base.Position // every event up to here is finished (settled) or in the retry list
 	Acked      uint32        // number of out-of-order acks stored above the cursor (the ack window)
 	Retrying   uint32        // number of entries in the retry list
 	Dead       uint64        // number of stored dead letters
@@ -69,13 +69,13 @@ type Group struct {
 // advance.
 func (g *Group) Deleted() bool { return g.Start == 0 }
 
-// ApplyCreateGroup creates the group's cursor in the partitions of c. clock is the range clock
-// after this command has advanced it.
+// ApplyCreateGroup creates the group's cursor in the partitions of c. The parameter clock is the
+// range's replicated current time, after this command has advanced it.
 //
-// If the group already exists in a partition, the command only updates the policy there, provided
-// that c.Policy has a higher version. The command is therefore idempotent. A deleted group stays
-// deleted. Changing the policy's Mode also increments the group's generation, so that all unsettled
-// events are delivered again.
+// If the group already exists in a partition, the command only updates the policy there, and only
+// if c.Policy has a higher version. The command is therefore idempotent. A deleted group stays
+// deleted. Changing the policy's Mode also increments the group's generation, so that all
+// unfinished events are delivered again.
 //
 // The command is rejected with fault.Invalid if its start or policy is invalid, or if the group ID
 // is 0. Every other error is fatal.
@@ -133,9 +133,9 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// skipWithdrawn advances a group's cursor over events that are cancelled or whose guard was false,
-// because those events are never acked. It passes at most maxSkipped events, and returns the
-// group's updated record.
+// skipWithdrawn advances a group's cursor over events that were cancelled, or whose guard (a
+// condition on keys) was false. Those events are never acked, so they would otherwise block the
+// cursor. It passes at most maxSkipped events, and returns the group's updated record.
 func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
 	err := s.walk()
@@ -149,12 +149,12 @@ func higher(a, b base.Position) base.Position {
 	return a
 }
 
-// start returns the initial cursor for s. The cursor is never before the last event that retention
-// has deleted.
+// start returns the initial cursor of a group for the start rule s. The cursor is never before the
+// last event that retention has deleted.
 //
-// In a partition that has never held an event, StartLatest yields the zero position. A cursor at
-// the current time would skip the partition's first event if that event were published in the same
-// millisecond.
+// If the partition has never held an event, StartLatest yields the zero position instead of the
+// current time. Otherwise the group would skip the partition's first event if that event were
+// published in the same millisecond.
 func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Position, error) {
 	meta, _, err := p.readMeta(r)
 	if err != nil || meta.NextSeq == 0 && s.Rule == StartLatest {
@@ -168,11 +168,12 @@ func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Posit
 
 // ApplyChangeGroup resets or deletes a group in the partitions of c.
 //
-// A reset moves the cursor, and clears the ack window and the retry list, but keeps the dead
-// letters. It also increments the generation, which invalidates acks and nacks that are in flight.
-// A deletion leaves a permanent tombstone.
+// A reset moves the cursor, and clears the out-of-order acks and the retry list, but keeps the dead
+// letters. It also increments the group's generation, which invalidates acks and nacks that are in
+// flight. A deletion leaves a permanent tombstone.
 //
-// An invalid start rejects the command with fault.Invalid. Every other error is fatal.
+// The command is rejected with fault.Invalid if the new start position is invalid. Every other
+// error is fatal.
 func ApplyChangeGroup(v storage.View, clock base.Timestamp, c *ChangeGroup) error {
 	if !c.Delete {
 		if err := c.To.Check(clock.Millis()); err != nil {

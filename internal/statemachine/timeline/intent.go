@@ -10,23 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// In two-phase commit, the prewrite leaves an intent in each partition that the transaction
-// touches. The intent lists the transaction's items and locks in that partition. No other command
-// may change anything that is locked. A transaction locks:
+// In two-phase commit, the prewrite stores an intent in each partition that the transaction
+// touches. The intent lists the transaction's operations (items) and locks in that partition. No
+// other command may change anything that is locked. A transaction locks:
 //   - the events that it cancels, moves or replaces;
 //   - the deliveries that it acks;
 //   - its ordering keys and message IDs;
 //   - its request ID.
 //
-// A locked event is not delivered, and group cursors, count checkpoints and retention all stop
-// before it. The commit can therefore treat a locked event as pending, even if the event has fallen
-// due since the prewrite.
+// A locked event is not delivered. Group cursors, count checkpoints and retention do not advance
+// past it either. The commit can therefore treat a locked event as not yet due, even if the event's
+// due time has passed since the prewrite.
 
-// Kinds of record in keys.FamilyIntent. Every kind except kindIntent is a lock, whose value
-// identifies the transaction attempt that holds it. The constants are stored on disk; never
-// renumber them.
+// Kinds of record in keys.FamilyIntent. kindIntent holds a transaction's uncommitted changes. All
+// other kinds are locks, and the value of a lock identifies the transaction attempt that holds it.
+// The constants are stored on disk; never renumber them.
 const (
-	kindIntent    = 1 // the intent of a transaction attempt, keyed by that attempt
+	kindIntent    = 1 // the uncommitted changes of a transaction attempt, keyed by the attempt
 	kindEvent     = 2 // a lock on an event, keyed by position
 	kindAck       = 3 // a lock on a group's ack of an event, keyed by group and position
 	kindKey       = 4 // a lock on an ordering key
@@ -38,15 +38,16 @@ const (
 // commits.
 type intent struct {
 	by       base.Holder
-	lockKeys [][]byte // keys of its locks, without the partition's keys.FamilyIntent prefix
+	lockKeys [][]byte // keys of the intent's locks, without the partition's keys.FamilyIntent prefix
 	items    []intentItem
 }
 
-// intentItem is an item together with the position of the event that it changes, so that resolving
-// the intent does not have to look the event up by message ID or handle again.
+// intentItem is one operation of a transaction, together with the position of the event that the
+// operation changes. Storing the position saves a second lookup of the event when the transaction
+// commits or aborts.
 type intentItem struct {
 	Item
-	at base.Position // the event to cancel, move, replace or decide; zero if there is none
+	at base.Position // the event to cancel, move or replace, or whose guard to decide; zero if none
 }
 
 func (p *partition) intentPrefix(kind byte) []byte {
@@ -77,8 +78,8 @@ func (p *partition) idLockKey(id string) []byte {
 	return append(bytes.Clone(p.intentPrefix(kindMessageID)), id...)
 }
 
-// requestLockKeys returns the lock key of a request ID. A request without an ID is never retried,
-// so it needs no lock and the result is nil.
+// requestLockKeys returns a list with the lock key of a request ID. A request without an ID is
+// never retried and needs no lock, so the result is nil for the zero ID.
 func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	if id == (base.RequestID{}) {
 		return nil
@@ -86,9 +87,9 @@ func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	return [][]byte{codec.AppendRequest(bytes.Clone(p.intentPrefix(kindRequest)), id)}
 }
 
-// appendLock appends the value of a lock: the format version, the flag void, and the transaction
-// attempt that holds the lock. A void lock has no effect. A lock on an ack becomes void when the
-// ack's group is reset or deleted.
+// appendLock appends the stored value of a lock: the format version, a flag that marks the lock as
+// void, and the transaction attempt that holds the lock. A void lock has no effect. A lock on an
+// ack becomes void when the consumer group is reset or deleted.
 func appendLock(b []byte, of base.Attempt, void bool) []byte {
 	return codec.AppendAttempt(codec.AppendBool(append(b, lockFormat), void), of)
 }
@@ -104,7 +105,7 @@ func decodeLock(value []byte) (of base.Attempt, void bool, err error) {
 }
 
 // readLock returns the transaction attempt that holds a lock. ok is false if the lock does not
-// exist, or if a reset or deletion of its group has voided it.
+// exist or is void. A lock on an ack becomes void when the consumer group is reset or deleted.
 func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok bool, err error) {
 	value, ok, err := r.Get(key)
 	if !ok || err != nil {
@@ -114,7 +115,8 @@ func (p *partition) readLock(r storage.Reader, key []byte) (of base.Attempt, ok 
 	return of, err == nil && !void, err
 }
 
-// locked returns a fault.Locked error if a transaction holds one of the given locks.
+// locked checks the locks that are stored under the given keys. It returns a fault.Locked error if
+// a transaction holds any of them.
 func (p *partition) locked(r storage.Reader, marks ...[]byte) error {
 	for _, key := range marks {
 		of, ok, err := p.readLock(r, key)
@@ -185,8 +187,9 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 	return in, nil
 }
 
-// VisitIntents calls f for each intent in span, until f returns false. f receives the transaction
-// that holds the intent and the number of the intent's records, including its locks.
+// VisitIntents calls f for each intent in span, until f returns false. An intent records a
+// transaction's uncommitted changes in one partition. f receives that transaction and the number of
+// stored records, which counts the intent itself and its locks.
 func VisitIntents(r storage.Reader, span base.Span, f func(by *base.Holder, records uint64) bool) error {
 	return visitIntents(r, span, func(_ *partition, in *intent) (bool, error) { return f(&in.by, in.records()), nil })
 }
@@ -233,8 +236,9 @@ func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// Intended returns a fault.Locked error if a partition in spans has an intent whose transaction may
-// commit at or below the given timestamp.
+// Intended returns a fault.Locked error if a transaction may still change a partition in spans at
+// or below the given timestamp. It checks the intents, which record the uncommitted changes of
+// transactions.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var locked error
@@ -265,9 +269,10 @@ func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (b
 	return marked, err
 }
 
-// immutableUpTo returns the position up to which due events can no longer be cancelled or moved out
-// of the timeline. That position is just before the first event that is locked or has an undecided
-// guard. The result is capped at upTo.
+// immutableUpTo returns the position up to which due events can no longer be cancelled or
+// rescheduled. An event can still change if a transaction has locked it, or if its guard (its
+// condition on keys) has not been evaluated. The result is the position just before the first such
+// event, capped at upTo.
 func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {
@@ -290,8 +295,8 @@ func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Po
 	return before(first), nil
 }
 
-// voidAcks voids the ack locks that uncommitted transactions hold for a group, so that those acks
-// have no effect when the transactions commit.
+// voidAcks invalidates the acks that uncommitted transactions have prepared for a group. It marks
+// their locks as void, so that the acks have no effect when the transactions commit.
 func (p *partition) voidAcks(v storage.View, g base.GroupID) error {
 	lower := bytes.Clone(keys.AppendOrdered(p.intentPrefix(kindAck), uint64(g)))
 	marks := make(map[string][]byte)

@@ -11,14 +11,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// States is a bit set of event states, which are relative to the range clock.
+// States is a bit set of event states. Whether an event is pending or due depends on the range's
+// replicated current time.
 type States uint8
 
 // States of events.
 const (
 	Pending   States = 1 << iota // not due yet
-	Due                          // the range clock has reached the due time
-	Cancelled                    // combined with Due, makes a Filter match cancelled due events too
+	Due                          // the range's replicated time has reached the due time
+	Cancelled                    // add to Due to make a Filter also match due events that were cancelled
 )
 
 // Filter selects events of partitions.
@@ -32,13 +33,14 @@ type Filter struct {
 	Headers      []Header // the event must have all of these headers
 }
 
-// All reports whether the filter selects events by due time alone, so that it can be applied
-// without decoding them.
+// All reports whether the filter matches all events within its range of due times. Such a filter
+// can be applied without decoding the events.
 func (f *Filter) All() bool {
 	return f.States&(Due|Cancelled) != Due && f.IDPrefix == "" && len(f.OrderingKey) == 0 && len(f.Headers) == 0
 }
 
-// bounds converts the filter's states and due times to the interval after < position ≤ upTo.
+// bounds converts the filter's states and due times to the interval of event positions (after,
+// upTo].
 func (f *Filter) bounds(clockMS int64) (after, upTo base.Position) {
 	first, last := f.FromMS, int64(math.MaxInt64)
 	if f.ToMS > 0 {
@@ -94,7 +96,8 @@ func (a Place) next() Place {
 	return a
 }
 
-// before returns the highest position in partition p that sorts before a.
+// before returns the highest event position in partition p that sorts before the place a in a
+// listing.
 func (a Place) before(p base.Partition) base.Position {
 	switch {
 	case p < a.Partition:
@@ -152,14 +155,15 @@ type Page struct {
 const maxListScans = 100_000
 
 // ReadPage returns one page of the events in the partitions [from, to) of a topic. clockMS is the
-// range clock.
+// range's replicated current time.
 func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS int64, l *List) (Page, error) {
 	page, clamped := Page{Next: EndOfList}, *l
 	l = &clamped
 	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
 	// Start with the partition in which the previous page ended, because that partition probably
-	// has the most events in this time span. Reading it first gives an early end for the page, and
-	// the other partitions need to be read only up to that end.
+	// has the most events in this time span. Its events fill the page soonest, which fixes an early
+	// end position for the page. The other partitions then need to be read only up to that
+	// position.
 	n, first := to-from, base.Partition(0)
 	if from <= l.From.Partition && l.From.Partition < to {
 		first = l.From.Partition - from
@@ -177,8 +181,8 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	return page, nil
 }
 
-// run returns one partition's matching events that sort before page.Next. If it stops early because
-// of a scan or size limit, it lowers page.Next to where it stopped.
+// run returns one partition's matching events that sort before page.Next. If a scan limit or size
+// limit stops it early, it moves page.Next back to the place where it stopped.
 func (page *Page) run(
 	r storage.Reader, id base.PartitionID, clockMS int64, l *List, scans int,
 ) (run []Listed, err error) {

@@ -7,11 +7,11 @@ import (
 )
 
 // ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
-// event is rejected without affecting the others, except that an atomic Part is rejected as a
-// whole.
+// event is rejected without affecting the others, except that the events of an atomic request are
+// rejected together.
 //
-// clock is the range clock after this command has advanced it, and revision becomes the revision of
-// the events. Every error is fatal.
+// The parameter clock is the range's replicated current time, after this command has advanced it.
+// The parameter revision is the revision to store with the events. Every error is fatal.
 func ApplyPublish(
 	v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Publish,
 ) ([]Published, error) {
@@ -34,17 +34,18 @@ func ApplyPublish(
 	return a.results, nil
 }
 
-// publisher holds the state for applying one publish command. Moves and transactions use it too.
+// publisher holds the state for applying one publish command. The commands that reschedule events
+// or apply transactions use it too.
 type publisher struct {
 	editor
-	old          bool // see Publish.Old
-	mayHaveLocks bool // see Publish.Marked
+	old          bool // the range's feature level requires the older behaviour; see Publish.Old
+	mayHaveLocks bool // transactions may hold locks in the range; see Publish.Marked
 	revision     base.Timestamp
 	results      []Published
 	ids          []string           // sorted message IDs of the events
-	taken        map[string]takenID // deduplication entries of ids, including those from this command
+	taken        map[string]takenID // deduplication entries by message ID, including those from this command
 	quota        quota
-	freed        []base.Position // replaced events that were due, and may be blocking cursors
+	freed        []base.Position // due events that were replaced, and may still hold back group cursors
 }
 
 func (a *publisher) batch(b *Batch) error {
@@ -83,9 +84,9 @@ func (a *publisher) batch(b *Batch) error {
 	return a.close()
 }
 
-// publishOnce publishes the events of one Part of a request, and stores their results under the
-// request ID. If an earlier attempt has stored results, publishOnce reports the stored results and
-// publishes nothing.
+// publishOnce publishes the events that one request contributes to a batch (a Part), and stores
+// their results under the request ID. If an earlier attempt has already stored results, publishOnce
+// reports those results and publishes nothing.
 func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	if part.Request == (base.RequestID{}) {
 		_, err := a.unlessLocked(part.Atomic, events)
@@ -103,15 +104,16 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	}
 	first := len(a.results)
 	if done, err := a.unlessLocked(part.Atomic, events); !done || err != nil {
-		return err // write no record, so that a retry can still publish the events
+		return err // store no deduplication record, so that a retry can still publish the events
 	}
 	a.value = appendPublishResults(a.value[:0], a.results[first:])
 	return a.v.Set(a.p.requestKey(part), a.value)
 }
 
-// unlessLocked publishes the events of one Part of a request. If a transaction has locked the
-// message ID or ordering key of any event, unlessLocked rejects all the events and returns false. A
-// Part cannot be retried in pieces, because it has a single deduplication record.
+// unlessLocked publishes the events that one request contributes to a batch (a Part). If a
+// transaction has locked the message ID or ordering key of any of them, unlessLocked rejects all of
+// them and returns false. It cannot publish only some, because a Part has a single deduplication
+// record and so can be retried only as a whole.
 func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err error) {
 	if a.mayHaveLocks {
 		items := make([]Item, len(events))
@@ -130,9 +132,9 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 	return true, a.part(atomic, events)
 }
 
-// part publishes the events of one Part of a request. If atomic is set, it publishes all of the
-// events or none. In that case, all expect_last conditions are checked before the first event is
-// written.
+// part publishes the events of one Part, which is the share of a batch that belongs to one request.
+// If atomic is set, it publishes all of the events or none. In that case, it checks all expect_last
+// conditions before it writes the first event.
 func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
@@ -196,7 +198,7 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 			return j, nil
 		}
 	}
-	if !expects { // the atomic part has already passed these checks as a whole
+	if !expects { // the events of an atomic Part have already passed the checks below
 		return j, nil
 	}
 	if a.quota.share > 0 {

@@ -12,7 +12,7 @@ import (
 type Sum struct {
 	Events  uint64
 	Bytes   uint64 // total size of their encoded values
-	Indexed uint64 // events that may be indexed by ordering key or as moved events
+	Indexed uint64 // events that may be in the index of ordering keys or the index of rescheduled events
 }
 
 func (s *Sum) add(t Sum) {
@@ -31,7 +31,7 @@ type Stats struct {
 	Gone    Sum           // totals of the events that retention has deleted
 	Floor   base.Position // retention floor: all events up to here have been deleted
 	Minute  uint64        // Unix minute of the last cleanup of request records and message IDs
-	Buckets buckets       // the buckets that may hold message IDs
+	Buckets buckets       // the storage buckets that may hold message IDs for deduplication
 }
 
 func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
@@ -138,8 +138,9 @@ func NextDue(r storage.Reader, p base.PartitionID, clockMS int64) (dueMS int64, 
 	return w.at.DueMS, w.ok, nil
 }
 
-// AckedAbove calls fn, in order, for each out-of-order ack of a group with from < position ≤ to. It
-// stops when fn returns false. Out-of-order acks are stored only above the group's cursor.
+// AckedAbove calls fn, in position order, for each of a group's out-of-order acks in the interval
+// (from, to]. It stops when fn returns false. An out-of-order ack is stored only for an event above
+// the group's cursor.
 func AckedAbove(
 	r storage.Reader, p base.PartitionID, g base.GroupID, from, to base.Position,
 	fn func(base.Position) bool,

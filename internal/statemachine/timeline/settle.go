@@ -11,8 +11,8 @@ import (
 // Settle is the command that records acks and failed deliveries in partitions of one range (E7).
 type Settle struct {
 	Batches []SettleBatch
-	// Old is set if the range's feature level is below the constant Level, which selects the older
-	// behaviour. The field is not encoded in the command.
+	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
+	// below timeline.Level. The field is not encoded in the command.
 	Old bool
 	// Marked is set if transactions may hold locks in the range, so that the command must check for
 	// locks. The field is not encoded in the command.
@@ -90,8 +90,9 @@ const (
 	// FailureAside is not a real failure. It puts an event that is still being processed into the
 	// retry list, so that the event no longer holds back the group's cursor.
 	FailureAside FailureKind = 5
-	// FailureUntaken means that the delivery ended before the member's application took the event.
-	// It uses up an attempt number, but does not count against any limit.
+	// FailureUntaken means that the delivery ended before the consumer's application received the
+	// event. The delivery uses up an attempt number, but does not count against any limit on
+	// attempts or deliveries.
 	FailureUntaken FailureKind = 6
 )
 
@@ -103,7 +104,7 @@ const (
 	Done     Outcome = 1 // this command acked the event
 	Already  Outcome = 2 // the event was already settled, or the failure already recorded
 	NotFound Outcome = 3 // the event does not exist or is not due, or the group does not exist
-	Full     Outcome = 4 // the ack window or the retry list is full; nothing was changed
+	Full     Outcome = 4 // no room for another out-of-order ack or retry entry; nothing was changed
 	// Expired means that the ack or failure is for a stale delivery. Either the group's generation
 	// has changed since the delivery, or the group is in ordered mode and the event has been
 	// redelivered.
@@ -113,11 +114,11 @@ const (
 	Locked   Outcome = 8 // a transaction has locked the event; nothing was changed
 )
 
-// ApplySettle applies acks and failures, and returns an outcome for each, in the order of the
-// batches. The command is never rejected as a whole, and every error is fatal.
+// ApplySettle applies acks and failed deliveries, and returns an outcome for each, in the order of
+// the batches. The command is never rejected as a whole, and every error is fatal.
 //
-// The parameter clock is the range clock after this command has advanced it. Only events that are
-// due by that time can be settled, and retry delays start at that time.
+// The parameter clock is the range's replicated current time, after this command has advanced it.
+// Only events that are due by that time can be acked or failed. Retry delays start at that time.
 func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, error) {
 	n := 0
 	for i := range s.Batches {
@@ -193,24 +194,25 @@ type settlement struct {
 // over three sequences in position order:
 //   - the acks and failures to apply (s.pending);
 //   - the events above the cursor (s.events);
-//   - the stored out-of-order acks, called ack markers, as of the start of the command (s.marks).
+//   - the out-of-order acks that were stored before the command, called ack markers (s.marks).
 //
-// Each element is removed from the front of s.pending when it gets its outcome.
+// When an ack or failure gets its outcome, the settler removes it from the front of s.pending.
 type settler struct {
 	v            storage.View
 	p            *partition
 	g            Group
 	clockMS      int64
-	old          bool // see Settle.Old
-	mayHaveLocks bool // see Settle.Marked
+	old          bool // the range's feature level requires the older behaviour; see Settle.Old
+	mayHaveLocks bool // transactions may hold locks in the range; see Settle.Marked
 	prevalidated bool // a transaction's prewrite has already validated the acks
 	pending      []settlement
 	events       *positions
 	marks        *positions // the group's stored out-of-order acks; never nil
 }
 
-// enqueue adds an ack or failure to s.pending. If the event is not due yet, enqueue sets the
-// outcome NotFound instead. If a transaction has locked the event, it sets the outcome Locked.
+// enqueue adds an ack or failure to s.pending. There are two exceptions, in which it sets the
+// outcome immediately: NotFound if the event is not due yet, and Locked if a transaction has locked
+// the event.
 func (s *settler) enqueue(w settlement) error {
 	if w.pos.DueMS > s.clockMS {
 		*w.out = NotFound
@@ -230,8 +232,9 @@ func (s *settler) enqueue(w settlement) error {
 	return nil
 }
 
-// settleBelowCursor sorts s.pending by position, and applies the settlements at or below the
-// cursor. The sort is stable, so if a command settles an event twice, the first settlement wins.
+// settleBelowCursor sorts s.pending by position, and applies the acks and failures for events at or
+// below the group's cursor. The sort is stable, so if a command has two entries for one event, the
+// first entry wins.
 func (s *settler) settleBelowCursor() error {
 	inOrder := func(a, b settlement) int { return a.pos.Compare(b.pos) }
 	if !slices.IsSortedFunc(s.pending, inOrder) {
@@ -245,7 +248,8 @@ func (s *settler) settleBelowCursor() error {
 	return nil
 }
 
-// settleAboveCursor applies the remaining settlements, which are all above the cursor.
+// settleAboveCursor applies the remaining acks and failures. All of them are for events above the
+// group's cursor.
 func (s *settler) settleAboveCursor() error {
 	if len(s.pending) == 0 {
 		return nil
@@ -253,8 +257,8 @@ func (s *settler) settleAboveCursor() error {
 	return s.walk()
 }
 
-// walk advances the cursor as far as possible, and then applies the settlements that remain above
-// it.
+// walk advances the group's cursor as far as possible. It then applies the remaining acks and
+// failures, which are for events above the new cursor.
 func (s *settler) walk() (err error) {
 	from, end := s.g.Cursor, endOf(s.clockMS)
 	if s.events, err = s.p.events(s.v, from, end); err != nil {
@@ -273,9 +277,9 @@ func (s *settler) walk() (err error) {
 	return s.markRest()
 }
 
-// advance moves the cursor over settled events, up to the first unsettled event. It deletes the ack
-// markers (stored out-of-order acks) that the cursor passes. It also applies this command's acks
-// and failures along the way, which saves writing markers for them.
+// advance moves the group's cursor over settled (finished) events, up to the first unsettled event.
+// It deletes the stored out-of-order acks that the cursor passes. It also applies this command's
+// acks and failures when the cursor reaches their events, so those acks never have to be stored.
 func (s *settler) advance() error {
 	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
 		pos := s.events.at
@@ -317,9 +321,9 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	return found, s.marks.err
 }
 
-// markRest applies the acks and failures of the events that the cursor could not reach, lowest
-// position first. It stores an out-of-order ack for each event that becomes settled, until the
-// group has Policy.Window such acks.
+// markRest applies the acks and failures of the events that the cursor could not advance to, in
+// position order. For each event that becomes settled, it stores an out-of-order ack. A group can
+// have at most Policy.Window such acks.
 func (s *settler) markRest() error {
 	for len(s.pending) > 0 {
 		pos := s.pending[0].pos
@@ -360,9 +364,10 @@ func (s *settler) finishFirst(o Outcome) {
 	s.pending = s.pending[1:]
 }
 
-// settleAt applies the acks and failures of the event at pos, which are at the front of s.pending.
-// It reports whether the event is now settled, so that the cursor can pass it. The second argument
-// is true if the event was already settled before the call.
+// settleAt applies the acks and failures of the event at pos, which must be at the front of
+// s.pending. It reports whether the event is now settled, meaning that the group is finished with
+// it and the cursor can pass it. The second argument is true if the event was already settled
+// before the call.
 func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	for len(s.pending) > 0 && s.pending[0].pos == pos {
 		switch {
@@ -387,8 +392,9 @@ func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	return settled, nil
 }
 
-// settlePassed applies the first ack or failure in s.pending. Its event must no longer block the
-// cursor: the event is either already settled or in the retry list.
+// settlePassed applies the first ack or failure in s.pending. Call it only for an event that no
+// longer blocks the group's cursor, which means that the event is already settled or is in the
+// retry list.
 func (s *settler) settlePassed() error {
 	w := s.pending[0]
 	if s.g.Retrying == 0 {
@@ -417,8 +423,8 @@ func (s *settler) settlePassed() error {
 	return nil
 }
 
-// finishMissing gives the outcome NotFound to the pending settlements before pos. The iteration has
-// passed their positions without finding an event.
+// finishMissing sets the outcome NotFound for the pending acks and failures whose positions are
+// before pos. The scan of the events has passed those positions without finding an event there.
 func (s *settler) finishMissing(pos base.Position) {
 	for len(s.pending) > 0 && s.pending[0].pos.Compare(pos) < 0 {
 		s.finishFirst(NotFound)
@@ -435,8 +441,9 @@ func (s *settler) marked(pos base.Position) (bool, error) {
 // such limit, because their number is bounded by the size of the command plus Policy.Window.
 const maxSkipped = 10_000
 
-// withdrawn reports whether the iterator's current event is cancelled or its guard was false. Such
-// an event is not delivered, and cursors pass it without an ack.
+// withdrawn reports whether the iterator's current event was cancelled, or its guard (its condition
+// on keys) was false. Such an event is not delivered, and group cursors advance past it without an
+// ack.
 func (w *positions) withdrawn() (bool, error) {
 	value, err := w.value()
 	if err != nil {

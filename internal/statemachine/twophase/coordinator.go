@@ -22,13 +22,14 @@ type Message struct {
 	//     response is passed to HandleResponse.
 	//   - *Check, which any node can execute.
 	Body any
-	// Decides is set if Body proposes an outcome (commit or abort) to the primary transaction
-	// record. If that record already holds the opposite outcome, the sender must not forward the
-	// proposal to further ranges.
+	// Decides is set if Body proposes an outcome (commit or abort) to the transaction record in the
+	// primary range. If that record already holds the opposite outcome, the sender must not forward
+	// the proposal to further ranges.
 	//
-	// If Decides is not set, the outcome is final. After a split, the sender must then forward it
-	// to all ranges that hold its spans, regardless of the first range's response. The first range
-	// may have resolved the attempt earlier and deleted its record.
+	// If Decides is not set, the outcome is final. A split may have spread the outcome's spans over
+	// several ranges. The sender must forward the outcome to all of them, whatever the first range
+	// responds. That response is not conclusive, because the first range may have resolved the
+	// attempt earlier and deleted its record.
 	Decides bool
 	// Lazy is set if the client already has its result, so the message may be delayed for batching.
 	Lazy bool
@@ -36,12 +37,13 @@ type Message struct {
 	step step
 }
 
-// step is the phase of a Coordinator or a Recovery, named after the responses that it waits for.
+// step is the current phase of a Coordinator or a Recovery. The phase determines which responses it
+// waits for.
 type step uint8
 
 const (
-	preparing step = iota // waiting for the prewrites; a Recovery waits for the primary's record
-	checking              // validating the read set; a Recovery waits for the other ranges' records
+	preparing step = iota // a Coordinator awaits the prewrites; a Recovery awaits the primary's record
+	checking              // a Coordinator validates the reads; a Recovery awaits the other ranges' records
 	deciding              // waiting for the primary to record the outcome
 	resolving             // waiting for all participating ranges to apply the outcome
 	ended
@@ -59,21 +61,21 @@ type Verdict struct {
 // that writes to several ranges, or that reads from a range to which it does not write.
 //
 // The coordinator sends a Prewrite to each range that the transaction writes. The commit timestamp
-// is the highest timestamp among the responses.
-//
-// If the transaction writes every key that it read, the attempt is a parallel commit. It is then
-// committed as soon as all prewrites have succeeded, and a Recovery that finds them all also
-// commits it. Otherwise the coordinator validates the remaining reads at the commit timestamp, and
-// the primary's transaction record decides the outcome.
+// is the highest timestamp among the responses. The attempt then commits in one of two ways:
+//   - If the transaction writes every key that it read, the attempt is committed as soon as all
+//     prewrites have succeeded. This is called a parallel commit. A Recovery that finds all the
+//     prewrites also commits the attempt.
+//   - Otherwise the coordinator validates the remaining reads at the commit timestamp. The
+//     transaction record in the primary range then decides the outcome.
 type Coordinator struct {
 	outcome
 	prewrites []Prewrite
 	check     Check
 	missing   int // prewrites that have not been acknowledged
 	// mayCommit is set if a recovery or a duplicated message can commit the attempt without this
-	// coordinator noticing. After such a commit the primary's transaction record may be deleted,
-	// and a missing record looks like an abort. If mayCommit is set, a failed attempt is therefore
-	// reported as ambiguous.
+	// coordinator noticing. After such a commit, the primary range may delete the transaction
+	// record. To the coordinator, a missing record looks like an abort. So if mayCommit is set and
+	// the attempt appears to fail, the coordinator reports the outcome as ambiguous.
 	mayCommit  bool
 	abortCause error // why the coordinator aborts the attempt
 	verdict    *Verdict
@@ -90,7 +92,7 @@ func NewCoordinator(
 	for _, list := range writes {
 		c.prewrites = append(c.prewrites, Prewrite{Attempt: id, Snapshot: snapshot, Writes: list})
 	}
-	for _, list := range items { // partition keys sort after all user keys
+	for _, list := range items { // keeps key order: partitions sort after all user keys
 		c.prewrites = append(c.prewrites, Prewrite{Attempt: id, Snapshot: snapshot, Items: list})
 	}
 	for i := range c.prewrites {
@@ -105,8 +107,8 @@ func NewCoordinator(
 	return c
 }
 
-// divideRead distributes the validation of a span that the client read. Each Prewrite validates the
-// keys that it locks, and the Check validates the gaps between those keys.
+// divideRead assigns the validation of a span that the client read. Each Prewrite validates the
+// keys in the span that it locks. The Check message validates the rest of the span.
 func (c *Coordinator) divideRead(span base.Span) {
 	for i := range c.prewrites {
 		p := &c.prewrites[i]
@@ -126,7 +128,8 @@ func (c *Coordinator) divideRead(span base.Span) {
 	c.addToCheck(span)
 }
 
-// addToCheck adds a span to those that are validated at the commit timestamp, unless it is empty.
+// addToCheck adds a span to c.check, the reads that are validated at the commit timestamp. It
+// ignores an empty span.
 func (c *Coordinator) addToCheck(span base.Span) {
 	if len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		c.check.Reads = append(c.check.Reads, span)
@@ -171,7 +174,7 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 		if err != nil {
 			return c.abort(err)
 		}
-		c.mayCommit = true // a duplicate of the commit message may take effect unnoticed
+		c.mayCommit = true // a duplicated commit message could commit the attempt without a response arriving here
 		return c.decide(c.at)
 	case deciding:
 		return c.decided(a, err)
@@ -181,9 +184,9 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// reportIfEnded sets the verdict of a failed attempt, but only if the coordinator has finished
-// releasing the attempt's locks. Reporting earlier would make the next attempt run into those
-// locks. The messages in send are returned unchanged.
+// reportIfEnded sets the result that the client gets for a failed attempt. It does so only if the
+// coordinator has finished releasing the attempt's locks, because the next attempt would otherwise
+// run into those locks. It returns its argument unchanged.
 func (c *Coordinator) reportIfEnded(send []Message) []Message {
 	if c.step == ended {
 		c.setVerdict(Verdict{Cause: c.abortCause, Ambiguous: c.mayCommit})
@@ -215,7 +218,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		return nil
 	}
 	if c.prewrites[0].Implicit {
-		c.setVerdict(Verdict{Committed: c.at}) // parallel commit: the attempt can no longer abort
+		c.setVerdict(Verdict{Committed: c.at}) // in a parallel commit, the successful prewrites commit the attempt
 		return c.decide(c.at)
 	}
 	c.step = checking
@@ -223,8 +226,9 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 }
 
 // handleRejection aborts an attempt after a range has definitely rejected its prewrite. That
-// prewrite will never succeed, so no recovery can commit the attempt. The primary therefore does
-// not have to decide the outcome, and the rejecting range has nothing to undo.
+// prewrite will never succeed, so no recovery can commit the attempt. The coordinator can therefore
+// abort without asking the primary range to decide. The range that rejected the prewrite has
+// nothing to undo.
 func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	c.abortCause, c.mayCommit = cause, false
 	if Final(cause) {
@@ -254,7 +258,7 @@ func (c *Coordinator) decided(a Response, err error) []Message {
 	case a.State == Committed:
 		c.setVerdict(Verdict{Committed: a.At})
 		return c.decidedAs(a.At)
-	case implicit: // a recovery finished the parallel commit and deleted the record
+	case implicit: // parallel commit: a recovery has committed it and deleted the record
 		return c.conclude(c.at, primary)
 	}
 	if Final(c.abortCause) {
@@ -283,8 +287,9 @@ func (c *Coordinator) setVerdict(v Verdict) {
 // Final reports whether a rejection applies to every attempt of the request. A range returns such
 // an error only after it has checked that no earlier attempt took effect.
 //
-// NotFound is final only if it carries a range ID, which shows that an existing range returned it.
-// Without an ID, the range has been deleted and could not make that check.
+// A NotFound error is final only if it carries a range ID, which shows that an existing range
+// returned it. A NotFound error without an ID means that the range has been deleted, so no range
+// has checked for earlier attempts.
 func Final(cause error) bool {
 	switch fault.KindOf(cause) {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
@@ -308,7 +313,8 @@ type outcome struct {
 	unconfirmed bool
 }
 
-// decide asks the primary to record an outcome: commit at the timestamp, or abort if it is 0.
+// decide asks the primary range, which holds the transaction record, to record an outcome. The
+// outcome is a commit at the given timestamp, or an abort if that timestamp is 0.
 func (o *outcome) decide(at base.Timestamp) []Message {
 	o.step, o.at = deciding, at
 	return []Message{o.message(0)}
@@ -326,10 +332,12 @@ func (o *outcome) message(part int) Message {
 	}
 }
 
-// decidedAs sends the participants the outcome that the primary has recorded. Normally the
-// primary's own keys are already resolved, and are skipped. If the primary overruled the proposed
-// outcome, they are included. Some of those keys may have moved to other ranges in a split, and an
-// overruled proposal is not forwarded there.
+// decidedAs sends the outcome that the primary range has recorded to the participating ranges.
+//
+// If the primary accepted the proposed outcome, the keys of the primary's part are already
+// resolved, and decidedAs skips them. If the primary recorded the opposite outcome, decidedAs
+// includes those keys. A split may have moved some of them to other ranges, and those ranges have
+// received no outcome, because a rejected proposal is not forwarded.
 func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	if (at != 0) != (o.at != 0) {
 		return o.conclude(at, noPart)
@@ -343,7 +351,8 @@ const (
 	primary = 0
 )
 
-// conclude sends the decided outcome to the ranges of all parts, skipping the part at index except.
+// conclude sends the decided outcome to the range of each part of the transaction. The argument
+// `except` is the index of a part to skip.
 func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
 	o.step, o.at = resolving, at
 	for i := range o.parts {
@@ -368,8 +377,8 @@ func (o *outcome) handleResolved(err error) []Message {
 }
 
 // releaseRecord ends the attempt. If the attempt committed, releaseRecord returns a message that
-// deletes the primary's transaction record. The record is kept if a range has not acknowledged the
-// commit, because a recovery will need the record to resolve that range's locks.
+// deletes the transaction record in the primary range. It keeps the record if some range has not
+// acknowledged the commit, because a recovery will need the record to resolve that range's locks.
 func (o *outcome) releaseRecord() []Message {
 	o.step = ended
 	if o.at == 0 || o.unconfirmed {

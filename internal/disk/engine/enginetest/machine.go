@@ -127,8 +127,8 @@ func (m *machine) ingest(t *rapid.T) {
 	must(t, m.s.Ingest(nil, nil, names...))
 	m.visible.apply(e.ops)
 	m.events = append(m.events, e)
-	// If an earlier commit wrote a key that the ingested files overwrite or delete, that commit
-	// must now be durable. So must all commits before it.
+	// An earlier commit may have written a key that the ingested files overwrite or delete. Such a
+	// commit must now be durable, and so must all commits before it.
 	n := 0
 	for _, old := range m.events[:len(m.events)-1] {
 		if old.ingest {

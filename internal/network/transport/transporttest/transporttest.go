@@ -1,10 +1,11 @@
 // Package transporttest has the conformance tests that each implementation of transport.Transport
 // must pass.
 //
-// To add an implementation, write a Net for it, and call Run from a test of package transport. A
-// new carrier of transport.Links needs no Net: add it to TestCarriers in that package, which calls
-// RunCarrier. RunCarrier also tests the behaviour that only connections have, such as handshakes,
-// restarts and corruption.
+// To add an implementation, write a Net for it, and call Run from a test of package transport.
+//
+// A carrier is a wire protocol of transport.Links, such as HTTP or gRPC. A new carrier needs no
+// Net. Add it to TestCarriers in package transport, which calls RunCarrier. RunCarrier also tests
+// the behaviour that only connections have, such as handshakes, restarts and corruption.
 package transporttest
 
 import (
@@ -98,7 +99,7 @@ func testOrder(t *testing.T, n Net) {
 	for i := uint64(0); i < calls; i += 2 {
 		for class := transport.ClassReplication; class <= transport.ClassBulk; class++ {
 			for !a.Send(2, class, call(i, class.String()), call(i+1, class.String())) {
-				check() // the queue is full, so a message must be about to arrive
+				check() // the queue is full, so receive a message to make room
 			}
 		}
 	}
