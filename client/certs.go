@@ -178,8 +178,8 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 		e.explainHTTPPort(address)
 	case alert != nil:
 		e.Message = address + " rejected the client certificate in " + certs + ": " + alert.Error()
-		e.Remedy = "use a user certificate from the CA of this cluster (--certs); to issue one, run almanac cert " +
-			"user NAME"
+		e.Remedy = "use a user certificate from the CA of this cluster (--certs); to issue one, run `almanac cert " +
+			"user NAME`"
 	default:
 		return false
 	}

@@ -21,8 +21,8 @@ func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
 }
 
-// Join adds the node that the client is currently connected to, which must not belong to a cluster
-// yet, to an existing cluster. The argument peers lists the peer addresses of nodes in that
+// Join makes the client's current node join an existing cluster. That node must not belong to a
+// cluster yet. The argument peers lists the peer addresses of nodes in that
 // cluster. The node joins through the first peer that responds.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)

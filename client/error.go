@@ -131,7 +131,8 @@ func fromStatus(err error) *Error {
 
 // RemedyUnreachable is the Remedy text of the error for unreachable servers. A program that knows
 // how its endpoints were configured can replace this text with more specific advice.
-const RemedyUnreachable = "check that a node runs there, and that the endpoints are client addresses of nodes"
+const RemedyUnreachable = "check that a node is running at that address, and that each endpoint is a node's client " +
+	"address"
 
 // remedyOf returns the remedy for an error that gRPC generated itself, rather than a server.
 func remedyOf(r Reason) string {
@@ -141,8 +142,8 @@ func remedyOf(r Reason) string {
 	case ReasonTooLarge:
 		return "split the request into smaller ones"
 	case ReasonUnimplemented:
-		return "if the nodes run an older version than this client, upgrade them first; otherwise check that the " +
-			"endpoints are client addresses of nodes"
+		return "if the nodes run an older version than this client, upgrade them first; otherwise check that each " +
+			"endpoint is a node's client address"
 	}
 	return ""
 }

@@ -129,7 +129,7 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 		return &Error{
 			Reason:  ReasonNotFound,
 			Message: fmt.Sprintf("group %q was deleted", s.options.Group),
-			Remedy:  "subscribe again to join the new group of that name",
+			Remedy:  "subscribe again to join the new group that now has the same name",
 		}
 	}
 	s.streamErr = nil

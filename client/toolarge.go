@@ -15,7 +15,7 @@ func (e *Error) explainTooLarge() {
 	if err != nil || limit != nodeMessageBytes {
 		return
 	}
-	e.Message = fmt.Sprintf("a request of %d bytes is too large: by default, a node accepts "+
-		"requests of 16 MiB (--max-batch) and event payloads of 4 MiB (--max-payload)", size)
+	e.Message = fmt.Sprintf("a request of %d bytes is too large: by default, a node accepts requests of up to 16 MiB "+
+		"(--max-batch) and event payloads of up to 4 MiB (--max-payload)", size)
 	e.Remedy = "split the request, or store large data elsewhere and send a reference to it"
 }

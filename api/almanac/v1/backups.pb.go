@@ -201,10 +201,11 @@ type BackupOwner struct {
 	Record []byte `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`
 	// The consumer groups of the topic, in the cluster's internal encoding.
 	Groups [][]byte `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
-	// For a keyspace: the revision at which the keyspace was created under its name.
+	// For a keyspace: the revision at which the keyspace was created.
 	Made uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
-	// If this keyspace was restored to replace deleted keyspaces: the IDs of the deleted keyspaces.
-	// An event guard that refers to one of these IDs reads this keyspace instead.
+	// The IDs of the deleted keyspaces that this keyspace replaced when it was restored, if any. If
+	// an event's guard (its condition on keys) refers to one of these IDs, the guard reads this
+	// keyspace instead.
 	FormerIds     []uint64 `protobuf:"varint,7,rep,packed,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -422,9 +423,11 @@ func (x *BackupRange) GetGaps() []*BackupGap {
 // BackupGap is an interval between two revisions for which a range has no history.
 type BackupGap struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The gap starts after this revision. Writes up to and including it are present.
+	// The period without history starts just after this revision. Writes at this revision and earlier
+	// ones are present.
 	After uint64 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
-	// The gap ends before this revision. Writes at and after it are present.
+	// The period without history ends just before this revision. Writes at this revision and later
+	// ones are present.
 	Before        uint64 `protobuf:"varint,2,opt,name=before,proto3" json:"before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -743,15 +746,16 @@ type BackupTarget struct {
 	// The ranges of the keyspace or topic in the backup. A request that loads records omits this
 	// field.
 	Ranges []*BackupRange `protobuf:"bytes,6,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// For a topic: the keyspaces that the topic's event guards read. Each entry maps a keyspace's ID
-	// in the backup to its ID in this cluster. A keyspace that is missing from the map is treated as
-	// deleted. Send the same map when creating the target and when loading its records.
+	// For a topic: the keyspaces that are read by the guards (conditions on keys) of the topic's
+	// events. Each entry maps a keyspace's ID in the backup to its ID in this cluster. A keyspace
+	// that is missing from the map is treated as deleted. Send the same map when creating the target
+	// and when loading its records.
 	Keyspaces map[uint64]uint64 `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// A human-readable description of the settings that differ from those in the backup. The restore
 	// changes a setting if this cluster has too few nodes to satisfy it.
 	Note string `protobuf:"bytes,8,opt,name=note,proto3" json:"note,omitempty"`
-	// Set in a request that loads records if owner.groups lists every consumer group of the topic.
-	// The server then drops the records of groups that are not listed.
+	// Whether owner.groups lists every consumer group of the topic. The field is used in requests
+	// that load records. If it is set, the server drops the records of groups that are not listed.
 	HasGroups bool `protobuf:"varint,9,opt,name=has_groups,json=hasGroups,proto3" json:"has_groups,omitempty"`
 	// Set in a response if an earlier run of the restore already completed this target. No records
 	// need to be loaded.
@@ -760,9 +764,9 @@ type BackupTarget struct {
 	// value is the revision of the last write that would be erased, or 0 if there is none. Only the
 	// keyspace "default" can be affected. Returned only if BackupsLoadRequest.check is set.
 	ErasesUntil uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
-	// Whether all nodes support event guards that refer to a keyspace by name. Such a guard can be
-	// restored before its keyspace exists, and waits for that keyspace. Returned only if
-	// BackupsLoadRequest.check is set.
+	// Whether all nodes support event guards (conditions on keys) that refer to a keyspace by name.
+	// An event with such a guard can be restored before that keyspace exists, and the guard then
+	// waits for the keyspace. Returned only if BackupsLoadRequest.check is set.
 	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -892,7 +896,8 @@ type BackupsLoadRequest struct {
 	// Records of a backup chunk to load. The request must have exactly one target. A chunk may be
 	// split at record boundaries into several requests, which must be sent in order.
 	Records []byte `protobuf:"bytes,3,opt,name=records,proto3" json:"records,omitempty"`
-	// Makes all targets available to clients. Set this field after all records have been loaded.
+	// Completes the restore, so that clients can use all restored keyspaces and topics. Set this
+	// field after all records have been loaded.
 	Open bool `protobuf:"varint,4,opt,name=open,proto3" json:"open,omitempty"`
 	// Resumes an interrupted restore of the same data, and keeps the records that are already loaded.
 	Resume bool `protobuf:"varint,5,opt,name=resume,proto3" json:"resume,omitempty"`

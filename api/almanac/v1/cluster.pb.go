@@ -890,9 +890,10 @@ type GroupOverview struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// Number of due events that the group has not settled.
+	// Number of due events that the group has not finished processing.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
-	// Due time of the oldest unsettled event, in milliseconds since 1970.
+	// Due time of the oldest event that the group has not finished processing, in milliseconds since
+	// 1970.
 	OldestMs int64 `protobuf:"varint,4,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	// Number of events that are waiting for a retry.
 	Retrying uint64 `protobuf:"varint,5,opt,name=retrying,proto3" json:"retrying,omitempty"`
@@ -1061,9 +1062,10 @@ type TopicOverview struct {
 	Hours []uint64 `protobuf:"varint,3,rep,packed,name=hours,proto3" json:"hours,omitempty"`
 	// Due time of the next event, in milliseconds since 1970; 0 if there is none.
 	NextDueMs int64 `protobuf:"varint,4,opt,name=next_due_ms,json=nextDueMs,proto3" json:"next_due_ms,omitempty"`
-	// Number of due events that are not settled, summed over all groups.
+	// Number of due events that consumer groups have not finished processing, summed over all groups.
 	Waiting uint64 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// Due time of the oldest unsettled event, in milliseconds since 1970; 0 if there is none.
+	// Due time of the oldest event that a group has not finished processing, in milliseconds since
+	// 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,6,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	// Number of dead letters of the topic's groups.
 	Dead          uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
@@ -1289,8 +1291,8 @@ type Node struct {
 	Bytes uint64 `protobuf:"varint,11,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Free space on the node's disk, in bytes.
 	FreeBytes uint64 `protobuf:"varint,12,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`
-	// Number of ranges that list this node as a member. It can briefly differ from `replicas`,
-	// because the node destroys a replica shortly after the replica's removal from its range.
+	// Number of ranges that list this node as a member. It can briefly be different from `replicas`:
+	// when a range removes a replica, the node destroys that replica a little later.
 	Ranges uint32 `protobuf:"varint,13,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// The node's locality labels, such as region=eu,zone=a, with the widest area first. Empty if no
 	// labels are configured.
@@ -3058,8 +3060,8 @@ type Lock struct {
 	Id string `protobuf:"bytes,5,opt,name=id,proto3" json:"id,omitempty"`
 	// How long the lock has been held, in milliseconds.
 	HeldMs int64 `protobuf:"varint,6,opt,name=held_ms,json=heldMs,proto3" json:"held_ms,omitempty"`
-	// The ID of the transaction's primary range, which records whether the transaction committed. It
-	// is 0 if the keyspace of the primary range was deleted.
+	// The ID of the transaction's primary range, which records whether the transaction committed. The
+	// value is 0 if the keyspace of the primary range was deleted.
 	PrimaryRangeId uint64 `protobuf:"varint,7,opt,name=primary_range_id,json=primaryRangeId,proto3" json:"primary_range_id,omitempty"`
 	// The state of the transaction, as recorded in its primary range:
 	//   - "beginning": the primary range has no record of the transaction yet.
@@ -3391,8 +3393,9 @@ type Chain struct {
 	Epoch uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Increases when another replica becomes the head, or when the head restarts.
 	Term uint64 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	// Whether the current configuration has taken effect. It has once every member that accepts
-	// writes has all log entries that were committed under earlier configurations.
+	// Whether the chain's current configuration has taken effect. A configuration takes effect once
+	// every member that accepts writes holds all log entries that were committed under earlier
+	// configurations.
 	Effective bool `protobuf:"varint,5,opt,name=effective,proto3" json:"effective,omitempty"`
 	// The chain's state:
 	//   - "serving": the chain works normally.

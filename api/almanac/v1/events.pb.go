@@ -414,8 +414,9 @@ const (
 	EventAnswer_EVENT_ANSWER_HANDED_OUT EventAnswer = 3
 	// The event was already cancelled.
 	EventAnswer_EVENT_ANSWER_ALREADY_CANCELLED EventAnswer = 4
-	// There is no such event. Looking up an event by its handle also has this result if the event was
-	// cancelled while pending. Only its message ID still finds such an event.
+	// There is no such event. This is also the result if the request uses a handle to refer to an
+	// event that was cancelled while it was pending. Such an event can be found only by its message
+	// ID.
 	EventAnswer_EVENT_ANSWER_NOT_FOUND EventAnswer = 5
 	// The event was rescheduled.
 	EventAnswer_EVENT_ANSWER_MOVED EventAnswer = 6
@@ -1933,8 +1934,8 @@ type Published struct {
 	Error *Error `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The outcome of the publish.
 	Outcome PublishOutcome `protobuf:"varint,5,opt,name=outcome,proto3,enum=almanac.v1.PublishOutcome" json:"outcome,omitempty"`
-	// With PUBLISH_OUTCOME_CONFLICT: the sequence number of the last event that has the same ordering
-	// key, or -1 if there is no such event.
+	// If the outcome is PUBLISH_OUTCOME_CONFLICT: the sequence number of the last event that has the
+	// same ordering key, or -1 if there is no such event.
 	LastSequence int64 `protobuf:"varint,6,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
 	// A stable reference to the event: the position at which it was first published. The handle stays
 	// valid when the event is rescheduled, and for as long as the event is stored.
@@ -2268,10 +2269,10 @@ type SubscribeCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of additional credits; may be 0.
 	Credits uint32 `protobuf:"varint,1,opt,name=credits,proto3" json:"credits,omitempty"`
-	// The total number of this stream's deliveries that have left the client's buffer, counted in
-	// order from the first delivery. A delivery counts once the application has received it, or once
-	// it is certain that the application never will. Send the total with every grant of credits, and
-	// once a second while it is increasing.
+	// A running total of this stream's deliveries that have left the client's buffer. A value of n
+	// covers the first n deliveries. A delivery has left the buffer once the application has received
+	// it, or once it is certain that the application never will. Send the total with every grant of
+	// credits, and once a second while it is increasing.
 	Taken         uint64 `protobuf:"varint,2,opt,name=taken,proto3" json:"taken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2379,9 +2380,9 @@ type Ack struct {
 	Positions []*Position `protobuf:"bytes,3,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The value of Delivery.generation in the deliveries that are being acked.
 	Generation uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The value of Delivery.attempt for each entry of `positions`. A single value applies to all
-	// entries. A group in ordered mode requires this field, because it accepts an ack only for the
-	// latest delivery of an event.
+	// The value of Delivery.attempt for each entry of `positions`. If this list has only one value,
+	// that value applies to all entries. A group in ordered mode requires this field, because it
+	// accepts an ack only for the latest delivery of an event.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
 	// A cumulative ack, used instead of `positions`. It acks the event at this position, and all
 	// unsettled events of the partition that this stream delivered earlier.
@@ -2526,8 +2527,8 @@ type Nack struct {
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The events.
 	Positions []*Position `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
-	// The value of Delivery.attempt for each entry of `positions`. A single value applies to all
-	// entries.
+	// The value of Delivery.attempt for each entry of `positions`. If this list has only one value,
+	// that value applies to all entries.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
 	// Delay before the next delivery, in milliseconds; 0 means the backoff of the group's policy.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
@@ -2699,7 +2700,8 @@ type AckResult struct {
 	// The ack's ID.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
 	// The outcome for each event, in the order of Ack.positions. For a cumulative ack (Ack.up_to),
-	// the outcomes are in delivery order. A single outcome applies to all events.
+	// the outcomes are in delivery order. If this list has only one outcome, that outcome applies to
+	// all events.
 	Outcomes []AckOutcome `protobuf:"varint,2,rep,packed,name=outcomes,proto3,enum=almanac.v1.AckOutcome" json:"outcomes,omitempty"`
 	// Set if the ack failed. Acks are idempotent, so it is safe to retry.
 	Error         *Error `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
@@ -4126,8 +4128,8 @@ type EventsListResponse struct {
 	Events []*StoredEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
 	// A continuation token to resume after these events; empty if no more follow.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// If retention has already deleted the oldest of the requested events: the due time of the last
-	// deleted event, in milliseconds since 1970. Otherwise 0.
+	// Nonzero if retention has already deleted some of the requested events. The value is then the
+	// due time of the last deleted event, in milliseconds since 1970.
 	GoneMs        int64 `protobuf:"varint,3,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4376,7 +4378,7 @@ type EventsRescheduleRequest struct {
 	DelayMs int64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// The new payload. If absent, the event keeps its payload.
 	Payload []byte `protobuf:"bytes,5,opt,name=payload,proto3,oneof" json:"payload,omitempty"`
-	// Makes retries idempotent, as in EventsCancelRequest.
+	// Makes retries idempotent; see EventsCancelRequest.request_id.
 	RequestId     *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4830,11 +4832,12 @@ func (x *EventsCancelWhereRequest) GetToken() []byte {
 // EventsCancelWhereResponse reports how many events were cancelled since the previous response.
 type EventsCancelWhereResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Events that were still pending.
+	// Number of events that were cancelled while they were still pending.
 	Cancelled uint64 `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
-	// Events that fell due during the call, but had not been delivered.
+	// Number of cancelled events that fell due during the call, but had not been delivered.
 	Withdrawn uint64 `protobuf:"varint,2,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
-	// Events that fell due during the call, and may have been delivered to a subscriber.
+	// Number of cancelled events that fell due during the call, and may have been delivered to a
+	// subscriber.
 	HandedOut uint64 `protobuf:"varint,3,opt,name=handed_out,json=handedOut,proto3" json:"handed_out,omitempty"`
 	// A continuation token to resume after these events; empty if no more follow.
 	Token         []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
@@ -4923,7 +4926,8 @@ type EventsReplayRequest struct {
 	// The consumer group to redeliver the events to. The group receives the events even if it has
 	// already settled them. If this field is empty, the events are returned to the caller.
 	Group string `protobuf:"bytes,8,opt,name=group,proto3" json:"group,omitempty"`
-	// With a group: the maximum number of events per second; 0 means no limit.
+	// If the request names a consumer group: the maximum number of events per second; 0 means no
+	// limit.
 	Rate uint32 `protobuf:"varint,9,opt,name=rate,proto3" json:"rate,omitempty"`
 	// Keep streaming events as they fall due, until the caller ends the call. Each such stream
 	// receives all events. The stream starts at the current time, unless `token`, `position` or
@@ -5044,10 +5048,10 @@ type EventsReplayResponse struct {
 	Events []*StoredEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
 	// A continuation token to resume after these events; empty if no more follow.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// With a group: the number of events scheduled for redelivery so far.
+	// If the request names a consumer group: the number of events scheduled for redelivery so far.
 	Done uint64 `protobuf:"varint,3,opt,name=done,proto3" json:"done,omitempty"`
-	// If retention has already deleted the oldest of the requested events: the due time of the last
-	// deleted event, in milliseconds since 1970. Otherwise 0.
+	// Nonzero if retention has already deleted some of the requested events. The value is then the
+	// due time of the last deleted event, in milliseconds since 1970.
 	GoneMs        int64 `protobuf:"varint,4,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -695,13 +695,14 @@ type GroupPartition struct {
 	// The partition.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The group's cursor, which is similar to a committed offset in Kafka. Every event up to this
-	// position is settled or is in the group's retry list.
+	// position is settled (acked or dead-lettered) or is in the group's retry list.
 	Cursor *Position `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Number of due events that are not settled.
+	// Number of due events that the group has neither acked nor dead-lettered.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
 	// Set if lag is only a lower bound.
 	LagMore bool `protobuf:"varint,4,opt,name=lag_more,json=lagMore,proto3" json:"lag_more,omitempty"`
-	// Due time of the oldest unsettled event, in milliseconds since 1970; 0 if there is none.
+	// Due time of the oldest event that the group has neither acked nor dead-lettered, in
+	// milliseconds since 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,5,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	// Number of events in the group's retry list. Such an event is waiting for a retry, or is still
 	// being processed by a slow member.
@@ -712,7 +713,8 @@ type GroupPartition struct {
 	State GroupState `protobuf:"varint,8,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
 	// Number of events that were delivered to members and are not acked yet.
 	InFlight uint32 `protobuf:"varint,9,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
-	// Number of events that the topic's retention deleted before the group had settled them.
+	// Number of events that the topic's retention deleted before the group had acked or dead-lettered
+	// them.
 	Dropped       uint64 `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -930,7 +932,8 @@ type GroupMinute struct {
 	Delivered uint64 `protobuf:"varint,2,opt,name=delivered,proto3" json:"delivered,omitempty"`
 	// Number of events that were acked.
 	Acked uint64 `protobuf:"varint,3,opt,name=acked,proto3" json:"acked,omitempty"`
-	// Number of due events that were not settled at the end of the minute.
+	// Number of due events that the group had neither acked nor dead-lettered at the end of the
+	// minute.
 	Lag uint64 `protobuf:"varint,4,opt,name=lag,proto3" json:"lag,omitempty"`
 	// The longest delay between an event's due time and its first delivery, in milliseconds.
 	LatenessMs    int64 `protobuf:"varint,5,opt,name=lateness_ms,json=latenessMs,proto3" json:"lateness_ms,omitempty"`
@@ -1140,13 +1143,14 @@ type GroupReset struct {
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The new cursor of the group.
 	Cursor *Position `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Number of events that the group had settled and will receive again.
+	// Number of events that the group had already acked or dead-lettered, and will receive again.
 	Again uint64 `protobuf:"varint,3,opt,name=again,proto3" json:"again,omitempty"`
-	// Number of events that the group had not settled and will no longer receive.
+	// Number of events that the reset skips. The group had not acked or dead-lettered them, and will
+	// no longer receive them.
 	Skipped uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// If retention has already deleted the events at the requested position: the due time of the last
-	// deleted event, in milliseconds since 1970. The group then restarts after that event. Otherwise
-	// 0.
+	// Normally 0. If retention has already deleted the events at the requested position, the group
+	// restarts after the last deleted event. This field is then the due time of that event, in
+	// milliseconds since 1970.
 	GoneMs        int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -57,10 +57,10 @@ type Keyspace struct {
 	HistoryMs int64 `protobuf:"varint,11,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// Approximate size of superseded versions, in bytes.
 	OldBytes uint64 `protobuf:"varint,12,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
-	// The time from which the keyspace's history is complete, in milliseconds since 1970. It is set
-	// after history_ms was increased, because the previous, shorter limit may still remove versions
-	// that were superseded before this time. 0 means that the history is complete for the whole of
-	// history_ms.
+	// The time since which the keyspace has its complete history, in milliseconds since 1970. The
+	// field is set after history_ms was increased. Versions that were superseded before this time may
+	// be missing, because the previous, shorter limit may still remove them. 0 means that the history
+	// is complete for the whole period of history_ms.
 	HistorySinceMs int64 `protobuf:"varint,13,opt,name=history_since_ms,json=historySinceMs,proto3" json:"history_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -396,8 +396,8 @@ type KeyspacesAlterRequest struct {
 	// The new size at which ranges split; see KeyspacesCreateRequest.split_bytes. If absent, the
 	// setting is unchanged.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
-	// Splits the existing ranges at the keys that divide the space of possible keys into this many
-	// equal parts. See KeyspacesCreateRequest.ranges.
+	// Adds splits to the existing ranges. The split keys are chosen so that they divide all possible
+	// keys into this many equal parts. See KeyspacesCreateRequest.ranges.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Additional keys at which to split the keyspace. See KeyspacesCreateRequest.split_at.
 	SplitAt [][]byte `protobuf:"bytes,5,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`

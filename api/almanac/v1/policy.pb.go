@@ -93,14 +93,16 @@ type GroupPolicy struct {
 	// queue; 5 by default.
 	MaxAttempts *uint32 `protobuf:"varint,3,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// Number of deliveries after which an event moves to the dead-letter queue; 20 by default. Unlike
-	// max_attempts, this limit also counts deliveries that were not recorded as failures.
+	// max_attempts, this limit also counts deliveries that ended without a nack or a missed deadline,
+	// for example because the member disconnected.
 	MaxDeliveries *uint32 `protobuf:"varint,4,opt,name=max_deliveries,json=maxDeliveries,proto3,oneof" json:"max_deliveries,omitempty"`
 	// Retry delay after the first failure, in milliseconds; 1,000 by default. Each further failure
 	// doubles it (exponential backoff).
 	BackoffMs *int64 `protobuf:"varint,5,opt,name=backoff_ms,json=backoffMs,proto3,oneof" json:"backoff_ms,omitempty"`
 	// Maximum retry delay, in milliseconds; 300,000 by default.
 	BackoffMaxMs *int64 `protobuf:"varint,6,opt,name=backoff_max_ms,json=backoffMaxMs,proto3,oneof" json:"backoff_max_ms,omitempty"`
-	// Maximum number of events per partition that may be acked out of order; 10,000 by default.
+	// Maximum number of events per partition that may be acked while an earlier event is still
+	// unacked; 10,000 by default.
 	Window *uint32 `protobuf:"varint,7,opt,name=window,proto3,oneof" json:"window,omitempty"`
 	// Maximum number of events per partition in the retry list; 10,000 by default.
 	RetryLimit *uint32 `protobuf:"varint,8,opt,name=retry_limit,json=retryLimit,proto3,oneof" json:"retry_limit,omitempty"`

@@ -53,7 +53,7 @@ func TestCreateWarnsAboutBackupsOfAnotherCluster(t *testing.T) {
 	dir := t.TempDir()
 	for i, id := range []string{"first", "first", "second", "second"} {
 		_, stderr, code := backupSource{id: id}.backup(t, "create", dir)
-		if warned := strings.Contains(stderr, "holds backups of first"); code != 0 || warned != (id == "second") {
+		if warned := strings.Contains(stderr, "holds backups of other clusters (first)"); code != 0 || warned != (id == "second") {
 			t.Errorf("backup %d: exit code %d, %s", i+1, code, stderr)
 		}
 	}

@@ -44,7 +44,7 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 	return nil, cli.Usage(fmt.Errorf("the location holds backups of %d clusters, so --backup is required",
 		len(clusters)),
 		"choose the latest backup of one cluster: "+strings.Join(choices,
-			" or ")+"; almanac backup list shows all backups")
+			" or ")+"; `almanac backup list` shows all backups")
 }
 
 // check verifies that everything can be restored, before anything is changed. A dry run also reads

@@ -258,7 +258,7 @@ func (f *benchFlags) check(work string) error {
 	case f.consistency != "" && f.consistency != "linearizable" && (f.api == "etcd" || f.op == "scan" || f.batch > 1):
 		return cli.Usagef("--consistency cannot be combined with --api etcd, --op scan, or a --batch above 1")
 	case f.api == "etcd" && work != "kv" && work != "txn":
-		return cli.Usagef("--api etcd works only with bench kv and bench txn, because etcd has no events")
+		return cli.Usagef("--api etcd works only with `bench kv` and `bench txn`, because etcd has no events")
 	case f.clients < 1 || f.batch < 1 || f.keys < 1 || f.size < 0:
 		return cli.Usagef("--clients, --batch and --keys must be at least 1, and --size must not be negative")
 	case work == "kv" && f.batch > f.keys:

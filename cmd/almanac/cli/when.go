@@ -88,7 +88,8 @@ func fromEpoch(s string, ms int64) (time.Time, error) {
 		return time.Time{}, Usage(
 			fmt.Errorf("time %s is too early: as milliseconds since 1970, it means %s",
 				s, time.UnixMilli(ms).UTC().Format(time.DateTime)),
-			fmt.Sprintf("if you meant seconds (%s), write %s000", time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
+			fmt.Sprintf("if you meant seconds since 1970 (%s), write %s000",
+				time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
 		)
 	}
 	return since1970(s, time.UnixMilli(ms))
@@ -155,7 +156,7 @@ func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
 		return day, clock, Usage(fmt.Errorf("cannot parse time %q", s), timeFormatsRemedy)
 	case at < 0:
 		return day, clock, Usage(fmt.Errorf("time %q has a day but no time of day", s),
-			fmt.Sprintf("write %q, or RFC 3339", dayText+" 09:00"))
+			fmt.Sprintf("write %q, or an RFC 3339 time", dayText+" 09:00"))
 	case day.Equal(c.now) && clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
 		return day, clock, Usage(
 			fmt.Errorf("time %q has already passed today: it is now %s", s, c.now.Format("15:04:05 MST")),

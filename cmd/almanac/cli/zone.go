@@ -102,7 +102,7 @@ func NameOfZone(zone *time.Location) (string, error) {
 	case zone == unknownZone:
 		return "", errUnknownZone()
 	case err != nil || name == "":
-		return "", Usage(errors.New("--by requires a time zone with a name, but the current time zone has no name"),
+		return "", Usage(errors.New("--by requires a named time zone, but the current time zone has no name"),
 			"pass a zone name with --tz, such as Europe/Berlin")
 	}
 	return name, nil

@@ -169,7 +169,7 @@ func extendChain(
 		return err
 	}
 	node, chain := change.GetAdd(), done.GetChain()
-	if err := w.Until(ctx, a, "see almanac cluster chains", func(ctx context.Context) (string, bool, error) {
+	if err := w.Until(ctx, a, "see `almanac cluster chains`", func(ctx context.Context) (string, bool, error) {
 		now, err := c.Cluster.Chains(ctx, change.RangeId, "", "")
 		if err != nil {
 			return "", false, err
@@ -179,7 +179,7 @@ func extendChain(
 		if i < 0 {
 			return "", false, &client.Error{Reason: client.ReasonCancelled,
 				Message: fmt.Sprintf("node %d was removed from the chain before its replica was ready", node),
-				Remedy:  "check whether another user removed it; see almanac cluster chains"}
+				Remedy:  "check whether another user removed the node from the chain; see `almanac cluster chains`"}
 		}
 		m := chain.GetMembers()[i]
 		there := m.GetRole() == base.RoleServing.String() &&
@@ -196,7 +196,7 @@ func extendChain(
 func waitEffective(
 	ctx context.Context, a *cli.App, c *client.Client, w cli.WaitFlags, chain *almanacv1.Chain,
 ) (*almanacv1.Chain, error) {
-	err := w.Until(ctx, a, "see almanac cluster chains", func(ctx context.Context) (string, bool, error) {
+	err := w.Until(ctx, a, "see `almanac cluster chains`", func(ctx context.Context) (string, bool, error) {
 		if !chain.GetEffective() {
 			now, err := c.Cluster.Chains(ctx, chain.GetRangeId(), "", "")
 			if err != nil {

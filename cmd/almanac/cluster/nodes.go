@@ -175,7 +175,7 @@ func drainingNode(ctx context.Context, c *client.Client, id uint64) (*almanacv1.
 	}
 	return nil, &client.Error{Reason: client.ReasonCancelled,
 		Message: fmt.Sprintf("node %d is no longer being drained", id),
-		Remedy:  "check whether another user undrained or removed it; see almanac cluster nodes"}
+		Remedy:  "check whether another user undrained or removed the node; see `almanac cluster nodes`"}
 }
 
 func newUndrainCommand(a *cli.App) *cobra.Command {

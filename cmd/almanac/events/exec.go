@@ -125,7 +125,7 @@ func (f *subscribeFlags) runCommand(a *cli.App, e *client.Event) (status int, fa
 	case cmd.ProcessState == nil:
 		return 0, "", &client.Error{
 			Reason: client.ReasonInvalid, Message: "cannot start the shell for --exec: " + err.Error(),
-			Remedy: "run almanac on a machine or in an image that has a shell",
+			Remedy: "run `almanac` on a machine or in a container image that has a shell",
 		}
 	case stdout.err != nil:
 		return 0, "", stdout.err

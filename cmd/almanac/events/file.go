@@ -150,7 +150,7 @@ func decodeLine(line []byte) (l eventLine, err error) {
 			"save the file as UTF-8; for a binary payload, use the field payload_base64")
 	case line[0] == '[':
 		return l, cli.Usage(errors.New("expected a JSON object, but found an array"),
-			"write one JSON object per line, for example with jq -c '.[]' FILE")
+			"write one JSON object per line; to convert the array, run `jq -c '.[]' FILE`")
 	case line[0] != '{':
 		return l, cli.Usage(fmt.Errorf("expected a JSON object, but the line begins with %q", beginning(line)),
 			`write events like {"payload":"call back","at":"tomorrow 9:00"}`)
@@ -164,7 +164,7 @@ func decodeLine(line []byte) (l eventLine, err error) {
 		return l, wrongType(other)
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return l, cli.Usage(errors.New("the JSON object is incomplete at the end of the line"),
-			"write each event on a single line, for example with jq -c . FILE")
+			"write each event on a single line; to reformat the file, run `jq -c . FILE`")
 	case errors.As(err, new(base64.CorruptInputError)):
 		return l, errors.New("payload_base64 is not valid base64")
 	case err != nil:

@@ -40,7 +40,7 @@ func (f *replayFlags) options(cmd *cobra.Command) (zone *time.Location, err erro
 		return nil, cli.Usagef("--rate must be at least 1")
 	case f.rate > 0 && f.group == "":
 		return nil, cli.Usage(errors.New("--rate requires --group"),
-			"use --speed to control how fast events are printed")
+			"add --group; or, to control how fast events are printed, use --speed instead of --rate")
 	case f.o.Count < 0 || f.o.Count == 0 && cmd.Flags().Changed("count"):
 		return nil, cli.Usagef("--count must be at least 1")
 	case !(f.o.Speed >= 0) || math.IsInf(f.o.Speed, 0) || f.o.Speed == 0 && cmd.Flags().Changed("speed"):

@@ -211,7 +211,8 @@ func (p *parser) value() ([]byte, error) {
 	if len(p.words) > 0 && !p.words[0].quoted && strings.HasPrefix(p.words[0].text, "@") {
 		b, err := os.ReadFile(p.words[0].text[1:])
 		if err != nil {
-			return nil, p.errorf("%v; a value that begins with @ names a file; to use it literally, put it in quotes",
+			return nil, p.errorf("%v; a value that begins with @ is read as a file name; if the @ is part of the "+
+				"value, put the value in quotes",
 				err)
 		}
 		p.words = p.words[1:]

@@ -163,7 +163,7 @@ func TestScriptSyntaxErrors(t *testing.T) {
 		"publish t p in soon":    "line 1, column 16: ",
 		"publish t p at never":   "line 1, column 16: ",
 		"cancel t":               "line 1, column 9: the event's id is missing",
-		"cancel t id a in 1m":    "line 1, column 15: expected one of id, key",
+		"cancel t id a in 1m":    "line 1, column 15: expected one of the options id, key",
 		"get a\nmove t id a":     "line 2, column 12: the new due time is missing",
 		"put a b\nput a c":       "line 2, column 5: line 1 already changes key \"a\",",
 		"in x\nput a b\ndel a":   "line 3, column 5: line 2 already changes key \"a\" of x,",

@@ -87,8 +87,8 @@ func (o Options) Validate() error {
 		return fault.New(fault.Invalid, "the timestamp oracle's slew rate must be between 0 and 100 per mille, got %d",
 			o.SlewPerMille)
 	case o.StepRounds < 0:
-		return fault.New(fault.Invalid, "the number of clock sampling rounds before the timestamp oracle steps its "+
-			"time must not be negative, got %d", o.StepRounds)
+		return fault.New(fault.Invalid, "the timestamp oracle's StepRounds option (clock sampling rounds before a "+
+			"time jump) must not be negative, got %d", o.StepRounds)
 	}
 	return nil
 }

@@ -114,7 +114,7 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 // still being deleted.
 func errBeingDeleted(what, name string) error {
 	return fault.New(fault.AlreadyExists, "%s %q is still being deleted, so its name is not free yet", what, name).
-		WithRemedy("retry in a moment; almanac cluster status shows what the deletion is waiting for")
+		WithRemedy("retry in a moment; `almanac cluster status` shows what the deletion is waiting for")
 }
 
 // errDeletionInterrupted returns the error for a deletion that may have been interrupted by a
@@ -240,8 +240,8 @@ func (d *deletion) ended(x *base.RangeDescriptor) bool {
 // still waiting for a range.
 func (d *deletion) overdue(open *base.RangeDescriptor) error {
 	return fault.New(fault.UnknownOutcome, "%s", d.waitsFor(open)).OnRange(open.Range).
-		WithRemedy("start the range's nodes, and the deletion continues by itself; if a node is permanently lost, " +
-			"remove it: almanac cluster remove NODE")
+		WithRemedy("start the range's nodes so that the deletion can continue; if a node is permanently lost, remove " +
+			"it: almanac cluster remove NODE")
 }
 
 // waitsFor explains to the user which range the deletion is waiting for.
@@ -252,7 +252,7 @@ func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 	}
 	reason := ""
 	if !d.closed {
-		reason = "a transaction on it is unfinished, or "
+		reason = "a transaction on that range is unfinished, or "
 	}
 	return fmt.Sprintf("%s is being deleted, and is waiting for range %d: %stoo few of its nodes %v are reachable",
 		d.description, open.Range, reason, nodes)

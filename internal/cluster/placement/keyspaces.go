@@ -33,7 +33,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	}
 	if all.Len() >= catalogue.MaxKeyspaces {
 		return fault.New(fault.TooLarge, "the cluster already has %d keyspaces, which is the maximum",
-			all.Len()).WithRemedy("delete a keyspace, or separate the keys by a prefix instead")
+			all.Len()).WithRemedy("delete a keyspace, or use a key prefix in an existing keyspace instead")
 	}
 	if !t.complete(r) {
 		return nil
@@ -161,7 +161,7 @@ func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 	if k.ID == base.SystemKeyspace {
 		return nil, fault.New(fault.Invalid,
 			"the keyspace %q can't be %s: it holds the catalogue of the cluster's metadata",
-			name, done).WithRemedy("see almanac keyspace list")
+			name, done).WithRemedy("see `almanac keyspace list`")
 	}
 	return k, nil
 }

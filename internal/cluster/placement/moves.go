@@ -73,7 +73,7 @@ func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	case r.deadline != 0 && t.now.Add(resubmitDelay) >= r.deadline:
 		r.respond(nil, fault.New(fault.Deadline, "node %d has not become the leader of range %d yet",
 			m.To, m.Range).OnRange(m.Range).
-			WithRemedy("the transfer continues in the background: see almanac cluster operators"))
+			WithRemedy("the transfer continues in the background: see `almanac cluster operators`"))
 	default:
 		t.after(resubmitDelay, func() { t.awaitTransfer(r, m) })
 	}
@@ -89,11 +89,12 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	i := slices.IndexFunc(all, func(o allocator.Operator) bool { return o.Range == id })
 	if i < 0 {
 		return fault.New(fault.NotFound, "there is no operator %d",
-			id).WithRemedy("see almanac cluster operators --all")
+			id).WithRemedy("see `almanac cluster operators --all`")
 	}
 	if t.view.Catalogue.Range(id).Target > 0 {
 		return fault.New(fault.Invalid,
-			"cannot cancel operator %d: it is not a move, but adjusts the range to the replica count that a user set",
+			"cannot cancel operator %d: only moves can be cancelled, and this operator applies a replica count that "+
+				"a user set",
 			id).OnRange(id).
 			WithRemedy("lower the replica count with `almanac cluster chain remove`")
 	}

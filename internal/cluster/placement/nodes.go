@@ -26,7 +26,8 @@ func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 		return nil
 	}
 	if t.view.Catalogue.Node(req.Node) == nil {
-		return fault.New(fault.NotFound, "the cluster has no node %d", req.Node).WithRemedy("see almanac cluster nodes")
+		return fault.New(fault.NotFound, "the cluster has no node %d",
+			req.Node).WithRemedy("see `almanac cluster nodes`")
 	}
 	ops := []mvcc.Op{remove(base.PointSpan(catalogue.DrainKey(req.Node)))}
 	switch req.Do {

@@ -85,7 +85,7 @@ func (t *term) split(r *request, req *wire.Split) error {
 	if len(owners) == 0 {
 		return fault.New(fault.NotFound,
 			"cannot split at this key: no range owns the key, because its topic was deleted").
-			WithRemedy("see almanac cluster ranges")
+			WithRemedy("see `almanac cluster ranges`")
 	}
 	d := owners[0]
 	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
@@ -100,7 +100,7 @@ func (t *term) split(r *request, req *wire.Split) error {
 	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first:
 		return fault.New(fault.Invalid, "cannot split range %d: it already starts at this key",
 			d.Range).OnRange(d.Range).
-			WithRemedy("choose a key inside a range: almanac cluster ranges shows where each range starts")
+			WithRemedy("choose a key inside a range; `almanac cluster ranges` shows where each range starts")
 	default:
 		t.respondWhenServing(r, left.Range, d)
 		return nil

@@ -242,7 +242,8 @@ func (t *term) register(r *request, n base.NodeDescriptor) error {
 				"cannot register the new node: its peer address is in use by node %d, which sent a heartbeat less "+
 					"than %v ago",
 				known.Node, t.opts.DeadAfter).
-				WithRemedy("retry in a moment; if that node is still running, give the new node a different address")
+				WithRemedy("retry in a moment; if the existing node is still running, give the new node a different " +
+					"peer address")
 		case known.Instance == n.Instance:
 			reply.Node = known.Node
 			r.respond(reply, nil)

@@ -59,7 +59,8 @@ const writeTimeout = 10 * time.Second
 func notReady() *fault.Error {
 	return fault.New(fault.Unavailable,
 		"the cluster has a new leader, which has not loaded the catalogue of nodes and ranges yet").
-		WithRemedy("retry in a moment; if the error persists, check that a majority of the nodes in --join is running")
+		WithRemedy(
+			"retry in a moment; if the error persists, check that a majority of the nodes listed in --join is running")
 }
 
 // begin starts the service for a new Raft term of the system range. It rewrites the catalogue's

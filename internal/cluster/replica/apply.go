@@ -207,7 +207,7 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 			return fault.New(fault.Unimplemented,
 				"range %d cannot apply entry %d: the entry has the unknown type %d, so it was written by a later "+
 					"version of Almanac", r.id, e.Index, e.Type).
-				OnRange(r.id).WithRemedy("upgrade this node to that version or a later one")
+				OnRange(r.id).WithRemedy("upgrade this node to the version that wrote the entry, or a later one")
 		}
 	}
 	r.state.Applied = mark

@@ -27,8 +27,8 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	config := replication.ConfigurationOf(&r.state.Descriptor)
 	to, ok := config.Member(q.Replica)
 	if !ok || to.Instance != q.Instance || to.Replica == r.state.Replica {
-		q.Reject(fault.New(fault.Invalid, "cannot send a snapshot of range %d: the requesting node does not host the "+
-			"range's replica %d, or that replica is the sender itself",
+		q.Reject(fault.New(fault.Invalid, "cannot send a snapshot of range %d to replica %d: that replica is not on "+
+			"the requesting node, or is itself the sender",
 			r.id, q.Replica).OnRange(r.id))
 		return
 	}

@@ -129,7 +129,7 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	if !l.r.unsaved.take(len(p.Envelope)) {
 		p.Reject(fault.New(fault.Busy, "node %d has too much data waiting to be written to its log",
 			l.r.opts.Node).OnRange(l.r.id).
-			WithRemedy("back off and retry; if the error persists, check whether that node's disk is slow"))
+			WithRemedy("back off and retry; if the error persists, check whether the node's disk is slow"))
 		return
 	}
 	mark, err := l.r.machine.Propose(base.EntryCommand, p.Envelope)
@@ -205,7 +205,7 @@ func (l *leaderState) expireWrite(p *Proposal) *fault.Error {
 	return fault.New(fault.Deadline,
 		"timed out waiting for the disk of node %d to persist earlier log entries of range %d",
 		l.r.opts.Node, l.r.id).
-		OnRange(l.r.id).WithRemedy("check that node's disk: it is slow or overloaded")
+		OnRange(l.r.id).WithRemedy("check the node's disk: it is slow or overloaded")
 }
 
 // appendedWrite is a proposal that has been appended to the log, together with its log position.

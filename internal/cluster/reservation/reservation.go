@@ -195,7 +195,7 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 		}
 		if overlap(h.Spans, writes) {
 			return fault.New(fault.Locked,
-				"cannot write the keys yet: another transaction has reserved them, because it had repeated conflicts").
+				"cannot write the keys yet: another transaction has reserved them after repeated conflicts").
 				WithRemedy("retry the request")
 		}
 	}

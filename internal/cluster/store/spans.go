@@ -139,7 +139,7 @@ func (t *spanTable) acceptsItems(r base.RangeID) bool {
 
 func overlap(r, other base.RangeID) error {
 	return fault.New(fault.Busy,
-		"on this node, the replica of range %d still owns keys that the replica of range %d needs",
+		"on this node, the replica of range %d still owns keys that now belong to range %d",
 		other, r).OnRange(r)
 }
 

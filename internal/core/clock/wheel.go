@@ -44,7 +44,7 @@ type wheelList struct{ first, last uint32 }
 type wheelNode[T any] struct {
 	due        uint64 // tick at which the item is due
 	prev, next uint32
-	generation uint32 // odd while this wheel node holds an item, even while it is free
+	generation uint32 // an odd value means that this node holds an item
 	level      uint8
 	slot       uint8
 	item       T

@@ -172,7 +172,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup is corrupt: it has changed since it was written",
 			c.path()).
-			WithRemedy("restore an earlier backup (almanac backup verify lists the intact ones); also move the " +
+			WithRemedy("restore an earlier backup (`almanac backup verify` lists the intact ones); also move the " +
 				"corrupt file elsewhere so that new backups do not reuse it")
 	}
 	return records, nil
@@ -195,7 +195,7 @@ func (a *Archive) CheckChunks(ctx context.Context, list []*Chunk) error {
 
 func missingChunk(c *Chunk) error {
 	return fault.New(fault.NotFound, "chunk %s of the backup is missing", c.path()).
-		WithRemedy("restore an earlier backup; almanac backup verify lists the intact ones")
+		WithRemedy("restore an earlier backup; `almanac backup verify` lists the intact ones")
 }
 
 // encode returns a manifest as a line of JSON, with its SHA-256 on the next line.
@@ -232,7 +232,7 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	text, err := a.files.read(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound, "there is no backup %q in %s",
-			name, a.location).WithRemedy("see almanac backup list %s", fault.ShellQuote(a.location))
+			name, a.location).WithRemedy("see `almanac backup list %s`", fault.ShellQuote(a.location))
 	}
 	if err != nil {
 		return nil, err

@@ -119,7 +119,7 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 		case 0:
 			return "", nil
 		case fault.Corrupt, fault.NotFound:
-			reason = fmt.Sprintf("the later backup %s is not intact: %v; run almanac backup verify", e.Name, err)
+			reason = fmt.Sprintf("the later backup %s is not intact: %v; run `almanac backup verify`", e.Name, err)
 		default:
 			return "", err
 		}
@@ -244,6 +244,6 @@ func unreadable(name string, err error) error {
 		return err
 	}
 	return fault.Wrap(fault.Corrupt, err,
-		"cannot prune: a manifest is corrupt, so the chunks that its backup needs are unknown").
+		"cannot prune: a backup's manifest is corrupt, so there is no way to tell which chunks that backup needs").
 		WithRemedy("delete %s from the backup location, and retry", name)
 }

@@ -64,7 +64,8 @@ func openBucket(location string) (*bucket, error) {
 	if path := strings.Trim(b.server.Path, "/"); path != "" && path != b.name {
 		return nil, fault.New(fault.Invalid, "the S3 endpoint %s has a path, which is not supported", b.server).
 			WithRemedy(
-				"use an endpoint with only a host and a port, and put the bucket and the prefix into the location")
+				"use an endpoint with only a host and a port, and put the bucket and the prefix in the backup " +
+					"location: s3://BUCKET/PREFIX")
 	}
 	if b.transport, err = config.transport(); err != nil {
 		return nil, err
@@ -269,7 +270,7 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 				"in the bucket")
 	case isFull(response):
 		return fault.Wrap(fault.DiskFull, err, "no space left in bucket %q at %s",
-			b.name, b.server).WithRemedy("free space in the bucket; almanac backup prune deletes old backups")
+			b.name, b.server).WithRemedy("free space in the bucket; `almanac backup prune` deletes old backups")
 	case strings.HasPrefix(response.Code, "ExpiredToken"):
 		return fault.Wrap(fault.Unauthenticated, err, "the credentials for %s have expired", b.server).
 			WithRemedy("renew the credentials, and run the command again")

@@ -158,7 +158,8 @@ func (d Dir) loadPair(s *Set) error {
 		return fault.Wrap(fault.Invalid, err, "the certificate in %s was not issued by any CA in %s",
 			path, authorityFile).
 			WithRemedy(
-				"add its CA to %s and any intermediate CAs to %s, or issue a new certificate with `almanac cert`",
+				"add the issuing CA to %s and any intermediate CAs to %s, or issue a new certificate with "+
+					"`almanac cert`",
 				authorityFile, pairFile)
 	}
 	return nil

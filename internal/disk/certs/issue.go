@@ -34,8 +34,8 @@ const (
 func (d Dir) NewAuthority() error {
 	if d.has(authorityFile, authorityKeyFile) {
 		return fault.New(fault.AlreadyExists, "%s already contains a CA", d.Path).
-			WithRemedy("use the existing CA; to add a second CA, create it in a new directory and append its %s to "+
-				"the file of that name in this directory", authorityFile)
+			WithRemedy("use the existing CA; to add a second CA, create it in a new directory, then append the new "+
+				"%s to the existing one", authorityFile)
 	}
 	key, text, err := newKey()
 	if err != nil {
@@ -95,7 +95,7 @@ func (d Dir) EnsureNode(hosts ...string) error {
 		return fault.New(fault.Invalid,
 			"the node cannot renew %s, because that certificate was not issued by the CA whose key is in %s",
 			filepath.Join(d.Path, pairFile), authorityKeyFile).
-			WithRemedy("replace %s with the key of the issuing CA, or delete it", authorityKeyFile)
+			WithRemedy("replace %s with the key of the issuing CA, or delete that key file", authorityKeyFile)
 	}
 	if set, err := d.Load(); err == nil && set.Is(Node, hosts) && d.issuedBy(ca) {
 		if expiry := set.Pair.Leaf.NotAfter; expiry.Sub(d.Now()) > renewBefore || !expiry.Before(ca.cert.NotAfter) {
@@ -213,7 +213,7 @@ type file struct{ name, text string }
 func (d Dir) write(files ...file) error {
 	if err := os.MkdirAll(d.Path, 0o750); err != nil {
 		return fault.Wrap(fault.Invalid, err, "cannot create the certificate directory").
-			WithRemedy("specify a directory for which this user has write permission")
+			WithRemedy("specify a directory that the current user can write to")
 	}
 	for _, f := range files {
 		mode := os.FileMode(0o644)

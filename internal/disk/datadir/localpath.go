@@ -41,7 +41,8 @@ func LocalPath(path string) (string, error) {
 	hasHost := hostPrefix.MatchString(path) && !timeOfDay.MatchString(path)
 	if !hasVolume && (remotePath.MatchString(path) || hasHost && !exists) {
 		return "", fault.New(fault.Invalid, "%q is a remote location, not a path on this machine", path).
-			WithRemedy("mount it and use the mount point; for a local path with this name, write %s",
+			WithRemedy(
+				"mount the remote location and use the mount point; if you meant a local path with this name, write %s",
 				fault.ShellQuote("./"+path))
 	}
 	if exists {

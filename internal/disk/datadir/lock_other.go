@@ -14,7 +14,8 @@ import (
 // this operating system.
 func checkPlatform() error {
 	return fault.New(fault.Unimplemented, "nodes run on Linux and macOS, not on %s", runtime.GOOS).
-		WithRemedy("run the node on Linux or macOS; all other commands work on this system, with --endpoints")
+		WithRemedy(
+			"run the node on Linux or macOS; all other commands work on this operating system if you pass --endpoints")
 }
 
 func lock(*os.File) (held bool, err error) { return false, errors.ErrUnsupported }

@@ -38,7 +38,7 @@ func (d *Dir) Root() (record []byte, ok bool, err error) {
 	record = []byte(text[:end])
 	if text[end:] != string(binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))) {
 		return nil, false, fault.New(fault.Corrupt, "data directory %s: its %s file is corrupt", d.path, rootFile).
-			WithRemedy("wait until the node reaches a quorum; it then rewrites the file")
+			WithRemedy("wait until the node can reach a quorum; the node then rewrites the file")
 	}
 	return record, true, nil
 }

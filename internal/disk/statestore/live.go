@@ -19,7 +19,7 @@ func (s *Store) CountLive(r base.RangeID, more func() bool) (h command.Header, c
 	}
 	live, err := mvcc.LiveBytes(snap, st.Descriptor.Span, more)
 	if err == nil && !more() {
-		err = fault.New(fault.Unavailable, "the count of the range's live bytes was cancelled before it finished").
+		err = fault.New(fault.Unavailable, "counting the range's live bytes was cancelled before it finished").
 			OnRange(r)
 	}
 	return command.Header{

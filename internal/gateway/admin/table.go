@@ -71,9 +71,9 @@ var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
 		"Always 1. The label `version` holds the node's version of Almanac.")
 	nodeUp = read("almanac_node_up", gauge, "", nil,
-		"1 while the node can serve; 0 once it has failed and must be restarted.")
+		"1 if the node can serve, or 0 if it has failed and must be restarted.")
 	nodeMember = read("almanac_node_member", gauge, "", nil,
-		"1 once the node has joined a cluster.")
+		"1 if the node has joined a cluster, otherwise 0.")
 	nodeMemoryLimit = read("almanac_node_memory_limit_bytes", gauge, "bytes", nil,
 		"Memory budget set by --memory.")
 	memoryBudget = read("almanac_memory_budget_bytes", gauge, "bytes", []string{"part"},
@@ -87,8 +87,9 @@ var (
 	nodeDiskFree = read("almanac_node_disk_free_bytes", gauge, "bytes", nil,
 		"Free space on the file system that holds the data directory.")
 	nodeDiskScarce = read("almanac_node_disk_scarce", gauge, "", nil,
-		"1 while free disk space is below the node's reserve, which is normally 5% of the disk, between 64 MiB and 1 "+
-			"GiB. Ranges that this node leads then reject new data.")
+		"1 if free disk space is below the node's reserve, otherwise 0. Below the reserve, ranges that this node "+
+			"leads reject new data. The reserve is 5% of the disk, but at least 64 MiB and at most 1 GiB. It never "+
+			"exceeds a quarter of the disk.")
 	nodeLogDropped = read("almanac_log_lines_dropped_total", counter, "lines", nil,
 		"Log lines dropped because the log output was not read fast enough.")
 	nodeAuditLost = read("almanac_audit_lines_lost_total", counter, "lines", nil,
@@ -125,14 +126,14 @@ var (
 		"Queries that this node's replicas sent to the tail of their chain to learn which writes are committed. "+
 			"Several reads may share one query.")
 	chainLease = read("almanac_chain_lease_seconds", gauge, "seconds", nil,
-		"Time left on this node's chain lease. While the lease lasts, the node's chain replicas may read keys that "+
-			"have no write in progress without querying the tail.")
+		"Time left on this node's chain lease. While the lease lasts, the node's chain replicas can serve a read "+
+			"without querying the tail, unless the key has a write in progress.")
 	chainReplicas = read("almanac_chain_replicas", gauge, "replicas", []string{"role"},
 		"Chain replicas on this node, by role: `serving` (a full member), `joining` (accepts new writes but may lack "+
 			"earlier ones), `syncing` (is receiving the data that it lacks) or `out` (does not participate).")
 	chainDirty = read("almanac_chain_dirty_entries", gauge, "log entries", nil,
-		"Log entries that this node's chain replicas have accepted but not yet applied. To read a key that one of "+
-			"these entries writes, a replica must first query the tail of its chain.")
+		"Log entries that this node's chain replicas have accepted but not yet applied. Before a replica reads a key "+
+			"written by such an entry, it must query the tail of its chain.")
 	chainChanges = counted("almanac_chain_changes_total", counter, "changes", []string{"cause"},
 		"Changes to the members or order of replication chains. Only the leader of the system range counts them. The "+
 			"label `cause` is one of: `command` (requested by a user), `silent` (a node is unresponsive or has lost "+
@@ -140,19 +141,19 @@ var (
 			"node is stopping), `restarted`, `repaired`, `replaced`, `unfed` (the tail cannot reach a replica that "+
 			"needs to catch up), `balance` (the head moves to another node) or `protocol` (a switch to or from Raft).")
 	chainsUnavailable = counted("almanac_chains_unavailable", gauge, "chains", nil,
-		"Replication chains that are unavailable because none of their up-to-date replicas responds. Only the leader "+
-			"of the system range reports this metric.")
+		"Replication chains that are unavailable because none of their up-to-date replicas is reachable. Only the "+
+			"leader of the system range reports this metric.")
 	repairBytes = counted("almanac_repair_bytes_total", counter, "bytes", []string{"by"},
 		"Bytes that this node's replicas received in order to catch up, by method: snapshot or log.")
 
 	oraclePhase = read("almanac_oracle_phase", gauge, "", []string{"phase"},
-		"1 for the current phase of this node's timestamp oracle. The phases are `idle` (this node does not lead the "+
-			"system range), `anchoring` (collecting the voters' clocks to set oracle time), `starting` (applying the "+
-			"first log entry of the new term), `waiting` (until oracle time passes the previous oracle's upper "+
-			"bound) and `issuing` (normal operation).")
+		"1 for the current phase of this node's timestamp oracle, and 0 for the other phases. The phases are `idle` "+
+			"(this node does not lead the system range), `anchoring` (collecting the voters' clocks to set oracle "+
+			"time), `starting` (applying the first log entry of the new term), `waiting` (until oracle time passes "+
+			"the previous oracle's upper bound) and `issuing` (normal operation).")
 	oracleIssued = read("almanac_oracle_issued_total", counter, "timestamps", nil,
-		"Timestamps that the oracle has issued. Only the leader of the system range exports this metric and the "+
-			"other oracle metrics, apart from `almanac_oracle_phase`.")
+		"Timestamps that the oracle has issued. Only the leader of the system range exports the oracle metrics, "+
+			"except for `almanac_oracle_phase`, which every node exports.")
 	oracleOffset = read("almanac_oracle_clock_offset_seconds", gauge, "seconds", []string{"node"},
 		"How far a node's wall clock is ahead of the median clock; negative if it is behind. Covers the nodes that "+
 			"are voters of the system range.")
@@ -160,8 +161,8 @@ var (
 		"Voters of the system range whose wall clock differs from the median by more than "+
 			"--max-clock-offset.")
 	oracleAhead = read("almanac_oracle_ahead_seconds", gauge, "seconds", nil,
-		"How far oracle time (the clock behind the cluster's timestamps) is ahead of the nodes' median wall clock. "+
-			"The oracle corrects the difference gradually.")
+		"How far oracle time (the source of the cluster's timestamps) is ahead of the nodes' median wall clock. The "+
+			"oracle corrects the difference gradually.")
 	oracleRounds = read("almanac_oracle_rounds_total", counter, "rounds", []string{"result"},
 		"Rounds in which the timestamp oracle polled the wall clocks of the system range's voters, by result: "+
 			"`majority` (a quorum responded) or `failed`.")
@@ -179,14 +180,14 @@ var (
 		"Times that the oracle retried persisting its timestamp upper bound because the write was not "+
 			"applied in time. An increase means that the system range is slow.")
 	oracleBoundStalls = read("almanac_oracle_bound_stalls_total", counter, "requests", nil,
-		"Timestamp requests that the oracle rejected because it had reached its upper bound on timestamps and had "+
-			"not yet persisted a higher bound.")
+		"Timestamp requests that the oracle rejected because it had reached its persisted upper bound and had not "+
+			"yet persisted a higher one.")
 
 	sessionsOpen = read("almanac_sessions_open", gauge, "sessions", nil,
 		"Subscription sessions on ranges that this node leads. A subscriber has one session for each "+
 			"range of its topic.")
 	eventsOverdue = read("almanac_events_overdue_seconds", gauge, "seconds", nil,
-		"Time since the due time of the oldest event that is still waiting to fire, in ranges that this node leads.")
+		"How overdue the oldest event that has not fired yet is, in ranges that this node leads.")
 	eventsPending = read("almanac_events_pending", gauge, "events", nil,
 		"Events that are not due yet, in ranges that this node leads.")
 	eventsUndelivered = read("almanac_events_undelivered", gauge, "events", nil,
@@ -199,16 +200,16 @@ var (
 	eventsDead = read("almanac_events_dead", gauge, "events", nil,
 		"Events in dead-letter queues, in ranges that this node leads.")
 	partitionsPaused = read("almanac_partitions_paused", gauge, "partitions", []string{"reason"},
-		"Partitions in which delivery of new events to a consumer group has stopped although the group has members. "+
-			"The label `reason` is `paused` (by a user), `window_full` (too many events were acked after one that is "+
-			"still unacked), `retry_full` (too many events await redelivery) or `memory` (the node's memory limit "+
-			"for unacked events is reached).")
+		"Partitions in which a consumer group has members but receives no new events. The label `reason` is `paused` "+
+			"(by a user), `window_full` (too many events were acked after one that is still unacked), `retry_full` "+
+			"(too many events await redelivery) or `memory` (the node's memory limit for unacked events is reached).")
 	groupLag = read("almanac_group_lag_events", gauge, "events", []string{"topic", "group"},
 		"Due events that a consumer group has not finished processing, in ranges that this node leads. "+
 			"`--metrics-groups` limits how many groups have their own series. The remaining groups are summed in one "+
 			"series, with the group `other` and an empty topic.")
 	groupAge = read("almanac_group_lag_seconds", gauge, "seconds", []string{"topic", "group"},
-		"Time since the due time of the oldest event that a consumer group has not finished processing.")
+		"Age of the oldest event that a consumer group has not finished processing, measured from the event's "+
+			"due time.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
 		"Events that publishers sent to this node, by result: accepted, duplicate or failed.").
 		draw(chartIncrease, "accepted")
@@ -305,7 +306,7 @@ var (
 	storeStalls = counted("almanac_store_write_stalls_total", counter, "times", []string{"store"},
 		"Times that writes had to wait for flushes and compactions, by store: log or state.")
 	storeStalled = counted("almanac_store_write_stalled", gauge, "", []string{"store"},
-		"1 while writes to the store are stalled, waiting for flushes and compactions.")
+		"1 if writes to the store are stalled, waiting for flushes and compactions; otherwise 0.")
 	storeSlow = counted("almanac_store_slow_operations_total", counter, "operations", []string{"store"},
 		"Disk operations that took longer than 2 s.")
 	storeFull = counted("almanac_store_disk_full_total", counter, "operations", []string{"store"},

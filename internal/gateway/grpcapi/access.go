@@ -136,8 +136,8 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	if root := after.Users[rbac.Root]; !snapshot.Rules.On && root != nil && len(root.Password) > 0 {
 		return nil
 	}
-	remedy := "authenticate as an administrator with a long-lived credential: create one with almanac token add " +
-		"roots root >FILE, then pass --token-file FILE"
+	remedy := "authenticate as an administrator with a long-lived credential: create one with `almanac token add " +
+		"roots root >FILE`, then pass --token-file FILE"
 	was, _ := snapshot.User(rbac.Root)
 	// The default remedy suggests creating a token for root. That would not help if the access
 	// control change itself revokes root's credentials.
@@ -150,7 +150,7 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 }
 
 func errNotFound(what, name string) error {
-	return fault.New(fault.NotFound, "%s %q does not exist", what, name).WithRemedy("see almanac %s list", what)
+	return fault.New(fault.NotFound, "%s %q does not exist", what, name).WithRemedy("see `almanac %s list`", what)
 }
 
 // checkRolesExist returns an error if one of the named roles does not exist.
@@ -241,7 +241,8 @@ func editGrants(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 		if i < 0 {
 			return nil, fault.New(fault.NotFound, "cannot remove grant %v: no existing grant matches it exactly",
 				g).WithRemedy(
-				"remove a grant exactly as it is listed, then add narrower grants for the permissions to keep")
+				"specify the grant exactly as it is listed; to keep part of it, remove the whole grant and add " +
+					"narrower ones")
 		}
 		texts = slices.Delete(texts, i, i+1)
 	}

@@ -182,8 +182,8 @@ func (s *backupsServer) Load(
 	case r.Open:
 		err = s.backups.Open(ctx, targets)
 	case len(targets) != 1:
-		err = fault.New(fault.Invalid, "a restore request must have exactly one target unless it sets the field "+
-			"\"check\" or \"open\", but this request has %d targets",
+		err = fault.New(fault.Invalid, "a restore request has %d targets, but must have exactly one unless it sets "+
+			"the field \"check\" or \"open\"",
 			len(targets))
 	case targets[0].ID == 0:
 		err = s.backups.CreateTarget(ctx, &targets[0], r.Resume)

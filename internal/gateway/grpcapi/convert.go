@@ -156,7 +156,7 @@ func (s space) ops(list []*almanacv1.Op, depth int) ([]mvcc.Op, error) {
 func (s space) op(op *almanacv1.Op, depth int) (mvcc.Op, error) {
 	misplaced := func(what string) (mvcc.Op, error) {
 		return mvcc.Op{}, fault.New(fault.Invalid, "%s must not be set on an operation inside a transaction", what).
-			WithRemedy("set it on the transaction, or use a compare")
+			WithRemedy("set the field on the transaction instead; to express a condition, use a compare")
 	}
 	switch o := op.GetOp().(type) {
 	case *almanacv1.Op_Range:

@@ -39,7 +39,7 @@ func (s *eventsServer) count(
 	if r.StepMs != 0 {
 		if r.By != almanacv1.EventStep_EVENT_STEP_UNSPECIFIED || r.StepMs < time.Second.Milliseconds() {
 			return nil, fault.New(fault.Invalid,
-				"step_ms is %d, but must be at least 1000 and cannot be combined with the field \"by\"",
+				"step_ms (%d) must be at least 1000, and cannot be combined with the field \"by\"",
 				r.StepMs).WithRemedy("set either the field \"by\" or a step_ms of 1000 or more")
 		}
 		c.StepMS, begin = r.StepMs, func(ms int64) int64 { return ms }

@@ -70,7 +70,7 @@ var remedies = [...]string{
 	fault.WrongCluster:     "check that all addresses belong to the same cluster",
 	fault.Uninitialized:    "form a cluster: almanac init",
 	fault.Unimplemented:    "upgrade all nodes to a newer version",
-	fault.Stopped:          "use another node, or wait until this one has restarted",
+	fault.Stopped:          "use another node, or wait until the stopped node has restarted",
 	fault.DiskFull:         "free up disk space or add a disk",
 	fault.CrossRange:       "upgrade all nodes to a newer version",
 	fault.Conflict:         "read the current data, and retry if the change still applies",

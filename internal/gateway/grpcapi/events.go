@@ -439,7 +439,7 @@ func tooFar(field string, ms, latestMS int64, ahead time.Duration) *fault.Error 
 	}
 	return fault.New(fault.Invalid, "%s %d exceeds the maximum of %d: an event can be scheduled at most %s ahead",
 		field, ms, latestMS, limit).
-		WithRemedy("use milliseconds, and check that microseconds or nanoseconds were not passed instead")
+		WithRemedy("check that the value is in milliseconds, not microseconds or nanoseconds")
 }
 
 // headerBytes returns the total size of the names and values of an event's headers.

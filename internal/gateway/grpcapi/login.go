@@ -258,7 +258,8 @@ func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64
 	if err == nil {
 		return to.Rules.Secrets, nil
 	}
-	return nil, fault.New(fault.Unavailable, "the cluster has no secret for signing logins yet: %v", err).
+	return nil, fault.New(fault.Unavailable, "the cluster does not yet have a secret for signing login tokens: %v",
+		err).
 		WithRemedy("retry shortly")
 }
 

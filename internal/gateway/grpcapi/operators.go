@@ -16,7 +16,7 @@ func (s *clusterServer) Move(ctx context.Context, r *almanacv1.MoveRequest) (*al
 	if r.From == 0 {
 		return nil, s.status(fault.New(fault.Invalid,
 			"the request must specify the node from which to move the replica").
-			WithRemedy("run almanac cluster ranges to see which nodes have the range's replicas"))
+			WithRemedy("run `almanac cluster ranges` to see which nodes have the range's replicas"))
 	}
 	m := &catalogue.Move{Range: base.RangeID(r.RangeId), From: base.NodeID(r.From), To: base.NodeID(r.To)}
 	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Move: m})
@@ -81,7 +81,7 @@ func (s *clusterServer) CancelOperator(
 ) (*almanacv1.CancelOperatorResponse, error) {
 	if r.Id == 0 {
 		return nil, s.status(fault.New(fault.Invalid, "the request must specify the ID of the operator to cancel").
-			WithRemedy("see almanac cluster operators"))
+			WithRemedy("see `almanac cluster operators`"))
 	}
 	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{CancelMove: base.RangeID(r.Id)})
 	return &almanacv1.CancelOperatorResponse{}, s.status(err)

@@ -75,10 +75,10 @@ func eventRef(r *almanacv1.EventRef) (ref events.Ref, err error) {
 			WithRemedy("set exactly one of them")
 	case placed && len(r.GetOrderingKey()) > 0, named && r.GetPartition() != 0:
 		return ref, fault.New(fault.Invalid,
-			"an event reference may set an ordering key only with a message ID, and a partition only with a handle")
+			"in an event reference, an ordering key requires a message ID, and a partition requires a handle")
 	case r.GetHandle().GetDueMs() < 0:
 		return ref, fault.New(fault.Invalid, "the handle's due_ms must not be negative").
-			WithRemedy("use the position that publish returned")
+			WithRemedy("as the handle, use the position that Publish returned")
 	}
 	return events.Ref{
 		Ref:         timeline.Ref{MessageID: r.GetMessageId(), Position: apimsg.Position(r.GetHandle())},

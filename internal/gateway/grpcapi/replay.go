@@ -79,7 +79,7 @@ func replayOf(r *almanacv1.EventsReplayRequest) (what events.Replay, from events
 			WithRemedy("specify the partition that contains the position")
 	case at.GetDueMs() < 0:
 		return what, from, fault.New(fault.Invalid, "the position's due_ms must not be negative").
-			WithRemedy("use a position that publish or list returned")
+			WithRemedy("use a position that Publish or List returned")
 	}
 	what.Partition, what.Count, what.Speed = partitionOf(r.Partition), int(r.Count), r.Speed
 	if from, err = markOf(r.Token); from.Topic == 0 && at != nil {

@@ -63,7 +63,7 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	if n := len(r.Settlements); n > s.limits.PublishEvents {
 		return nil, fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
 			n, s.limits.PublishEvents).
-			WithRemedy("settle them in several requests")
+			WithRemedy("ack or nack them in several requests")
 	}
 	topic, err := topicNamed(ctx, s.events, r.Topic)
 	if err != nil {

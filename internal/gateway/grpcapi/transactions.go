@@ -164,7 +164,8 @@ func (s *transactionsServer) readSet(
 
 var errMisplaced = fault.New(fault.Invalid,
 	"a transaction item must not set a condition, a request ID or prev_kv").
-	WithRemedy("read the key at the snapshot instead, and set the request ID on the transaction itself")
+	WithRemedy("instead of a condition or prev_kv, read the key at the transaction's snapshot; set the request ID on " +
+		"the transaction itself")
 
 // write validates and converts a transaction item that puts or deletes a key.
 func (s *transactionsServer) write(ctx context.Context, item *almanacv1.TxnItem) (w mvcc.Write, err error) {

@@ -73,8 +73,8 @@ func (u *Uninitialized) rejectUnary(any, context.Context, func(any) error, grpc.
 
 func (u *Uninitialized) fault() *fault.Error {
 	return fault.New(fault.Uninitialized, "this node belongs to no cluster yet").
-		WithRemedy("form a cluster with almanac init --endpoints %s, or join one with almanac cluster join PEER "+
-			"--endpoints %s",
+		WithRemedy("form a cluster with `almanac init --endpoints %s`, or join one with `almanac cluster join PEER "+
+			"--endpoints %s`",
 			u.address, u.address)
 }
 

@@ -115,7 +115,8 @@ func (x *exchange) unknownMethodError(method string) error {
 		f = fault.New(fault.Unimplemented, "%s is a bidirectional stream, which the HTTP API does not support",
 			method).WithRemedy("use gRPC on the node's client address")
 	} else if ok {
-		f = fault.New(fault.Unimplemented, "%s returns a stream, which the request's Accept header does not allow",
+		f = fault.New(fault.Unimplemented,
+			"%s returns a stream, but the request's Accept header does not allow a streaming response",
 			method).
 			WithRemedy("use gRPC on the node's client address, or send the header Accept: %s or %s",
 				linesType, eventsType)

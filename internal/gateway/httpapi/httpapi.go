@@ -206,7 +206,8 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 		return httpError{http.StatusForbidden,
 			fault.Wrap(fault.Invalid, err, "cross-site requests from web pages are not allowed").
 				WithRemedy(
-					"call the API from a program, not from a web page; a reverse proxy must forward the Host header")}
+					"call the API from a program, not from a web page; if you use a reverse proxy, make it forward " +
+						"the Host header")}
 	}
 	host, _, err := net.SplitHostPort(r.Host)
 	if err != nil {
@@ -219,7 +220,8 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 		return httpError{http.StatusForbidden,
 			fault.New(fault.Invalid, "the request is for the host %q, but this node accepts only local requests", host).
 				WithRemedy(
-					"use localhost or an IP address in the URL; behind a reverse proxy, run `almanac access on` first")}
+					"use localhost or an IP address in the URL; to use a reverse proxy, first enable access control " +
+						"with `almanac access on`")}
 	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
 		// The request names another host, probably because it came through a reverse proxy. It is
 		// safe to accept: the request still has to authenticate, and a page that uses DNS rebinding

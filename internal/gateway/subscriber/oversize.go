@@ -81,7 +81,7 @@ func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
 	// exceeded the client's receive limit.
 	if errors.Is(c.stream.Context().Err(), context.Canceled) && c.unacked.has(d) {
 		c.sizeLimit.rejectsLarge.Store(true)
-		c.nackDelivery(ctx, d, apimsg.TooLarge("the client closed its stream on an event that", size,
+		c.nackDelivery(ctx, d, apimsg.TooLarge("the client closed its stream after being sent an event that", size,
 			c.sizeLimit.bytes))
 	}
 	return err

@@ -132,6 +132,6 @@ func nodeAddress(ctx context.Context, c *client.Client, node uint64) (string, er
 	}
 	return "", &client.Error{
 		Reason: client.ReasonUnavailable, Message: "the range has no leader",
-		Remedy: "wait until a leader is elected, or check the range with almanac cluster ranges",
+		Remedy: "wait until a leader is elected, or check the range with `almanac cluster ranges`",
 	}
 }

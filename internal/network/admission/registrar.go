@@ -119,7 +119,7 @@ func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	defer r.mu.Unlock()
 	if r.streams[p.Addr] >= maxStreams {
 		return nil, fault.New(fault.Busy,
-			"the connection has %d open streams, which is the most that this node's --memory allows for one connection",
+			"the connection has %d open streams, which is this node's limit per connection (derived from --memory)",
 			maxStreams).
 			WithRemedy("close streams, use more connections, or give the node more memory")
 	}

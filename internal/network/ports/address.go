@@ -54,7 +54,7 @@ func listen(flag, addr string) (*net.TCPListener, error) {
 			WithRemedy("stop the process that uses the port, or choose another with --%s", flag)
 	}
 	return nil, fault.Wrap(fault.Unavailable, err, "cannot listen on --%s %s", flag, addr).
-		WithRemedy("use an address of this machine, and a port that this user may open")
+		WithRemedy("use an address of this machine, and a port that the current user may open")
 }
 
 // advertisedAddress returns the address that the node advertises to others:

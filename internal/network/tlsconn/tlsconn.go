@@ -57,7 +57,8 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 		return nil, err
 	}
 	if name := set.Pair.Leaf.Subject.CommonName; name != certs.Node {
-		return nil, fault.New(fault.Invalid, "the certificate in %s has the common name %q; a node's must be %q",
+		return nil, fault.New(fault.Invalid,
+			"the certificate in %s has the common name %q, but a node certificate must have the common name %q",
 			dir.Path, name, certs.Node).
 			WithRemedy("issue a node certificate with `almanac cert node`")
 	}
@@ -153,7 +154,7 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 	}
 	if isPlaintextPeer(err) {
 		return nil, fault.Wrap(fault.Unavailable, err, "the node at %s does not use TLS", addr).
-			WithRemedy("start that node with --certs, and add --insecure until all nodes use TLS")
+			WithRemedy("start the remote node with --certs, and add --insecure until all nodes use TLS")
 	}
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
 		return nil, fault.Wrap(fault.Unavailable, err,
@@ -165,7 +166,7 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 		return nil, fault.Wrap(fault.Unavailable, err,
 			"the certificate of the node at %s has expired or is not valid yet, according to this machine's clock",
 			addr).
-			WithRemedy("check this machine's clock; if it is correct, give that node a new certificate")
+			WithRemedy("check the local clock; if it is correct, give the remote node a new certificate")
 	}
 	return encrypted, err
 }
@@ -183,8 +184,8 @@ func (c *Conn) Read(b []byte) (int, error) {
 	// Compare the text, because crypto/tls does not export the type of received alerts.
 	if errors.As(err, &opErr) && opErr.Op == "remote error" && opErr.Err.Error() == alertExpired.Error() {
 		err = fault.Wrap(fault.Unavailable, err,
-			"the node at %s rejected this node's certificate as expired or not yet "+
-				"valid: the clock of this machine is wrong, or was wrong when it issued the certificate",
+			"the node at %s rejected the local node's certificate as expired or not yet valid: the local clock is "+
+				"wrong, or was wrong when the certificate was issued",
 			c.RemoteAddr()).WithRemedy("correct the clock, and restart the node")
 	}
 	return n, err

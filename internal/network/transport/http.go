@@ -77,7 +77,7 @@ func handshakeHTTP(conn net.Conn, addr string, ours handshake) (io.ReadWriteClos
 func notANode(addr string, response *http.Response) error {
 	page, _ := io.ReadAll(io.LimitReader(response.Body, 200))
 	text := strings.Join(strings.Fields(string(page)), " ")
-	return fault.New(fault.Unavailable, "%s responded with HTTP status %s and without a node's handshake: %q",
+	return fault.New(fault.Unavailable, "%s responded with HTTP status %s instead of a node's handshake: %q",
 		addr, response.Status, text).
 		WithRemedy("check any proxies in front of the peer, and that the peer runs the same release")
 }

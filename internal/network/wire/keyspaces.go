@@ -50,7 +50,7 @@ func (x *CreateKeyspace) Check() error {
 	for i, key := range x.Cuts {
 		if len(key) == 0 || i > 0 && bytes.Compare(x.Cuts[i-1], key) >= 0 {
 			return fault.New(fault.Invalid, "the split keys must be distinct and must not be empty").
-				WithRemedy("name each key once")
+				WithRemedy("specify each split key once, and omit empty keys")
 		}
 	}
 	if err := checkProtocol("keyspace", x.Protocol); err != nil {

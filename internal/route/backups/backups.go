@@ -107,7 +107,7 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 	for _, name := range names {
 		if !slices.ContainsFunc(owners, func(o Owner) bool { return o.Name() == name }) {
 			return nil, fault.New(fault.NotFound, "cannot exclude %q: there is no keyspace or topic with that name",
-				name).WithRemedy("see almanac keyspace list and almanac topic list")
+				name).WithRemedy("see `almanac keyspace list` and `almanac topic list`")
 		}
 	}
 	for i := range owners {

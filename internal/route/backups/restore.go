@@ -299,7 +299,7 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 		return fault.New(fault.AlreadyExists,
 			"keyspace %q %s: it was restored from this backup, but has been modified since",
 			t.Name, problem).WithRemedy(
-			"%s; or skip this keyspace by naming only the other keyspaces and topics with --keyspace and --topic",
+			"%s; or, to skip this keyspace, list everything else that you want to restore with --keyspace and --topic",
 			otherName)
 	case !resumes:
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).

@@ -147,7 +147,8 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if err == nil {
 		err = r.raiseRecordedThreshold(ctx, key, known, at)
 	}
-	return fresh, fault.Partial(err, "the history of some ranges may be compacted", "retry the compaction")
+	return fresh, fault.Partial(err, "the history of some ranges may already have been compacted",
+		"retry the compaction")
 }
 
 // lowestGCThreshold returns the lowest GC threshold among the ranges of a span. It stops early if

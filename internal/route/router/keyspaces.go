@@ -98,7 +98,7 @@ func (c *keyspaceNames) KeyspaceSince(ctx context.Context, name string) (base.Ke
 	case list[0].ID == base.SystemKeyspace:
 		return 0, 0, fault.New(fault.Invalid,
 			"the keyspace %q is reserved for Almanac's internal catalogue and cannot be accessed", name).
-			WithRemedy("use another keyspace: almanac keyspace list")
+			WithRemedy("use another keyspace; `almanac keyspace list` shows them")
 	}
 	return list[0].ID, kvs[0].CreateRevision, nil
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// maxParallelReads is the maximum number of concurrent requests when a read fans out to several
-// ranges.
+// maxParallelReads is the maximum number of concurrent requests when one operation fans out to
+// several ranges.
 const maxParallelReads = 16
 
 // readParts reads spans that lie in several ranges, all at one timestamp. It uses a fresh timestamp

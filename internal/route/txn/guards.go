@@ -250,7 +250,7 @@ func (u *Undecided) Describe(topic string) string {
 	case f.Kind == fault.Locked:
 		return text + ": an unfinished transaction has locked the events or their keys"
 	case f.Range != 0 && (f.Kind == fault.Deadline || f.Kind == fault.Unavailable):
-		return text + fmt.Sprintf(": range %d does not respond; almanac cluster ranges lists its nodes", f.Range)
+		return text + fmt.Sprintf(": range %d does not respond; `almanac cluster ranges` lists its nodes", f.Range)
 	default:
 		return text + fmt.Sprintf(": the last attempt failed with the reason %v", f.Kind)
 	}

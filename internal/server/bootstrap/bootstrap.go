@@ -233,7 +233,7 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 		if id.Bootstrap.Cluster != req.Bootstrap.Cluster {
 			return nil, fault.New(fault.WrongCluster, "node %s already belongs to cluster %s",
 				f.address(), id.Bootstrap.Cluster).
-				WithRemedy("give that node an empty --data-dir, or remove it from --join")
+				WithRemedy("give the node an empty --data-dir, or remove its address from --join")
 		}
 		return &struct{}{}, nil
 	}
@@ -245,7 +245,7 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 	}
 	if own.Instance != f.self.Descriptor().Instance {
 		return nil, fault.New(fault.Invalid,
-			"node %s does not have the data directory that the cluster was formed with",
+			"the data directory of node %s has been replaced since the cluster was formed",
 			f.address()).
 			WithRemedy("wait for the node to register automatically")
 	}

@@ -144,8 +144,8 @@ func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (
 	}
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "peer %s does not respond: %s", addr, status.Convert(err).Message()).
-			WithRemedy("start that node, and check --join and --advertise-peer; either all nodes must have " +
-				"certificates from the same CA (--certs), or none may have certificates")
+			WithRemedy("start the peer, and check --join and --advertise-peer; also check that all nodes use " +
+				"certificates from the same CA (--certs), or that none uses certificates")
 	}
 	return decodeEnvelope[Rep](addr, out.Value)
 }
@@ -177,7 +177,7 @@ func describeFounder(ctx context.Context, dial Dial, addr string) (*describeRepl
 	rep, err := describe(ctx, dial, addr)
 	if err == nil && rep.Node.Peer != addr {
 		return nil, fault.New(fault.Invalid, "--join names %s, but the node there advertises %s", addr, rep.Node.Peer).
-			WithRemedy("use the same address in --join on every node and in that node's --advertise-peer")
+			WithRemedy("use the same address for the node in its own --advertise-peer and in every node's --join")
 	}
 	return rep, err
 }

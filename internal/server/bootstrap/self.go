@@ -64,8 +64,8 @@ func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 		// directory. If the log store's identity is the older of the two, the log store has lost
 		// writes.
 		return fault.New(fault.Corrupt,
-			"the log store has lost its latest writes: it dates from start %d of instance %d, but this node has "+
-				"already reached start %d of instance %d",
+			"the log store has lost its latest writes: it records start number %d of instance %d, but this node has "+
+				"already reached start number %d of instance %d",
 			id.Starts, id.Directory, saved.Starts, saved.Directory)
 	}
 	id.Starts++

@@ -143,9 +143,9 @@ func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	}
 	if _, err := os.Lstat(converted); err == nil {
 		return fault.New(fault.Invalid,
-			"line %d: the path in %s is ambiguous: %s does not exist, but earlier releases read this value as %q, "+
-				"which does exist",
-			n.Line, name, n.Value, converted).WithRemedy("write the path that you mean in quotes: %q or %q",
+			"line %d: the path in %s is ambiguous: %s does not exist, but %q does, and earlier releases read the "+
+				"value as that path",
+			n.Line, name, n.Value, converted).WithRemedy("write the intended path in quotes: %q or %q",
 			converted, n.Value)
 	}
 	return nil

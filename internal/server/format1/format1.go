@@ -63,8 +63,9 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 // be converted. The operator must first run the old release again and shut it down cleanly.
 func needsOldRelease(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
-		WithRemedy("if the other nodes already run this version, give this node an empty --data-dir; otherwise start " +
-			"all nodes with the release of 2026-11-28 again, stop the clients, and stop the nodes a few seconds later")
+		WithRemedy("if the other nodes already run this version, give this node an empty --data-dir; otherwise " +
+			"restart all nodes with the release of 2026-11-28, stop the clients, wait a few seconds, stop the nodes, " +
+			"and upgrade again")
 }
 
 // storePair holds the engines of a directory's log store and state store.

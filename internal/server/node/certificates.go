@@ -194,8 +194,8 @@ func (n *Node) warnings(now time.Time) (list []string) {
 	}
 	if n.tls.Expiry().Sub(now) <= certExpiryWarning {
 		list = append(list, fmt.Sprintf(
-			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with almanac "+
-				"cert node",
+			"the certificate of the node at %s, or its CA, expires on %s: give the node a new one with `almanac "+
+				"cert node`",
 			n.PeerAddress(), n.tls.Expiry().Format(time.DateOnly)))
 	}
 	if n.opts.Insecure {

@@ -157,7 +157,8 @@ func (o *Options) Validate() error {
 			o.MaxClockOffset).WithRemedy("use 0 for the default of 500ms")
 	}
 	if o.DownAfter != 0 && o.DownAfter < allocator.MinDownAfter {
-		return fault.New(fault.Invalid, "--down-after %s is too short: a node that restarts would lose its replicas",
+		return fault.New(fault.Invalid,
+			"--down-after %s is too short: a node would lose its replicas during a normal restart",
 			o.DownAfter).
 			WithRemedy("use at least %s", allocator.MinDownAfter)
 	}

@@ -147,8 +147,8 @@ func (s *stores) onCorruption(store string, err error) {
 		s.logger.Error("cannot record that a store is corrupt", "err", merr)
 	}
 	s.fail(fault.Wrap(fault.Corrupt, err, "this node must stop, because its stores have to be replaced").
-		WithRemedy("check the disk, then start the node again: it quarantines its stores and gets new replicas from " +
-			"other nodes"))
+		WithRemedy("check the disk, then start the node again; the node then quarantines its corrupt stores and gets " +
+			"new replicas from other nodes"))
 }
 
 // failRejected stops the node because the cluster has rejected its data directory. The directory is

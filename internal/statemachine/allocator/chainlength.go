@@ -23,7 +23,7 @@ func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.M
 			o.At).WithRemedy("use a position from 1 to %d", last)
 	case moves:
 		return nil, fault.New(fault.Unavailable, "another replica of range %d is moving",
-			d.Range).WithRemedy("wait until that move finishes: see almanac cluster operators")
+			d.Range).WithRemedy("wait until that move finishes: see `almanac cluster operators`")
 	}
 	return &catalogue.Move{Range: d.Range, To: o.Nodes[0], Position: o.At}, nil
 }
@@ -73,7 +73,8 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 		return next, notOn(d, on)
 	} else if i < 0 {
 		return next, fault.New(fault.Invalid,
-			"cannot remove the replica of range %d on node %d: it is an orphan, which a recovery left out of the chain",
+			"cannot remove the replica of range %d on node %d: it is an orphan (a replica that was left out when the "+
+				"chain was recovered)",
 			d.Range, on).WithRemedy("destroy the orphan with `almanac cluster chain discard`")
 	}
 	m := &c.Members[i]
@@ -82,7 +83,7 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	}) {
 		return next, fault.New(fault.Invalid,
 			"cannot remove the replica: no other reachable node is known to have all data of range %d", d.Range).
-			WithRemedy("wait until another replica is serving: see almanac cluster chains")
+			WithRemedy("wait until another replica is serving: see `almanac cluster chains`")
 	}
 	cause := fmt.Sprintf("a user requested the removal of the replica on node %d", on)
 	if m.Lost+m.Leaves == "" {

@@ -111,7 +111,8 @@ func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err e
 	}
 	reject := func(format string, v ...any) error {
 		return fault.New(fault.Invalid, format, v...).
-			WithRemedy("list each node of the write path once, the new head first; the current order is %v", path)
+			WithRemedy("list each node of the chain's write path exactly once, starting with the new head; the "+
+				"current order is %v", path)
 	}
 	for i, n := range nodes {
 		at := slices.IndexFunc(rest, func(r base.ReplicaDescriptor) bool { return r.Node == n })

@@ -25,17 +25,17 @@ func (c *Chain) recovered(
 		return next, "", fault.New(fault.Invalid,
 			"recovery is not needed: node %d is reachable and has all data of range %d",
 			c.Members[whole].Node, d.Range).
-			WithRemedy("check the chain's state with almanac cluster chains")
+			WithRemedy("check the chain's state with `almanac cluster chains`")
 	}
 	from := all[i]
 	if !from.reporting() {
 		return next, "", fault.New(fault.Invalid, "node %d is not currently reporting a replica of range %d",
 			on, d.Range).
-			WithRemedy("restart the node, or choose another node listed by almanac cluster chains")
+			WithRemedy("restart the node, or choose another node listed by `almanac cluster chains`")
 	}
 	if from.Report.Commit == 0 {
 		return next, "", fault.New(fault.Invalid, "the replica of range %d on node %d has no data yet", d.Range, on).
-			WithRemedy("choose another node listed by almanac cluster chains")
+			WithRemedy("choose another node listed by `almanac cluster chains`")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", from.Report.Last)
 	switch awaited := c.awaitedReplica(); {
@@ -63,7 +63,7 @@ func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	} else if i < 0 {
 		return next, "", fault.New(fault.Invalid, "the replica of range %d on node %d is not an orphan: its role is %v",
 			d.Range, on, r.Role).
-			WithRemedy("discard only orphans; to relocate any other replica, use almanac cluster move")
+			WithRemedy("discard only orphans; to relocate any other replica, use `almanac cluster move`")
 	}
 	loses = fmt.Sprintf("its log ends at entry %d", c.Orphans[i].Report.Last)
 	if !c.Orphans[i].reporting() {

@@ -95,11 +95,11 @@ func (p *Pass) ChainState(id base.RangeID) (s ChainState, err error) {
 func chainRange(v *View, id base.RangeID) (*base.RangeDescriptor, error) {
 	d := v.Catalogue.Range(id)
 	if d == nil {
-		return nil, fault.New(fault.NotFound, "there is no range %d", id).WithRemedy("see almanac cluster ranges")
+		return nil, fault.New(fault.NotFound, "there is no range %d", id).WithRemedy("see `almanac cluster ranges`")
 	}
 	if d.Protocol != base.ProtocolChain {
 		return nil, fault.New(fault.Invalid, "range %d is not a chain: its replication protocol is %v",
-			id, d.Protocol).OnRange(id).WithRemedy("see almanac cluster ranges")
+			id, d.Protocol).OnRange(id).WithRemedy("see `almanac cluster ranges`")
 	}
 	return d, nil
 }

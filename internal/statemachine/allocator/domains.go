@@ -106,7 +106,7 @@ func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) er
 			"cannot place leaders in %s: no live node in that locality is allowed to host a replica",
 			x.LeadersIn).
 			WithRemedy(
-				"start a node with %s in its --locality; almanac cluster nodes lists the localities of all nodes",
+				"start a node with %s in its --locality; `almanac cluster nodes` lists the localities of all nodes",
 				x.LeadersIn)
 	}
 	return nil

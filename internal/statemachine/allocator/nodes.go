@@ -128,7 +128,7 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		if drain.OnlyLeaders && len(d.Replicas) == 1 {
 			return fault.New(fault.Invalid, "range %d has its only replica on node %d, so no other node can lead it",
 				d.Range, drain.Node).
-				WithRemedy("drain the node without --leaders, or add nodes until there are three")
+				WithRemedy("drain the node without --leaders, or add nodes until the cluster has three")
 		}
 		n := p.wanted(d)
 		if d.Range == base.SystemRange {
@@ -177,7 +177,8 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 			}) {
 				return fault.New(fault.Invalid,
 					"cannot remove node %d: no other live node is known to have all data of range %d", id, d.Range).
-					WithRemedy("restart the node; almanac cluster chains shows how to recover without its data")
+					WithRemedy("restart the node that you want to remove; if that is not possible, `almanac cluster " +
+						"chains` shows how to recover without its data")
 			}
 			continue
 		}
@@ -192,8 +193,8 @@ func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 		}
 		if others <= voters/2 {
 			return fault.New(fault.Invalid,
-				"cannot remove node %d: range %d needs that node for a quorum, because only %d of its %d replicas "+
-					"are on other live nodes",
+				"cannot remove node %d: range %d would have no quorum, because only %d of its %d replicas are on "+
+					"other live nodes",
 				id, d.Range, others, voters).WithRemedy("restart this node, or other nodes that have replicas of the " +
 				"range: almanac cluster ranges lists them")
 		}

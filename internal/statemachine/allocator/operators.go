@@ -142,16 +142,16 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 func (p *Pass) MayMove(m catalogue.Move) error {
 	d, to := p.Catalogue.Range(m.Range), p.hosts[m.To]
 	if d == nil {
-		return fault.New(fault.NotFound, "there is no range %d", m.Range).WithRemedy("see almanac cluster ranges")
+		return fault.New(fault.NotFound, "there is no range %d", m.Range).WithRemedy("see `almanac cluster ranges`")
 	}
 	if d.Protocol == base.ProtocolChain && m.From == 0 {
 		return fault.New(fault.Invalid,
 			"cannot transfer leadership: range %d is a chain, and the leader of a chain is always its head",
 			m.Range).OnRange(m.Range).
-			WithRemedy("choose the head: almanac cluster chain reorder")
+			WithRemedy("make the node the head of the chain instead: almanac cluster chain reorder")
 	}
 	if to == nil {
-		return fault.New(fault.NotFound, "the cluster has no node %d", m.To).WithRemedy("see almanac cluster nodes")
+		return fault.New(fault.NotFound, "the cluster has no node %d", m.To).WithRemedy("see `almanac cluster nodes`")
 	}
 	var on []base.NodeID
 	for _, r := range d.Replicas {
@@ -179,5 +179,5 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 		return nil
 	}
 	return fault.New(fault.Invalid, "%s", problem).OnRange(m.Range).
-		WithRemedy("the range is on nodes %v; almanac cluster nodes shows the state of each node", on)
+		WithRemedy("the range is on nodes %v; `almanac cluster nodes` shows the state of each node", on)
 }

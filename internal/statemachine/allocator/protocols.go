@@ -135,7 +135,7 @@ func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err err
 		if cause := p.absentReplica(d); cause != "" && err == nil {
 			err = fault.New(fault.Unavailable, "range %d cannot change its protocol now: %s",
 				d.Range, cause).OnRange(d.Range).
-				WithRemedy("retry once almanac cluster status shows no problems")
+				WithRemedy("retry once `almanac cluster status` shows no problems")
 		}
 	}
 	return err

@@ -159,7 +159,7 @@ func (m *Machine) check(msg *received) error {
 		}
 		if p.isTail() && own != nil && msg.echo > *own {
 			return msg.reject(fault.Corrupt,
-				"acknowledges a round trip (a check of the head's and tail's roles) that was never started")
+				"acknowledges a leadership check (a round trip between head and tail) that was never started")
 		}
 		if msg.kind == kindSnapshot {
 			return m.checkSnapshot(msg)
@@ -175,7 +175,7 @@ func (m *Machine) check(msg *received) error {
 			return msg.reject(fault.Corrupt, "acknowledges entries that were never sent")
 		case p.isHead() && own != nil && msg.echo > *own:
 			return msg.reject(fault.Corrupt,
-				"acknowledges a round trip (a check of the head's and tail's roles) that was never started")
+				"acknowledges a leadership check (a round trip between head and tail) that was never started")
 		}
 		return nil
 	}

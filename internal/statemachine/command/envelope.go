@@ -156,7 +156,7 @@ func Decode(env []byte) (*Command, error) {
 		return nil, fault.New(fault.Unimplemented,
 			"cannot decode a command of kind %d version %d: it was written by a newer version of Almanac",
 			h.Kind, h.Version).
-			WithRemedy("upgrade this node to that version or a later one")
+			WithRemedy("upgrade this node to the version that wrote the command, or a later one")
 	}
 	d := codec.NewReader(env[headerSize:])
 	c := &Command{Header: h}

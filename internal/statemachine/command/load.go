@@ -86,8 +86,8 @@ func applyLoad(a application, l *Load) (Result, error) {
 	st := a.state
 	if l.Opens && max(l.Restore.Until, l.GCThreshold) >= a.Time {
 		return Result{}, fault.New(fault.FutureRevision,
-			"cannot finish restoring a range at timestamp %d: the restored data must be older than that, but is as "+
-				"of timestamp %d",
+			"cannot finish restoring a range: the current timestamp (%d) must be later than the timestamp of the "+
+				"restored data (%d)",
 			a.Time, l.Restore.Until)
 	}
 	if l.Begins {

@@ -38,7 +38,7 @@ func (r *Record) Check() error {
 	}
 	p, err := keys.DecodePartition(logical)
 	if err != nil {
-		return fault.Wrap(fault.Corrupt, err, "cannot decode the partition of a backup record")
+		return fault.Wrap(fault.Corrupt, err, "cannot decode the partition ID in the key of a backup record")
 	}
 	return timeline.CheckRecord(p, f, suffix, r.Value)
 }

@@ -38,7 +38,8 @@ func expired(id base.RequestID, now base.Timestamp) *fault.Error {
 		return nil
 	}
 	return fault.New(fault.UnknownOutcome,
-		"the request was first sent more than %v ago, so it is no longer known whether an earlier attempt took effect",
+		"the request was first sent more than %v ago, so the cluster can no longer tell whether an earlier attempt "+
+			"took effect",
 		RequestWindow).
 		WithRemedy("check whether the write took effect before you retry it with a new request ID")
 }

@@ -28,8 +28,9 @@ func decodeSetGCThreshold(d bodyDecoder) (*SetGCThreshold, error) {
 func applySetGCThreshold(a application, h *SetGCThreshold) (Result, error) {
 	st, own := a.state, a.state.Descriptor.Span
 	if !bytes.Equal(h.Span.Start, own.Start) || !bytes.Equal(h.Span.End, own.End) {
-		return Result{}, fault.New(fault.WrongRange, "cannot set the GC threshold of range %d: the command was built "+
-			"for a different key span than the range now owns", st.Descriptor.Range)
+		return Result{}, fault.New(fault.WrongRange,
+			"cannot set the GC threshold of range %d: the range's key span differs from the span in the command",
+			st.Descriptor.Range)
 	}
 	if h.GCThreshold > st.Clock {
 		return Result{}, fault.New(fault.FutureRevision,

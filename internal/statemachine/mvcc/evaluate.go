@@ -215,7 +215,7 @@ func errTooMany(keys int64) error {
 	return fault.New(fault.TooLarge,
 		"the transaction would write %d keys across several ranges, but the limit is %d; nothing was written",
 		keys, MaxOps).
-		WithRemedy("delete the keys in smaller batches")
+		WithRemedy("write or delete fewer keys in each transaction")
 }
 
 // Finish executes the remaining reads of the transaction at its commit timestamp. A read must not

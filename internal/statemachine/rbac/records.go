@@ -331,5 +331,5 @@ func Denied(user string, need Grant) error {
 			WithRemedy("send a token: --token-file FILE, or the header Authorization: Bearer TOKEN")
 	}
 	return fault.New(fault.PermissionDenied, "permission denied: user %s lacks the grant %v", user, need).
-		WithRemedy("ask a cluster administrator for that grant; list your own grants with almanac whoami")
+		WithRemedy("ask a cluster administrator for that grant; list your own grants with `almanac whoami`")
 }

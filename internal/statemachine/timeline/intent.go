@@ -138,7 +138,8 @@ func (p *partition) lockedBy(r storage.Reader, of base.Attempt) error {
 	}
 	if !ok {
 		return fault.New(fault.Corrupt,
-			"partition %v has a transaction's lock, but no intent (record of pending changes) for that transaction",
+			"partition %v has a lock, but no intent (record of pending changes) for the transaction that holds "+
+				"the lock",
 			p.id)
 	}
 	return in.lockedError()

@@ -83,7 +83,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 func (s *settler) removeRetry(pos base.Position) error {
 	if s.g.Retrying == 0 {
 		return fault.New(fault.Corrupt,
-			"the retry list of group %d in partition %v has more entries than the count in the group's record",
+			"the retry list of group %d in partition %v has more entries than the group's record counts",
 			s.g.Group, s.p.id)
 	}
 	s.g.Retrying--
@@ -210,8 +210,8 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 	}
 	if untaken {
 		if e.Untaken = r.Uint32(); e.Untaken == 0 || e.Untaken > e.Deliveries {
-			r.Fail("the count of deliveries that no application received is %d, but must be between 1 and the total "+
-				"number of deliveries, %d", e.Untaken, e.Deliveries)
+			r.Fail("the retry entry counts %d deliveries that no application received, but that count must be "+
+				"between 1 and the total number of deliveries (%d)", e.Untaken, e.Deliveries)
 		}
 	}
 	if e.NotBeforeMS < 0 {

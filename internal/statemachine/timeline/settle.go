@@ -309,7 +309,7 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	for ; s.marks.ok && s.marks.at.Compare(pos) <= 0; s.marks.next() {
 		if s.g.Acked == 0 {
 			return false, fault.New(fault.Corrupt,
-				"group %d in partition %v has more out-of-order acks stored than the count in the group's record",
+				"group %d in partition %v has more stored out-of-order acks than the group's record counts",
 				s.g.Group, s.p.id)
 		}
 		if err := s.v.Delete(s.p.ackedKey(s.g.Group, s.marks.at)); err != nil {

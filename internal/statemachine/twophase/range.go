@@ -158,8 +158,8 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 		}
 	}
 	if primary := bytes.Equal(anchor, p.Primary); primary != (len(p.Parts) > 0) || p.Implicit && !primary {
-		return fault.New(fault.Invalid, "only the primary prewrite may list the transaction's participants or "+
-			"request a parallel commit, and it must list the participants")
+		return fault.New(fault.Invalid, "the primary prewrite must list the transaction's participants, and other "+
+			"prewrites must neither list them nor request a parallel commit")
 	}
 	return nil
 }
