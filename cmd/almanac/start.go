@@ -43,9 +43,10 @@ previous cluster.
 TLS: a node that is reachable from other machines uses TLS by default. If you do not pass
 --certs, the node keeps its certificates in the subdirectory "certs" of its data directory.
 
-Leases: a node whose machine is paused by a hypervisor may briefly serve stale reads when it
-resumes. To prevent that, pass --leases=false. Each read, write and batch of events then takes
-one more round trip between nodes. Reads with the consistency level "local" are not affected.
+Leader leases: by default, a leader relies on its clock to serve reads without contacting other
+nodes. If a hypervisor pauses its machine, it may briefly serve stale reads when it resumes. To
+prevent that, pass --leases=false. Each read, write and batch of events then takes one more round
+trip between nodes. The flag has no effect on reads with the consistency level "local".
 
 Configuration: you can also set every flag in a YAML file (--config) or in an environment
 variable. For example, the flag --data-dir corresponds to the YAML key "data-dir" and to the

@@ -554,7 +554,7 @@ func (x *NodeStatus) GetRecoveries() uint64 {
 	return 0
 }
 
-// OverviewRequest asks for the overview.
+// OverviewRequest asks for a summary of the cluster's state and problems.
 type OverviewRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

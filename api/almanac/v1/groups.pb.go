@@ -1135,8 +1135,8 @@ func (x *GroupsResetResponse) GetPartitions() []*GroupReset {
 	return nil
 }
 
-// GroupReset is the effect of a reset on one partition. Its counts cover due events, including
-// cancelled ones.
+// GroupReset is the effect of a reset on one partition. It counts only events whose due time has
+// passed, even if they were cancelled later.
 type GroupReset struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition.

@@ -224,8 +224,8 @@ func newLeaveCommand(a *cli.App) *cobra.Command {
 address of that node. The node's replicas move to other nodes, and then the node's process exits
 with code 0.
 
-If you interrupt the command, the node stays drained. To finish the decommission, run the
-command again.`,
+If you interrupt the command, the cluster continues to drain the node, but does not remove it.
+To finish the decommission, run the command again.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if len(a.Endpoints) != 1 {

@@ -31,7 +31,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 	for i := range list {
 		o := &list[i]
 		if t.view.Catalogue.Deleting(catalogue.Deletion{Keyspace: o.Keyspace, Topic: o.Topic}) {
-			return fault.New(fault.NotFound, "the keyspace or topic restored as %q is being deleted",
+			return fault.New(fault.NotFound, "cannot finish restoring %q, because it is being deleted",
 				o.Name).WithRemedy("restore it again")
 		}
 		switch k, topic := all.Keyspace(o.Keyspace), all.Topic(o.Topic); {
@@ -64,7 +64,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 				ops = append(ops, put(catalogue.GroupKey(g.Topic, g.Name), catalogue.GroupTable.Encode(&g)))
 			}
 		case k == nil && topic == nil:
-			return fault.New(fault.NotFound, "the keyspace or topic restored as %q no longer exists",
+			return fault.New(fault.NotFound, "cannot finish restoring %q, because it no longer exists",
 				o.Name).WithRemedy("restore it again")
 		}
 	}

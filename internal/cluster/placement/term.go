@@ -150,7 +150,8 @@ func (t *term) rejectIfExpired(r *request) bool {
 	if r.deadline == 0 || t.now < r.deadline {
 		return false
 	}
-	r.respond(nil, fault.New(fault.Deadline, "the request timed out while waiting for earlier catalogue changes").
+	r.respond(nil, fault.New(fault.Deadline,
+		"the request timed out while waiting for earlier changes to the cluster metadata").
 		OnRange(base.SystemRange).WithRemedy("retry the request"))
 	return true
 }

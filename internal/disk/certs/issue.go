@@ -187,7 +187,8 @@ func (d Dir) issue(to, name string, hosts []string, uses ...x509.ExtKeyUsage) er
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "the CA whose key is in %s cannot issue the requested certificate",
 			filepath.Join(d.Path, authorityKeyFile)).
-			WithRemedy("use a CA that is allowed to sign for these names, or delete %s if the node's certificate is "+
+			WithRemedy("use a CA that is allowed to sign for the node's host names, or delete %s if the node's "+
+				"certificate is "+
 				"issued externally",
 				authorityKeyFile)
 	}

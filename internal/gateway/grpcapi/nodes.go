@@ -37,7 +37,8 @@ func (s *clusterServer) Remove(ctx context.Context, r *almanacv1.RemoveRequest) 
 func (s *clusterServer) Leave(ctx context.Context, r *almanacv1.LeaveRequest) (*almanacv1.LeaveResponse, error) {
 	own := uint64(s.node.Status().ID)
 	if r.NodeId != 0 && r.NodeId != own {
-		return nil, s.status(fault.New(fault.Invalid, "the request for node %d to leave was sent to node %d",
+		return nil, s.status(fault.New(fault.Invalid,
+			"a request to leave must be sent to the node that is leaving (node %d), but this is node %d",
 			r.NodeId, own).
 			WithRemedy("send the request to node %d itself", r.NodeId))
 	}

@@ -25,7 +25,7 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	setPolicy(&as.Policy, open.GetPolicy())
 	if mode := modeOf(open.GetMode()); mode != 0 {
 		if set := as.Policy.Mode; set != 0 && set != mode {
-			return s.status(fault.New(fault.Invalid, "mode %v conflicts with the policy's mode %v",
+			return s.status(fault.New(fault.Invalid, "the request sets mode to %v, but policy.mode to %v",
 				mode, set).WithRemedy("set only one of them"))
 		}
 		as.Policy.Mode = mode

@@ -160,7 +160,7 @@ type Flight struct {
 // DeliveryStatuses is the response to MethodDeliveryStatuses.
 type DeliveryStatuses struct {
 	Partitions []DeliveryStatus // for EventRead.Status, the group's state in each partition
-	Flights    []Flight         // for EventRead.Find, the event's deliveries that are in flight
+	Flights    []Flight         // in-flight deliveries of the requested event; set only for EventRead.Find
 }
 
 // Append implements Body.

@@ -173,7 +173,8 @@ func TestCompactRejectsTimestampBelowPolicyThreshold(t *testing.T) {
 	raise(c.Ranges[1], stamps[1])
 	_, err := r.Compact(t.Context(), base.DefaultKeyspace, stamps[0])
 	begins := time.UnixMilli(stamps[1].Millis()).UTC().Format(time.DateOnly)
-	if fault.KindOf(err) != fault.Compacted || !strings.Contains(err.Error(), fmt.Sprintf("revision %d,", stamps[1])) ||
+	if fault.KindOf(err) != fault.Compacted ||
+		!strings.Contains(err.Error(), fmt.Sprintf("(revision %d),", stamps[1])) ||
 		!strings.Contains(err.Error(), begins) {
 		t.Errorf("below both horizons: %v", err)
 	}

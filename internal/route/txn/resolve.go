@@ -94,7 +94,7 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 			sent, others = list[:1], list[1:]
 		}
 		if err == nil && len(res.Responses) != len(sent) {
-			err = fault.New(fault.Corrupt, "a range returned %d responses for %d transaction outcomes",
+			err = fault.New(fault.Corrupt, "a range returned %d responses, but was sent %d commit or abort decisions",
 				len(res.Responses), len(sent))
 		}
 		for i, e := range sent {

@@ -65,7 +65,7 @@ func Flags(f *pflag.FlagSet) {
 		"file for the audit log, in JSON lines. It records logins, denied requests, and requests that need the "+
 			"\"manage\" or \"admin\" permission")
 	span(f, "max-clock-offset", 500*time.Millisecond,
-		"how far a node's wall clock may be off and still be considered healthy")
+		"largest difference between a node's wall clock and the cluster's time that counts as healthy")
 	f.Bool("leases", true, "use clock-based leader leases, so that reads need not contact other nodes. Set to false "+
 		"if a hypervisor may pause the machine")
 	span(f, "down-after", 5*time.Minute,

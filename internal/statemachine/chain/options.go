@@ -15,7 +15,7 @@ type Options struct {
 	MaxMessageBytes     int // limit on entry bytes per message and per batch to apply; 0 means 1 MiB
 	MaxInflightMessages int // limit on unacknowledged messages to one neighbour; 0 means 256
 	MaxInflightBytes    int // limit on unacknowledged bytes to one neighbour; 0 means 16 MiB
-	MaxUncommittedBytes int // limit on the bytes of uncommitted entries at the head; 0 means 64 MiB
+	MaxUncommittedBytes int // limit on the uncommitted bytes in the chain's head replica; 0 means 64 MiB
 }
 
 const limit = replication.Limit

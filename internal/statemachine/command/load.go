@@ -171,7 +171,8 @@ func (a *application) load(l *Load) error {
 	// Corrupt records produce the same error on every replica. It is therefore safe to reject the
 	// command, and the replica does not need to stop.
 	if err != nil {
-		return fault.Wrap(fault.Invalid, err, "the backup records in a load command are corrupt")
+		return fault.Wrap(fault.Invalid, err,
+			"cannot restore a batch of records from the backup, because it is corrupt")
 	}
 	if !l.Resumes && a.Loader != nil {
 		return a.Loader.Load(records)

@@ -194,8 +194,7 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadNowhere}
 }
 
-// at advances the Machine's time to the given time. It ignores a time that is earlier than the
-// current one.
+// at sets m.now to now, but never moves it backwards.
 func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 
 // voteLease is this replica's promise not to help elect a new leader while the current leader may
