@@ -40,8 +40,9 @@ func (p tlsCredentials) ClientHandshake(
 		p.lastDial.Store(&dialResult{err, last != nil && errors.Is(last.err, syscall.ECONNRESET)})
 		return nil, nil, err
 	}
-	// If the node rejected an earlier connection with a TLS alert, do not clear that error yet. The
-	// node can still reject the client's certificate after the handshake has finished: see tlsConn.
+	// If the node rejected an earlier connection with a TLS alert, keep that error for now. A
+	// successful handshake does not prove that the node has accepted the client's certificate; see
+	// tlsConn.
 	if last := p.lastDial.Load(); last == nil || remoteAlert(last.err) == nil {
 		p.lastDial.Store(&dialResult{})
 	}
@@ -134,9 +135,9 @@ func tlsConfig(dir string) (*tls.Config, error) {
 	return c, err
 }
 
-// readPEM reads a PEM file and repairs common encoding mistakes, in the same way as a node. It
-// drops zero bytes and non-ASCII bytes, which removes byte order marks and converts UTF-16 to
-// ASCII. It also inserts a newline between PEM blocks that were concatenated without one.
+// readPEM reads a PEM file and repairs common encoding mistakes, just as a node does. It drops zero
+// bytes and non-ASCII bytes. This removes byte order marks, and converts UTF-16 to ASCII. It also
+// inserts any missing newline between two PEM blocks.
 func readPEM(dir, name string) ([]byte, error) {
 	text, err := os.ReadFile(filepath.Join(dir, name))
 	text = slices.DeleteFunc(text, func(c byte) bool { return c == 0 || c > unicode.MaxASCII })

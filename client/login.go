@@ -91,10 +91,10 @@ func (p *authenticator) onRenewal(f func(left time.Duration)) {
 	}
 }
 
-// shouldRelogin reports whether a stream that failed with e should be reopened with a new login. A
-// new login helps if the login token has expired or was revoked. The argument `failures` is the
-// number of consecutive stream failures so far. If there were several and the client has logged in
-// recently, even a fresh token is being rejected, so shouldRelogin returns false.
+// shouldRelogin reports whether the client should log in again and reopen a stream that failed with
+// e. A new login helps if the login token has expired or was revoked. It does not help if the
+// client has just logged in and the stream keeps failing. `failures` is the number of consecutive
+// failures of the stream.
 func (p *authenticator) shouldRelogin(e *Error, failures int) bool {
 	if e.Reason != ReasonUnauthenticated || p.user == "" {
 		return false
@@ -146,8 +146,8 @@ func (s *loginStream) RecvMsg(m any) error {
 	return s.auth.observe(s.method, s.ClientStream.RecvMsg(m))
 }
 
-// loginRejected stops using the shared stream m for new calls, because the node has rejected the
-// stream's login token. The next call logs in again and opens a new stream. Calls in flight on m
+// loginRejected is called when the node has rejected the login token of the shared stream m. New
+// calls no longer use m: the next call logs in again and opens a new stream. Calls in flight on m
 // get a minute to finish.
 func (s *server) loginRejected(m *mux) {
 	if s.auth.user != "" && s.mux.CompareAndSwap(m, nil) {

@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// abortTimeout is added to the request timeout of `almanac restore --abort`, which is slow because
-// it deletes keyspaces and topics one by one.
+// abortTimeout is the extra time that `almanac restore --abort` gets beyond the request timeout.
+// The command is slow because it deletes keyspaces and topics one by one.
 const abortTimeout = 10 * time.Minute
 
 // abortRestores discards the data of all unfinished restores.

@@ -21,10 +21,10 @@ func YesFlag(cmd *cobra.Command, yes *bool) {
 }
 
 // Confirm asks the user to confirm an irreversible action, and returns an error if the user
-// declines. The argument doing describes the action, and yes is the value of --yes.
+// declines. `doing` describes the action, and `yes` is the value of --yes.
 //
-// Without a terminal, Confirm cannot ask, and normally allows the action. Set the argument all for
-// an action that deletes everything. Without a terminal, that action requires --yes.
+// Without a terminal, Confirm cannot ask, and normally allows the action. If `all` is true, it
+// requires --yes instead. Set `all` for an action that deletes everything.
 func (a *App) Confirm(yes, all bool, doing string) error {
 	switch {
 	case yes:
@@ -62,8 +62,8 @@ func (a *App) interactive() bool {
 	return a.Terminal || IsTerminal(a.In) && IsTerminal(a.Err)
 }
 
-// Content returns the contents of the named file, or arg itself if no file is named. If the file
-// name or arg is "-", Content reads stdin. The last argument names the value in error messages.
+// Content returns the contents of `file`, or the text `arg` if no file is given. If the one that it
+// uses is "-", Content reads stdin. Error messages refer to the value by the name `what`.
 func (a *App) Content(arg, file, what string) (b []byte, err error) {
 	switch {
 	case file == "-", file == "" && arg == "-":

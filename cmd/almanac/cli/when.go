@@ -34,17 +34,17 @@ func ParsePast(s string, now time.Time, zone *time.Location) (time.Time, error) 
 	return calendar{now, zone, -1}.time(strings.TrimSpace(s))
 }
 
-// ParseEarlier is ParsePast in the local time zone. It also accepts a time of day that has already
-// passed today.
+// ParseEarlier is like ParsePast, but uses the local time zone. Unlike ParsePast, it accepts a time
+// of day that has already passed today.
 func ParseEarlier(s string) (time.Time, error) {
 	zone := LocalZone()
 	y, m, d := time.Now().In(zone).Date()
 	return ParsePast(s, time.Date(y, m, d, 0, 0, 0, 0, zone), zone)
 }
 
-// ParseRevision parses either a revision or a past time. For a time, it returns the first revision
-// of that millisecond. A plain number may be a revision or a time in milliseconds. Its size shows
-// which one it is, because any real revision is far larger than such a time.
+// ParseRevision parses either a revision or a time in the past. It converts a time to the first
+// revision of that millisecond. A plain number is treated as a revision if it is very large, and
+// otherwise as a time in milliseconds. Real revisions are far larger than such times.
 func ParseRevision(s string) (uint64, error) {
 	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil && base.Timestamp(n).Millis() >= year1973 {
 		return n, nil
@@ -53,11 +53,12 @@ func ParseRevision(s string) (uint64, error) {
 	return uint64(base.TimestampAt(min(at.UnixMilli(), base.MaxTimestamp.Millis()))), err
 }
 
-// ParseDue parses the due time of an event, and rejects a day that has passed. It makes two
-// exceptions for forms that usually come from programs, because a program may run late. In both
-// cases the event is due immediately:
-//   - A time with a UTC offset may be up to one day in the past.
-//   - A number of milliseconds may be any time in the past.
+// ParseDue parses the due time of an event, and rejects a day that has passed. Two formats are
+// exempt, because they usually come from programs, which can run late:
+//   - A time with a UTC offset can be up to one day in the past.
+//   - A number of milliseconds can be any time in the past.
+//
+// An event with a due time in the past is due immediately.
 func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	s = strings.TrimSpace(s)
 	t, err := ParseWhen(s, now, zone)
@@ -76,13 +77,13 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	return t, nil
 }
 
-// year1973 is a time in 1973, in milliseconds since 1970. A smaller number is assumed to be a Unix
-// time in seconds, given by mistake.
+// year1973 is a time in 1973, in milliseconds since 1970. If a user enters a smaller number, it is
+// probably in seconds instead of milliseconds.
 const year1973 = 1e11
 
-// fromEpoch converts milliseconds since 1970 to a time. It rejects a number that is so small that
-// the user probably meant seconds. It does not detect a number given in microseconds or
-// nanoseconds. Such a number yields a time so far in the future that the nodes reject it.
+// fromEpoch converts milliseconds since 1970 to a time. It rejects a number so small that the user
+// probably meant seconds. A number in microseconds or nanoseconds needs no check here. It results
+// in a time far in the future, which the nodes reject.
 func fromEpoch(s string, ms int64) (time.Time, error) {
 	if ms > 0 && ms < year1973 {
 		return time.Time{}, Usage(
@@ -106,7 +107,7 @@ func since1970(s string, t time.Time) (time.Time, error) {
 type calendar struct {
 	now       time.Time // the current time; a time of day without a date is rejected if it has already passed
 	zone      *time.Location
-	direction int // for a day such as "monday": 1 selects its next occurrence, and -1 its previous one
+	direction int // 1 if "monday" means the next Monday, and -1 if it means the previous one
 }
 
 func (c calendar) time(s string) (time.Time, error) {
@@ -175,8 +176,8 @@ func timeOfDay(word string) (clock time.Time, err error) {
 	return clock, err
 }
 
-// day parses words as a date, and returns the zero time if it cannot. If the words mean today and
-// are not a full date, it returns c.now. The caller can then reject a time of day that has already
+// day parses words as a date, and returns the zero time if it cannot. For words such as "today", it
+// returns c.now, including the time of day. This lets the caller reject a time that has already
 // passed.
 func (c calendar) day(words []string) (time.Time, error) {
 	if len(words) > 1 { // a leading weekday, as in ClockText's "Thu 2026-12-17"
@@ -235,8 +236,8 @@ func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
 	return week, nil
 }
 
-// yearOf chooses the year for a date that has only a month and a day. It returns the next
-// occurrence of that date if c.direction is 1, and the previous occurrence if c.direction is -1.
+// yearOf adds a year to a date that has only a month and a day. It chooses the next occurrence of
+// the date if c.direction is 1, and the previous one if c.direction is -1.
 func (c calendar) yearOf(date time.Time) time.Time {
 	y, m, d := c.now.Date()
 	today := time.Date(y, m, d, 0, 0, 0, 0, time.UTC)

@@ -62,8 +62,8 @@ var topOrders = map[string]func(*almanacv1.NodeOverview) float64{
 	"lag":   func(n *almanacv1.NodeOverview) float64 { return float64(n.GetWaiting()) },
 }
 
-// rates lists the four rates that add up to a node's operations per second, and the metric that
-// each rate comes from.
+// rates lists the kinds of operation that count toward a node's operations per second, each with
+// its metric.
 var rates = []struct{ name, metric string }{
 	{"writes", "almanac_writes_total"}, {"reads", "almanac_reads_total"},
 	{"published", "almanac_events_published_total"}, {"delivered", "almanac_events_delivered_total"},
@@ -76,9 +76,8 @@ func operations(n *almanacv1.NodeOverview) (sum float64) {
 	return sum
 }
 
-// top refreshes the display the given number of times, or until ctx is done if count is 0. On a
-// terminal, an error after the first successful refresh does not end the command, which keeps
-// showing the last data.
+// top refreshes the display `count` times. If count is 0, it runs until ctx is done. On a terminal,
+// top tolerates errors once one refresh has succeeded, and keeps showing the last data.
 func top(
 	ctx context.Context, a *cli.App, c *client.Client, order func(*almanacv1.NodeOverview) float64, count int,
 ) error {
@@ -115,8 +114,8 @@ func top(
 	}
 }
 
-// topLines renders one frame for a terminal. If refreshErr is set, the latest refresh failed and o
-// is stale.
+// topLines returns the lines of one screen of `almanac top`. If refreshErr is set, the last refresh
+// failed, and o holds older data.
 func topLines(o *almanacv1.OverviewResponse, refreshErr error) []string {
 	s := o.GetStatus()
 	lines := []string{

@@ -201,9 +201,9 @@ command is interrupted, run it again to purge the rest.`,
 	return cmd
 }
 
-// change redrives or purges the selected dead letters by calling the given function. It prints how
-// many dead letters were processed, even if the function fails partway. The parameter `done` is the
-// verb to print with that number, such as "purged".
+// change redrives or purges the selected dead letters, using the callback `do`. It prints how many
+// dead letters were processed, even if the callback fails partway. `done` is the verb for that
+// message, such as "purged".
 func (f *letterFlags) change(
 	cmd *cobra.Command, a *cli.App, topic, done string,
 	do func(*client.Client, *almanacv1.DeadLetterSelection, func(uint64)) error,

@@ -29,7 +29,7 @@ import (
 type eventFile struct {
 	raw  *bufio.Reader // the file's raw bytes
 	text *bufio.Reader // the file's content decoded to UTF-8
-	line int           // number of the most recent line, even if reading it failed
+	line int           // number of the line that was last read, even if the read failed
 }
 
 // openEvents opens a file of events. The name - means stdin.
@@ -89,8 +89,9 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// next returns the next non-blank line, or io.EOF after the last line. It trims whitespace and a
-// byte-order mark. A mark can start any line, because the file may be a concatenation of files.
+// next returns the next non-blank line, or io.EOF after the last line. It trims whitespace, and
+// removes a byte-order mark. Any line can start with such a mark, because the input may be several
+// concatenated files.
 func (f *eventFile) next() ([]byte, error) {
 	for {
 		f.line++

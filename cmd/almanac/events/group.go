@@ -194,11 +194,11 @@ func createGroup(
 	if err != nil {
 		return nil, err
 	}
-	// To find out whether retention has deleted events after the requested start position, do a
-	// dry-run reset to that position.
+	// Check whether retention has already deleted events that the group should receive. A dry run
+	// of a reset to the requested start position reveals that.
 	reset := &almanacv1.GroupsResetRequest{Topic: r.Topic, Group: r.Group, To: r.Start, DryRun: true}
 	if r.Start.GetPosition() != nil {
-		// Create accepts a position only if the topic has a single partition.
+		// A position is valid only in a topic with a single partition, so it refers to partition 0.
 		reset.Partition = new(uint32(0))
 	}
 	began, err := c.Groups.Reset(ctx, reset)
@@ -238,8 +238,8 @@ as flags.`,
 	return cmd
 }
 
-// alterGroup changes the group's policy fields that are set in p. The argument done is the verb for
-// the confirmation message, such as "paused".
+// alterGroup changes a group's policy, using the fields that are set in p. The argument `done` is
+// the verb for the confirmation message, such as "paused".
 func alterGroup(cmd *cobra.Command, a *cli.App, topic, name, done string, p *almanacv1.GroupPolicy) error {
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		g, err := c.Groups.Alter(cmd.Context(), &almanacv1.GroupsAlterRequest{Topic: topic, Group: name, Policy: p})
@@ -365,8 +365,8 @@ func progressRecord(topic, group string, p *almanacv1.GroupPartition) *cli.Recor
 	return r.Str("state", cli.EnumText(p.GetState(), "GROUP_STATE_"))
 }
 
-// warnDeletedEvents warns if the topic's retention has already deleted events that lie after the
-// group's requested start position.
+// warnDeletedEvents prints a warning if a group will miss events after its requested start
+// position, because retention has already deleted them.
 func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 	gone := int64(0)
 	for _, p := range partitions {

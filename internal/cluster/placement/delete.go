@@ -37,16 +37,17 @@ type deletion struct {
 	caller      *request    // the request waiting for completion; nil if none
 	respondBy   clock.Mono  // when to tell the caller that the deletion is still in progress
 	closed      bool        // all ranges have finished their transactions (step 2)
-	// ends holds the spans of the ranges that have finished the current step of the deletion, as a
-	// map from start key to end key. While the field `closed` is false, the current step is closing
-	// the ranges (step 2). After that, it is sealing their logs (step 3).
+	// ends holds the spans of the ranges that have finished the current step of the deletion. It
+	// maps each start key to its end key. The current step is step 2 (closing the ranges) while
+	// `closed` is false, and step 3 (sealing their logs) afterwards.
 	ends     map[string][]byte
 	inFlight map[base.NodeID]bool // nodes with an outstanding request
 }
 
-// drop deletes a topic or keyspace. It responds once none of the ranges can acknowledge writes, or
-// shortly before the request times out. Concurrent requests for the same deletion are handled one
-// at a time, so a later request finds that the topic or keyspace is already gone.
+// drop deletes a topic or keyspace. It responds as soon as none of the ranges can acknowledge
+// writes any more. If that takes too long, it responds shortly before the request times out.
+// Concurrent requests for the same deletion run one at a time, so the later ones find nothing to
+// delete.
 func (t *owners) drop(r *request, order catalogue.Deletion) {
 	d, begun := t.deletions[order]
 	if !begun {
@@ -54,9 +55,9 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	}
 	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
 	if open := d.openRange(); d.caller != nil && open != nil && t.now >= until {
-		// Another request is already waiting for this deletion, so request r must wait for its
-		// turn. Newer requests can overtake r, so its turn might not come before its deadline. Tell
-		// r's caller now that the deletion is delayed.
+		// Only one request at a time can wait for a deletion, and another request is already
+		// waiting. Newer requests can overtake r, so r might not get its turn before its deadline.
+		// Respond to r now, and report that the deletion is delayed.
 		r.respond(nil, d.overdue(open))
 		return
 	}
@@ -117,9 +118,9 @@ func errBeingDeleted(what, name string) error {
 		WithRemedy("retry in a moment; `almanac cluster status` shows what the deletion is waiting for")
 }
 
-// errDeletionInterrupted returns the error for a deletion that may have been interrupted by a
-// change of the placement leader. The error's kind is UnknownOutcome, because the deletion may have
-// succeeded. A retry would then find nothing to delete.
+// errDeletionInterrupted returns the error for a deletion during which the placement leader may
+// have changed. The error has the kind UnknownOutcome, because the deletion may have succeeded. In
+// that case, a retry finds nothing to delete.
 func errDeletionInterrupted(err error) error {
 	return fault.Wrap(fault.UnknownOutcome, err,
 		"the cluster's leader changed during the deletion, so the outcome is unknown; if the deletion had started, "+
@@ -138,23 +139,25 @@ func (d *deletion) ranges() []*base.RangeDescriptor {
 	return slices.Collect(d.view.Catalogue.Ranges.In(catalogue.RangesOf(d.span)))
 }
 
-// endTimeout bounds one request that asks a node to stop the transactions or end the logs of the
-// ranges being deleted.
+// endTimeout is the timeout for one MethodEndRanges call. The call asks a node to close its ranges
+// to new transactions, or to end their logs, before they are deleted.
 const endTimeout = time.Second
 
-// poll drives a deletion until none of its ranges can acknowledge writes. It repeatedly asks the
-// nodes to close the ranges to new transactions, and then to seal (permanently end) their logs.
+// poll advances a deletion, and repeats until none of its ranges can acknowledge writes. It first
+// asks the nodes to close the ranges to new transactions. It then asks them to seal the ranges'
+// logs, which ends them permanently.
 //
-// Sealing requires that every node supports the feature level command.EndLevel. If a node does not,
-// poll skips both steps and destroys the replicas immediately.
+// Every node must support the feature level command.EndLevel for this. Otherwise poll skips both
+// steps, and destroys the replicas immediately.
 func (d *deletion) poll() {
 	if d.Placement.term != d.term {
 		d.respond(errDeletionInterrupted(notReady()))
 		return
 	}
 	open := d.openRange()
-	// Seal (permanently end) the logs only after every range has finished its transactions. A range
-	// with a sealed log can no longer tell other ranges the outcome of a transaction.
+	// Seal the logs only after every range has finished its transactions. Sealing ends a log
+	// permanently, after which the range can no longer tell other ranges the outcome of a
+	// transaction.
 	if open == nil && !d.closed {
 		d.closed = true
 		clear(d.ends)
@@ -171,9 +174,9 @@ func (d *deletion) poll() {
 	} else if d.now >= d.respondBy {
 		d.respond(d.overdue(open))
 	}
-	// At this point, every node supports the feature level command.EndLevel, but the cluster may
-	// not have activated it yet. In that case the cluster activates it shortly, and a later poll
-	// sends the requests.
+	// Every node supports the feature level command.EndLevel, but the cluster may not have
+	// activated that level yet. If it has not, send no requests now. The activation follows
+	// shortly, and a later poll sends them.
 	if v := d.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= command.EndLevel {
 		for _, x := range d.ranges() {
 			for _, r := range x.Replicas {
@@ -206,8 +209,9 @@ func (d *deletion) requestEnd(node base.NodeID) {
 	})
 }
 
-// openRange returns a range that has not finished the current step of the deletion, or nil if there
-// is none. Such a range may still acknowledge writes, now or when its nodes come back.
+// openRange returns a range that has not finished the current step of the deletion, or nil if all
+// have. Such a range could still acknowledge writes. Even if its nodes are down, they could come
+// back.
 func (d *deletion) openRange() *base.RangeDescriptor {
 	for _, x := range d.ranges() {
 		if !d.ended(x) {
@@ -217,10 +221,10 @@ func (d *deletion) openRange() *base.RangeDescriptor {
 	return nil
 }
 
-// ended reports whether range x has finished the current step of the deletion. That is the case if
-// the ranges that have confirmed the step together cover all keys of x. Several ranges can be
-// involved, because x may have split without the catalogue knowing yet. A range also counts as
-// finished if it has lost so many replicas that it can no longer commit.
+// ended reports whether range x has finished the current step of the deletion. x may have split
+// without the catalogue knowing yet. ended therefore checks that every key of x is in some range
+// that has confirmed the step. x also counts as finished if it has lost so many replicas that it
+// can no longer commit.
 func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
@@ -258,7 +262,8 @@ func (d *deletion) waitsFor(open *base.RangeDescriptor) string {
 		d.description, open.Range, reason, nodes)
 }
 
-// unfinished returns a problem report for each deletion that is blocked and has no waiting caller.
+// unfinished returns a problem report for each blocked deletion whose caller is no longer waiting
+// for it.
 func (t *owners) unfinished() (list []wire.Problem) {
 	for _, d := range t.deletions {
 		if open := d.openRange(); open != nil && d.caller == nil {
@@ -283,9 +288,9 @@ func (d *deletion) finish() {
 				ops = append(ops, remove(s))
 			}
 			if d.reply != nil && d.reply.Keyspace != nil {
-				// Keep a record of the deleted keyspace's ID and name. An event's guard (its
-				// condition on keys) may refer to this ID. The record lets the guard find a
-				// keyspace that is later restored under the same name.
+				// Record the ID and name of the deleted keyspace, because events may have guards
+				// (conditions on keys) that refer to this ID. If a keyspace is later restored under
+				// the same name, the guards use this record to find it.
 				former := catalogue.Origin{Keyspace: d.order.Keyspace, Name: d.reply.Keyspace.Name}
 				ops = append(ops, put(catalogue.OriginKey(former.Keyspace, 0), catalogue.OriginTable.Encode(&former)))
 			}
@@ -319,7 +324,7 @@ func (d *deletion) clear(ranges []*base.RangeDescriptor, asOf base.Timestamp) {
 				"deleted ranges are not destroyed yet: gateways with stale routes may still write to them",
 				"pending", d.reply.Pending)
 		}
-		until := d.now // only a keyspace needs a wait, because nodes cache keyspace names
+		until := d.now // wait only for a deleted keyspace, whose name the nodes may have cached
 		if d.reply.Keyspace != nil {
 			until = until.Add(nameCacheTimeout)
 		}

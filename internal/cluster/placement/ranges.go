@@ -15,9 +15,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// A range's own log is the source of truth for its span and its replicas. The catalogue is updated
-// from the descriptors that leaders report. If a replica's descriptor has higher epochs (version
-// numbers) than the catalogue's record, the descriptor takes precedence (R1).
+// A range's own log is the source of truth for its span and its replicas. The catalogue only holds
+// a copy, which is updated from the descriptors that leaders report. Descriptors carry version
+// numbers, called epochs. A replica's descriptor takes precedence over the catalogue's if it has
+// higher epochs (R1).
 
 // noteDescriptors remembers descriptors reported by range leaders, keeping the newest for each
 // range.
@@ -29,8 +30,8 @@ func (t *term) noteDescriptors(ranges ...base.RangeDescriptor) {
 	}
 }
 
-// follow writes the range descriptors that leaders have reported into the catalogue, as far as
-// possible. It then calls the callback `done`.
+// follow copies the range descriptors that leaders have reported into the catalogue. It skips those
+// that cannot be written yet. When it has finished, it calls the callback `done`.
 func (t *term) follow(done func(error)) {
 	for _, id := range slices.Sorted(maps.Keys(t.view.Reported)) {
 		d := t.view.Reported[id]
@@ -49,7 +50,8 @@ func (t *term) follow(done func(error)) {
 			ops = slices.DeleteFunc(ops, func(op mvcc.Op) bool { return bytes.Equal(op.Span.Start, key) })
 			ops = append(ops, put(key, catalogue.RangeTable.Encode(is)))
 		}
-		// the range belongs to a topic that was deleted after the range was split off
+		// The catalogue has no range in this span, so the range's topic was deleted after a split
+		// created the range.
 		if len(t.view.Catalogue.Over(d.Span)) == 0 {
 			delete(t.view.Reported, id)
 			ops = []mvcc.Op{put(catalogue.DroppedKey(id), catalogue.RangeTable.Encode(d))}
@@ -69,17 +71,17 @@ func (t *term) follow(done func(error)) {
 }
 
 const (
-	// splitTimeout bounds one proposal of a split.
+	// splitTimeout is how long to wait for a range's leader to respond to one split request.
 	splitTimeout = 3 * time.Second
 	// splitRetryDelay is the delay before a split is retried. In the meantime, heartbeats update
 	// the range's leader and span.
 	splitRetryDelay = 100 * time.Millisecond
 )
 
-// split asks a range's leader to split the range at a key, and responds when the new range is
-// serving. If the outcome is unknown, the split is retried. A retry cannot split the range twice:
-// the command contains the range's version numbers (epochs), and a successful split changes those
-// numbers.
+// split asks a range's leader to split the range at a key, and responds once the new range is
+// serving. If the outcome is unknown, it retries. A retry cannot split the range twice, because the
+// command is valid only for the range's current epochs. Epochs are version numbers, and a
+// successful split changes them.
 func (t *term) split(r *request, req *wire.Split) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
@@ -89,8 +91,8 @@ func (t *term) split(r *request, req *wire.Split) error {
 	}
 	d := owners[0]
 	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
-	// If d already starts at the split key, an earlier attempt of this split may have created d.
-	// The exception is the first range of a topic or keyspace, which no split has created.
+	// If range d already starts at the split key, an earlier attempt of this split may have created
+	// it. That is impossible if d is the first range of its topic or keyspace.
 	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
 	switch {
 	case d.Keyspace == base.SystemKeyspace:

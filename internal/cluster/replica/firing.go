@@ -10,12 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// firing is the leader's single timer for all pending events of a range (E2, E11). An event becomes
-// due when the range clock (the range's replicated current time) reaches the event's due time.
+// firing is the leader's single timer for all pending events of a range (E2, E11). Each range has a
+// replicated current time, called the range clock. An event becomes due when the range clock
+// reaches its due time.
+//
 // Shortly before that time, the leader fetches a timestamp and proposes an advance. An advance is a
-// command that only moves the range clock, to a time slightly ahead of the timestamp oracle.
-// Because the advance is proposed early, it is already replicated when the due time arrives, and
-// the leader only has to deliver the event.
+// command that only moves the range clock, to slightly ahead of the timestamp oracle. By the due
+// time the advance is already replicated, so the leader only has to deliver the event.
 //
 // All due times here are in ms since 1970, by the oracle's clock.
 type firing struct {
@@ -24,40 +25,40 @@ type firing struct {
 	// none. It is nil until it has been loaded from the store.
 	pending        []int64
 	nextDue        int64      // earliest due time of any pending event; 0 if there is none
-	needsTimestamp bool       // the next timestamp fetch must also get a timestamp for advancing the range clock
+	needsTimestamp bool       // the next fetch must include a timestamp for advancing the range clock
 	fetching       bool       // a timestamp for advancing the range clock is being fetched
 	lastAdvanceAt  clock.Mono // when the last command to advance the range clock was appended to the log
-	// advanceTarget is the time to which the most recently proposed command will advance the range
-	// clock (the range's replicated current time). That command is still in flight while the range
-	// clock is below advanceTarget.
+	// advanceTarget is the time to which the last proposed command will set the range clock, which
+	// is the range's replicated current time. Until the range clock reaches advanceTarget, that
+	// command is still in flight.
 	advanceTarget base.Timestamp
 	// nextDueAfterTarget is the due time of the first pending event after advanceTarget. It is 0 if
 	// there is none, and -1 if it has not been looked up yet.
 	nextDueAfterTarget int64
-	leadMS             int64 // how far ahead of the oracle's time the leader will next set the range clock
-	// measureStart is when the timer fired for the advance of the range clock whose latency is
-	// being measured.
+	leadMS             int64 // how far ahead of the timestamp oracle the leader sets the range clock
+	// measureStart is the start time of the current latency measurement. The leader measures the
+	// time from when the timer fires until the range clock has advanced.
 	measureStart clock.Mono
-	// measuredAdvance belongs to the advance of the range clock whose latency is being measured. It
-	// is the time to which that advance sets the clock, or 0 until the advance has been appended to
-	// the log.
+	// measuredAdvance identifies the command whose latency the leader is measuring. It holds the
+	// time to which that command sets the range clock. It is 0 until the command has been appended
+	// to the log.
 	measuredAdvance base.Timestamp
-	// clockPassedAt is the local time by which the timestamp oracle's clock is certain to have
-	// caught up with the range clock. The range clock (the range's replicated current time) can run
+	// clockPassedAt is the local time by which the timestamp oracle will certainly have caught up
+	// with the range clock. The range clock is the range's replicated current time, and can run
 	// slightly ahead of the oracle.
 	clockPassedAt clock.Mono
 }
 
 const (
 	firstLeadMS = 10
-	// MaxLeadMS is the maximum number of milliseconds by which a range clock (the range's
-	// replicated current time) may run ahead of the timestamp oracle.
+	// MaxLeadMS is how many milliseconds a range's replicated clock is allowed to run ahead of the
+	// timestamp oracle.
 	MaxLeadMS = 50
 )
 
-// applied is called when the range clock (the range's replicated current time) has moved to the
-// time `reached`. If this completes the advance whose latency is being measured, applied adapts
-// leadMS to about twice that latency.
+// applied is called when the range clock has advanced to the time `reached`. The range clock is the
+// range's replicated current time. If the leader was measuring the latency of this advance, leadMS
+// moves toward twice that latency.
 func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	if f.measuredAdvance != 0 && f.measuredAdvance <= reached {
 		f.leadMS = min(max(2*now.Sub(f.measureStart).Milliseconds()+2, f.leadMS-1), MaxLeadMS)
@@ -65,11 +66,11 @@ func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
 	}
 }
 
-// advanceInterval returns the minimum time between two proposals that advance the range clock (the
-// range's replicated current time). The interval is half of leadMS, which is normally enough to
-// apply one advance before the next is proposed. If log writes are slow, the next advance is
-// proposed anyway, because it can still join the next group commit. If log writes hang, the
-// interval grows.
+// advanceInterval returns the minimum time between two proposals that advance the range clock,
+// which is the range's replicated current time. The interval is half of leadMS. That is normally
+// long enough for one proposal to be applied before the next is made. If log writes are slow, the
+// leader proposes anyway, because the proposal can join the next group commit. If log writes hang,
+// the interval grows.
 func (f *firing) advanceInterval() time.Duration {
 	pause := milliseconds(f.leadMS) / 2
 	if f.measuredAdvance != 0 {
@@ -78,8 +79,9 @@ func (f *firing) advanceInterval() time.Duration {
 	return pause
 }
 
-// wake returns when the leader should fetch a timestamp in order to advance the range clock (the
-// range's replicated current time). It returns 0 if no advance is currently needed or possible.
+// wake returns when the leader should next fetch a timestamp to advance the range clock. The range
+// clock is the range's replicated current time. wake returns 0 if the leader does not need to
+// advance the clock, or cannot do so now.
 func (f *firing) wake() clock.Mono {
 	due := f.nextUncovered()
 	if f.leader.r.holds() || f.leader.splitting() || due == 0 || f.needsTimestamp || f.fetching ||
@@ -93,9 +95,10 @@ func (f *firing) wake() clock.Mono {
 	return max(at, f.lastAdvanceAt.Add(f.advanceInterval()), 1)
 }
 
-// nextUncovered returns the due time of the first event that will still be pending once all
-// proposed advances of the range clock have been applied. The time is in ms since 1970. The result
-// is 0 if there is no such event, and -1 if the event has not been looked up yet.
+// nextUncovered returns the due time of the next event that needs another advance of the range
+// clock. It skips events that are due by the time of an advance that has already been proposed. The
+// result is in ms since 1970. It is 0 if there is no such event, and -1 if the event has not been
+// looked up yet.
 func (f *firing) nextUncovered() int64 {
 	if f.advanceTarget > f.leader.r.state.Clock {
 		return f.nextDueAfterTarget
@@ -124,13 +127,13 @@ func (f *firing) checkTimer(now clock.Mono) {
 	}
 }
 
-// advance proposes a command that moves the range clock (the range's replicated current time) to t
-// plus leadMS, where t is a timestamp from the oracle. It does nothing if no event would become due
-// by that time.
+// advance proposes a command that sets the range clock to t plus leadMS. The range clock is the
+// range's replicated current time, and t is a timestamp from the oracle. advance does nothing if no
+// event would be due by the new time.
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
-		return // no event is due yet; the method wake sets a new timer from the timestamp just fetched
+		return // no event is due yet; firing.wake will schedule the next check
 	}
 	before := f.advanceTarget
 	f.lastAdvanceAt, f.advanceTarget, f.nextDueAfterTarget, f.clockPassedAt = now, t, -1,
@@ -172,7 +175,7 @@ func earlier(a, b int64) int64 {
 func (f *firing) refreshDue() error {
 	clockMS := f.leader.r.state.Clock.Millis()
 	if f.pending == nil {
-		// -1 makes the loop below load every partition
+		// Mark every partition as overdue (-1), so that the loop below loads its next due time.
 		f.pending = slices.Repeat([]int64{-1}, len(f.leader.r.partitions))
 	} else if f.nextDue == 0 || clockMS < f.nextDue {
 		return nil
@@ -217,10 +220,10 @@ func (f *firing) findNextAfterTarget() error {
 	return nil
 }
 
-// timerDelay returns how long after nowMS a timer for atMS should fire. Both times are in ms since
-// 1970, by the timestamp oracle's clock. The firing time is rounded up to a multiple of the
-// resolution, so that the timers of many ranges fire together and none fires early. The delay is
-// clamped between zero and about a day, so that extreme times cannot overflow the clock.
+// timerDelay returns the delay for a timer that is set at nowMS and should fire at atMS. Both times
+// are in ms since 1970, by the timestamp oracle's clock. atMS is rounded up to a multiple of
+// `resolution`, so that the timers of many ranges fire together and none fires early. The delay is
+// between zero and about a day, so that extreme times cannot cause an overflow.
 func timerDelay(nowMS, atMS int64, resolution time.Duration) time.Duration {
 	step := max(1, resolution.Milliseconds())
 	atMS = min(atMS, nowMS+(24*time.Hour).Milliseconds())

@@ -47,8 +47,8 @@ func (m *Message) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// step passes a message to the replica's replication protocol, unless the message predates the
-// range's last protocol change.
+// step passes a message to the replica's replication protocol. It rejects a message that was sent
+// before the range last changed its protocol.
 func step(r *Replica, now clock.Mono, m replication.Message) error {
 	if epoch := r.opts.Log.ProtocolEpoch(); epoch != nil && m.Epoch < epoch.Epoch {
 		return fault.New(fault.Conflict, "the replication message has epoch %d, but the range changed its "+
@@ -62,8 +62,8 @@ type Campaign struct{ notice }
 
 func (Campaign) deliver(r *Replica, now clock.Mono) { r.machine.Notice(now, replication.Campaign{}) }
 
-// Configure gives the replica its range's protocol and membership, as recorded by the placement
-// service. If the replica is waiting for a protocol change, Configure starts the new protocol.
+// Configure tells a replica which protocol and members the placement service has recorded for its
+// range. If the replica is waiting to change its protocol, it then starts the new protocol.
 type Configure struct {
 	notice
 	Protocol      base.Protocol
@@ -80,8 +80,8 @@ func (c Configure) deliver(r *Replica, now clock.Mono) {
 	r.machine.Notice(now, replication.Configure{Configuration: c.Configuration})
 }
 
-// Fence asks a chain replica to stop participating in every chain configuration whose epoch
-// (version) is at most the given epoch. The sender can check Visible.Place to see when the replica
+// Fence asks a chain replica to stop participating in all chain configurations up to the given
+// epoch. An epoch is the version number of a configuration. Visible.Place shows when the replica
 // has durably recorded the request.
 type Fence struct {
 	notice

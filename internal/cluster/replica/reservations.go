@@ -78,10 +78,10 @@ func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
 	return cause
 }
 
-// readSetChanged reports whether a key in a prewrite's read set has changed since the client read
-// the key. The state machine is certain to reject such a prewrite, so the leader does not make it
-// wait for other transactions' key reservations. After the rejection, the client restarts the
-// transaction and can reserve the keys itself.
+// readSetChanged reports whether the prewrite p is certain to fail, because a key that its
+// transaction read has changed since. The leader does not make such a prewrite wait for keys that
+// other transactions have reserved. Once it has failed, the client restarts the transaction and can
+// reserve the keys itself.
 func (l *leaderState) readSetChanged(p *Proposal) bool {
 	c, err := command.Decode(p.Envelope)
 	if err != nil {

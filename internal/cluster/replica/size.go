@@ -17,8 +17,8 @@ type Size struct {
 	// Live is the size of the range's current data in bytes, or 0 while unknown. For a keyspace, it
 	// counts the keys and their newest values. For a topic, it counts the events.
 	Live uint64
-	// Until is when the estimate expires. A new estimate may then differ, even if the replica's
-	// published state (Visible) has not changed.
+	// Until is when the estimate expires. After that time, the estimate can change even if
+	// Replica.Visible has not changed.
 	Until clock.Mono
 }
 
@@ -35,8 +35,8 @@ const (
 	// minSizeTTL is how long an estimate is cached while the range is being written. Each estimate
 	// costs the engine several microseconds.
 	minSizeTTL = 10 * time.Second
-	// maxSizeTTL is how long an estimate is cached for a range that has long been idle. It must
-	// still expire, because the engine's background work also changes sizes.
+	// maxSizeTTL is how long a size estimate is cached if the range has been idle for a long time.
+	// Even then the estimate must expire, because the engine's background work changes sizes too.
 	maxSizeTTL = 5 * time.Minute
 )
 
@@ -72,9 +72,9 @@ func (r *Replica) Size(now clock.Mono) Size {
 	return Size{Bytes: s.bytes, Live: live, Until: s.until(applied)}
 }
 
-// minReliableEstimate is the smallest disk usage estimate, in bytes, that is trusted without a
-// check. The engine counts whole SSTable blocks, so a smaller estimate may consist entirely of the
-// data of neighbouring ranges.
+// minReliableEstimate is the size in bytes below which an estimate of disk usage must be verified.
+// The engine counts whole SSTable blocks, so a small estimate might consist entirely of data from
+// neighbouring ranges.
 const minReliableEstimate = 1 << 20
 
 // diskUsage estimates how many bytes the data of a span occupies on disk.

@@ -13,8 +13,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotArrived delivers a received snapshot to its replica. It contains the replication message
-// that announces the snapshot, the sender's state record and the staged files.
+// SnapshotArrived delivers a received snapshot to its replica. It contains the snapshot's
+// replication message, the sender's state record, and the snapshot files that are waiting to be
+// installed.
 type SnapshotArrived struct {
 	notice
 	Message replication.Message
@@ -48,8 +49,8 @@ func (s *snapshots) drop() {
 }
 
 func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
-	// The store reflects exactly the entries up to the applied index here, because each iteration
-	// of the worker loop collects outgoing messages before it applies more entries.
+	// At this point, the store contains exactly the entries up to the applied index. The reason is
+	// that the worker loop collects outgoing messages before it applies more entries.
 	out.Message.Snapshot.Mark = r.state.Applied
 	if r.snap.sending || !r.env.SendSnapshot(*out) {
 		r.machine.Notice(now, replication.SnapshotSent{To: out.Message.To})
@@ -69,9 +70,9 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	if r.snap.arrived != nil {
-		// Another snapshot arrived earlier in this iteration of the worker loop. The replication
-		// protocol may have accepted that snapshot, so its files must be kept. Drop the new
-		// snapshot instead; its sender will retry.
+		// The replica has already received a snapshot in the current iteration of the worker loop.
+		// The replication protocol may have accepted that first snapshot, so its files must be
+		// kept. Drop the second snapshot. Its sender will retry.
 		s.Files.Abort()
 		return
 	}
@@ -83,8 +84,8 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 
 // install replaces this replica's state with a received snapshot (S2, S3). It ingests the
 // snapshot's files and the state record in one atomic, durable step. It then resets the log. The
-// reset goes into the log write of the current worker iteration t, before any new entries of that
-// iteration.
+// reset is written in the same batch as the new entries of the worker iteration t, and precedes
+// them.
 func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {

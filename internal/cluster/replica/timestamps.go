@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// TimestampGrant is the response to Env.Timestamps: either the requested number of consecutive
-// timestamps, starting at First, or an error.
+// TimestampGrant is the response to Env.Timestamps. On success, it grants the requested number of
+// consecutive timestamps, and the field `First` holds the lowest one. Otherwise it holds an error.
 type TimestampGrant struct {
 	notice
 	Token uint64
@@ -25,9 +25,9 @@ func (g TimestampGrant) deliver(r *Replica, now clock.Mono) {
 }
 
 // timestampFetch is one in-flight request to the timestamp oracle, together with the operations
-// that wait for it: reads, writes and an advance of the range clock. The reads and the clock
-// advance all use the first timestamp of the response. The writes use the following, higher
-// timestamps.
+// that are waiting for it. These can be reads, writes, and an advance of the range's replicated
+// clock. The response has several consecutive timestamps. The reads and the advance share the first
+// one, and the writes use the others.
 type timestampFetch struct {
 	token   uint64
 	reads   []*ReadIndex
@@ -80,8 +80,8 @@ func (l *leaderState) writesReadyToFetch() bool {
 	return len(l.awaitingTimestamp) > 0 && !l.r.holds() && !l.waitsForSave(l.awaitingTimestamp[0])
 }
 
-// waitsForSave reports whether a client's write must wait for the in-flight writes to the log store
-// before it fetches a timestamp. See writesReadyToFetch.
+// waitsForSave reports whether the client write p must wait before it fetches a timestamp, because
+// the replica is still persisting log entries. See writesReadyToFetch.
 func (l *leaderState) waitsForSave(p *Proposal) bool {
 	if l.r.savesEnded == l.r.savesBegun {
 		return false
@@ -89,9 +89,9 @@ func (l *leaderState) waitsForSave(p *Proposal) bool {
 	return l.r.savesEnded <= p.savesBegun
 }
 
-// fetchTimestamps starts one fetch for all queued requests that need a timestamp. It runs after the
-// worker has processed all items in its mailbox, so the fetch begins after all of those requests
-// arrived (K3, T4).
+// fetchTimestamps sends one request to the timestamp oracle on behalf of all queued requests that
+// need a timestamp. It runs after the worker has emptied its mailbox. The fetch therefore starts
+// after all of those requests have arrived (K3, T4).
 func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	s := &l.fetches
 	if s.retryAt != 0 && s.retryAt <= now {
@@ -100,9 +100,9 @@ func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	if !l.shouldFetch() {
 		return
 	}
-	// The token matches a response to its fetch. Derive it from the clock, so that it exceeds all
-	// tokens used in earlier terms or by an earlier replica of this range on this node. Responses
-	// with those old tokens may still arrive.
+	// The token identifies the fetch that a response belongs to. Responses can still arrive for
+	// fetches from earlier terms, or from an earlier replica of this range on this node. Derive the
+	// token from the clock, so that it is higher than all of their tokens.
 	l.r.token = max(l.r.token+1, uint64(now))
 	a := timestampFetch{token: l.r.token, reads: l.reads.awaitingTimestamp, advance: l.firing.needsTimestamp}
 	l.reads.awaitingTimestamp, l.firing.needsTimestamp = nil, false
@@ -142,7 +142,7 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		}
 		next++
 	}
-	if l.r.holds() { // writes are paused; requeue them to fetch new timestamps after the pause
+	if l.r.holds() { // writes are paused; requeue them, so that they get new timestamps later
 		l.awaitingTimestamp = append(l.dropPrewrites(a.writes), l.awaitingTimestamp...)
 		return
 	}

@@ -1,10 +1,10 @@
 // Package rpc implements request-response calls between the nodes of a cluster. It tracks this
-// node's pending calls, and the responses that wait for space in the transport's queues. Other
-// packages register a handler for each method that they serve. A call to the local node invokes the
-// same handler directly.
+// node's pending calls, and holds responses while the transport's queues are full. Other packages
+// register a handler for each method that they serve. A call to the local node invokes the handler
+// directly.
 //
-// The only thing that the package knows about a method is whether it changes the cluster's data. If
-// such a call gets no response, it fails with an unknown outcome.
+// The package knows only one thing about each method: whether it changes the cluster's data. If a
+// call that changes data gets no response, it fails with an unknown outcome.
 package rpc
 
 import (
@@ -52,9 +52,9 @@ type Peers struct {
 func New(o Options) *Peers {
 	p := &Peers{opts: o, stop: make(chan struct{})}
 	p.calls.pending = make(map[uint64]*call)
-	// Seed call IDs from the wall clock, so that they exceed the IDs used before a restart. A
-	// delayed response to an old call then cannot match a new call. The seed grows by about a
-	// million per millisecond, which is faster than any process uses IDs.
+	// Start the call IDs at a value derived from the wall clock, so that they exceed all IDs used
+	// before a restart. A delayed response to an old call then cannot match a new call. The start
+	// value grows by about a million per millisecond, and no process uses up IDs that fast.
 	p.calls.last.Store(uint64(max(0, o.Clock.WallMS())) << 20)
 	return p
 }
@@ -98,8 +98,8 @@ func (p *Peers) Close() {
 	p.calls.close()
 }
 
-// Number returns an ID that this node has never used, even before a restart. It is suitable for
-// calls and for anything else that other nodes refer to by ID, such as sessions.
+// Number returns an ID that this node has never used, not even before a restart. Use it to identify
+// calls, sessions, and anything else that other nodes refer to.
 func (p *Peers) Number() uint64 { return p.calls.last.Add(1) }
 
 // Call invokes a method on a node, which may be the local node, and passes the response to done. If
@@ -180,10 +180,9 @@ func (p *Peers) Lost(n base.NodeID) {
 	}
 }
 
-// Unsent is called when the transport has dropped queued messages to a node. It fails the calls in
-// those messages, with an error that says that they were definitely not sent. It does not fail the
-// other pending calls to the node. Their messages may not have reached the queue yet, and may still
-// be sent.
+// Unsent handles messages that the transport dropped from its queue for node n. The calls in those
+// messages fail with an error that says that they were never sent. Other pending calls to the node
+// do not fail, because their messages may be queued later and still be sent.
 func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 	for i := range msgs {
 		if m := msgs[i].Call; m != nil {

@@ -17,8 +17,8 @@ type member struct {
 	wakeAt    clock.Mono
 }
 
-// timer is an entry in the worker's timing wheel. It schedules a replica's next tick if the field
-// ticks is true, and otherwise the replica's wake-up.
+// timer is an entry in the worker's timing wheel. If `ticks` is true, the timer triggers a
+// replica's next tick. Otherwise it wakes the replica up.
 type timer struct {
 	*member
 	ticks bool
@@ -27,9 +27,8 @@ type timer struct {
 const (
 	timerGrain = 100 * time.Microsecond
 	// tickGroups is the number of groups into which a worker divides its replicas. The groups tick
-	// at staggered times, so that no iteration of the worker loop has to tick all replicas. The
-	// replicas of one group tick in the same iteration, so their messages to other nodes can be
-	// batched.
+	// at different times, which spreads the work over several iterations of the worker loop. The
+	// replicas of one group tick together, so that their outgoing messages can be batched.
 	tickGroups = 10
 	// tickGroupSize is how many replicas a worker adds to one tick group before it starts to fill
 	// the next group. A worker with few replicas therefore ticks them all at the same time.

@@ -21,8 +21,8 @@ type Collect struct {
 	Interval        time.Duration // how often a round over all ranges starts; default 10 s
 	MinBytes        int64         // bytes of old versions below which a range is skipped; default 1 MiB
 	VersionsPerStep int           // number of versions that one step examines; default 1024
-	// PieceBytes is how many bytes of versions the collector scans in a range before it compacts
-	// the scanned keys to reclaim disk space. The default is 64 MiB.
+	// PieceBytes is how many bytes the collector scans in a range between two compactions. Each
+	// compaction reclaims the disk space in the part that was just scanned. The default is 64 MiB.
 	PieceBytes int64
 	Pause      time.Duration // delay between steps, which leaves capacity for clients; default 5 ms
 }
@@ -35,9 +35,9 @@ func (c *Collect) setDefaults() {
 	c.Pause = cmp.Or(c.Pause, 5*time.Millisecond)
 }
 
-// collector runs MVCC garbage collection (K8) in the background, one range at a time. A pass over a
-// range consists of steps. Each step scans a limited number of versions and sends those that can no
-// longer be read to the replica for deletion.
+// collector runs MVCC garbage collection (K8) in the background, one range at a time. It scans each
+// range in a series of steps. Each step examines a limited number of versions, and asks the replica
+// to delete the obsolete ones.
 type collector struct {
 	s *Store
 
@@ -45,14 +45,14 @@ type collector struct {
 	closed      bool
 	lastRoundAt clock.Mono
 	pass        *pass // nil if no pass is in progress
-	// ranges that garbage collection has not yet visited in the current round over all ranges
+	// queue holds the ranges that the current round of garbage collection has not visited yet.
 	queue []base.RangeID
 	last  map[base.RangeID]passRecord
 }
 
 // passRecord describes the last completed garbage collection pass over a range. The pass deleted
-// old versions up to the timestamp `limit`. The field `clock` is the range's replicated time when
-// the pass began. The pass kept all versions between these two timestamps.
+// old versions up to the timestamp `limit`, and kept those between `limit` and `clock`. The field
+// `clock` is the range's replicated time at the start of the pass.
 type passRecord struct {
 	limit, clock base.Timestamp
 	at           clock.Mono
@@ -66,7 +66,7 @@ type pass struct {
 	remaining base.Span // the part of the range still to scan, including the current piece
 	finished  bool      // the scan has reached the end of the range
 	walk      *mvcc.Collection
-	freed     int64      // bytes deleted in the current piece
+	freed     int64      // bytes deleted in the piece of the range that is being scanned
 	toCompact *base.Span // keys that have been scanned but not compacted yet
 	old       int64      // total size of the superseded versions in the part of the range that has been scanned
 }
@@ -93,8 +93,8 @@ func (c *collector) beginRound() {
 	c.beginNextPass()
 }
 
-// beginNextPass starts a pass over the next range in the round that has enough garbage, if there is
-// one.
+// beginNextPass starts to collect garbage in the next queued range, skipping ranges that have too
+// little garbage. It does nothing if no such range is left.
 func (c *collector) beginNextPass() {
 	now := c.s.opts.Clock.Coarse()
 	for len(c.queue) > 0 {
@@ -129,8 +129,8 @@ func (c *collector) oracleMS(now clock.Mono) int64 {
 }
 
 // worthwhile reports whether a range needs a garbage collection pass. There are two cases:
-//   - The range has many old versions, and enough of them have become old enough to delete since
-//     the last pass.
+//   - The range has many old versions, and enough of them have become collectable since the last
+//     pass.
 //   - The range has at least MinBytes of data, and the total size of its old versions is unknown.
 //     The pass then measures that size.
 func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.Visible) bool {
@@ -145,18 +145,17 @@ func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.
 	if limit < v.GCThreshold && v.Serving {
 		c.raiseClock(now, v)
 	}
-	// The last pass kept the versions between last.limit and last.clock. Normally, the next pass
-	// waits until limit has advanced through a quarter of that interval. It may start earlier if
-	// limit has reached the GC threshold and the last pass was at least HistoryKept ago.
+	// The previous pass had to keep the versions between last.limit and last.clock. Normally, wait
+	// until a quarter of that interval has become collectable. Start sooner if limit has reached
+	// the GC threshold and the previous pass is at least HistoryKept old.
 	remainder := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
 	return limit > last.limit && (remainder || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
-// raiseClock advances the range clock (the range's replicated current time) of an idle range.
-// Garbage collection may delete a version only if the version is at least HistoryKept older than
-// the range clock. That clock stops when there are no writes, so collection might never reach the
-// GC threshold. raiseClock acts once the timestamp oracle's time is more than HistoryKept past the
-// GC threshold.
+// raiseClock advances the replicated clock of an idle range. Garbage collection deletes only
+// versions that are at least HistoryKept old by that clock. The clock stops when there are no
+// writes, which could keep collection from ever reaching the GC threshold. raiseClock does nothing
+// until the GC threshold is more than HistoryKept old by the timestamp oracle's clock.
 func (c *collector) raiseClock(now clock.Mono, v *replica.Visible) {
 	enough := v.GCThreshold.Millis() + command.HistoryKept.Milliseconds()
 	if v.Clock.Millis() > enough || c.oracleMS(now) <= enough {
@@ -222,9 +221,9 @@ func (c *collector) walk() (err error) {
 	}}
 	p.finished = !more
 	if p.finished && !p.initial.OldCounted {
-		// This pass has measured the true size of the old versions. Send the replica the difference
-		// from its running total, so that it can correct the total. Writes during the pass can make
-		// the correction slightly inaccurate.
+		// The scan has measured the actual size of the range's old versions. The replica keeps a
+		// running total of that size. Send it the difference, so that it can correct its total.
+		// Concurrent writes can make the correction slightly inaccurate.
 		item.Counted, item.Missing = true, p.old-p.initial.Old
 	}
 	if len(garbage.Keys) == 0 && !item.Counted {
@@ -235,9 +234,9 @@ func (c *collector) walk() (err error) {
 	return nil
 }
 
-// endPiece finishes the current piece, which is the part of the range that was scanned with one
-// iterator. If garbage collection deleted at least an eighth of the piece's bytes, endPiece marks
-// the piece for compaction. The argument next is the key at which the following piece starts.
+// endPiece finishes the current piece of the scan. A piece is the part of the range that one
+// iterator has scanned. If at least an eighth of the piece's bytes were deleted, endPiece marks the
+// piece for compaction. The following piece starts at the key `next`.
 func (p *pass) endPiece(next []byte) {
 	if p.freed >= p.walk.Bytes/8 && p.freed > 0 {
 		p.toCompact = &base.Span{Start: p.remaining.Start, End: next}
@@ -250,9 +249,9 @@ func (p *pass) endPiece(next []byte) {
 	p.walk, p.freed, p.remaining.Start = nil, 0, next
 }
 
-// compactPiece compacts the most recently scanned piece of the range to reclaim its disk space.
-// Compaction can take a minute, so compactPiece releases c.mu while it runs, to avoid blocking
-// collector.close.
+// compactPiece reclaims disk space by compacting the part of the range that was scanned last. A
+// compaction can take a minute. compactPiece releases c.mu during that time, so that it does not
+// block collector.close.
 func (c *collector) compactPiece() error {
 	span := c.pass.toCompact
 	if span == nil {

@@ -23,11 +23,11 @@ type lease struct {
 	steady clock.Steady
 }
 
-// current returns the most recent lease, which may have expired. It returns nil if there is no
-// lease, or if the node's process has been suspended since the lease began.
+// current returns the most recent lease, even if it has expired. It returns nil if there is no
+// lease, or if the process has been suspended since the lease began.
 //
-// The caller must read the clock before it calls current. Reading the clock is what detects a
-// suspension.
+// The caller must read the clock first, because a suspension is detected only when the clock is
+// read.
 func (l *lease) current() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last
@@ -35,8 +35,9 @@ func (l *lease) current() *Lease {
 	return nil
 }
 
-// of returns a function that reports when the node's lease for range r began and when it expires.
-// That function returns zeros if no lease covers the range. See replication.Start.
+// This method returns a function that reports the start and the expiry of the node's lease for
+// range r. The function returns zeros if the node has no lease for that range. See
+// replication.Start.
 func (l *lease) of(r base.RangeID) func() (sent, until clock.Mono) {
 	return func() (sent, until clock.Mono) {
 		if last := l.current(); last != nil && !slices.Contains(last.Except, r) {

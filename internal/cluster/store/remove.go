@@ -14,14 +14,13 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// Removing a replica (S3) has a single commit point: one fsynced batch in the log store deletes the
-// replica's log and writes its tombstone. A crash before that point leaves the replica intact. A
-// crash after it leaves the tombstone and possibly the replica's state, which recovery then
-// deletes.
+// Removing a replica (S3) has a single commit point: one fsynced batch in the log store, which
+// deletes the replica's log and writes its tombstone. A crash before that point leaves the replica
+// intact. After a later crash, recovery finds the tombstone and deletes any remaining state.
 //
-// The span to delete is always read from the replica's state record, because no other record
-// reliably describes which keys the replica owned. The state record is deleted in the same batch as
-// the data.
+// The removal always reads the span to delete from the replica's state record. No other record
+// reliably describes which keys the replica owned. One batch deletes both the state record and the
+// data.
 
 // RemoveReplica permanently destroys this node's replica of a range. In the simulator, where the
 // workers run on the calling goroutine, it returns before the removal is complete.
@@ -58,9 +57,8 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 		s.spans.release(r)
 		ended <- err
 	}
-	// Wait for the worker's in-flight log writes before deleting the log. Those writes would
-	// otherwise recreate entries after the deletion. In addition, only the worker may use the log
-	// until the writes complete.
+	// Let the worker's in-flight log writes finish before deleting the log, or they would recreate
+	// the deleted entries. Also, only the worker is allowed to use the log until they finish.
 	if !s.worker(r).Do(func(w *scheduler.Worker) {
 		w.Remove(r)
 		w.AfterSaves(func(err error) {
@@ -88,7 +86,8 @@ func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	}
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(t)
-	// a split created this log, but the replica's state was lost in a crash
+	// A log can exist without a replica: a split created the log, and a crash then lost the
+	// replica's state.
 	if s.spans.get(r) == nil && s.opts.Log.Has(r) {
 		b.DeleteRange(r)
 	}
@@ -126,10 +125,9 @@ func erase(e engine.Engine, d *base.RangeDescriptor) error {
 	return b.Commit(false)
 }
 
-// Removed returns up to n of the replicas for which this node has tombstones. Each call continues
-// where the previous call stopped, and wraps around at the end. Tombstones can be long-lived,
-// because they are kept for as long as their range exists. If Removed always returned the first n,
-// the others might never be reported.
+// Removed lists up to n replicas that have tombstones on this node. Each call continues where the
+// previous call stopped, and wraps around at the end. This rotation ensures that every tombstone is
+// eventually reported. It is needed because a tombstone stays for as long as its range exists.
 func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	list, err := s.opts.Log.Tombstones()
 	if err != nil || len(list) == 0 {
@@ -148,13 +146,12 @@ func (s *Store) Removed(n int) ([]wire.ReplicaRemove, error) {
 	return removed, nil
 }
 
-// Forget deletes the tombstones of replicas whose ranges were no longer in the catalogue at
-// timestamp asOf.
+// Forget deletes the tombstones of the listed replicas. Their ranges must have been gone from the
+// catalogue at the timestamp asOf.
 //
-// A tombstone prevents a delayed request from recreating its replica. To keep that protection
-// without the tombstone, the store from then on rejects every create request that is based on a
-// catalogue older than asOf. Newer requests are safe, because a newer catalogue does not contain
-// the deleted ranges.
+// A tombstone prevents a delayed request from recreating its replica. From now on, the store
+// instead rejects every create request that is based on a catalogue older than asOf. Newer requests
+// are safe, because a newer catalogue does not contain the deleted ranges.
 func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	var forget []logstore.Tombstone
 	for _, r := range list {

@@ -4,9 +4,9 @@ package base
 // effect only once (K10). The zero value means that the write has no ID.
 type RequestID struct {
 	Client uint64 // random ID of the client that generated Number
-	// Number combines a time and a counter. The lower RequestBits bits are the counter. The upper
-	// bits are a time in ms since 1970. The timestamp oracle must already have reached that time
-	// when the client first sends the request.
+	// Number holds a counter in its lowest RequestBits bits. The remaining bits hold a time in ms
+	// since 1970. That time must not be later than the timestamp oracle's time when the client
+	// first sends the request.
 	Number uint64
 }
 
@@ -24,6 +24,6 @@ const RequestBits = 20
 // 1970.
 func RequestNumberAt(ms int64) uint64 { return uint64(ms) << RequestBits }
 
-// Since returns a lower bound for the request's commit timestamp. The bound holds for the first
-// attempt and for every retry.
+// Since returns a timestamp that is at or below the request's commit timestamp, no matter which
+// attempt commits.
 func (r RequestID) Since() Timestamp { return TimestampAt(int64(r.Number >> RequestBits)) }

@@ -40,16 +40,14 @@ type sequence struct {
 	bytesPerFlush int64
 }
 
-// busyBytes is the write rate, in bytes per flush, at which a key sequence gets its own SSTables. A
-// flush writes about 11 MiB. Even if that is spread evenly over 16 sequences, each of them reaches
-// this rate.
+// busyBytes is how many bytes a key sequence must receive per flush to get its own SSTables. A
+// flush writes about 11 MiB, so even 16 equally active sequences all reach this threshold.
 const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }
 
-// This method returns the sequence that contains key, or nil if the key belongs to no sequence. The
-// parameter `last` is the result of an earlier call. If key belongs to that sequence too, no map
-// lookup is needed.
+// This method returns the sequence that contains key, or nil if there is none. The caller can pass
+// the result of an earlier call as `last`. That saves a map lookup if key is in the same sequence.
 func (s *sequences) of(key []byte, last *sequence) *sequence {
 	if last != nil && len(key) > len(last.prefix) && string(key[:len(last.prefix)]) == last.prefix {
 		return last
@@ -87,10 +85,10 @@ func (s *sequences) onFlush() {
 	slices.Sort(s.busy)
 }
 
-// fileLimit returns the exclusive upper bound for the keys of an SSTable whose first key is start.
-// The bound gives each busy (fast-growing) key sequence its own SSTables. If start belongs to a
-// busy sequence, the bound is the end of that sequence. Otherwise the bound is the start of the
-// next busy sequence. nil means no bound.
+// fileLimit returns the key before which an SSTable must end if it begins at the key `start`. The
+// limit gives each busy (fast-growing) key sequence its own SSTables. If `start` is in a busy
+// sequence, the SSTable ends with that sequence. Otherwise it ends before the next busy sequence.
+// nil means no limit.
 func (s *sequences) fileLimit(start []byte) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -50,8 +50,8 @@ func (b *Batch) recordError(err error) {
 	}
 }
 
-// touch registers the log l as changed by this batch. It returns the metadata that the log will
-// have after the batch, which the caller then updates.
+// touch records that this batch changes the log l. It returns a pointer to the log's new metadata,
+// for the caller to update.
 func (b *Batch) touch(l *Log) *meta {
 	if l.b != b {
 		switch {
@@ -115,7 +115,7 @@ func (b *Batch) SetHardState(l *Log, hs replication.HardState) {
 
 // BeginProtocolEpoch restarts the log after the range has switched to another replication protocol
 // (C7). It empties the log, so that the next entry has index mark.Index+1. It also stores the hard
-// state hs, and the record `epoch`, which names the new protocol and the replicas.
+// state hs and the argument `epoch`, which names the new protocol and the replicas.
 func (b *Batch) BeginProtocolEpoch(l *Log, epoch *ProtocolEpoch, mark base.LogMark, hs replication.HardState) {
 	b.Reset(l, mark)
 	b.SetHardState(l, hs)
@@ -195,12 +195,12 @@ func (b *Batch) SetTombstone(t Tombstone) {
 	b.set(appendTombstone(b.key[:0], t.Range, t.Replica), newValue(b.val))
 }
 
-// ForgetTombstones deletes the listed tombstones and stores the timestamp asOf, which
-// Store.Forgotten later returns.
+// ForgetTombstones deletes the listed tombstones. It also stores the timestamp asOf, which
+// Store.Forgotten returns from then on.
 //
-// A tombstone keeps a delayed request from recreating a removed replica. Once the tombstones are
-// deleted, the caller must provide that protection itself. It must reject a request to create a
-// replica if the request is based on a version of the catalogue older than asOf.
+// A tombstone keeps a delayed request from recreating a removed replica. Without the tombstones,
+// the caller must reject such requests itself: it must not create a replica based on a catalogue
+// version older than asOf.
 func (b *Batch) ForgetTombstones(list []Tombstone, asOf base.Timestamp) {
 	for _, t := range list {
 		b.recordError(b.b.Delete(appendTombstone(nil, t.Range, t.Replica)))
@@ -226,8 +226,8 @@ func (b *Batch) Commit(sync bool) error {
 }
 
 // Finalize marks the batch as complete, so that the worker can start the next batch for the same
-// logs. If the batch truncates a log, the truncated entries become unreadable immediately. This is
-// necessary because Write may run on another goroutine and delete those entries at any time.
+// logs. If the batch truncates a log, Finalize makes the truncated entries unreadable immediately.
+// From this point, another goroutine could call Write and delete them at any time.
 func (b *Batch) Finalize() {
 	for i := range b.logs {
 		l := b.logs[i].l

@@ -15,9 +15,9 @@ import (
 // only source of the range's protocol and replicas.
 type ProtocolEpoch struct {
 	Protocol base.Protocol
-	// Configuration is the replica configuration with which the protocol epoch starts. Its field
-	// Epoch is the configuration's version number. A message that carries a lower version number
-	// belongs to an earlier protocol epoch.
+	// Configuration lists the replicas at the start of the protocol epoch. Its field Epoch is a
+	// version number of that list. A message with a lower Epoch was sent before the protocol
+	// changed.
 	replication.Configuration
 }
 

@@ -89,10 +89,10 @@ func (s *Server) notReadyReasons(ctx context.Context) []string {
 	return append(reasons, laggingReasons(ctx, m)...)
 }
 
-// laggingReasons returns a message if this node lags too far behind to be useful. A lagging replica
-// alone does not make the node unready, because the node forwards reads to other replicas.
-// laggingReasons therefore tries one read of a lagging range, and returns a message only if that
-// read fails.
+// laggingReasons returns a message if this node lags too far behind to serve reads. A lagging
+// replica is not enough to make the node unready, because the node can forward reads to other
+// replicas. laggingReasons therefore sends a test read to one lagging range, and returns a message
+// only if that read fails.
 func laggingReasons(ctx context.Context, m Member) []string {
 	n, last := 0, (*replica.Visible)(nil)
 	all := m.Replicas()
@@ -116,8 +116,8 @@ func laggingReasons(ctx context.Context, m Member) []string {
 }
 
 // leaderlessReasons returns messages that list the ranges without a known leader. It considers only
-// ranges with a replica on this node. If this node has no replica of the system range, checkOracle
-// still detects a missing leader there, because that leader runs the timestamp oracle.
+// ranges that have a replica on this node. The system range is checked in any case, by checkOracle,
+// because its leader runs the timestamp oracle.
 func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
 	var others []string
 	for _, v := range replicas {

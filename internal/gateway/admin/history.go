@@ -13,12 +13,12 @@ import (
 // maxChartPoints is the number of points kept for each chart, which covers one hour.
 const maxChartPoints = int(time.Hour / wire.SeriesStep)
 
-// history holds this node's data points for the dashboard's charts. There is one point for each
-// step, which is a sampling interval of length wire.SeriesStep.
+// history holds this node's data points for the dashboard's charts. Each chart has one point per
+// sampling interval (wire.SeriesStep).
 type history struct {
 	mu sync.Mutex
-	// step is the last completed sampling interval, counted from the Unix epoch. Only Server.Sample
-	// changes it.
+	// step is the number of the last completed sampling interval. Intervals are numbered from the
+	// Unix epoch. Only Server.Sample changes this field.
 	step   int64
 	charts []*chartSeries
 }
@@ -40,8 +40,8 @@ func newHistory() *history {
 	return h
 }
 
-// Sample adds a point to each chart if a sampling interval (wire.SeriesStep) has ended since the
-// last call. It returns the time until the current interval ends.
+// Sample adds a point to each chart if a sampling interval has ended since the last call. It
+// returns the time until the current interval ends. The length of an interval is wire.SeriesStep.
 func (s *Server) Sample() time.Duration {
 	m := s.joined()
 	if m == nil {
@@ -63,7 +63,7 @@ func (s *Server) Sample() time.Duration {
 func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	missed := ended - h.step - 1 // steps not sampled because the machine was suspended
+	missed := ended - h.step - 1 // intervals that were missed while the machine was suspended
 	for _, d := range h.charts {
 		all := sampleValue(d.metric)
 		if missed < 0 || missed >= int64(maxChartPoints) { // first sample, or the clock was corrected
@@ -79,8 +79,8 @@ func (h *history) add(ended int64, sampleValue func(*metric) uint64) {
 	h.step = ended
 }
 
-// sampleValue returns the value to sample for a metric that has a dashboard chart. For a counter,
-// that is its current total. For the delivery lateness metric, it is the highest lateness since the
+// sampleValue reads the current value of a metric for its dashboard chart. For a counter, it
+// returns the total. For the metric of late deliveries, it returns the longest delay since the
 // previous call, in milliseconds.
 func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	switch of {
@@ -97,8 +97,8 @@ func (s *Server) sampleValue(m Member, of *metric) (n uint64) {
 	return uint64(v.GetCounter().GetValue())
 }
 
-// Series returns the last hour of points for each metric that has a dashboard chart. It also
-// returns step, the number of the most recent sampling interval, counted from the Unix epoch.
+// Series returns the points of the last hour for each dashboard chart. The first result, `step`, is
+// the number of the most recent sampling interval. Intervals are numbered from the Unix epoch.
 func (s *Server) Series() (step int64, list []wire.Series) {
 	h := s.history
 	h.mu.Lock()

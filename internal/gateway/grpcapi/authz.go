@@ -227,10 +227,10 @@ var (
 	})
 )
 
-// routesRule is the authorization rule of the Routes method. Any authenticated caller may call
-// Routes. The response has the addresses of all nodes, but only the ranges that the caller may see.
-// A request for a specific keyspace reveals whether that keyspace exists, so it requires permission
-// to see the keyspace.
+// routesRule is the authorization rule for the Routes method. Every authenticated caller is allowed
+// to call Routes. The response has the addresses of all nodes, but only the ranges that the caller
+// is allowed to see. Asking for a specific keyspace requires permission to see it, because the
+// response reveals whether it exists.
 func routesRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	if name := request.(*almanacv1.RoutesRequest).GetKeyspace(); name != "" {
 		return []rbac.Grant{rbac.OnKeyspace(rbac.See, name)}, nil
@@ -336,15 +336,15 @@ func filterAuthorized[T any](ctx context.Context, g *auth.Authorizer, all []T, n
 // Otherwise it returns nil.
 func (s *clusterServer) visibleKey(ctx context.Context, keyspace string, bound []byte) []byte {
 	if keyspace == "" || len(bound) == 0 || s.authorizer.May(ctx, onKey(rbac.Read, keyspace, bound)) {
-		return bound // no keyspace means a topic, whose range bounds are only partition numbers
+		return bound // without a keyspace, the range belongs to a topic, and its bounds are not secret
 	}
 	return nil
 }
 
-// visibleRoutes returns the routes that the caller is allowed to see. The boundaries of a range are
-// user keys, so they may be confidential. If the caller may not read a boundary, visibleRoutes
-// narrows the route to the keys that the caller may read or write. A client can still reach keys
-// that have no route: it calls an arbitrary node, which is slower.
+// visibleRoutes returns the routes that the caller is allowed to see. Range boundaries are user
+// keys, so they can be confidential. If the caller lacks permission to read a boundary, the route
+// is narrowed to the keys that the caller can read or write. A client can still reach a key without
+// a route, by sending the request to any node. That is only slower.
 func (s *clusterServer) visibleRoutes(ctx context.Context, all []*almanacv1.Route) (list []*almanacv1.Route) {
 	c, err := s.authorizer.Caller(ctx)
 	if err != nil {
@@ -378,9 +378,9 @@ func (s *clusterServer) visibleRoute(ctx context.Context, c *rbac.Caller, r *alm
 	}
 	whole := base.Span{Start: r.Start, End: r.End}
 	part, ok := c.Part(rbac.OnKeys(rbac.Read, r.Keyspace, whole))
-	// Extend the route by the keys in the range that the caller may write. Those keys form a span,
-	// and each end of that span is either the end of a grant or a boundary of the range. Skip the
-	// span if it would reveal a range boundary that the caller may not read.
+	// Also include the keys in the range that the caller is allowed to write. These keys form a
+	// span, which can start or end at a boundary of the range. If the caller lacks permission to
+	// read that boundary, leave the span out, because it would reveal the boundary.
 	written, also := c.Part(rbac.OnKeys(rbac.Write, r.Keyspace, whole))
 	if also && !(startHidden && bytes.Equal(written.Start, r.Start)) &&
 		!(endHidden && bytes.Equal(written.End, r.End)) {

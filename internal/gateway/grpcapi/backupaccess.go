@@ -82,8 +82,8 @@ func (s *backupsServer) restoreAccess(ctx context.Context, r *almanacv1.BackupsL
 }
 
 // restoreUsers adds the users of a backup to a ChangeAccess request. It never changes the user
-// root, which belongs to the target cluster. A user's certificates may have been revoked both in
-// the backup and in the cluster. The later revocation then applies.
+// "root", which belongs to the target cluster. If both the backup and the cluster have revoked a
+// user's certificates, the more recent revocation applies.
 func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) error {
 	var deleted []*rbac.User
 	for _, u := range users {

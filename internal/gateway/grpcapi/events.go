@@ -111,16 +111,16 @@ func checkTopic(r *wire.CreateTopic) error {
 	return r.Domains.Check()
 }
 
-// dedupWindow converts a deduplication window from the API to its encoding in base.TopicPolicy. In
-// the API, 0 means "only while the event is pending", which becomes base.WhilePending. dedupWindow
-// returns nil if the window is not set.
+// dedupWindow converts a deduplication window from the API's representation to that of
+// base.TopicPolicy. In the API, 0 means that an event is deduplicated only while it is pending.
+// dedupWindow converts that value to base.WhilePending. It returns nil if the window is not set.
 func dedupWindow(ms *int64) *int64 {
 	if ms == nil || *ms > 0 {
 		return ms
 	}
 	if *ms < 0 {
-		// A negative window must fail validation later. Subtract 1, so that an input of -1 is not
-		// mistaken for base.WhilePending, which is also -1.
+		// A negative window is invalid, and a later check rejects it. That check would accept -1,
+		// which is the value of base.WhilePending, so subtract 1.
 		return new(*ms - 1)
 	}
 	return new(int64(base.WhilePending))
@@ -218,9 +218,9 @@ func (s *eventsServer) DeleteTopic(
 	return &almanacv1.DeleteTopicResponse{}, nil
 }
 
-// targetReplicas returns the replication factor of a range. A positive first argument is the
-// configured factor. Otherwise the default applies, which depends on the number of nodes. If that
-// number is unknown (0), the default is reported as 0.
+// targetReplicas returns the replication factor of a range. It returns `replicas`, the configured
+// factor, if that is positive. Otherwise it returns the default for a cluster with the given number
+// of nodes. If `nodes` is 0, the default is unknown and the result is 0.
 func targetReplicas(replicas, nodes int) uint32 {
 	if replicas > 0 {
 		return uint32(min(replicas, math.MaxInt32))
@@ -282,15 +282,15 @@ func (s *eventsServer) publish(ctx context.Context, r *almanacv1.PublishRequest)
 	return s.publishResponse(len(b.Events), results, err)
 }
 
-// beginPublish starts a publish without blocking. It later calls the callback done exactly once,
-// with the response. The callback must not block. If beginPublish returns false, nothing was
-// started, and the caller must use the blocking method eventsServer.publish.
+// beginPublish starts a publish without blocking. It later passes the response to the callback
+// `done`, exactly once. The callback must not block. If beginPublish returns false, it has not
+// started the publish, and the caller must use the blocking method eventsServer.publish instead.
 func (s *eventsServer) beginPublish(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PublishRequest,
 	done func(*almanacv1.PublishResponse, error),
 ) bool {
 	if slices.ContainsFunc(r.Events, func(e *almanacv1.NewEvent) bool { return e.GetOnlyIf() != nil }) {
-		return false // looking up the keyspace of the event's guard may block
+		return false // the event's condition names a keyspace, and looking it up could block
 	}
 	b, err := s.batch(ctx, r)
 	if err != nil || len(b.Events) == 0 {
@@ -324,8 +324,7 @@ func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (
 	return b, err
 }
 
-// publishResponse builds the response to a publish request. The first argument is the number of
-// events in the request.
+// publishResponse builds the response to a publish request that contained `count` events.
 func (s *eventsServer) publishResponse(
 	count int, results []events.Published, err error,
 ) (*almanacv1.PublishResponse, error) {

@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// HoldTime is how long a group member waits before it acks a deliberately delayed event.
-// Events.Held sets the number of delayed events.
+// HoldTime is how long a group member waits before it acks an event that the workload delays on
+// purpose. The field Events.Held specifies how many events are delayed.
 const HoldTime = 30 * time.Second
 
 // receiver runs the members of one or more consumer groups, and counts the distinct events that
@@ -26,7 +26,7 @@ type receiver struct {
 	mu              sync.Mutex // guards the fields below while members are receiving
 	distinct        int64
 	onFirstDelivery func(e *client.Event, waited time.Duration) // not called for redeliveries
-	// percentage of events that are nacked every time they are delivered
+	// nackPercent is the percentage of events that the members nack on every delivery.
 	nackPercent int
 }
 
@@ -52,9 +52,9 @@ func (r *receiver) run(ctx context.Context, until time.Time) error {
 	return r.leave(ctx, err)
 }
 
-// follow receives events while they are still being published. When publishing finishes, the caller
-// sends the total number of events on the channel. follow then waits up to gracePeriod for the
-// remaining events.
+// follow receives events while they are still being published. When publishing has finished, the
+// caller sends the total number of events on the channel `published`. This method then waits up to
+// gracePeriod for the remaining events.
 func (r *receiver) follow(ctx context.Context, published <-chan int64) error {
 	r.want = 1<<63 - 1
 	first, cancel := context.WithCancel(ctx)

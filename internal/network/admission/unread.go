@@ -16,14 +16,14 @@ import (
 )
 
 // Waits protects the node from stalled clients. A client stalls if it starts a call without sending
-// the request, or if it does not read a response. Waits tracks how long each stall lasts, and
-// closes the client's connection after a timeout. gRPC offers no other way to release queued
-// messages. Waits is safe for concurrent use.
+// the request, or if it does not read a response. If a stall lasts too long, Waits closes the
+// client's connection. That is the only way to make gRPC free its queued messages. Waits is safe
+// for concurrent use.
 type Waits struct {
-	// MaxWait is how long a client may make no progress. MaxWaitUnderPressure applies instead while
-	// the node is rejecting other requests for lack of memory.
+	// MaxWait is how long the node waits for a client that makes no progress. While the node is
+	// rejecting requests for lack of memory, it waits only for MaxWaitUnderPressure.
 	MaxWait, MaxWaitUnderPressure time.Duration
-	// Now returns the time. It is required.
+	// Now returns the current time. It must not be nil.
 	Now func() time.Time
 
 	mu      sync.Mutex
@@ -31,26 +31,27 @@ type Waits struct {
 	pressed atomic.Bool
 }
 
-// Cutter is implemented by the remote address of a client's connection. Cut closes the connection
-// and reports the reason.
+// Cutter lets the node close a client's connection. The connection's remote address implements this
+// interface. Cut closes the connection and reports the reason.
 type Cutter interface {
 	Cut(reason string)
-	// Begun returns the counter of the connection's calls that are waiting for their request
-	// message.
+	// Begun returns a per-connection counter. It counts the calls that have started but whose
+	// request message has not arrived yet.
 	Begun() *atomic.Int64
 }
 
-// wait is one pending receive from a client, or send to a client.
+// wait represents one operation that is waiting for a client. The operation either receives or
+// sends a message.
 type wait struct {
 	next, prev *wait
 	client     Cutter
 	reason     string
-	lowMemory  bool         // the wait holds little memory, so MaxWaitUnderPressure does not apply
+	lowMemory  bool         // this wait ties up little memory, so MaxWaitUnderPressure does not apply
 	since      atomic.Int64 // time of the last progress, in ns since 1970
 }
 
-// begin starts to track a wait for a client. reason describes what the client failed to do, and is
-// reported if the wait takes too long.
+// begin starts to track how long the node waits for a client. If the wait takes too long, the text
+// `reason` is reported. It describes what the client failed to do.
 func (w *Waits) begin(ctx context.Context, x *wait, reason string) {
 	if w == nil {
 		return
@@ -150,18 +151,19 @@ const (
 	// any size into its send queue, where the reply keeps using memory. The node therefore keeps
 	// the memory of a large reply reserved until the reply has been sent.
 	largeReply = 32 << 10
-	// replies are sent in pieces of this size; each piece that the client reads counts as progress
+	// replyPiece is the size of the pieces in which a large reply is sent. A client makes progress
+	// each time it reads a piece.
 	replyPiece = 256 << 10
 )
 
-// outgoing tracks the sending of one reply. The encoded reply is split into pieces, and outgoing
-// acts as the buffer pool of those pieces. gRPC returns each piece to the pool after sending it.
-// Each call of Put therefore shows that the client is still reading.
+// outgoing tracks the progress of sending one reply. It splits the encoded reply into pieces, and
+// poses as their buffer pool. gRPC returns each piece to the pool by calling Put after it has sent
+// the piece. Each call of Put therefore shows that the client is still reading.
 type outgoing struct {
 	message any
 	now     func() time.Time
 	wait    wait
-	pieces  atomic.Int64 // number of unsent pieces, plus 1 while Marshal may add more
+	pieces  atomic.Int64 // number of unsent pieces, plus 1 until Marshal has created all pieces
 	written chan struct{}
 }
 
@@ -176,8 +178,9 @@ func (o *outgoing) Put(*[]byte) {
 	}
 }
 
-// Codec returns a server option that installs gRPC's protobuf codec, extended to track the sending
-// of large replies. A server needs this option if its Registrar has Waits set.
+// Codec returns a server option that installs a protobuf codec. The codec wraps gRPC's own, and
+// tracks the progress of sending large replies. A server needs this option if Registrar.Waits is
+// set.
 func Codec() grpc.ServerOption {
 	return grpc.ForceServerCodecV2(codec{encoding.GetCodecV2("proto")})
 }

@@ -49,8 +49,8 @@ type Layer struct {
 	open map[*Conn]struct{}
 }
 
-// New returns the TLS layer of a node whose certificates are in dir. If the second argument is
-// true, the node also allows plaintext connections.
+// New returns the TLS layer of a node whose certificates are in dir. If `both` is true, the node
+// allows plaintext connections as well as TLS.
 func New(dir certs.Dir, both bool) (*Layer, error) {
 	set, err := dir.Load()
 	if err != nil {
@@ -71,7 +71,7 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 type Conn struct {
 	*tls.Conn
 	layer        *Layer
-	verifiedWith *certs.Set // the CAs that last verified the other end's certificate; guarded by layer.mu
+	verifiedWith *certs.Set // the CAs that last verified the peer's certificate; guarded by layer.mu
 	// expires is when the other end's certificate chain expires; zero if it presented none.
 	expires time.Time
 }
@@ -109,7 +109,8 @@ func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*
 
 // check rejects a user certificate where a node certificate is required, and vice versa.
 func (a ClientAuth) check(chain []*x509.Certificate) error {
-	// crypto/tls has already rejected a missing certificate if one is required
+	// An empty chain is acceptable here. If a certificate were required, crypto/tls would already
+	// have rejected the connection.
 	if a == AnyClient || len(chain) == 0 {
 		return nil
 	}
@@ -181,7 +182,7 @@ const alertExpired tls.AlertError = 45
 func (c *Conn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	var opErr *net.OpError
-	// Compare the text, because crypto/tls does not export the type of received alerts.
+	// crypto/tls reports a received alert with an unexported type, so compare the error text.
 	if errors.As(err, &opErr) && opErr.Op == "remote error" && opErr.Err.Error() == alertExpired.Error() {
 		err = fault.Wrap(fault.Unavailable, err,
 			"the node at %s rejected the local node's certificate as expired or not yet valid: the local clock is "+
@@ -216,9 +217,9 @@ func (s *Layer) handshake(ctx context.Context, set *certs.Set, t *tls.Conn) (*Co
 	return c, nil
 }
 
-// Reload rereads the certificate files. It closes every connection whose other end is no longer
-// trusted by a CA in ca.crt. If the node's own new certificate is unusable, Reload keeps the
-// previous certificate and returns the error. The new ca.crt takes effect even then.
+// Reload rereads the certificate files. It closes every connection whose peer has a certificate
+// that the new ca.crt does not trust. If the node's own new certificate is unusable, Reload keeps
+// the previous one and returns an error. The new ca.crt takes effect even then.
 func (s *Layer) Reload() error {
 	set, err := s.dir.Reload(s.set.Load())
 	now := s.dir.Now()

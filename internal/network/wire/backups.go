@@ -15,8 +15,8 @@ import (
 // consistent snapshot (S7). The field Backup identifies one attempt of a backup.
 type BackupHold struct {
 	Backup uint64
-	// DurationMS is the time after which the pause expires. With 0, the node pauses nothing, and
-	// only lists the ranges that it leads.
+	// DurationMS is the maximum length of the pause. If it is 0, the node does not pause writes,
+	// and only lists the ranges that it leads.
 	DurationMS uint32
 	// Exclude lists key spans that are not backed up. The node skips the ranges in these spans.
 	Exclude []base.Span
@@ -43,9 +43,9 @@ func Within(spans []base.Span, d *base.RangeDescriptor) bool {
 // BackupHeld is the response to BackupHold. It lists the ranges that the node leads.
 type BackupHeld struct{ Ranges []HeldRange }
 
-// HeldRange reports whether a paused range became quiescent before the pause expired. A range is
-// quiescent when its leader has applied the whole log and no key is locked. If
-// BackupHold.DurationMS was 0, a HeldRange only identifies the range.
+// HeldRange describes a range that a node has paused for a backup. It shows whether the range
+// became quiescent in time, which means that its leader has applied the whole log and no key is
+// locked. If BackupHold.DurationMS was 0, a HeldRange only identifies the range.
 type HeldRange struct {
 	Range  base.RangeID
 	Span   base.Span
@@ -69,7 +69,8 @@ func (x *BackupHeld) Decode(b []byte) error {
 }
 
 // BackupTake asks a node to take a snapshot of all ranges that it has paused for a backup, and then
-// to resume writes. Later writes get timestamps above At, the backup timestamp.
+// to resume writes. The field At is the timestamp of the backup. All later writes get higher
+// timestamps.
 type BackupTake struct {
 	Backup uint64
 	At     base.Timestamp
@@ -125,8 +126,8 @@ func (x *BackupTaken) Decode(b []byte) error {
 	return d.End("BackupTaken")
 }
 
-// BackupRead requests the next chunk of a range's records from a node's snapshot. From is the key
-// at which the chunk starts, and Bytes is the desired average chunk size.
+// BackupRead requests the next chunk of a range's records from a node's snapshot. The chunk starts
+// at the key `From`. The field `Bytes` is the desired average chunk size.
 type BackupRead struct {
 	Backup     uint64
 	From       []byte
@@ -195,7 +196,7 @@ type OpenRestored struct{ Owners []Restored }
 type Restored struct {
 	Keyspace base.KeyspaceID // exactly one of Keyspace and Topic is set
 	Topic    base.TopicID
-	Name     string            // the final name
+	Name     string            // the name that users will see once the restore has finished
 	Groups   []catalogue.Group // the topic's consumer groups
 }
 

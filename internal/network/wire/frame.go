@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A frame is a format version byte, the CRC32C of the messages in little-endian order,
-// and the messages, one after another.
+// A frame consists of three parts: one byte for the format version, a checksum, and the
+// concatenated messages. The checksum is the CRC32C of the messages, stored in little-endian order.
 
 // FrameVersion is the version of the frame format. It must never decrease.
 const FrameVersion = 1
@@ -22,8 +22,8 @@ const frameHeader = 5
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// MaxBody is the maximum total length of a reply body that is split over several messages. It
-// equals gRPC's size limit for a message to a client.
+// MaxBody is the maximum total length of a reply body, which can be split over several messages. It
+// equals the size of the largest message that gRPC can send to a client.
 const MaxBody = math.MaxInt32
 
 // The first byte of a message is one of these tags. They are sent on the wire; never renumber them.
@@ -46,9 +46,10 @@ func AppendFrame(b []byte, msgs []Message) []byte {
 	return b
 }
 
-// DecodeMessages returns the messages of a frame. The messages point into the frame, so the caller
-// must not reuse it. To keep a small part of a message for a long time, copy that part, so that the
-// frame can be freed. Any input that AppendFrame cannot have produced yields a Corrupt error.
+// DecodeMessages returns the messages of a frame. The messages share memory with the frame, so the
+// caller must not reuse the frame. A caller that keeps part of a message for long should copy that
+// part, so that the frame can be freed. DecodeMessages returns a Corrupt error for any input that
+// AppendFrame cannot have produced.
 func DecodeMessages(frame []byte) ([]Message, error) {
 	if len(frame) < frameHeader {
 		return nil, fault.New(fault.Corrupt, "a frame of %d bytes is shorter than the frame header", len(frame))
@@ -134,8 +135,8 @@ func decodeMessage(d *codec.Reader) Message {
 	}
 }
 
-// Size estimates the memory that a message takes, in bytes. This is also an upper bound of its
-// encoded size. Size is cheap, so that queues can use it to bound their memory.
+// Size estimates how many bytes of memory a message uses. The estimate is never below the message's
+// encoded size. It is cheap to compute, so queues can use it to limit their memory.
 func Size(m *Message) int {
 	switch {
 	case m.Replication != nil:

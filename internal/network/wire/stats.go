@@ -13,9 +13,9 @@ const SeriesStep = 10 * time.Second
 // Stats is the response to MethodStats. It holds a node's recent metrics, and the lag of the
 // consumer groups in the ranges that the node leads.
 type Stats struct {
-	Step   int64 // Unix time of the last point of every series, by the timestamp oracle, divided by SeriesStep
+	Step   int64 // time of the last points, in SeriesStep intervals since 1970 (by the oracle)
 	Series []Series
-	Groups []GroupLag // the groups with the most lag; a last, unnamed entry sums up the other groups
+	Groups []GroupLag // the most lagging groups, then one unnamed entry for all other groups
 }
 
 // Series holds the most recent points of a metric, the oldest first.
@@ -81,13 +81,14 @@ type GroupHourRequest struct{ Topic, Group string }
 
 // GroupHour is the response to a GroupHourRequest. It holds one node's statistics for the group.
 type GroupHour struct {
-	Minute  int64         // time of the last entry of Minutes, in minutes since 1970 (oracle time)
+	Minute  int64         // the minute of the last entry, counted from 1970 by the timestamp oracle
 	Minutes []GroupMinute // the oldest first; empty if the node has no statistics for the group
 }
 
-// GroupMinute holds one minute of a node's statistics for a consumer group. Delivered and Acked
-// count the events that were delivered to and acked by the clients of this node. Lag is the group's
-// backlog at the end of the minute, in the ranges that this node leads.
+// GroupMinute holds a node's statistics for one consumer group during one minute. Delivered counts
+// the events that this node delivered to its clients, and Acked counts the events that those
+// clients acked. Lag is the group's backlog at the end of the minute, in the ranges that this node
+// leads.
 type GroupMinute struct {
 	Delivered, Acked uint32
 	Lag              uint32

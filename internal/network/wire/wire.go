@@ -17,7 +17,7 @@ type Message struct {
 
 // Call is an RPC request to another node, or a one-way notification if its method has no reply.
 type Call struct {
-	ID     uint64 // chosen by the caller; repeated in the reply and in later messages of a session
+	ID     uint64 // chosen by the caller; the reply and later session messages carry the same ID
 	Method Method
 	Range  base.RangeID // 0 if the method is not about one range
 	Body   []byte       // an encoded Body, whose type depends on Method
@@ -46,8 +46,9 @@ const (
 	MethodReadIndex   Method = 2 // body: ReadIndex; reply: ReadIndexReply
 	MethodTimestamps  Method = 3 // body: Timestamps, sent to the oracle; reply: TimestampsReply
 	MethodClockSample Method = 4 // no body; reply: ClockSampleReply
-	// body: ReplicaCreate; reply: empty, sent once the replica exists. An existing chain replica
-	// replies once it has installed the configuration in the request.
+	// MethodReplicaCreate has a ReplicaCreate body and an empty reply. The node replies once the
+	// replica exists. If a chain replica exists already, the node replies once that replica has
+	// installed the requested configuration.
 	MethodReplicaCreate   Method = 5
 	MethodReplicaRemove   Method = 6  // body: ReplicaRemove
 	MethodHeartbeat       Method = 7  // body: Heartbeat; reply: HeartbeatReply
@@ -58,25 +59,27 @@ const (
 	MethodChangeMembers   Method = 12 // body: replication.Change; reply: empty, once it is applied
 	MethodSplitKey        Method = 13 // no body; reply: the logical key that splits the range's data in half
 	MethodEventRead       Method = 14 // body: EventRead, sent to the leader; reply: EventReadReply
-	// body: EventRead with Status or Find, sent to the leader; reply: DeliveryStatuses
+	// MethodDeliveryStatuses is sent to a range's leader. The body is an EventRead in which Status
+	// or Find is set, and the reply is a DeliveryStatuses.
 	MethodDeliveryStatuses Method = 15
 	MethodSessionOpen      Method = 16 // body: SessionOpen; reply: SessionOpened
 	MethodSessionClose     Method = 18 // body: SessionClose; reply: empty
 	MethodSessionEvents    Method = 19 // body: SessionEvents; leader to gateway; ID is the session; no reply
 	MethodSessionEnd       Method = 20 // body: SessionEnd; leader to gateway; ID is the session; no reply
-	MethodFence            Method = 21 // body: Fence; reply: empty if the replica has persisted the fence's epoch
-	MethodSeal             Method = 22 // body: replication.Seal; reply: empty, once it is applied
-	// body: EndRanges; reply: RangesEnded. The node replies without waiting, so the caller repeats
-	// the call until the reply lists all ranges.
+	MethodFence            Method = 21 // body: Fence; reply: empty if the replica has persisted the requested epoch
+	MethodSeal             Method = 22 // body: replication.Seal; reply: empty, sent after the request is applied
+	// MethodEndRanges has an EndRanges body and a RangesEnded reply. The node replies immediately,
+	// so the caller must repeat the call until the reply lists all ranges.
 	MethodEndRanges   Method = 23
 	MethodStats       Method = 24 // no body; reply: Stats
 	MethodGroupHour   Method = 25 // body: GroupHourRequest; reply: GroupHour
 	MethodProblems    Method = 26 // no body; reply: Problems
 	MethodReservation Method = 30 // body: Reservation, sent to the leader; reply: empty, once it is granted
-	// body: Coordinates; reply: empty if the node is still working on the attempt, otherwise an
-	// error
+	// MethodCoordinates has a Coordinates body. The reply is empty if the node is still working on
+	// the transaction attempt. Otherwise the call fails.
 	MethodCoordinates Method = 31
-	// body: BackupHold; reply: BackupHeld, once the ranges are quiescent or the pause has expired
+	// MethodBackupHold has a BackupHold body and a BackupHeld reply. The node replies once its
+	// ranges have finished their in-flight writes, or once the pause has expired.
 	MethodBackupHold Method = 35
 	MethodBackupTake Method = 36 // body: BackupTake; reply: BackupTaken
 	MethodBackupRead Method = 37 // body: BackupRead; reply: BackupRecords

@@ -29,7 +29,7 @@ type Surveys struct {
 type surveyed struct {
 	timeline.Survey
 	topic   base.TopicID
-	applied uint64 // the range had applied at least this log index when it was surveyed
+	applied uint64 // lower bound on the range's applied index when the backlog was computed
 	at      clock.Mono
 }
 
@@ -67,9 +67,9 @@ const (
 	nameLookupTimeout = 2 * time.Second
 )
 
-// Backlogs returns the number of events that are not due yet, and the backlogs of up to maxGroups
-// groups in order of decreasing lag. The last entry in the list has no name, and sums up all other
-// groups. Groups whose names could not be looked up also count toward that last entry.
+// Backlogs returns the number of events that are not due yet, and a list of group backlogs. The
+// list has up to maxGroups groups, with the largest lag first. It ends with an unnamed entry that
+// sums up all other groups, including any whose names could not be looked up.
 func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -116,8 +116,8 @@ func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, 
 	return pending, append(groups, others)
 }
 
-// survey refreshes the cache for the ranges that have changed, least recently surveyed first. The
-// caller holds s.mu.
+// survey recomputes the cached backlog of each range that has changed, starting with the oldest
+// cache entry. The caller must hold s.mu.
 func (s *Surveys) survey() {
 	now := s.gateway.store.Clock().Mono
 	until := now().Add(surveyBudget)
@@ -148,8 +148,8 @@ func (s *Surveys) survey() {
 	s.ranges = led
 }
 
-// name looks up the names of the wanted groups, and evicts all other names from the cache. The
-// caller holds s.mu.
+// name looks up the names of the groups in `wanted`, and evicts all other names from the cache. The
+// caller must hold s.mu.
 func (s *Surveys) name(ctx context.Context, wanted map[groupKey]bool) {
 	ctx, cancel := context.WithTimeout(ctx, nameLookupTimeout)
 	defer cancel()

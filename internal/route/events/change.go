@@ -24,9 +24,9 @@ type Changed struct {
 // maxCancelBatch is the maximum number of events that one command cancels.
 const maxCancelBatch = 1000
 
-// Cancel cancels events of a topic and returns one result for each, in order. After a
-// fault.UnknownOutcome error, some of the events may have been cancelled. id is an optional request
-// ID: a retry with the same ID returns the results of the first attempt.
+// Cancel cancels events of a topic, and returns one result for each, in order. After a
+// fault.UnknownOutcome error, some of the events may have been cancelled. The request ID `id` is
+// optional. A retry with the same ID returns the results of the first attempt.
 func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, refs []Ref) ([]Changed, error) {
 	id, err := g.changeID(ctx, id)
 	if err != nil {
@@ -35,9 +35,10 @@ func (g *Gateway) Cancel(ctx context.Context, id base.RequestID, topic string, r
 	return g.cancelAll(ctx, id, topic, refs)
 }
 
-// changeID returns the request ID for the commands that cancel or reschedule events. If the client
-// supplied no ID, changeID generates one, because the router's own retries must be idempotent too.
-// It returns zero if some nodes do not support request IDs on these commands yet.
+// changeID returns the request ID to use for a command that cancels or reschedules events. If the
+// client supplied no ID, changeID generates one, because the router's own retries must be
+// idempotent too. It returns the zero ID if some nodes are too old to support request IDs on these
+// commands.
 func (g *Gateway) changeID(ctx context.Context, id base.RequestID) (base.RequestID, error) {
 	if g.store.Level() < command.ChangeOnceLevel {
 		return base.RequestID{}, nil
@@ -93,13 +94,15 @@ func (g *Gateway) cancelAll(ctx context.Context, id base.RequestID, topic string
 	return results, err
 }
 
-// Cancels counts the events that CancelWhere cancelled, by result.
+// Cancels counts the events that CancelWhere has cancelled. Cancelled counts the events that were
+// not due yet. Withdrawn counts those that were due but not delivered. HandedOut counts those that
+// a consumer may have received.
 type Cancels struct{ Cancelled, Withdrawn, HandedOut uint64 }
 
-// CancelWhere cancels the events of a topic that match a filter. It works in batches, in order of
-// due time, and skips events that are published after the operation started. After each batch, it
-// calls the callback `progress` with that batch's counts and a continuation token. If the parameter
-// `dry` is true, CancelWhere only counts the events.
+// CancelWhere cancels the events of a topic that match a filter, in batches and in order of due
+// time. It skips events that were published after the operation started. After each batch, it
+// passes the batch's counts and a continuation token to the callback `progress`. If `dry` is true,
+// CancelWhere only counts the events.
 func (g *Gateway) CancelWhere(
 	ctx context.Context, topic string, from Mark, f timeline.Filter, dry bool, progress func(Cancels, Mark) error,
 ) error {
@@ -109,9 +112,9 @@ func (g *Gateway) CancelWhere(
 	return g.List(ctx, topic, nil, from, timeline.List{Filter: f, Bare: true},
 		func(found []timeline.Listed, next Mark) error {
 			found = slices.DeleteFunc(found, func(e timeline.Listed) bool {
-				// Skip events that were published after the operation started, which their revision
-				// shows. Do not skip rescheduled events. Rescheduling also assigns a new revision,
-				// so such an event may have been published earlier.
+				// Skip events whose revision shows that they were published after the operation
+				// started. Never skip a rescheduled event: rescheduling assigns a new revision, so
+				// the revision does not show when the event was published.
 				return e.Revision.Millis() >= from.EndMS && e.Handle == e.Position
 			})
 			if dry {
@@ -119,11 +122,12 @@ func (g *Gateway) CancelWhere(
 			}
 			refs := make([]Ref, len(found))
 			for i := range found {
-				// Identify the event by its handle (its original position), which stays valid if
-				// the event is rescheduled concurrently.
+				// Identify the event by its handle, which is the position at which it was first
+				// published. The handle stays valid even if another request reschedules the event.
 				refs[i].Partition, refs[i].Position = found[i].Partition, found[i].Handle
 			}
-			// a retry by handle affects the same events, so it needs no request ID
+			// No request ID is needed. The events are identified by position, so a retry cancels
+			// the same events.
 			changes, err := g.cancelAll(ctx, base.RequestID{}, topic, refs)
 			if err != nil {
 				return err
@@ -143,8 +147,8 @@ func (g *Gateway) CancelWhere(
 		})
 }
 
-// cancel cancels the events that the list `indexes` selects from refs. All of those events must be
-// in partition p.
+// cancel cancels the event refs[i] for each i in `indexes`. All of those events must be in
+// partition p.
 func (g *Gateway) cancel(
 	ctx context.Context, id base.RequestID, p base.PartitionID, refs []Ref, indexes []int, results []Changed,
 ) error {
@@ -166,9 +170,9 @@ func (g *Gateway) cancel(
 	return nil
 }
 
-// Move reschedules the pending event that ref identifies. m holds the new due time and an optional
-// new payload; m.Event and m.Partition are ignored. id is an optional request ID, which makes
-// retries idempotent.
+// Move reschedules the pending event that ref identifies. The argument m holds the new due time
+// and, optionally, a new payload. Move ignores m.Event and m.Partition. If the request ID `id` is
+// set, retries are idempotent.
 func (g *Gateway) Move(
 	ctx context.Context, id base.RequestID, topic string, ref *Ref, m timeline.Move,
 ) (c Changed, err error) {

@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// commitDistinct removes the items of a transaction that would have no effect, and passes the rest
-// to the callback `commit`. The removal is needed because a range accepts only one item per event.
-// If an item is rejected, the error reports the item's index in the original list.
+// commitDistinct passes the items of a transaction to the callback `commit`, leaving out those that
+// would have no effect. They must be left out because a range accepts only one item per event. If
+// an item is rejected, the error has the item's index in the original list.
 func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.Item) error) error {
 	redundant := g.redundantItems(items)
 	if len(redundant) == 0 {
@@ -33,15 +33,13 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	return &rejection
 }
 
-// redundantItems returns the indexes of the transaction items that would have no effect. If two
-// items have the same message ID, the same rules apply as outside a transaction:
-//   - The second of two publishes is redundant if it would be dropped as a duplicate.
-//   - The first of two publishes is redundant if its event is not due yet and the second publish
-//     replaces that event.
-//   - The second of two cancels with IfPending is redundant, because it would find nothing to
-//     cancel.
+// redundantItems returns the indexes of the transaction items that would have no effect. It
+// compares items that have the same message ID, by the same rules as outside a transaction:
+//   - If a second publish would be dropped as a duplicate, the second publish is redundant.
+//   - If a second publish replaces an event that is not due yet, the first publish is redundant.
+//   - If a second cancel has IfPending set, it would find nothing to cancel, so it is redundant.
 //
-// In the remaining cases, both items are kept, and the range rejects the transaction.
+// In all other cases both items are kept, and the range rejects the transaction.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Timestamps().OracleTime() }
 	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
@@ -71,9 +69,9 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 			redundant[i] = true
 			continue
 		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
-			// This publish replaces the earlier one, so drop the earlier item. An earlier item with
-			// an expect_last condition is not dropped, because its condition would then go
-			// unchecked.
+			// This publish replaces the earlier one, so drop the earlier item. Items with an
+			// expect_last condition are never dropped in this way, because the condition must be
+			// checked.
 			redundant[before] = true
 		}
 		latest[n] = i

@@ -19,9 +19,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// A group has one record in the catalogue and one in each partition. A change is written to the
-// catalogue first. The Ready flag of the catalogue record stays false until the change has reached
-// all partitions. Any gateway that finds the flag false completes the change.
+// Each group has one record in the catalogue, and one record in each partition. A change goes to
+// the catalogue record first, and clears its Ready flag. The flag is set again once the change has
+// reached all partitions. Any gateway that finds the flag cleared completes the change.
 
 // Groups provides the administrative operations on consumer groups and their dead-letter queues.
 type Groups struct{ *Gateway }
@@ -57,21 +57,22 @@ func (g *Gateway) EnsureGroup(
 	if group, err = g.complete(ctx, t, *reply.Group); err == nil && g.hasDeletedID(ctx, t, group) {
 		group.Deleted = true
 		if _, err = (Groups{g}).change(ctx, t, group); err == nil {
-			return g.EnsureGroup(ctx, t, name, as) // retry with the next group ID
+			return g.EnsureGroup(ctx, t, name, as) // the ID belonged to a deleted group; retry with a new ID
 		}
 	}
 	return group, true, err
 }
 
-// checkStart validates the start position of a new group. This must happen before the group is
-// written to the catalogue: if the partitions rejected the start later, the group could never
-// become ready. In a topic with several partitions, a group may start at a time, but not at a
-// specific event position.
+// checkStart validates the start position of a new group. In a topic with several partitions, a
+// group can start at a time, but not at a specific event. Call checkStart before writing the group
+// to the catalogue. If the partitions rejected the position afterwards, the group could never
+// become ready.
 func checkStart(ctx context.Context, r *router.Router, t *catalogue.Topic, start *timeline.Start) error {
 	if start.Rule != timeline.StartBehind {
 		return nil
 	}
-	if start.Behind.Seq != math.MaxUint64 && t.Partitions > 1 { // a start time is encoded with the maximum Seq
+	// a start position with the maximum Seq stands for a time
+	if start.Behind.Seq != math.MaxUint64 && t.Partitions > 1 {
 		return fault.New(fault.Invalid,
 			"a group can start at a position only in a topic with one partition, but topic %q has %d partitions",
 			t.Name, t.Partitions).
@@ -135,11 +136,11 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 }
 
 // eachRange proposes a consumer group command to each range that holds some of the given
-// partitions. The callback `body` builds the command for the partitions of one range.
+// partitions. The callback `body` builds the command for one range.
 //
-// A range's replicated clock may be ahead of the timestamp oracle (E2), so eachRange then waits
-// until the oracle has caught up. This ensures that a group that starts at the latest event
-// receives every event that falls due after eachRange returns.
+// A range's replicated clock can be ahead of the timestamp oracle (E2). eachRange therefore returns
+// only after the oracle has caught up. Otherwise a group that starts at the latest event could miss
+// events that fall due just after the return.
 func (g *Gateway) eachRange(
 	ctx context.Context, t *catalogue.Topic, whole part, body func([]base.PartitionID) (command.Header, any),
 ) error {
@@ -160,8 +161,8 @@ func (g *Gateway) eachRange(
 	return sleep(ctx, replica.MaxLeadMS*time.Millisecond)
 }
 
-// remedyIncomplete is the advice that a user gets when a change to a consumer group has not reached
-// all partitions.
+// remedyIncomplete is the advice in the error message when a consumer group was changed in only
+// some of its partitions.
 const remedyIncomplete = "check `almanac cluster status`; the remaining partitions get the change when the group is " +
 	"next used"
 
@@ -229,9 +230,9 @@ func (g Groups) Delete(ctx context.Context, topic, name string) error {
 	})
 }
 
-// Reset moves a group's cursor in one partition, or in all partitions if the partition argument is
-// nil. It returns the effect on each partition, as computed just before the reset. If the parameter
-// dry is true, Reset computes the effects but changes nothing.
+// Reset moves a group's cursor in the partition `only`, or in all partitions if `only` is nil. It
+// returns the effect on each partition, as computed just before the reset. If `dry` is true, Reset
+// computes the effects but changes nothing.
 func (g Groups) Reset(
 	ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
 ) (effects []timeline.ResetEffect, err error) {
@@ -269,9 +270,9 @@ func (g Groups) Reset(
 		if err != nil || dry {
 			return err
 		}
-		// A range rejects a start position that is later than the range's own clock, and that clock
-		// stands still while the range is idle. The command therefore carries the timestamp
-		// oracle's current time, which brings the range's clock up to date.
+		// A range rejects a start position that is later than its own clock, and that clock stops
+		// while the range is idle. The command therefore carries a fresh timestamp from the oracle,
+		// which brings the clock up to date.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
 			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}

@@ -95,8 +95,8 @@ type part struct{ from, to base.Partition }
 
 func wholeTopic(t *catalogue.Topic) part { return part{0, base.Partition(t.Partitions)} }
 
-// partOf returns the interval that contains just the given partition. If the argument is nil, it
-// returns all partitions of the topic.
+// partOf returns an interval that contains just the partition `only`. If `only` is nil, the
+// interval contains all partitions of the topic.
 func partOf(t *catalogue.Topic, only *base.Partition) (part, error) {
 	switch {
 	case only == nil:
@@ -126,8 +126,9 @@ func (g *Gateway) parts(ctx context.Context, t *catalogue.Topic, whole part) (pa
 	return parts, nil
 }
 
-// eachPart splits an interval of partitions at the range boundaries, and calls the function read
-// concurrently for each piece. If a range turns out to have been split, its piece is divided again.
+// eachPart splits an interval of partitions into one piece per range, and passes the pieces to the
+// callback `read` concurrently. If one of the ranges has been split in the meantime, eachPart
+// divides its piece again.
 func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, read func(part) error) error {
 	parts, err := g.parts(ctx, t, whole)
 	if err != nil {
@@ -174,19 +175,18 @@ func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (s
 type Mark struct {
 	Topic base.TopicID
 	Place timeline.Place
-	// EndMS is the cutoff that lets a replay or a CancelWhere terminate. It is the Unix millisecond
-	// just after the operation started. A replay covers only events that are due before EndMS.
-	// CancelWhere covers only events that were published before EndMS.
+	// EndMS is a cutoff time in Unix milliseconds, set to just after the start of the operation. It
+	// ensures that the operation terminates. A replay includes only events that are due before
+	// EndMS. CancelWhere includes only events that were published before EndMS.
 	EndMS int64
-	// GoneMS is non-zero if the listing is missing its oldest events because retention has deleted
-	// them. The value is the due time of the last deleted event. GoneMS is ignored when a listing
-	// is resumed.
+	// GoneMS is the due time of the last event that retention has deleted from the start of the
+	// listing. It is 0 if no events are missing. GoneMS is ignored when a listing is resumed.
 	GoneMS int64
 }
 
-// begin sets from.EndMS, the cutoff time of a replay or a CancelWhere, to just after a fresh
-// timestamp from the oracle. An operation that resumes from a continuation token already has a
-// cutoff time, and keeps it.
+// begin sets the cutoff time from.EndMS for a replay or a CancelWhere. The cutoff is the timestamp
+// oracle's current time plus one millisecond. An operation that resumes from a continuation token
+// keeps its existing cutoff.
 func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	if from.EndMS != 0 {
 		return nil
@@ -196,13 +196,12 @@ func (g *Gateway) begin(ctx context.Context, from *Mark) error {
 	return err
 }
 
-// List passes a topic's matching events to the callback `found`, in batches and in the order of
-// their due times. If the partition argument is not nil, List reads just that partition. l.Events
-// limits the total number of events; 0 means no limit.
+// List passes the matching events of a topic to the callback `found`, in batches and in order of
+// due time. If `only` is not nil, List reads just that partition. The field l.Events limits the
+// total number of events; 0 means no limit.
 //
-// With each batch, the callback receives a continuation token. After the last batch, the token's
-// Place is timeline.EndOfList. Within a batch, the events of each range come from one snapshot of
-// that range.
+// The callback receives a continuation token with each batch. In the last token, Place is
+// timeline.EndOfList. Within a batch, all events of one range come from the same snapshot.
 func (g *Gateway) List(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List,
 	found func(events []timeline.Listed, next Mark) error,
@@ -210,9 +209,9 @@ func (g *Gateway) List(
 	return g.list(ctx, topic, only, from, l, 0, found)
 }
 
-// list implements List. If the timestamp argument is not 0, each range first promises to write
-// nothing more at or below that timestamp, by raising its read watermark. From then on, the range
-// accepts no new event with an earlier due time.
+// list implements List. If the timestamp `at` is not 0, each range first promises to write nothing
+// more at or below it (the read watermark). From then on, the range accepts no new event with a due
+// time before `at`.
 func (g *Gateway) list(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp,
 	found func([]timeline.Listed, Mark) error,
@@ -252,7 +251,7 @@ type listing struct {
 	gateway *Gateway
 	topic   *catalogue.Topic
 	list    timeline.List
-	at      base.Timestamp // the read watermark for each range; see wire.EventRead.At
+	at      base.Timestamp // ranges must write nothing more at or below this; see wire.EventRead.At
 	ranges  []*rangeListing
 }
 
@@ -266,7 +265,8 @@ type rangeListing struct {
 
 func (l *rangeListing) empty() bool { return len(l.events) == 0 && l.next != timeline.EndOfList }
 
-// plan divides the partitions of l into one rangeListing per range.
+// plan splits the listing l by range. It returns one rangeListing for each range that holds some of
+// l's partitions.
 func (s *listing) plan(ctx context.Context, l *rangeListing) (ranges []*rangeListing, err error) {
 	parts, err := s.gateway.parts(ctx, s.topic, l.part)
 	for _, p := range parts {
@@ -275,8 +275,8 @@ func (s *listing) plan(ctx context.Context, l *rangeListing) (ranges []*rangeLis
 	return ranges, err
 }
 
-// fill reads pages until every rangeListing either has buffered events or has reached its end. If a
-// range was split, its rangeListing is split too.
+// fill reads pages until every range either has buffered events or has no more events to read. If a
+// range has been split, fill creates one rangeListing for each new range.
 func (s *listing) fill(ctx context.Context) error {
 	for slices.ContainsFunc(s.ranges, (*rangeListing).empty) {
 		var reads errgroup.Group
@@ -325,9 +325,9 @@ func (s *listing) goneMS() (ms int64) {
 	return ms
 }
 
-// take merges the buffered events of all ranges, and stops when a range must read its next page. It
-// returns at most one page of events, and at most `limit` events if that is positive. The second
-// result is the position at which the listing continues.
+// take merges the events that have been read from all ranges. It stops as soon as one range needs
+// to read its next page. The result has at most one page of events. If `limit` is positive, it also
+// has at most `limit` events. The second result is the position at which the listing continues.
 func (s *listing) take(limit int) (events []timeline.Listed, next timeline.Place) {
 	for bytes := 0; ; {
 		var first *rangeListing

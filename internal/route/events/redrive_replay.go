@@ -20,8 +20,8 @@ const (
 	retryListFullTimeout = 10 * time.Second
 )
 
-// deadLetterProposer proposes timeline.DeadLetterOp commands in batches, at a limited rate.
-// Redrives, purges and replays to a group use it.
+// deadLetterProposer proposes timeline.DeadLetterOp commands in batches, at a limited rate. It is
+// used to redrive or purge dead letters, and to replay events to a group.
 type deadLetterProposer struct {
 	Groups
 	rate     int        // maximum events per second; 0 means no limit
@@ -30,9 +30,9 @@ type deadLetterProposer struct {
 	progress func(done uint64) error
 }
 
-// propose splits l into batches and proposes each batch. The caller must set either l.Numbers or
-// l.Replay, but not both. While the group's retry list is full, propose retries with backoff for up
-// to retryListFullTimeout.
+// propose splits the operation l into batches and proposes each batch. The caller must set exactly
+// one of l.Numbers and l.Replay. If the group's retry list is full, propose backs off and tries
+// again, for at most retryListFullTimeout.
 func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterOp) error {
 	now := o.store.Clock().Mono
 	if o.began == 0 {

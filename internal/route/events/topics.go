@@ -28,7 +28,7 @@ type topicCache struct {
 
 type cachedTopic struct {
 	topic catalogue.Topic
-	gone  bool // the topic was deleted; keeps a late lookup response from caching it again
+	gone  bool // the topic was deleted, so a delayed lookup must not cache it again
 	until clock.Mono
 }
 
@@ -92,8 +92,8 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 		return t, catalogue.UnknownTopic(name)
 	}
 	g.topics.put(t, g.store.Clock().Mono())
-	// Send the limits to the ranges again, because the node that changed the limits may have
-	// crashed before it sent them.
+	// Send the topic's limits to its ranges again. The node that changed the limits may have
+	// crashed before it could send them.
 	if t.Known == catalogue.LimitsOutdated {
 		behind := t
 		go func() {
@@ -105,8 +105,9 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 	return t, nil
 }
 
-// topic returns the named topic, from the cache if possible. A cached topic may have been deleted.
-// Requests to its ranges then fail, and the caller uses Gateway.renew to find the current topic.
+// topic returns the topic with the given name, from the cache if possible. The cache can return a
+// topic that has been deleted. Requests for that topic then fail, and the caller should look the
+// name up again with Gateway.renew.
 func (g *Gateway) topic(ctx context.Context, name string) (catalogue.Topic, error) {
 	if t, ok := g.topics.get(name, g.store.Clock().Mono()); ok {
 		return t, nil
@@ -120,11 +121,11 @@ func (g *Gateway) forget(t catalogue.Topic) {
 	g.router.Forget(keys.PartitionSpan(t.ID, 0, base.Partition(t.Partitions)))
 }
 
-// renew checks whether a request failed because its topic t was deleted. cause is the request's
-// error. The result is:
-//   - the new topic, if t was deleted and recreated under the same name;
-//   - the error catalogue.UnknownTopic, if t was deleted and not recreated;
-//   - the original error, if t still exists.
+// renew checks whether a request failed because its topic t was deleted. The request's error is
+// passed as `cause`. There are three possible results:
+//   - If t was deleted and recreated under the same name, renew returns the new topic.
+//   - If t was deleted and not recreated, it returns the error catalogue.UnknownTopic.
+//   - If t still exists, it returns `cause`.
 func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (catalogue.Topic, error) {
 	if !perhapsGone(cause) {
 		return *t, cause
@@ -143,8 +144,8 @@ func (g *Gateway) renew(ctx context.Context, t *catalogue.Topic, cause error) (c
 	return now, nil
 }
 
-// perhapsGone reports whether err means that a request had no effect, possibly because its topic
-// was deleted.
+// perhapsGone reports whether a deleted topic could be the cause of err. It is true only for errors
+// after which the request has had no effect.
 func perhapsGone(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.NotFound, fault.RangeNotFound, fault.WrongRange, fault.Deadline:
@@ -194,9 +195,9 @@ func (g *Gateway) AlterTopic(ctx context.Context, req wire.AlterTopic) (catalogu
 		"check `almanac cluster status`; the remaining ranges get the new limits when they are available again")
 }
 
-// spreadLimits sends a topic's limits to its ranges. It does nothing if the catalogue shows that
-// all ranges already have the current limits. Publishes to a new topic wait until all ranges have
-// the limits. When the limits of an existing topic change, publishes do not wait.
+// spreadLimits sends a topic's limits to its ranges, unless the catalogue shows that all of them
+// are up to date. A new topic accepts publishes only after all its ranges have received the limits.
+// A later change of the limits does not delay publishes.
 func (g *Gateway) spreadLimits(ctx context.Context, t *catalogue.Topic) error {
 	if t.Known == catalogue.LimitsKnown {
 		return nil

@@ -20,11 +20,10 @@ import (
 // read can override the timestamp by setting Range.At. If the oracle has not issued a requested
 // timestamp yet, Range fails with FutureRevision (K5).
 //
-// If `at` is 0 and local is false, the reads are linearizable and use a fresh timestamp.
-//
-// If `at` is 0 and local is true, the reads use the last timestamp that the local replica has
-// applied (K9). A later local read at the returned timestamp needs no other node, because the local
-// replica already has the data.
+// If `at` is 0, the argument `local` determines the timestamp:
+//   - If `local` is false, the reads use a fresh timestamp and are linearizable.
+//   - If `local` is true, they use the last timestamp that the local replica has applied (K9). That
+//     replica can serve later local reads at the same timestamp without contacting another node.
 func (r *Router) Range(
 	ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool,
 ) ([]mvcc.RangeResult, base.Timestamp, error) {
@@ -81,9 +80,9 @@ func futureRevision(revision, newest base.Timestamp) *fault.Error {
 		WithRemedy("use a revision that a read or write returned")
 }
 
-// readLocalAt reads from the nearest replica at the given timestamp, without a read index. If
-// reply.At is below that timestamp, the replica has not caught up yet, and the caller must discard
-// the reply. This can happen if the timestamp came from another replica.
+// readLocalAt reads from the nearest replica at the timestamp `at`, without a read index. The
+// replica may not have reached that timestamp yet, if the timestamp came from another replica. The
+// reply's At field is then below `at`, and the caller must discard the reply.
 func (r *Router) readLocalAt(ctx context.Context, reads []wire.Read, at base.Timestamp) (wire.ReadReply, error) {
 	reads = slices.Clone(reads)
 	for i := range reads {
@@ -110,10 +109,10 @@ func (r *Router) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	return fresh, err
 }
 
-// Compact raises the GC threshold of a keyspace to the timestamp `at`, or to the current time if
-// `at` is 0. It returns after every range of the keyspace has applied the threshold and the
-// catalogue has recorded it (K8). The result is the fresh timestamp that Compact fetched when it
-// started. It is safe to retry after a failure.
+// Compact raises a keyspace's GC threshold to the timestamp `at`. If `at` is 0, it uses the current
+// time. Compact waits until every range of the keyspace has applied the threshold and the catalogue
+// has recorded it (K8). It returns a timestamp that it fetched from the oracle when it started. A
+// failed call is safe to retry.
 func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (base.Timestamp, error) {
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
@@ -137,9 +136,9 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if err != nil {
 		return fresh, err
 	}
-	// A range rejects a GC threshold that is later than the range's replicated current time. The
-	// command therefore carries a fresh timestamp, which advances that time before the threshold is
-	// checked.
+	// A range rejects a GC threshold that is later than its replicated clock. The command therefore
+	// carries a fresh timestamp. The range advances its clock to that timestamp before it checks
+	// the threshold.
 	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}
@@ -151,9 +150,9 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 		"retry the compaction")
 }
 
-// lowestGCThreshold returns the lowest GC threshold among the ranges of a span. It stops early if
-// it finds a threshold at or below the timestamp `at`. The thresholds can differ, because automatic
-// compaction raises each range's threshold separately.
+// lowestGCThreshold returns the lowest GC threshold among the ranges of a span. The thresholds can
+// differ, because automatic compaction handles each range separately. The search stops at the first
+// threshold that is at or below the timestamp `at`.
 func (r *Router) lowestGCThreshold(
 	ctx context.Context, span base.Span, at base.Timestamp,
 ) (lowest base.Timestamp, err error) {

@@ -20,16 +20,16 @@ type readTask struct {
 	Request
 	req          wire.ReadRequest
 	mustExist    bool          // retry if the result is empty, because the catalogue is not written yet
-	path         wire.ReadPath // how the local replica can serve the read without other replicas; 0 if it cannot
+	path         wire.ReadPath // non-zero if the local replica can serve the read by itself
 	reply        wire.ReadReply
 	done         func(wire.ReadReply, error) // callback of an asynchronous read
 	ownTimestamp bool                        // req.At was chosen by retryAtFixedTimestamp, not by the caller
 	final        *finalReplica               // lets reads at the same timestamp share one read index; may be nil
 }
 
-// finalReplica identifies a local replica that has already obtained a read index for a read of some
-// span at some timestamp (K4). That replica's data in the span is final up to the timestamp. Later
-// reads of the same span at the same timestamp therefore need no new read index.
+// finalReplica identifies a local replica that has already obtained a read index for a given span
+// and timestamp (K4). In that span, the replica has all writes up to the timestamp. Further reads
+// of the same span at the same timestamp therefore need no new read index.
 type finalReplica struct {
 	id        base.RangeID
 	replica   base.ReplicaID
@@ -85,9 +85,9 @@ func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 	}
 }
 
-// overtakenByGC reports whether a read of the latest versions lost a race with garbage collection
-// (K8). The read was given a fresh timestamp, but the GC threshold passed that timestamp before the
-// read ran. Such a read is restarted at a later timestamp.
+// overtakenByGC reports whether a read of the newest versions lost a race with garbage collection
+// (K8). This happens if the GC threshold passes the read's timestamp before the read runs. Such a
+// read is restarted at a later timestamp.
 func overtakenByGC(req *wire.ReadRequest, err error) bool {
 	return fault.KindOf(err) == fault.Compacted && req.At == 0 &&
 		!slices.ContainsFunc(req.Reads, func(r wire.Read) bool { return r.Options.At != 0 })
@@ -103,16 +103,16 @@ func (t *readTask) await(ctx context.Context, r *Router) (wire.ReadReply, error)
 	return t.reply, nil
 }
 
-// BeginRead starts an asynchronous read of the latest versions, which any node may serve. The
-// callback `done` is called once before the timeout expires, on a goroutine that also serves other
-// reads. If BeginRead returns false, it has started nothing, and the caller should fall back to
-// Read.
+// BeginRead starts an asynchronous read of the newest versions, which any node can serve. The
+// callback `done` is called exactly once, before the timeout expires. It runs on a goroutine that
+// also serves other reads. If BeginRead returns false, it has not started the read, and the caller
+// should use Read instead.
 func (r *Router) BeginRead(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, done func(wire.ReadReply, error),
 ) bool {
-	// The read may have to wait for two read index requests: one that is already in flight, and
-	// then its own. No timer enforces the read's deadline, so the timeout must be long enough for
-	// both requests.
+	// The read may have to wait for an earlier read index request to finish, and then for its own
+	// request. No timer enforces the read's deadline, so the timeout must be long enough for both
+	// requests.
 	if withCallerMargin(timeout) < 2*r.opts.Attempt+MinAsyncTimeout/2 {
 		return false
 	}
@@ -122,8 +122,8 @@ func (r *Router) BeginRead(
 }
 
 // BeginReadAt starts an asynchronous read of one range, at a timestamp that the oracle has already
-// issued. The read fails with Locked after maxLockRetries attempts have run into locks. The
-// callback `done` is called once before the timeout expires, and must not block. The timeout must
+// issued. The read fails with Locked once it has run into locks maxLockRetries times. The callback
+// `done` is called exactly once, before the timeout expires, and must not block. The timeout must
 // be at least MinAsyncTimeout.
 func (r *Router) BeginReadAt(
 	ctx context.Context, timeout time.Duration, req wire.ReadRequest, maxLockRetries int,
@@ -166,8 +166,8 @@ func (t *readTask) Send(*Request) {
 	}
 }
 
-// orphaned reports whether the range has recovered without the local replica and abandoned that
-// replica's data. Such a replica must not serve even stale reads.
+// orphaned reports whether the local replica's data was abandoned when the range was recovered from
+// another replica. An orphaned replica must not serve any reads, not even stale ones.
 func (t *readTask) orphaned() bool {
 	own, _ := t.route.Desc.ReplicaOn(t.router.store.Node())
 	return own.Role == base.RoleOrphan
@@ -272,16 +272,15 @@ func (t *readTask) Done(err error) {
 	t.done(t.reply, nil)
 }
 
-// readIndexKey identifies the reads that can share a read index request. Such reads are on the same
-// range, and have the same value of ReadRequest.Newest, which says whether a read needs a
-// timestamp.
+// readIndexKey groups the reads that can share one read index request. The reads must be on the
+// same range. They must also agree on whether they need a timestamp (ReadRequest.Newest).
 type readIndexKey struct {
 	id     base.RangeID
 	newest bool
 }
 
-// shareReadIndex requests a read index for t. If a read index request for the range is already in
-// flight, t waits, and shares the next request with the other waiting reads.
+// shareReadIndex requests a read index for the read t. If the range already has such a request in
+// flight, t waits for it to finish. All reads that have waited then share the next request.
 func (r *Router) shareReadIndex(t *readTask) {
 	b := readIndexKey{t.route.Desc.Range, t.req.Newest}
 	if r.readIndexes.Add(b, t) {
@@ -314,7 +313,8 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 
 // allowed resumes a batch of reads after their read index request has completed. Each synchronous
 // read continues on its caller's goroutine. The asynchronous reads run one after another in the
-// background. This method overwrites the elements of the slice `batch`.
+// background. The caller must not use the slice `batch` afterwards, because its elements are
+// overwritten.
 func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 	begun := batch[:0]
 	for _, t := range batch {
@@ -336,7 +336,7 @@ func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 }
 
 // allow obtains a read index from the leader. It calls the callback `done` once the local replica
-// has applied the log up to that index, and so may serve the read.
+// has applied the log up to that index. From then on, the replica is allowed to serve the read.
 func (r *Router) allow(t *Request, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error)) {
 	b.Until = deadline
 	r.store.AwaitReadIndex(t.route.Desc.Range, t.Leader(), b, done)

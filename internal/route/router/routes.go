@@ -50,11 +50,12 @@ func (c *routeCache) get(key []byte) (*Route, bool) {
 	return c.routes[i], true
 }
 
-// put caches the descriptor d of the range that holds key, with its probable leader (0 if unknown).
+// put caches the descriptor d, whose range contains key. `leader` is the range's probable leader,
+// or 0 if unknown.
 //
-// d may overlap a newer cached descriptor, for example after a split. If that newer descriptor's
-// range holds key, put ignores d. Otherwise put trims the overlap from d's span, keeping the side
-// that contains key.
+// The cache can already have a newer descriptor that overlaps d, for example after a split. If the
+// newer descriptor contains key, put ignores d. Otherwise put removes the overlap from d's span,
+// and keeps the part that contains key.
 func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -81,9 +82,10 @@ func (c *routeCache) put(d base.RangeDescriptor, leader base.NodeID, key []byte)
 	c.routes = slices.Insert(c.routes, i, &Route{Desc: d, Leader: leader})
 }
 
-// newer reports whether descriptor a is more recent than the overlapping descriptor b. It compares
-// their span epochs, the version numbers of their boundaries. This works even for different ranges,
-// because a key always moves to a range with a higher span epoch.
+// newer reports whether descriptor `a` is more recent than descriptor `b`, which overlaps it. It
+// compares their span epochs, which are version numbers for the range boundaries. This works even
+// for two different ranges: when a key moves to another range, that range always has a higher span
+// epoch.
 func newer(a, b *base.RangeDescriptor) bool {
 	return a.SpanEpoch > b.SpanEpoch ||
 		a.SpanEpoch == b.SpanEpoch && a.Range == b.Range && a.ConfigEpoch > b.ConfigEpoch
@@ -125,8 +127,8 @@ func (c *routeCache) markUnresponsive(id base.RangeID, node base.NodeID) {
 	}
 }
 
-// drop removes a route from the cache. If the cache has learned newer boundaries for that range in
-// the meantime, the newer route is kept.
+// drop removes the route rt from the cache. If a route with newer boundaries has already replaced
+// rt, the cache keeps that route.
 func (c *routeCache) drop(rt *Route) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -169,15 +171,15 @@ func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 // Remember adds a range descriptor to the route cache.
 func (r *Router) Remember(d base.RangeDescriptor) { r.routes.put(d, 0, d.Span.Start) }
 
-// Forget removes the routes of all ranges that lie within a span from the cache.
+// Forget drops the cached route of every range that lies within the span s.
 func (r *Router) Forget(s base.Span) { r.routes.dropSpan(s) }
 
-// lookupOptions makes a catalogue lookup prefetch the following ranges too, so that a request over
-// several adjacent ranges needs only one lookup.
+// lookupOptions makes a catalogue lookup return up to 16 consecutive ranges. A request that spans
+// several adjacent ranges then needs only one lookup.
 var lookupOptions = mvcc.RangeOptions{Limit: 16}
 
-// lookUp reads the descriptor of the range that holds key from the catalogue, and then continues
-// the attempt.
+// lookUp finds the range that contains key by reading the catalogue, and then continues the
+// request.
 func (q *Request) lookUp(key []byte) {
 	q.state.Store(waiting)
 	read := newReadTask(wire.ReadRequest{
@@ -211,9 +213,9 @@ func (q *Request) lookedUp(err error) {
 	}
 }
 
-// cacheDescriptors adds the range descriptors that a catalogue lookup returned to the route cache.
-// Normally, the first of those ranges contains key. If none of them contains key, the returned
-// error explains why.
+// cacheDescriptors adds the result of a catalogue lookup for key to the route cache. The result is
+// a list of range descriptors, and normally the first range contains key. If no range contains key,
+// cacheDescriptors returns an error that explains why.
 func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 	holds := false
 	for i := range kvs {
@@ -238,8 +240,8 @@ func (r *Router) cacheDescriptors(key []byte, kvs []mvcc.KeyValue) error {
 		return fault.New(fault.NotFound, "keyspace %d was just deleted: no range holds its keys", ks).
 			WithRemedy("retry if a keyspace with the same name has been created since: almanac keyspace list")
 	}
-	// The system and default keyspaces are always fully covered by ranges, once the cluster's first
-	// leader has written the catalogue.
+	// Every key of the system keyspace and of the default keyspace belongs to a range. If no range
+	// was found, the cluster's first leader has not written the catalogue yet.
 	return noCatalogue()
 }
 
@@ -249,9 +251,9 @@ func noCatalogue() *fault.Error {
 		OnRange(base.SystemRange).WithRemedy("retry shortly")
 }
 
-// pickLeader returns the node to which an attempt is sent. It prefers the leader known to the local
-// replica, and then the cached leader. If no leader is known, it cycles through the replicas. Two
-// out of three retries also cycle through the replicas, in case the known leader is wrong.
+// pickLeader chooses the node for one attempt of a request. It prefers the leader that the local
+// replica knows, and then the cached leader. If no leader is known, it tries the replicas in turn.
+// The known leader could be wrong, so two out of three retries also try the replicas in turn.
 func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if attempt == 0 || attempt%3 == 1 {
 		if v := r.store.Replica(rt.Desc.Range); v != nil && v.Leader != 0 {

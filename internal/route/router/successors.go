@@ -8,10 +8,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Successors returns a map that redirects the keyspace IDs in event guards. A guard is an event's
-// condition on keys, and refers to its keyspace by ID. The map has two kinds of entry:
-//   - The ID of a deleted keyspace maps to the keyspace that was restored in its place.
-//   - An ID that stands for a name (catalogue.NameRef) maps to the keyspace with that name.
+// Successors returns a map from the keyspace IDs stored in guards to the keyspaces that those IDs
+// now stand for. A guard is an event's condition on keys. The map has two kinds of entry:
+//   - If a keyspace was deleted and then restored, its old ID maps to the restored keyspace.
+//   - A placeholder ID for a name (catalogue.NameRef) maps to the keyspace with that name.
 func (r *Router) Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error) {
 	results, _, err := r.Range(ctx, SuccessorReads(), 0, false)
 	if err != nil {
@@ -28,7 +28,8 @@ func SuccessorReads() []mvcc.Op {
 	}
 }
 
-// DecodeSuccessors builds the map that Successors returns, from the results of SuccessorReads.
+// DecodeSuccessors builds the map described at Router.Successors. Its argument holds the results of
+// the reads from SuccessorReads.
 func DecodeSuccessors(results []mvcc.RangeResult) (map[base.KeyspaceID]base.KeyspaceID, error) {
 	existing, err := mvcc.DecodeValues(results[0].KVs, catalogue.KeyspaceTable.Decode)
 	if err != nil {

@@ -18,18 +18,18 @@ const (
 	// livenessTimeout is how long a coordinator has to confirm that it is still working on an
 	// attempt.
 	livenessTimeout = 500 * time.Millisecond
-	// livenessInterval is how long a node waits, after a coordinator has confirmed that it is still
-	// working, before the node asks that coordinator again.
+	// livenessInterval is how long a node trusts a coordinator's confirmation that it is still
+	// working on a transaction. After that time, the node asks again.
 	livenessInterval = 250 * time.Millisecond
 )
 
-// Recover commits or aborts the transaction that holds a lock. It does nothing if the transaction's
-// coordinator is still working on it. Otherwise Recover reads the outcome from the transaction's
-// primary range. If there is no outcome yet, it asks that range to decide. It then resolves the
-// locks in all ranges.
+// Recover commits or aborts the transaction that holds a lock, unless its coordinator is still
+// working on it. Recover reads the outcome from the transaction's primary range, which decides
+// whether the transaction commits. If there is no outcome yet, Recover asks that range to decide.
+// It then resolves the locks in all ranges.
 //
-// Recover does not block, so it is safe to call on a store worker's goroutine. If a range does not
-// respond, a later call has to finish the recovery.
+// Recover does not block, so a store worker can safely call it. If a range does not respond, a
+// later call has to finish the recovery.
 func (t *Transactions) Recover(h *base.Holder) {
 	t.mu.Lock()
 	_, known := t.recoveries[h.Attempt]
@@ -60,9 +60,9 @@ func (t *Transactions) Recover(h *base.Holder) {
 	})
 }
 
-// recover recovers the transaction attempt h and then calls done. It does not call done until the
-// primary range has deleted the attempt's transaction record, because a remaining record would
-// trigger another recovery.
+// recover commits or aborts the transaction attempt h, and then calls the callback `done`. Before
+// that call, it waits until the primary range has deleted the transaction record. A record that was
+// left behind would trigger another recovery.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, reported, over := twophase.NewRecovery(h), false, false
 	t.runMachine(m, base.RequestAttempt{}, func(last bool) {
@@ -103,9 +103,9 @@ func (t *Transactions) setCoordinating(attempt base.Attempt, active bool) {
 	}
 }
 
-// handleCoordinates tells another node whether this node is still coordinating a transaction
-// attempt. The other node asks before it starts to recover the attempt. The call succeeds only if
-// this node is still the coordinator.
+// handleCoordinates serves MethodCoordinates. Another node calls that method before it recovers a
+// transaction attempt, to find out whether this node is still coordinating the attempt. If so, the
+// call succeeds. Otherwise it fails.
 func (t *Transactions) handleCoordinates(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var req wire.Coordinates
 	if err := req.Decode(c.Body); err != nil {

@@ -22,9 +22,9 @@ import (
 // pathSettings are the settings whose values are paths.
 var pathSettings = []string{"data-dir", "certs", "audit"}
 
-// InputPath returns the path to open for an input file that the user specified. Unlike
-// datadir.LocalPath, it accepts any path that exists. The stricter checks keep files from being
-// created in the wrong place, and reading creates no files.
+// InputPath returns the path to open for an input file that the user specified. It accepts any path
+// that exists. datadir.LocalPath is stricter, because it must keep files from being created in the
+// wrong place. Reading a file has no such risk.
 func InputPath(path string) (string, error) {
 	if _, err := os.Stat(path); err == nil {
 		return path, nil
@@ -128,9 +128,9 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 	return fmt.Sprint(typed), nil
 }
 
-// checkTypedPath validates a path setting that YAML parses as a number or a boolean, such as 007 or
+// checkTypedPath validates a path setting that looks like a YAML number or boolean, such as 007 or
 // true. Earlier releases used the parsed value, so 007 meant the directory "7". If "7" exists but
-// "007" does not, checkTypedPath fails, so that the node does not start with a new, empty
+// "007" does not, checkTypedPath returns an error. Otherwise the node would start with a new, empty
 // directory.
 func checkTypedPath(name string, n *yaml.Node, typed any) error {
 	converted := fmt.Sprint(typed)
@@ -161,8 +161,8 @@ func syntaxError(text []byte, err error) error {
 			return f.WithRemedy("line %d is indented with a tab: use spaces", i+1)
 		case strings.Contains(line, "\u00a0"):
 			return f.WithRemedy("line %d contains a no-break space: replace it with a normal space", i+1)
-		// Do not report the encoding if the line has NUL bytes. They indicate UTF-16, which the
-		// YAML parser accepts.
+		// Do not complain about the encoding if the line has NUL bytes. Such a file is probably
+		// UTF-16, which the YAML parser accepts.
 		case !utf8.ValidString(line) && !strings.Contains(line, "\x00"):
 			return f.WithRemedy("save the file as UTF-8")
 		}

@@ -57,8 +57,8 @@ type memory struct {
 	unsaved       *admission.Pool
 	entryCache    *admission.Pool
 	dispatch      *admission.Pool
-	// limit on the unacknowledged bytes from one range to one follower; these bytes count toward
-	// the send queue
+	// inflight limits how many bytes a range can have sent to one follower without an
+	// acknowledgement. These bytes count toward the size of the send queue.
 	inflight     int64
 	versionCache int64
 	scans        int // maximum number of concurrent scans
@@ -71,8 +71,8 @@ type memtables struct {
 	count int
 }
 
-// scanBudget determines how many scans may run concurrently: one scan for every scanBudget bytes of
-// --memory. A running scan over 512 KiB values uses a few MiB.
+// scanBudget limits the number of concurrent scans. The node allows one scan for every scanBudget
+// bytes of --memory. A scan uses a few MiB if the values are 512 KiB each.
 const scanBudget = 64 << 20
 
 func divideBudget(m int64) *memory {
@@ -133,9 +133,9 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 
 const (
 	heapCheckInterval = time.Second
-	// quietChecks is how many consecutive heap checks must find little allocation before the node
-	// returns memory to the OS. The delay lets a recurring burst of load reuse its memory, and
-	// gives the memtables time to be flushed.
+	// quietChecks determines when the node returns memory to the OS: after this many consecutive
+	// heap checks have found little allocation. The delay lets recurring bursts of load reuse their
+	// memory, and gives the memtables time to be flushed.
 	quietChecks     = 20
 	quietBytes      = 4 << 20  // allocating less than this between two heap checks counts as quiet
 	minReleaseBytes = 16 << 20 // a smaller amount is not worth returning to the OS

@@ -23,7 +23,7 @@ type stores struct {
 	cache  *engine.Cache // block cache of the state store
 	logs   engine.KV
 	states engine.Engine
-	log    *logstore.Store // the log store; its storage engine is the field logs
+	log    *logstore.Store // the log store, which keeps its data in the engine `logs`
 
 	self     *bootstrap.Self // loaded from the log store when it is opened
 	memory   *memory
@@ -34,8 +34,8 @@ type stores struct {
 
 	mu sync.Mutex
 	// opening is true while the stores are being opened. If a background operation detects
-	// corruption during that time, its error is saved in the field `corruption`, and openEngines
-	// returns it.
+	// corruption during that time, it saves its error in the field `corruption`. openEngines then
+	// returns that error.
 	opening    bool
 	corruption error
 }
@@ -99,8 +99,8 @@ func (s *stores) journalOptions() journal.Options {
 	return journal.Options{FS: o.FS, Fatal: o.Fatal, Listener: o.Listener}
 }
 
-// unreadable adds the store's directory and a remedy to an error that occurred while reading a
-// store at startup. It returns nil if err is nil.
+// unreadable wraps an error from reading a store at startup. It adds the store's directory and a
+// suggested remedy. It returns nil if err is nil.
 func unreadable(dir string, err error) error {
 	if err == nil {
 		return nil

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// View is the state of the cluster as the placement service knows it. A View lasts for one term of
-// the system range's leader. Create it with NewView.
+// View is the placement service's knowledge of the cluster. The service runs on the leader of the
+// system range, and uses a new View in each term. Create a View with NewView.
 type View struct {
 	Settings
 	Catalogue *catalogue.Memory
@@ -36,15 +36,16 @@ type View struct {
 	// Switching holds the ranges that are changing their replication protocol.
 	Switching map[base.RangeID]ProtocolChange
 
-	reports          reports
-	tallies          map[base.NodeID]tally
-	dirty            map[base.RangeID]bool // ranges that may need work; every allocator pass visits them
-	lastHosts        map[base.NodeID]*host // the nodes as of the allocator's previous pass
-	scanCursor       []byte                // catalogue key at which the scan resumes; nil to start at the beginning
-	scanLimit        int                   // maximum number of ranges that a pass scans besides the dirty ones
-	nodesChanged     bool                  // nodes or leaders have changed since the last pass
-	fastScanLeft     int                   // ranges left in the fast scan that follows a change in the cluster
-	catalogueChanges uint64                // the catalogue's change counter at the last pass
+	reports      reports
+	tallies      map[base.NodeID]tally
+	dirty        map[base.RangeID]bool // ranges that may need work; every allocator pass visits them
+	lastHosts    map[base.NodeID]*host // the nodes as of the allocator's previous pass
+	scanCursor   []byte                // catalogue key at which the scan resumes; nil to start at the beginning
+	scanLimit    int                   // how many ranges a pass checks at most, in addition to those in `dirty`
+	nodesChanged bool                  // nodes or leaders have changed since the last pass
+	// how many more ranges to check at a higher rate after the cluster has changed
+	fastScanLeft     int
+	catalogueChanges uint64 // value of Catalogue.Changes at the allocator's last pass
 }
 
 // Node holds the contents of a node's latest heartbeat.
@@ -97,28 +98,27 @@ type Replica struct {
 	ConfigEpoch uint64 // for a chain, the epoch of the installed configuration record
 	SpanEpoch   uint64
 	NextDueMS   int64 // when the range's next event falls due; 0 if none is pending
-	// Next is the replication protocol that the range is switching to, or 0 if the range is not
-	// switching. It is set once the replica has durably reached the seal, which is the final log
-	// entry under the old protocol.
+	// Next is the replication protocol that the range is switching to, or 0 if there is no switch.
+	// It is set only after the replica has persisted the final log entry of the old protocol.
 	Next base.Protocol
-	// Old is the size in bytes of superseded MVCC versions, and GCThreshold is the oldest timestamp
-	// that can still be read. Both are 0 if unknown, or if the feature level is below
+	// Old is the size in bytes of superseded MVCC versions. GCThreshold is the oldest timestamp
+	// that can still be read. Both are 0 if they are unknown, or if the feature level is below
 	// command.HistoryLevel.
 	Old         uint64
 	GCThreshold base.Timestamp
 
 	// The remaining fields are set only for chain replicas.
 
-	Active    bool   // the replica participates in the installed configuration; false if it is fenced
+	Active    bool   // the replica takes part in its current configuration; false if it is fenced
 	Effective bool   // the replica has applied the log entry of the installed configuration
 	Saved     uint64 // the log is durable up to this index
 	EntrySize uint64 // mean size of the log entries, in bytes
-	// WaitsFor is the replica whose response this replica is waiting for. It is this replica's own
-	// ID if its disk is stalled.
+	// WaitsFor is the ID of the replica from which this replica is awaiting a response. If this
+	// replica is waiting for its own stalled disk, WaitsFor is its own ID.
 	WaitsFor base.ReplicaID
 	WaitedMS uint64 // how long the replica has been waiting for WaitsFor, in milliseconds
-	// Writes is set only at the head. For each member of the chain, it holds the percentage of
-	// writes that arrived through that member's node.
+	// Writes holds the percentage of the chain's writes that arrived at each member's node. Only
+	// the head of the chain reports it.
 	Writes base.Shares
 }
 
@@ -128,7 +128,8 @@ func (v *View) Alive(id base.NodeID, now clock.Mono) bool {
 	return n != nil && now.Sub(n.LastHeard) <= v.DeadAfter
 }
 
-// AllReportedSince reports whether every live node has sent a heartbeat at or after the time since.
+// AllReportedSince reports whether every live node has sent a heartbeat at or after the time
+// `since`.
 func (v *View) AllReportedSince(since, now clock.Mono) bool {
 	for id, n := range v.Nodes {
 		if n.LastHeard < since && v.Alive(id, now) {
@@ -138,8 +139,8 @@ func (v *View) AllReportedSince(since, now clock.Mono) bool {
 	return true
 }
 
-// Chained reports whether the node has active chain replicas. A node without them needs no read
-// lease.
+// Chained reports whether the node has a replica that is active in a chain. Only such nodes need a
+// read lease.
 func (n *Node) Chained() bool { return n.active > 0 }
 
 // alive returns the IDs of the live nodes in ascending order.

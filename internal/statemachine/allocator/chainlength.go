@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// position returns a move that will put a new replica at the requested position in the chain. The
-// move happens once the replica has caught up. The result is nil if the replica should stay at the
-// tail. The caller sets the last argument if the range already has a move in progress.
+// position returns the move that will put a new replica at the requested position in the chain,
+// once the replica has caught up. It returns nil if the replica should stay at the tail. `moves` is
+// true if another replica of the range is already being moved.
 func (o *ChainOrder) position(d *base.RangeDescriptor, moves bool) (*catalogue.Move, error) {
 	last := len(writePath(new(replication.ConfigurationOf(d)))) + 1
 	switch {
@@ -43,10 +43,9 @@ func (c *Chain) extended(on *host) (next Decision, err error) {
 	return next, c.Allows(next.Record)
 }
 
-// positioned returns the member list after the move m: the replica on node m.To takes the position
-// m.Position in the chain. It returns nil if that replica is not serving yet or is already in that
-// position. If m.Position is beyond the last replica that takes part in writes, the moved replica
-// becomes the tail.
+// positioned returns the chain's member list with the replica on node m.To moved to position
+// m.Position. It returns nil if that replica is not serving yet, or is already in that position. If
+// the position is beyond the tail, the replica becomes the tail.
 func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaDescriptor {
 	i := slices.IndexFunc(list, func(r base.ReplicaDescriptor) bool {
 		return r.Node == m.To && r.Role == base.RoleServing
@@ -64,9 +63,9 @@ func positioned(list []base.ReplicaDescriptor, m catalogue.Move) []base.ReplicaD
 	return slices.Insert(slices.Delete(slices.Clone(list), i, i+1), at, list[i])
 }
 
-// shortened returns the decision that removes the chain's replica on the given node, and lowers the
-// chain's target replica count by one. Removing the head takes two decisions. The first one only
-// makes another replica the head.
+// shortened returns a decision that removes the given node's replica from the chain, and lowers the
+// target replica count by one. Removing the head takes two decisions: the first one only makes
+// another replica the head.
 func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decision, err error) {
 	i := slices.IndexFunc(c.Members, func(m Member) bool { return m.Node == on })
 	if _, there := d.ReplicaOn(on); !there {
@@ -96,7 +95,8 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 	return c.decide(slices.Delete(c.replicas(), i, i+1), cause), nil
 }
 
-// moved puts a replica at the chain position that a user has requested.
+// moved returns the chain's member list after the move that a user has requested, and the reason
+// for the change.
 func (c *Chain) moved() ([]base.ReplicaDescriptor, string) {
 	return positioned(c.replicas(), c.Move), moveReason(c.Move)
 }

@@ -20,14 +20,14 @@ type Review struct {
 	//     configuration.
 	Create   []base.RangeDescriptor
 	Describe []base.RangeID // ranges whose descriptors the node must send, because the catalogue is stale
-	// Except lists the ranges that are excluded from the node's read lease for chain replication.
-	// For each of these ranges, the node's replica is active in a chain configuration that differs
-	// from the catalogue's. The chain may therefore have continued without that replica.
+	// Except lists the ranges for which the node must not use its read lease. In each of these
+	// ranges, the node's replica is active in a different chain configuration than the one in the
+	// catalogue. The chain may therefore have continued without that replica.
 	Except []base.RangeID
 }
 
-// Review compares a node's reported replicas with the catalogue. It checks only the ranges that
-// have been marked as possibly different.
+// Review compares the replicas that a node has reported with the catalogue. It checks only the
+// ranges in Node.needsReview.
 func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 	node := v.Nodes[from]
 	for _, id := range slices.Sorted(maps.Keys(node.needsReview)) {
@@ -36,9 +36,9 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		if d != nil {
 			own, _ = d.ReplicaOn(from)
 		}
-		// During a protocol switch, a replica that has reached the end of its old log waits for the
-		// range's new descriptor. Treat it like a chain replica, which also receives its descriptor
-		// in the heartbeat response.
+		// A chain replica receives its range's descriptor in the heartbeat response. Do the same
+		// for a replica that is switching protocols and has reached the end of its old log, because
+		// it is waiting for the new descriptor.
 		chain := d != nil && (d.Protocol == base.ProtocolChain || held.Next == d.Protocol)
 		except := held.Active &&
 			(own.Replica != held.Replica || d.Protocol != base.ProtocolChain || d.ConfigEpoch != held.ConfigEpoch)
@@ -49,17 +49,17 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		case holds && (v.Catalogue.Dropped.Get(catalogue.DroppedKey(id)) != nil || v.Former(held, now)):
 			r.Remove = append(r.Remove, held)
 		// If the range is missing from the catalogue, request its descriptor even from a follower,
-		// because the range may never elect a leader. For example, a split created the range, and
-		// its topic was then deleted. The other nodes destroyed their replicas before they applied
-		// the split, so the new range has no quorum.
+		// because the range may never elect a leader. This can happen if a topic is deleted just
+		// after one of its ranges was split. Nodes that destroy their replicas before applying the
+		// split never create the new range, so it has no quorum.
 		case holds && d == nil, held.IsLeader && (held.SpanEpoch > d.SpanEpoch || held.ConfigEpoch > d.ConfigEpoch):
 			r.Describe = append(r.Describe, id)
 		// The node creates a missing replica only if it is one of the range's initial replicas. A
 		// replica that is added later gets its state from the range's leader instead.
 		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):
 			r.Create = append(r.Create, *d)
-		// Send the chain's record to the node. An existing replica installs the record, and a
-		// missing replica is created empty.
+		// Send the chain's descriptor to the node. If the node has a replica, that replica installs
+		// the new configuration. Otherwise the node creates an empty replica.
 		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:
 			r.Create = append(r.Create, *d)
 		case !except && own.Replica == held.Replica || !holds:

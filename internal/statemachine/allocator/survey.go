@@ -20,7 +20,7 @@ type Survey struct {
 	LostOn          []base.NodeID
 	Waiting         RangeSample // chains with no reachable serving replica
 	LostChains      RangeSample // chains whose serving replicas are all permanently lost
-	Orphaned        RangeSample // chains that still have replicas whose data a chain recovery abandoned
+	Orphaned        RangeSample // chains that still have orphans: replicas that a recovery abandoned
 
 	Sums []Sum
 	Next []byte // catalogue key at which the next page starts; nil on the last page
@@ -49,7 +49,7 @@ type Sum struct {
 	Ranges   uint32
 	Bytes    uint64
 	Old      uint64 // bytes of superseded MVCC versions
-	Left     uint32 // ranges that do not yet use the replication protocol that their policy specifies
+	Left     uint32 // number of ranges that still have to switch to their configured protocol
 }
 
 // Add merges the next page of a survey into s.
@@ -74,8 +74,9 @@ func (s *Survey) lostOn(nodes ...base.NodeID) {
 	s.LostOn = slices.Compact(slices.Sorted(slices.Values(append(s.LostOn, nodes...))))
 }
 
-// sum adds the argument to the totals of its keyspace or topic. Only the last entry of Sums can
-// hold those totals, because the survey visits the ranges of one keyspace or topic consecutively.
+// sum adds the totals in `more` to those of the same keyspace or topic in s.Sums. It checks only
+// the last entry of s.Sums, because the survey visits the ranges of one keyspace or topic
+// consecutively.
 func (s *Survey) sum(more Sum) {
 	if n := len(s.Sums); n > 0 && s.Sums[n-1].Keyspace == more.Keyspace && s.Sums[n-1].Topic == more.Topic {
 		s.Sums[n-1].Ranges += more.Ranges
@@ -96,9 +97,9 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	return s.Sums[i]
 }
 
-// FindLost checks whether a range has replicas on nodes that have lost their stores. If so, it adds
-// the range to s.Replaced if the range still has a quorum, and to s.Lost otherwise. In a joint
-// configuration, both the old and the new voters need a quorum.
+// FindLost checks whether a range has lost replicas because their nodes lost their stores. A range
+// that still has a quorum is added to s.Replaced. A range without a quorum is added to s.Lost. In a
+// joint configuration, both the old and the new voters need a quorum.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
 	some, half := false, false
 	for _, votes := range [...]func(base.Role) bool{base.Role.IsOldVoter, base.Role.IsNewVoter} {
@@ -108,9 +109,9 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 				continue
 			}
 			all++
-			// The instance ID identifies the node's stores at the time when the replica was
-			// created. An ID of 0 means that the replica was never created, so it cannot have been
-			// lost.
+			// A node gets a new instance ID when it loses its stores. r.Instance is the ID that the
+			// node had when the replica was created. If it is 0, the replica was never created, so
+			// it cannot have been lost.
 			if now, known := instance(r.Node); known && now != r.Instance && r.Instance != 0 {
 				lost++
 				s.lostOn(r.Node)
@@ -125,12 +126,12 @@ func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (b
 	}
 }
 
-// maxRangesPerPage limits how many ranges are visited to build one page of a survey or of
-// ChainStates, so that building a page takes only milliseconds.
+// maxRangesPerPage is the maximum number of ranges examined for one page of Survey or ChainStates.
+// The limit ensures that a page takes only milliseconds to build.
 const maxRangesPerPage = 8 << 10
 
-// Survey summarizes the health and size of the ranges whose catalogue records lie in a span. It
-// returns only the first page of that summary.
+// Survey summarizes the health and size of ranges. The span `of` selects the ranges by the keys of
+// their catalogue records. Survey returns only the first page of the summary.
 func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	s := &Survey{}
 	target := catalogue.DefaultReplicas(v.Catalogue.Nodes.Len())
@@ -165,8 +166,8 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 	return s
 }
 
-// chain adds a chain-replicated range to the survey's LostChains, Waiting and Orphaned sets, where
-// they apply.
+// chain checks a range that uses chain replication. Depending on the range's problems, it adds the
+// range to s.LostChains, s.Waiting or s.Orphaned.
 func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	returns, responds := false, false
 	for _, r := range d.Replicas {
@@ -184,8 +185,8 @@ func (s *Survey) chain(v *View, d *base.RangeDescriptor, now clock.Mono) {
 	}
 }
 
-// underReplicated reports whether a range has fewer voters than its target. The argument normal is
-// the default target, used if neither the range nor its policy sets a replica count.
+// underReplicated reports whether a range has fewer voters than it should have. `normal` is the
+// default replica count, which applies if neither the range nor its policy sets one.
 func (v *View) underReplicated(d *base.RangeDescriptor, normal int) bool {
 	if d.Target > 0 {
 		normal = int(d.Target)

@@ -47,7 +47,7 @@ type Memory struct {
 	rules    Rows[rbac.Rules] // holds at most one record
 }
 
-// NewMemory returns an empty copy.
+// NewMemory returns an empty in-memory catalogue.
 func NewMemory() *Memory {
 	m := &Memory{
 		Nodes:     newRows(&NodeTable, NodesSpan()),
@@ -81,11 +81,11 @@ func NewMemory() *Memory {
 	return m
 }
 
-// index returns a map of a table's records by ID, and a change callback that keeps the map current.
+// index returns a map from ID to record, and a callback that updates the map when a record changes.
 //
-// An ID can move to another key before its old record is overwritten, as happens when a range
-// splits. The callback therefore removes a map entry only if the entry still points to the old
-// record.
+// A record can be stored under a new key while its old copy still exists, for example when a range
+// splits. When the old copy is overwritten, the callback must keep the new one. It therefore
+// deletes a map entry only if the entry still points to the old copy.
 func index[K comparable, T any](id func(*T) K) (map[K]*T, func(was, is *T)) {
 	all := make(map[K]*T)
 	return all, func(was, is *T) {

@@ -9,24 +9,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// saving tracks the host's progress in persisting the log and the epoch.
+// saving tracks how much of the log, and which configuration epoch, have been written to disk.
 type saving struct {
 	inFlight       []save // saves that have not completed, oldest first
-	submitted      uint64 // the log has been passed to the host up to this index
+	submitted      uint64 // last log index that the host has been asked to persist
 	saved          uint64 // the log is durable up to this index
 	epoch          uint64 // the latest configuration epoch that is durable
 	submittedEpoch uint64 // the latest configuration epoch that the host was asked to persist
 }
 
-// save describes one write to disk that the host has started for a Ready.
+// save describes one disk write in progress. The host, which is the code that drives the Machine,
+// starts such a write to persist a Ready.
 type save struct {
 	end   uint64 // the last index in the save; lowered if the log is truncated during the save
 	epoch uint64
 	begun clock.Mono
 }
 
-// diskStalledSince returns the start time of the oldest in-flight save if that save has taken at
-// least probeTicks ticks. Otherwise it returns 0.
+// diskStalledSince returns when the oldest unfinished disk write started, if it has been running
+// for at least probeTicks ticks. Otherwise it returns 0.
 func (m *Machine) diskStalledSince() clock.Mono {
 	if s := &m.saving; len(s.inFlight) > 0 && m.now.Sub(s.inFlight[0].begun) >= probeTicks*m.opts.Tick {
 		return s.inFlight[0].begun
@@ -34,8 +35,8 @@ func (m *Machine) diskStalledSince() clock.Mono {
 	return 0
 }
 
-// truncate stops counting entries above index i as saved or submitted, because other entries will
-// replace them.
+// truncate records that the entries above index i will be replaced. They no longer count as saved
+// or as submitted for saving.
 func (s *saving) truncate(i uint64) {
 	s.submitted, s.saved = min(s.submitted, i), min(s.saved, i)
 	for n := range s.inFlight {
@@ -46,7 +47,7 @@ func (s *saving) truncate(i uint64) {
 // applied tracks how far the range's state machine has applied the log.
 type applied struct {
 	mark    base.LogMark
-	config  replication.Configuration // the configuration in the latest applied configuration entry
+	config  replication.Configuration // the most recent configuration that has been applied
 	configs []configuration           // configurations passed to the host but not applied yet
 }
 
@@ -95,13 +96,13 @@ func (m *Machine) Applied(mark base.LogMark) {
 	}
 }
 
-// effective reports whether the replica has applied the log entry that holds the current chain
-// configuration. If so, it has also applied everything that was committed under earlier
+// effective reports whether the replica has applied the log entry that contains the current chain
+// configuration. Such a replica has also applied every entry that was committed under earlier
 // configurations.
 func (m *Machine) effective() bool { return m.state.config.Epoch >= m.epoch }
 
-// durable returns the highest index of the head's log that has been persisted by this replica and
-// by every replica before it in the chain.
+// durable returns the highest log index that this replica and all replicas before it in the chain
+// have persisted. Only entries that are known to match the head's log count.
 func (m *Machine) durable() uint64 { return m.durableAfter(m.saving.saved) }
 
 // durableAfter returns what m.durable() will return once this replica has persisted its log up to
@@ -114,9 +115,9 @@ func (m *Machine) durableAfter(saved uint64) uint64 {
 	return min(saved, p.upstreamSaved)
 }
 
-// advance raises the commit index of the tail, or of a syncing replica (one that is still copying
-// data from the tail). The tail commits the entries that the whole write path has persisted. A
-// syncing replica adopts the tail's commit index.
+// advance raises the commit index if this replica is the tail or is syncing. The tail commits an
+// entry once every replica that accepts writes has persisted it. A syncing replica is still copying
+// data from the tail, and adopts the tail's commit index.
 func (m *Machine) advance() {
 	p := &m.place
 	switch {

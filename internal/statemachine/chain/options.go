@@ -62,8 +62,12 @@ func (o *Options) invalid(format string, args ...any) error {
 
 func validReplica(id base.ReplicaID) bool { return id != 0 && uint64(id) < limit }
 
-// checkConfiguration rejects an invalid chain configuration: a duplicate replica, a role that
-// chains do not use, a head that is not serving, or a term above the epoch.
+// checkConfiguration returns an error if a chain configuration is invalid. It is invalid in these
+// cases:
+//   - A replica is listed twice.
+//   - A replica has a role that chains do not use.
+//   - The head is not serving.
+//   - The term is greater than the epoch.
 func checkConfiguration(c *replication.Configuration) *fault.Error {
 	var head base.Role
 	for i, r := range c.Members {

@@ -73,10 +73,10 @@ func fromPB(e *pb.Entry) base.Entry {
 	return out
 }
 
-// converter converts the Raft library's entries to base.Entry, and caches the results for the
-// duration of one Ready. The cache helps because the same entries typically appear several times in
-// a Ready: among the entries to persist, in the append to each follower, and among the committed
-// entries.
+// converter converts the Raft library's entries to base.Entry, and caches the results while one
+// Ready is processed. The cache helps because a Ready typically contains the same entry several
+// times. An entry can be in the list to persist, in the message to each follower, and in the
+// committed entries.
 type converter struct {
 	runs []run
 }
@@ -91,8 +91,8 @@ func (c *converter) convert(entries []*pb.Entry) []base.Entry {
 		return nil
 	}
 	for _, r := range c.runs {
-		// Check whether the entries lie within a slice that is already converted. The indexes in
-		// both slices are consecutive, so it is enough to compare the first and last entries.
+		// Check whether these entries are part of a slice that has already been converted. Both
+		// slices have consecutive indexes, so it is enough to compare the first and last entries.
 		first := entries[0].GetIndex() - r.to[0].Index
 		last := first + uint64(len(entries)) - 1
 		if last < uint64(len(r.to)) && first <= last && r.from[first] == entries[0] &&
@@ -119,10 +119,10 @@ func snapshotToPB(s *replication.SnapshotMeta) *pb.Snapshot {
 	}}
 }
 
-// encodeVote encodes the Body of a hard state. The Body holds the ID of the candidate that this
-// replica voted for in the term, or 0 if the replica has not voted. An empty Body means that the
-// vote is unknown. The replica then acts as if it had voted for itself, so it cannot vote twice in
-// that term.
+// encodeVote encodes a vote for the Body field of a hard state. The vote is the ID of the candidate
+// that this replica voted for in the term, or 0 if it has not voted. An empty Body means that the
+// vote is unknown. The replica then assumes that it has voted for itself, which prevents a second
+// vote in that term.
 
 func encodeVote(vote uint64) string { return string(binary.AppendUvarint(nil, vote)) }
 

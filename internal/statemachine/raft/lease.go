@@ -40,35 +40,39 @@ func leaseDuration(tick time.Duration, electionTicks int) time.Duration {
 }
 
 // voteLeaseDuration returns how long a follower promises not to help elect another leader. The
-// duration is one tick less than the election timeout, because the election timer may count its
-// first tick right after the promise starts. The promise therefore always expires in time, and
-// never delays an election.
+// promise must expire before the election timeout, so that it never delays an election. It is one
+// tick shorter than that timeout, because the election timer can tick immediately after the promise
+// starts.
 func voteLeaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return time.Duration(electionTicks-1) * tick
 }
 
-// rounds tracks the heartbeat rounds of one term, on which leader leases are based. A follower uses
-// only the field `handled`. The leader uses the other fields.
+// rounds tracks the heartbeats of one term, on which the leader's lease depends. A round is one
+// broadcast of heartbeats. A follower uses only the field `handled`, and the leader uses the other
+// fields.
 type rounds struct {
 	self   base.ReplicaID
 	voters quorum.JointConfig
 
 	sent clock.Mono // send time of the latest heartbeat round in this term
-	// when Confirm last started a heartbeat round; 0 if it has started none in this term
+	// begun is when Confirm last started a round of heartbeats, or 0 if it has not done so in this
+	// term.
 	begun clock.Mono
-	// send time of the latest heartbeat round that each replica has acknowledged
+	// echoed holds, for each replica, the send time of the most recent heartbeat that the replica
+	// has acknowledged.
 	echoed      map[base.ReplicaID]clock.Mono
 	quorum      clock.Mono // send time of the latest heartbeat round that a quorum has acknowledged
 	transferred bool       // a leadership transfer was started in this term
-	// replicas whose latest response said that they do not want to become leader
+	// declined holds the replicas that said in their last response that they do not want to become
+	// leader.
 	declined map[base.ReplicaID]bool
 
 	handled clock.Mono // send time of the latest heartbeat round received from this term's leader
 }
 
-// always is a send time that is later than every real one. The leader uses it as its own latest
-// acknowledged heartbeat time, so that the leader counts toward the quorum of every heartbeat
-// round.
+// always is a time that is later than every real heartbeat. The leader treats itself as having
+// acknowledged a heartbeat sent at this time. As a result, it counts toward the quorum for every
+// heartbeat.
 const always = clock.Mono(math.MaxInt64)
 
 // reset clears the rounds for a new term, or for a configuration installed from a snapshot.
@@ -79,14 +83,15 @@ func (r *rounds) reset(voters quorum.JointConfig) {
 	r.count()
 }
 
-// change switches to a new set of voters. The acknowledgements received so far still count toward
-// the leader lease, including those from replicas that were learners at the time.
+// change switches to a new set of voters. Earlier acknowledgements still count toward the leader
+// lease, even if a replica was a learner when it sent them.
 func (r *rounds) change(voters quorum.JointConfig) {
 	r.voters = voters
 	r.count()
 }
 
-// echo records that a replica has acknowledged the heartbeat round that was sent at sentAt.
+// echo records that a replica has acknowledged the heartbeat that the leader sent at the time
+// sentAt.
 func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
 	if sentAt > r.echoed[from] {
 		r.echoed[from] = sentAt
@@ -117,9 +122,9 @@ func (r *rounds) soleVoter() bool {
 	return self && len(r.voters[0]) == 1 && len(r.voters[1]) == 0
 }
 
-// AckedIndex implements quorum.AckedIndexer. It returns the latest heartbeat send time that a
-// replica has echoed, disguised as a log index. The Raft library's commit index calculation then
-// yields the latest send time that a quorum has echoed.
+// AckedIndex implements quorum.AckedIndexer. Instead of a log index, it returns the send time of
+// the last heartbeat that the replica has acknowledged. The Raft library's code for computing a
+// commit index then computes the latest send time that a quorum has acknowledged.
 func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	if base.ReplicaID(id) == r.self {
 		return quorum.Index(always), true
@@ -128,9 +133,8 @@ func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	return quorum.Index(sentAt), ok
 }
 
-// leaseUntil returns when this leader's lease expires, or 0 if it holds none. If the leader is the
-// only voter, it needs no acknowledgements, so its lease always counts from the Machine's current
-// time.
+// leaseUntil returns when this leader's lease expires, or 0 if it has no lease. A leader that is
+// the only voter needs no acknowledgements, so its lease always starts at the current time.
 func (m *Machine) leaseUntil() clock.Mono {
 	switch {
 	case !m.status.IsLeader || m.rounds.transferred || m.rounds.quorum == 0:
@@ -150,11 +154,11 @@ func (m *Machine) leased() bool {
 // Confirm reports whether this replica was certainly the leader at some instant at or after the
 // time `since`. It accepts two kinds of evidence:
 //   - The replica holds the leader lease. This does not count if byRound is set.
-//   - A quorum has acknowledged a heartbeat round that was sent at or after `since`.
+//   - A quorum has acknowledged a round of heartbeats that was sent at or after `since`.
 //
-// If the leader has no evidence yet, Confirm ensures that a heartbeat round is in flight and
-// returns false. Call it again after the next Step. The round in flight may have started before a
-// caller's `since`. All such callers then share the next round.
+// Without such evidence, Confirm makes sure that a round is in flight, and returns false. Call it
+// again after the next Step. If the round in flight was sent before `since`, the caller has to wait
+// for the next round. All waiting callers share that round.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.at(now)
 	r := &m.rounds
@@ -175,12 +179,12 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	return false
 }
 
-// Reads returns how to serve a read of the newest versions. The argument since is the time at which
-// the read arrived. The leader serves the read once its leadership is confirmed. A follower
-// redirects the read to the leader, or to the target of a leadership transfer.
+// Reads decides how to serve a read of the newest versions, which arrived at the time `since`. The
+// leader serves the read once it has confirmed its leadership. A follower redirects the read to the
+// leader, or to the target of a leadership transfer.
 //
-// The read index is the commit index as of the last Ready. A later commit index is not needed,
-// because the leader has not told any other replica about it yet.
+// The read index is the commit index of the last Ready. The leader may have committed more entries
+// since then, but no other replica knows that yet, so the read need not see them.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	switch {
 	case m.status.IsLeader && m.readyCommit >= m.status.TermStart && m.Confirm(now, since, false):
@@ -194,17 +198,19 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadNowhere}
 }
 
-// at sets m.now to now, but never moves it backwards.
+// at advances the Machine's current time to `now`. It ignores a time that is earlier than the
+// current one.
 func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 
 // voteLease is this replica's promise not to help elect a new leader while the current leader may
 // still hold its lease.
 type voteLease struct {
-	leaderLease, length time.Duration // durations of a leader lease and of a vote lease
+	leaderLease, length time.Duration // lengths of the leader lease and of the vote lease, respectively
 	until               clock.Mono    // when the vote lease expires; each heartbeat round from the leader renews it
-	// until this time, a restarted replica assumes that it granted a vote lease before the restart
+	// withheldUntil is the time until which the replica withholds its vote after a restart. It must
+	// assume that it granted a vote lease just before the restart.
 	withheldUntil clock.Mono
-	joined        bool // at startup, the log held unapplied membership changes, which may add voters
+	joined        bool // at startup, the log had unapplied membership changes that could add voters
 }
 
 // voteLeaseActive reports whether this replica is currently bound by a vote lease, which is its
@@ -213,9 +219,9 @@ type voteLease struct {
 func (m *Machine) voteLeaseActive() bool { return m.now < m.voteLease.until || m.withheld() }
 
 // withheld reports whether this replica must still withhold its vote after a restart. Before the
-// restart, it may have granted a vote lease (a promise not to help elect a new leader). While it
-// withholds its vote, the replica does not campaign, and does not vote even for a leadership
-// transfer. A range's only voter is exempt, because it cannot have granted a vote lease.
+// restart, the replica may have promised not to help elect a new leader. Until such a promise would
+// have expired, it neither campaigns nor votes, not even for a leadership transfer. A range's only
+// voter is exempt, because it cannot have made that promise.
 func (m *Machine) withheld() bool {
 	return m.now < m.voteLease.withheldUntil && (m.voteLease.joined || !m.rounds.soleVoter())
 }

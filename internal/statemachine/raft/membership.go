@@ -10,18 +10,18 @@ import (
 )
 
 // This file handles membership changes. A change is a log entry, and takes effect on a replica when
-// that replica applies it. replication.Configuration.After defines which changes are valid and
-// which are ignored. The range's state machine calls the same function, so it always agrees with
-// this package on the members.
+// that replica applies it. The method replication.Configuration.After decides whether a change is
+// valid or ignored. The range's state machine calls the same method, so it always has the same
+// member list as this package.
 
 // members is a replica's current configuration, together with the membership changes in progress.
 type members struct {
 	replication.Configuration
 	changed   uint64       // on the leader, the log index of the latest membership change in this term
 	committed []base.Entry // changes that are committed but not applied yet
-	// unknownSender is the most recent replica that sent a message without being in the
-	// configuration. It may be a new member, so this replica remembers its node in order to send
-	// responses there.
+	// unknownSender is the last replica that sent a message although it was not in the
+	// configuration. The sender could be a new member. Responses to it need the ID of its node,
+	// which is known only from this field.
 	unknownSender base.ReplicaDescriptor
 }
 
@@ -33,17 +33,16 @@ func (s *members) nodeOf(id base.ReplicaID) base.NodeID {
 	return s.unknownSender.Node
 }
 
-// stays reports whether a replica will be a voter once the membership change in progress has
-// completed.
+// stays reports whether a replica will be a voter after the current membership change.
 func (s *members) stays(id base.ReplicaID) bool {
 	r, _ := s.Member(id)
 	return r.Role.IsNewVoter()
 }
 
-// check rejects a membership change that is invalid or that the leader must not propose now. Only
-// one change may be in progress at a time, so the leader's applied index must have reached the
-// parameter `idle`. That parameter is a log index that is at or after the previous membership
-// change and all entries of earlier leaders.
+// check rejects a membership change if it is invalid, or if the leader must not propose it now.
+// Only one change is allowed at a time. The leader must therefore first apply the previous change,
+// and all entries of earlier leaders. It has done so once `applied` has reached the log index
+// `idle`.
 func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64) *fault.Error {
 	var change replication.Change
 	err := change.Decode(data)
@@ -54,8 +53,9 @@ func (s *members) check(data []byte, leader base.ReplicaID, applied, idle uint64
 		return fault.New(fault.Busy, "another membership change of the range is in progress").
 			WithRemedy("retry when that change has finished")
 	case s.Joint() && !s.stays(leader):
-		// The leader must not remove itself now, because the other replicas may lack its latest log
-		// entries. They might then need its vote in an election, and would never get that vote.
+		// The leader must not remove itself yet, because the other replicas may lack its newest log
+		// entries. They might then need its vote to elect a new leader, and a removed replica
+		// cannot give that vote.
 		return fault.New(fault.Busy, "replica %d must transfer leadership before it leaves the Raft group", leader)
 	case !ok:
 		return fault.New(fault.Invalid,
@@ -77,9 +77,9 @@ func (s *members) note(committed []base.Entry) bool {
 	return len(s.committed) > before
 }
 
-// persistCommit makes the host sync the commit index to disk after a membership change has been
-// committed. Otherwise this replica could restart with the old configuration, and wait forever for
-// votes from removed replicas that have been destroyed.
+// persistCommit requests an fsync of the commit index after a membership change has been committed.
+// Without the fsync, this replica could restart with the old configuration. It could then wait
+// forever for votes from replicas that no longer exist.
 func (m *Machine) persistCommit(out *replication.Ready) {
 	if out.HardState.Term == 0 {
 		out.HardState = replication.HardState{Term: m.status.Term, Commit: m.status.Commit, Body: m.ballot.body}
@@ -90,7 +90,8 @@ func (m *Machine) persistCommit(out *replication.Ready) {
 	}
 }
 
-// install passes the committed membership changes up to the applied index to the Raft library.
+// install tells the Raft library about the committed membership changes whose index is at most
+// `applied`.
 func (m *Machine) install(applied uint64) {
 	for s := &m.storage.members; len(s.committed) > 0 &&
 		s.committed[0].Index <= applied; s.committed = s.committed[1:] {
@@ -162,9 +163,9 @@ func confState(c replication.Configuration) *pb.ConfState {
 	return cs
 }
 
-// When a leader appends a configuration entry, the Raft library parses the entry's data as a
-// ConfChangeV2 protobuf. Almanac's own encoding is therefore wrapped in that message's context
-// field.
+// The Raft library expects a configuration entry to hold a ConfChangeV2 protobuf, and parses it
+// when a leader appends the entry. Almanac has its own encoding for membership changes, so it
+// stores that encoding in the protobuf's Context field.
 
 const contextField = 3<<3 | 2 // protobuf tag of ConfChangeV2.context: field 3, length-delimited
 

@@ -47,7 +47,8 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 		return got.errInvalid(fault.Invalid, err.Error())
 	}
 	m.observe()
-	// the Raft library ignored the request; retry it later
+	// If the term has not changed, the Raft library ignored the request to start an election. Keep
+	// the request, to retry it later.
 	if got.kind == pb.MsgTimeoutNow && got.term == m.status.Term {
 		m.timeoutNow = &in.message
 	}
@@ -72,9 +73,9 @@ func (m *Machine) mustIgnore(msg *received) bool {
 	return false
 }
 
-// afterStep updates the lease state after a message has been handled. A follower records when the
-// leader sent the message, and renews its vote lease (its promise not to help elect another
-// leader). A leader records the send time that the follower has echoed in its response.
+// afterStep updates the leases after the replica has handled a message. A follower records when the
+// leader sent the message, and renews its promise not to help elect another leader. A leader
+// records the send time that a follower has echoed back.
 func (m *Machine) afterStep(msg *received) {
 	if msg.term != m.status.Term {
 		return
@@ -108,9 +109,9 @@ func (m *Machine) check(msg *received) error {
 	case !validReplica(msg.From) || msg.From == m.opts.Replica:
 		return msg.errInvalid(fault.Invalid, "has an invalid sender")
 	case msg.Epoch < m.storage.members.Epoch && m.storage.members.NodeOf(msg.From) == 0:
-		// Reject a message from an older membership (epoch) only if its sender has been removed.
-		// Current members learn of a membership change at different times, so they must be able to
-		// communicate while their epochs differ.
+		// The message has an older membership version (epoch), and its sender has been removed. An
+		// older epoch alone is no reason to reject a message, because the members learn of a
+		// membership change at different times.
 		return msg.errInvalid(fault.Invalid, "comes from a former member")
 	case msg.term == 0 || msg.term >= limit || msg.Prev.Term > msg.term && msg.kind != pb.MsgAppResp ||
 		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
@@ -148,9 +149,9 @@ func (m *Machine) checkLeader(msg *received) error {
 	case pb.MsgApp:
 		return msg.checkEntries()
 	case pb.MsgHeartbeat:
-		// The leader caps a heartbeat's commit index at the entries that this replica has persisted
-		// and acknowledged in this term. A commit index beyond the end of the local log therefore
-		// means that this replica has lost entries.
+		// The commit index in a heartbeat never exceeds the last index that this replica has
+		// persisted and acknowledged in this term. If it is beyond the end of the local log, this
+		// replica has lost entries.
 		if msg.term >= m.status.Term && msg.commit > m.logEnd.max {
 			msg.panicLostLog(m.logEnd.max)
 		}
@@ -160,10 +161,10 @@ func (m *Machine) checkLeader(msg *received) error {
 	return nil
 }
 
-// panicLostLog panics because entries that this replica had persisted are missing. A log that has
-// lost its last entries looks like a shorter valid log, so only the leader's commit index reveals
-// the loss. The leader will not resend those entries, because the replica has already acknowledged
-// them. Without the panic, the replica would be stuck and report no error.
+// panicLostLog panics because entries that this replica had persisted are missing from the end of
+// its log. Such a log still looks valid, so only the leader's commit index reveals the loss. The
+// leader will not resend the entries, because the replica has already acknowledged them. Without
+// the panic, the replica would be stuck and report no error.
 func (msg *received) panicLostLog(last uint64) {
 	panic(fault.New(fault.Corrupt,
 		"raft, replica %d: acknowledged entries have been lost: this replica acknowledged index %d to replica %d, "+
@@ -229,8 +230,8 @@ type incoming struct {
 	reject                                       bool
 }
 
-// incoming converts a validated message to the Raft library's format. It also updates m.logEnd, the
-// lower and upper bound on the log's last index.
+// incoming converts a validated message to the Raft library's format. The message may change the
+// log's last index, so this method also updates the bounds in m.logEnd.
 func (m *Machine) incoming(msg *received) *incoming {
 	in := &incoming{
 		kind: msg.kind,
@@ -243,10 +244,10 @@ func (m *Machine) incoming(msg *received) *incoming {
 		m.logEnd.mayBe(msg.Prev.Index + uint64(len(msg.Entries)))
 		in.message.Entries = toPB(msg.Entries)
 	case pb.MsgHeartbeat:
-		// The commit index must not exceed the log's last index. The exact last index is unknown
-		// here, because appends since the last Ready may have truncated the log. So cap the commit
-		// index at a known lower bound. A cap that is too low is harmless, because the next message
-		// carries the commit index again.
+		// The commit index must not exceed the log's last index. That index is not known exactly,
+		// because appends may have truncated the log since the last Ready. Limit the commit index
+		// to the lowest possible last index instead. A commit index that is too low is harmless,
+		// because the next message repeats it.
 		in.commit = min(in.commit, max(m.logEnd.min, m.status.Commit))
 	case pb.MsgSnap:
 		m.logEnd.mayBe(msg.Snapshot.Mark.Index)

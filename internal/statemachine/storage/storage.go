@@ -9,10 +9,10 @@ type Iterator interface {
 	Last() bool
 	SeekGE(key []byte) bool
 	SeekLT(key []byte) bool
-	// SeekPrefixGE moves to the first key that is at or after the argument and shares the
-	// argument's prefix (see keys.Split). It may use a Bloom filter. The argument must lie within
-	// the iterator's bounds. Afterwards the iterator may be moved only with Next, and only within
-	// that prefix.
+	// SeekPrefixGE moves to the first key that is at or after `key` and has the same prefix (see
+	// keys.Split). The engine can use a Bloom filter for this. `key` must lie within the iterator's
+	// bounds. Afterwards, the caller must move the iterator only with Next, and only within that
+	// prefix.
 	SeekPrefixGE(key []byte) bool
 	Next() bool
 	Prev() bool
@@ -28,7 +28,8 @@ type Iterator interface {
 
 // Reader reads physical keys.
 type Reader interface {
-	// Get returns the value of key, which the caller owns. ok is false if the key does not exist.
+	// Get returns the value of key. The caller owns the returned slice. If the key does not exist,
+	// ok is false.
 	Get(key []byte) (value []byte, ok bool, err error)
 	// NewIter returns an iterator over [lower, upper), where nil means unbounded. The iterator sees
 	// the reader's contents at the time of the call, including earlier writes through a View.
@@ -39,14 +40,15 @@ type Reader interface {
 // that a read can skip a seek. In the store, all versions of a key share a prefix, and the newest
 // version sorts first. That first entry is called the head.
 type VersionCache interface {
-	// Head looks up the first key under prefix in the cache. It returns the rest of that key after
-	// the prefix, and the key's value. Both slices are shared, so the caller must not modify them.
-	// On a cache miss, ok is false. The caller can then read the key from the store and pass it to
-	// Learn, together with the ticket t.
+	// Head looks in the cache for the first key that starts with prefix. It returns the remainder
+	// of that key, and the key's value. The caller must not modify these slices.
+	//
+	// On a cache miss, ok is false. The caller can then read the key from the store, and pass it to
+	// Learn together with the ticket t.
 	Head(prefix []byte) (suffix, value []byte, t HeadTicket, ok bool)
-	// Learn offers a value to the cache after a miss. The caller passes the first key under prefix
-	// and its value, as read from the store. The caller must have started that read after Head
-	// returned the ticket t.
+	// Learn offers the cache a key and its value after a cache miss. The key must be the first one
+	// under prefix, read from the store. The caller must obtain the ticket t from Head before it
+	// starts that read.
 	Learn(t HeadTicket, prefix, suffix, value []byte)
 }
 

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ref identifies an event in a partition. MessageID is used if it is set. Otherwise, Position is
-// used, which may be the event's current position or the position at which it was first published.
+// Ref identifies an event in a partition, by MessageID if that is set, and otherwise by Position.
+// For a rescheduled event, Position can be either its current or its original position.
 type Ref struct {
 	MessageID string
 	Position  base.Position
@@ -35,7 +35,7 @@ type GroupState struct {
 // renumber them.
 type DeliveryState uint8
 
-// Delivery states.
+// These are the states that an event can have in a consumer group.
 const (
 	Unsettled    DeliveryState = 1 // not delivered yet, or a group member is processing it
 	Acked        DeliveryState = 2
@@ -97,9 +97,9 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 	return s, err
 }
 
-// find returns the position and encoded value of the event that ref identifies. value is nil if
-// there is no such event. The third result, `taken`, reports whether ref.MessageID is in use for
-// deduplication. That can be the case even after the event has been deleted.
+// find returns the position and the encoded value of the event that ref identifies. If there is no
+// such event, `value` is nil. The third result, `taken`, is true if ref.MessageID is still reserved
+// for deduplication. An ID can stay reserved after its event has been deleted.
 func (p *partition) find(
 	r storage.Reader, clockMS int64, ref *Ref,
 ) (pos base.Position, value []byte, taken bool, err error) {

@@ -22,9 +22,9 @@ import (
 // past it either. The commit can therefore treat a locked event as not yet due, even if the event's
 // due time has passed since the prewrite.
 
-// Kinds of record in keys.FamilyIntent. kindIntent holds a transaction's uncommitted changes. All
-// other kinds are locks, and the value of a lock identifies the transaction attempt that holds it.
-// The constants are stored on disk; never renumber them.
+// These are the kinds of record in keys.FamilyIntent. A kindIntent record holds a transaction's
+// uncommitted changes. All other records are locks, whose value identifies the transaction attempt
+// that holds the lock. The constants are stored on disk; never renumber them.
 const (
 	kindIntent    = 1 // the uncommitted changes of a transaction attempt, keyed by the attempt
 	kindEvent     = 2 // a lock on an event, keyed by position
@@ -38,16 +38,15 @@ const (
 // commits.
 type intent struct {
 	by       base.Holder
-	lockKeys [][]byte // keys of the intent's locks, without the partition's keys.FamilyIntent prefix
+	lockKeys [][]byte // keys of the intent's locks, without their common partition prefix
 	items    []intentItem
 }
 
-// intentItem is one operation of a transaction, together with the position of the event that the
-// operation changes. Storing the position saves a second lookup of the event when the transaction
-// commits or aborts.
+// intentItem is one operation of a transaction, together with the position of the affected event.
+// With the position stored, the commit or abort does not have to look the event up again.
 type intentItem struct {
 	Item
-	at base.Position // the event to cancel, move or replace, or whose guard to decide; zero if none
+	at base.Position // position of the existing event that the item affects; zero if there is none
 }
 
 func (p *partition) intentPrefix(kind byte) []byte {
@@ -78,8 +77,8 @@ func (p *partition) idLockKey(id string) []byte {
 	return append(bytes.Clone(p.intentPrefix(kindMessageID)), id...)
 }
 
-// requestLockKeys returns a list with the lock key of a request ID. A request without an ID is
-// never retried and needs no lock, so the result is nil for the zero ID.
+// requestLockKeys returns the lock key for a request ID, as a list with one element. It returns nil
+// for the zero ID, because a request without an ID is never retried and needs no lock.
 func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	if id == (base.RequestID{}) {
 		return nil
@@ -87,9 +86,9 @@ func (p *partition) requestLockKeys(id base.RequestID) [][]byte {
 	return [][]byte{codec.AppendRequest(bytes.Clone(p.intentPrefix(kindRequest)), id)}
 }
 
-// appendLock appends the stored value of a lock: the format version, a flag that marks the lock as
-// void, and the transaction attempt that holds the lock. A void lock has no effect. A lock on an
-// ack becomes void when the consumer group is reset or deleted.
+// appendLock appends the stored value of a lock. The value consists of the format version, the
+// `void` flag, and the transaction attempt that holds the lock. A void lock has no effect. A lock
+// on an ack becomes void when the consumer group is reset or deleted.
 func appendLock(b []byte, of base.Attempt, void bool) []byte {
 	return codec.AppendAttempt(codec.AppendBool(append(b, lockFormat), void), of)
 }
@@ -189,8 +188,8 @@ func decodeIntent(p base.PartitionID, b []byte) (in intent, err error) {
 }
 
 // VisitIntents calls f for each intent in span, until f returns false. An intent records a
-// transaction's uncommitted changes in one partition. f receives that transaction and the number of
-// stored records, which counts the intent itself and its locks.
+// transaction's uncommitted changes in one partition. f receives the transaction and a record
+// count: one for the intent, plus one for each of its locks.
 func VisitIntents(r storage.Reader, span base.Span, f func(by *base.Holder, records uint64) bool) error {
 	return visitIntents(r, span, func(_ *partition, in *intent) (bool, error) { return f(&in.by, in.records()), nil })
 }
@@ -237,9 +236,9 @@ func CountIntents(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// Intended returns a fault.Locked error if a transaction may still change a partition in spans at
-// or below the given timestamp. It checks the intents, which record the uncommitted changes of
-// transactions.
+// Intended returns a fault.Locked error if an uncommitted transaction could still commit at or
+// below the timestamp `at`. It considers only transactions that change a partition in one of the
+// spans.
 func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var locked error
@@ -256,8 +255,8 @@ func Intended(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	return nil
 }
 
-// Held reports whether a transaction has locked the event at pos, or is acking that event for group
-// g. In both cases, the event must not be delivered to the group.
+// Held reports whether a transaction prevents the delivery of the event at pos to group g. That is
+// the case if the transaction has locked the event, or is acking it for that group.
 func Held(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Position) (bool, error) {
 	return newPartition(p).held(r, g, pos)
 }
@@ -270,10 +269,10 @@ func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (b
 	return marked, err
 }
 
-// immutableUpTo returns the position up to which due events can no longer be cancelled or
-// rescheduled. An event can still change if a transaction has locked it, or if its guard (its
-// condition on keys) has not been evaluated. The result is the position just before the first such
-// event, capped at upTo.
+// immutableUpTo returns the position just before the first event that can still change, or upTo if
+// that is lower. Due events up to the result can no longer be cancelled or rescheduled. An event
+// can still change if a transaction has locked it, or if its guard has not been evaluated. A guard
+// is an event's condition on keys.
 func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {

@@ -48,8 +48,9 @@ func (p *partition) requestKey(part *Part) []byte {
 	return p.buf
 }
 
-// minuteKey returns the lower key bound of one minute's request deduplication records. Requests are
-// grouped by the minute of their first attempt, counted from the Unix epoch.
+// minuteKey returns the common key prefix of all request deduplication records for the given
+// minute. A request belongs to the minute of its first attempt. Minutes are numbered from the Unix
+// epoch.
 func (p *partition) minuteKey(minute uint64) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(keys.FamilyRequest), minute)
 	return p.buf
@@ -86,8 +87,7 @@ func (p *partition) events(r storage.Reader, after, upTo base.Position) (*positi
 	return newPositions(r, p.id, p.prefix(keys.FamilyTimeline), after, upTo)
 }
 
-// acked returns an iterator over a group's out-of-order acks whose positions are in the interval
-// (after, upTo].
+// acked returns an iterator over the events in (after, upTo] that a group has acked out of order.
 func (p *partition) acked(r storage.Reader, g base.GroupID, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.groupPrefix(keys.FamilyAcked, g), after, upTo)
 }
@@ -100,9 +100,9 @@ func (p *partition) retries(r storage.Reader, g base.GroupID) (*positions, error
 // endOf returns the highest possible position with the due time ms.
 func endOf(ms int64) base.Position { return base.Position{DueMS: ms, Seq: math.MaxUint64} }
 
-// positions is an iterator over keys of the form (prefix, position). The field at holds the current
-// position, and is valid while ok is true. A storage error or a malformed key ends the iteration
-// and is kept in err.
+// positions iterates over storage keys that consist of a common prefix followed by an event
+// position. While `ok` is true, `at` holds the current position. If a read fails or a key is
+// malformed, the iteration ends and `err` holds the error.
 type positions struct {
 	partition base.PartitionID
 	it        storage.Iterator
@@ -125,7 +125,8 @@ func newPositions(
 	if upTo.Compare(after) <= 0 {
 		return w, nil
 	}
-	// Appending a zero byte to a key yields its immediate successor.
+	// The iterator needs bounds of the form [lower, upper), but the interval is (after, upTo].
+	// Append a zero byte to both keys, which yields the next possible key.
 	n := len(prefix)
 	buf := make([]byte, 0, 3*n+16+17+17)
 	buf = append(buf, prefix...)
@@ -194,8 +195,8 @@ func (w *positions) Close() error {
 }
 
 // fatal wraps a storage error as fault.Internal, so that the caller cannot mistake it for a
-// rejection of the command. Only validation may reject a command, and it does so before the first
-// write. A fault.Corrupt error is returned unchanged.
+// rejected command. A command can be rejected only during validation, before its first write. fatal
+// returns a fault.Corrupt error unchanged.
 func fatal(err error) error {
 	if err == nil || fault.KindOf(err) == fault.Corrupt {
 		return err

@@ -14,10 +14,10 @@ import (
 // time. The values are stored on disk; never renumber them.
 type Mode uint8
 
-// Modes.
+// These are the delivery modes of a consumer group.
 const (
-	Shared  Mode = 1 // any number of events, in any order
-	Ordered Mode = 2 // at most one event per ordering key is in flight, in order; events without a key have no limit
+	Shared  Mode = 1 // any number of events can be in flight, in any order
+	Ordered Mode = 2 // events with the same ordering key go one at a time, in order; others have no limit
 )
 
 // String returns the mode as the command line names it.
@@ -38,7 +38,7 @@ type Policy struct {
 	Mode          Mode   // default Shared
 	AckDeadlineMS int64  // time to ack an event once the application has it; default 30 s
 	MaxAttempts   uint32 // nacks and missed deadlines before dead-lettering; default 5
-	MaxDeliveries uint32 // deliveries of any outcome before dead-lettering; default 20
+	MaxDeliveries uint32 // deliveries before dead-lettering, however they ended; default 20
 	BackoffMS     int64  // first retry delay, which doubles with each failure; default 1 s
 	BackoffMaxMS  int64  // maximum backoff delay; default 5 min
 	Window        uint32 // maximum number of acks that may be ahead of the first unacked event; default 10,000
@@ -48,7 +48,7 @@ type Policy struct {
 	DeadRetentionMS int64 // how long dead letters are kept; 0 keeps them until they are purged
 }
 
-// Limits of a policy.
+// These constants define the valid values for the fields of a Policy.
 const (
 	maxWindow        = 1_000_000
 	maxPauseMS       = 365 * 24 * 3600 * 1000
@@ -61,7 +61,7 @@ const (
 	defaultDeadline  = 30_000
 )
 
-// WithDefaults returns the policy with the default in each zero field.
+// WithDefaults returns a copy of the policy in which each zero field is set to its default.
 func (p Policy) WithDefaults() Policy {
 	p.Mode = cmp.Or(p.Mode, Shared)
 	p.AckDeadlineMS = cmp.Or(p.AckDeadlineMS, defaultDeadline)
@@ -153,7 +153,7 @@ func AppendPolicy(b []byte, p *Policy) []byte {
 	return binary.AppendVarint(b, p.DeadRetentionMS)
 }
 
-// ReadPolicy reads a policy.
+// ReadPolicy decodes a policy that AppendPolicy has encoded.
 func ReadPolicy(r *codec.Reader) Policy {
 	return Policy{
 		Version:         r.Uvarint(),

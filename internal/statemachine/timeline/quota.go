@@ -25,9 +25,8 @@ func (a *publisher) openQuota() error {
 	return err
 }
 
-// growth returns the number of bytes that an event adds to the partition. If the event replaces a
-// pending event, the old event's size is subtracted. The argument `taken` is the deduplication
-// entry of the event's message ID.
+// growth returns how many bytes the event e adds to the partition. If e replaces a pending event,
+// the size of the old event is subtracted. `taken` is the deduplication entry for e's message ID.
 func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	n := int64(e.Contents())
 	if a.old || taken.replaced || taken.now.DueMS <= a.clockMS {
@@ -37,8 +36,8 @@ func (a *publisher) growth(e *NewEvent, taken *takenID) (int64, error) {
 	return n - int64(len(value)), err
 }
 
-// reserve charges an event to the quota after it has passed validation but before it is written.
-// The quota checks of the following events then take this event into account.
+// reserve counts a validated event against the quota before the event is written. The quota checks
+// for the following events then include it.
 func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	a.quota.reserved += j.growth
 	if j.taken.freeMS != 0 {
@@ -47,8 +46,8 @@ func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	}
 }
 
-// overQuota returns a fault.QuotaExceeded error if the partition would exceed its share of the
-// topic's quota after growing by the given number of bytes. Otherwise it returns nil.
+// overQuota checks whether the partition has room for `growth` more bytes within its share of the
+// topic's quota. If not, it returns a fault.QuotaExceeded error.
 func (a *publisher) overQuota(growth int64) *fault.Error {
 	q := &a.quota
 	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
@@ -75,8 +74,8 @@ func (readOnly) Delete([]byte) error { return nil }
 
 func (readOnly) DeleteRange(_, _ []byte) error { return nil }
 
-// NewForecast prepares a dry run of publishing the batch b. The argument clock is the range's
-// replicated current time.
+// NewForecast prepares a dry run that publishes the batch b. `clock` is the range's replicated
+// current time.
 func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolicy, b *Batch) (*Forecast, error) {
 	f := &Forecast{publisher{editor: editor{v: readOnly{r}, policy: policy, clockMS: clock.Millis()}}}
 	err := f.a.open(b.Partition)
@@ -89,8 +88,8 @@ func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolic
 	return f, err
 }
 
-// Known reports whether an earlier attempt of the same publish request has already published the
-// events of `part`.
+// Known reports whether `part` is a duplicate: an earlier attempt of the same request has already
+// published its events.
 func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	if part.Request != (base.RequestID{}) {
 		_, ok, err = f.a.v.Get(f.a.p.requestKey(part))
@@ -98,12 +97,11 @@ func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	return ok, err
 }
 
-// Accepts predicts the number and total size of the events that the partition will accept. The
-// argument is either a single event, or a set of events that is published atomically.
+// Accepts predicts how many of the events the partition will accept, and their total size. The
+// caller must pass either a single event, or events that are published atomically.
 //
-// An event counts as accepted even if its expect_last condition fails in this dry run. The
-// condition may refer to an event whose publish is still in flight, and so may hold when the
-// command is applied.
+// Accepts counts an event even if its expect_last condition is false now. The condition could refer
+// to an event that is still being published, and could be true by the time the command is applied.
 func (f *Forecast) Accepts(events []NewEvent) (n, bytes int, err error) {
 	for i := range events {
 		j, err := f.a.evaluate(&events[i], true)

@@ -22,7 +22,7 @@ type Retry struct {
 	KeyHash     uint64 // hash of the event's ordering key; 0 if it has none
 	Error       string // error message of the last failure
 	Event       string // the encoded event, if retention has deleted it from the timeline
-	Replayed    bool   // the group had already finished the event, and a redrive or replay queued it again
+	Replayed    bool   // the group had finished the event, and a redrive or replay queued it again
 }
 
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
@@ -40,11 +40,11 @@ func RetriedEvent(
 	return e, err == nil, err
 }
 
-// fail records a failed delivery, which is the first element of s.pending. If the event has used up
-// its attempts, fail moves the event to the dead-letter queue.
+// fail records the failed delivery at the front of s.pending. If the event has used up its
+// attempts, fail moves it to the dead-letter queue.
 //
-// The argument `entry` is the event's retry entry. The argument `listed` is true if that entry is
-// already in the retry list, and false if it is new.
+// `entry` is the event's retry entry. `listed` is true if the entry is already in the retry list,
+// and false if it is new.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.pending[0].failure
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
@@ -153,7 +153,8 @@ func ReadRetry(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Po
 	return newPartition(p).readRetry(r, g, pos)
 }
 
-// ScanRetries calls fn with a group's retry list, in order of position, until fn returns false.
+// ScanRetries passes each entry of a group's retry list to fn, in order of position, until fn
+// returns false.
 func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(Retry) bool) (err error) {
 	w, err := newPartition(p).retries(r, g)
 	if err != nil {
@@ -173,9 +174,9 @@ func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(R
 	return nil
 }
 
-// appendRetry encodes an entry of the retry list and appends it to b. It uses the newer format only
-// if e.Untaken is non-zero. Older nodes never see that format, because e.Untaken stays 0 until the
-// range's feature level allows it.
+// appendRetry appends the encoding of the retry entry e to b. There are two formats, and only the
+// newer one can store e.Untaken. It is used only if that field is non-zero. Older nodes never see
+// it, because the field stays 0 until the range's feature level supports it.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
 	if e.Untaken > 0 {

@@ -14,8 +14,8 @@ type Settle struct {
 	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
 	// below timeline.Level. The field is not encoded in the command.
 	Old bool
-	// Marked is set if transactions may hold locks in the range, so that the command must check for
-	// locks. The field is not encoded in the command.
+	// Marked is true if the command must check for locks, because transactions may hold some in the
+	// range. The field is not part of the encoded command.
 	Marked bool
 }
 
@@ -31,8 +31,8 @@ type SettleBatch struct {
 	Failures []Failure
 }
 
-// Len returns the number of outcomes of the batch: one for each ack, followed by one for each
-// failure.
+// Len returns the total number of acks and failures in the batch. Each of them gets one outcome,
+// and the outcomes of the acks come first.
 func (b *SettleBatch) Len() int { return len(b.Acks) + len(b.Failures) }
 
 // attempt returns the attempt number of the i-th ack, or 0 if the batch has no attempt numbers.
@@ -79,7 +79,7 @@ const MaxFailureError = 1024
 // them.
 type FailureKind uint8
 
-// Kinds of failure.
+// These are the reasons why a delivery can fail.
 const (
 	FailureNack    FailureKind = 1 // the application cannot process the event now
 	FailureGiveUp  FailureKind = 2 // the application asks to dead-letter the event
@@ -99,26 +99,26 @@ const (
 // Outcome is the result of an ack or a failure. The values are stored on disk; never renumber them.
 type Outcome uint8
 
-// Outcomes.
+// These are the possible outcomes of an ack or a failure.
 const (
 	Done     Outcome = 1 // this command acked the event
-	Already  Outcome = 2 // the event was already settled, or the failure already recorded
+	Already  Outcome = 2 // the group had already finished the event, or had recorded this failure
 	NotFound Outcome = 3 // the event does not exist or is not due, or the group does not exist
 	Full     Outcome = 4 // no room for another out-of-order ack or retry entry; nothing was changed
-	// Expired means that the ack or failure is for a stale delivery. Either the group's generation
-	// has changed since the delivery, or the group is in ordered mode and the event has been
-	// redelivered.
+	// Expired means that the ack or failure refers to an outdated delivery. A delivery is outdated
+	// once the group's generation has changed. In ordered mode, it is also outdated once the event
+	// has been delivered again.
 	Expired  Outcome = 5
 	Retrying Outcome = 6 // the event is in the retry list
 	Dead     Outcome = 7 // the event is in the dead-letter queue
 	Locked   Outcome = 8 // a transaction has locked the event; nothing was changed
 )
 
-// ApplySettle applies acks and failed deliveries, and returns an outcome for each, in the order of
-// the batches. The command is never rejected as a whole, and every error is fatal.
+// ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of
+// the batches. It never rejects the command as a whole, so every error is fatal.
 //
-// The parameter clock is the range's replicated current time, after this command has advanced it.
-// Only events that are due by that time can be acked or failed. Retry delays start at that time.
+// `clock` is the range's replicated current time, which this command has already advanced. Acks and
+// failures apply only to events that are due by that time. Retry delays start at that time.
 func ApplySettle(v storage.View, clock base.Timestamp, s *Settle) ([]Outcome, error) {
 	n := 0
 	for i := range s.Batches {
@@ -210,9 +210,9 @@ type settler struct {
 	marks        *positions // the group's stored out-of-order acks; never nil
 }
 
-// enqueue adds an ack or failure to s.pending. There are two exceptions, in which it sets the
-// outcome immediately: NotFound if the event is not due yet, and Locked if a transaction has locked
-// the event.
+// enqueue adds an ack or failure to s.pending, unless its outcome is already clear. If the event is
+// not due yet, enqueue sets the outcome to NotFound. If a transaction has locked the event, it sets
+// the outcome to Locked.
 func (s *settler) enqueue(w settlement) error {
 	if w.pos.DueMS > s.clockMS {
 		*w.out = NotFound
@@ -232,9 +232,9 @@ func (s *settler) enqueue(w settlement) error {
 	return nil
 }
 
-// settleBelowCursor sorts s.pending by position, and applies the acks and failures for events at or
-// below the group's cursor. The sort is stable, so if a command has two entries for one event, the
-// first entry wins.
+// settleBelowCursor sorts s.pending by position. It then applies the acks and failures for events
+// at or below the group's cursor. If a command mentions an event twice, the first mention wins,
+// because the sort is stable.
 func (s *settler) settleBelowCursor() error {
 	inOrder := func(a, b settlement) int { return a.pos.Compare(b.pos) }
 	if !slices.IsSortedFunc(s.pending, inOrder) {
@@ -277,9 +277,9 @@ func (s *settler) walk() (err error) {
 	return s.markRest()
 }
 
-// advance moves the group's cursor over settled (finished) events, up to the first unsettled event.
-// It deletes the stored out-of-order acks that the cursor passes. It also applies this command's
-// acks and failures when the cursor reaches their events, so those acks never have to be stored.
+// advance moves the group's cursor up to the first event that the group has not finished. It
+// deletes the stored out-of-order acks that the cursor passes. On the way, it applies this
+// command's acks and failures, so that those acks never have to be stored.
 func (s *settler) advance() error {
 	for cancelled := 0; s.events.ok && cancelled < maxSkipped; s.events.next() {
 		pos := s.events.at
@@ -303,8 +303,8 @@ func (s *settler) advance() error {
 	return s.events.err
 }
 
-// unmark deletes the ack markers (stored out-of-order acks) up to and including pos. It reports
-// whether the event at pos had a marker, in which case the cursor can pass that event.
+// unmark deletes the stored out-of-order acks up to and including pos. It reports whether one of
+// them was for the event at pos. If so, the cursor can move past that event.
 func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	for ; s.marks.ok && s.marks.at.Compare(pos) <= 0; s.marks.next() {
 		if s.g.Acked == 0 {
@@ -321,9 +321,9 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 	return found, s.marks.err
 }
 
-// markRest applies the acks and failures of the events that the cursor could not advance to, in
-// position order. For each event that becomes settled, it stores an out-of-order ack. A group can
-// have at most Policy.Window such acks.
+// markRest applies the acks and failures for events that the group's cursor could not reach, in
+// position order. If the group is finished with such an event, markRest stores an out-of-order ack
+// for it. A group can have at most Policy.Window out-of-order acks.
 func (s *settler) markRest() error {
 	for len(s.pending) > 0 {
 		pos := s.pending[0].pos
@@ -364,9 +364,9 @@ func (s *settler) finishFirst(o Outcome) {
 	s.pending = s.pending[1:]
 }
 
-// settleAt applies the acks and failures of the event at pos, which must be at the front of
-// s.pending. It reports whether the event is now settled, meaning that the group is finished with
-// it and the cursor can pass it. The second argument is true if the event was already settled
+// settleAt applies the acks and failures for the event at pos. They must be at the front of
+// s.pending. It reports whether the event is now settled, which means that the group is finished
+// with it and the cursor can pass it. The argument `settled` is true if the event was settled
 // before the call.
 func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	for len(s.pending) > 0 && s.pending[0].pos == pos {
@@ -392,9 +392,8 @@ func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 	return settled, nil
 }
 
-// settlePassed applies the first ack or failure in s.pending. Call it only for an event that no
-// longer blocks the group's cursor, which means that the event is already settled or is in the
-// retry list.
+// settlePassed applies the first ack or failure in s.pending. Call it only if the event no longer
+// blocks the group's cursor. Such an event is either finished or in the retry list.
 func (s *settler) settlePassed() error {
 	w := s.pending[0]
 	if s.g.Retrying == 0 {
@@ -423,27 +422,28 @@ func (s *settler) settlePassed() error {
 	return nil
 }
 
-// finishMissing sets the outcome NotFound for the pending acks and failures whose positions are
-// before pos. The scan of the events has passed those positions without finding an event there.
+// finishMissing sets the outcome to NotFound for all pending acks and failures before pos. Their
+// events do not exist: the scan has passed their positions without finding them.
 func (s *settler) finishMissing(pos base.Position) {
 	for len(s.pending) > 0 && s.pending[0].pos.Compare(pos) < 0 {
 		s.finishFirst(NotFound)
 	}
 }
 
-// marked reports whether an out-of-order ack was stored for pos when the command started.
+// marked reports whether the event at pos had already been acked out of order before this command.
 func (s *settler) marked(pos base.Position) (bool, error) {
 	s.marks.seek(pos)
 	return s.marks.ok && s.marks.at == pos, s.marks.err
 }
 
-// maxSkipped limits how many cancelled events a cursor passes in one command. Acked events need no
-// such limit, because their number is bounded by the size of the command plus Policy.Window.
+// maxSkipped is the maximum number of cancelled events that one command moves a cursor past. Acked
+// events need no such limit, because the size of the command and Policy.Window already limit their
+// number.
 const maxSkipped = 10_000
 
-// withdrawn reports whether the iterator's current event was cancelled, or its guard (its condition
-// on keys) was false. Such an event is not delivered, and group cursors advance past it without an
-// ack.
+// withdrawn reports whether the iterator's current event must be skipped, because it was cancelled
+// or its guard was false. A guard is an event's condition on keys. Groups do not receive such an
+// event, and their cursors move past it without an ack.
 func (w *positions) withdrawn() (bool, error) {
 	value, err := w.value()
 	if err != nil {

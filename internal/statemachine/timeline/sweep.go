@@ -14,7 +14,7 @@ import (
 type Sweep struct {
 	Partitions []base.PartitionID
 	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
-	// lower than this package's constant Level. The field is not encoded in the command.
+	// below timeline.Level. The field is not part of the encoded command.
 	Old bool
 }
 
@@ -23,22 +23,23 @@ type Swept struct {
 	Partition   base.PartitionID
 	Freed       Sum    // totals of the events that retention deleted
 	DeadLetters uint64 // number of expired dead letters that were deleted
-	// events deleted while a group still needed them (see RetentionHard); counted once per group
+	// Dropped counts the events that were deleted although a group still needed them (see
+	// RetentionHard). An event counts once for each such group.
 	Dropped   uint64
-	Overtaken []base.GroupID // groups that lost events that they still needed, because of RetentionHard
+	Overtaken []base.GroupID // groups that had not finished some events that RetentionHard deleted
 	Floor     base.Position  // retention has deleted all events up to here
 	More      bool           // the Sweep used up its read budget, so another Sweep may find more work
 }
 
-// The read budget of one Sweep, in records and in bytes.
+// These constants limit how many records and bytes one Sweep command reads.
 const (
 	maxSweepEvents = 10_000
 	maxSweepBytes  = 8 << 20
 )
 
-// ApplySweep applies the cleanup command s, and returns one result for each partition. The argument
-// clock is the range's replicated time, after this command has advanced it. The caller must treat
-// every error as fatal.
+// ApplySweep applies the cleanup command s, and returns one result for each partition. `clock` is
+// the range's replicated current time, which this command has already advanced. The caller must
+// treat every error as fatal.
 func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, s *Sweep) ([]Swept, error) {
 	a := sweeper{
 		editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, events: maxSweepEvents, bytes: maxSweepBytes,
@@ -135,9 +136,9 @@ func (s *sweeper) expireDeadLetters(g *Group) error {
 	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
 }
 
-// skipWithdrawn advances a consumer group's cursor past cancelled events. The cursor can still be
-// in front of such events because the command that last moved it stopped early, for example after
-// skipping maxSkipped events.
+// skipWithdrawn advances a consumer group's cursor past cancelled events. This is needed if an
+// earlier command stopped moving the cursor early, for example because it had already skipped
+// maxSkipped events.
 func (s *sweeper) skipWithdrawn(g *Group) error {
 	if s.old || s.budgetSpent() {
 		return nil
@@ -153,8 +154,8 @@ func (s *sweeper) skipWithdrawn(g *Group) error {
 
 const (
 	minuteMS = 60_000
-	// keptMinutes is how long a request's deduplication record is kept. It is longer than the time
-	// for which a request may be retried (K10).
+	// keptMinutes is how long a request's deduplication record is kept. It is longer than the
+	// period in which a client is allowed to retry the request (K10).
 	keptMinutes = 6
 )
 
@@ -177,8 +178,8 @@ func (e *editor) expireDedupRecords() error {
 	return e.dropBuckets(int64(last)*minuteMS, int64(minute)*minuteMS)
 }
 
-// oldRequests returns the time at which the oldest request deduplication records expire, in Unix
-// milliseconds. It returns 0 if there are no such records.
+// oldRequests returns when the partition's oldest deduplication records for requests will expire,
+// in Unix milliseconds. It returns 0 if there are no such records.
 func (p *partition) oldRequests(r storage.Reader) (atMS int64, err error) {
 	suffix, err := firstUnder(r, p.prefix(keys.FamilyRequest))
 	if suffix == nil || err != nil {

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// recordKey returns the storage key of an attempt's transaction record. It is derived from the
-// anchor, the lowest key that the attempt writes in the range. After a split, the record therefore
-// stays in the same range as the anchor.
+// recordKey returns the storage key for the transaction record of a commit attempt. The key is
+// derived from `anchor`, which is the lowest key that the attempt writes in the range. If the range
+// splits, the record therefore stays in the same range as the anchor.
 func recordKey(anchor []byte, of base.Attempt) []byte {
 	return codec.AppendAttempt(keys.AppendPrefix(nil, keys.FamilyTxn, anchor), of)
 }
@@ -67,7 +67,8 @@ func ReadParts(r *codec.Reader) []Part {
 }
 
 // read returns the transaction record of a commit attempt, or a zero Record if there is none. The
-// record is stored under the anchor, the lowest key that the attempt writes in the range.
+// record is stored under the key `anchor`, which is the lowest key that the attempt writes in this
+// range.
 func read(r storage.Reader, anchor []byte, of base.Attempt) (Record, error) {
 	value, ok, err := r.Get(recordKey(anchor, of))
 	if err != nil || !ok {

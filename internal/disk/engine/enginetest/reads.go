@@ -35,8 +35,8 @@ var testKeys = func() [][]byte {
 
 var genKey = rapid.SampledFrom(testKeys)
 
-// genSpan generates iterator bounds. They are either two of the test keys, or the engine keys that
-// enclose a span of user keys in one key family.
+// genSpan generates the bounds for an iterator. The bounds are either two of the test keys, or a
+// span of user keys that is encoded for one key family.
 func genSpan(t *rapid.T) (lower, upper []byte) {
 	if rapid.Bool().Draw(t, "family span") {
 		s := base.Span{Start: keys.User(2, []byte("a")), End: keys.User(2, []byte("b"))}

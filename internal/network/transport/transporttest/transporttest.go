@@ -78,8 +78,8 @@ func call(id uint64, body string) wire.Message {
 	return wire.Message{Call: &wire.Call{ID: id, Method: wire.MethodPropose, Body: []byte(body)}}
 }
 
-// Messages of a class arrive once and in order. If Send returns false, none of its messages
-// arrives.
+// testOrder checks that the messages of one class arrive exactly once and in order. It also checks
+// that no message of a Send arrives if that Send returned false.
 func testOrder(t *testing.T, n Net) {
 	in := make(inbox, 1<<16)
 	a := n.Start(1, make(inbox))
@@ -108,8 +108,8 @@ func testOrder(t *testing.T, n Net) {
 	}
 }
 
-// A message of nearly the maximum size arrives, and Send rejects a message that exceeds the
-// maximum.
+// testSizes checks that a message just below the maximum size arrives, and that Send rejects a
+// message above the maximum.
 func testSizes(t *testing.T, n Net) {
 	in := make(inbox, 10)
 	a := n.Start(1, make(inbox))
@@ -139,8 +139,8 @@ func testInvalidSends(t *testing.T, n Net) {
 	}
 }
 
-// A full queue rejects all messages of a Send. An empty queue accepts any number of messages. Each
-// class has its own queue.
+// testBounds checks the limits of the send queues. A full queue rejects all messages of a Send, and
+// an empty queue accepts any number of messages. Each message class has its own queue.
 func testBounds(t *testing.T, n Net) {
 	in := make(inbox, 100)
 	a := n.Start(1, make(inbox))
@@ -172,7 +172,7 @@ func testBounds(t *testing.T, n Net) {
 	}
 }
 
-// The receiver may modify a message without affecting the sender's copy.
+// testMemory checks that a receiver can modify a message without affecting the sender's copy.
 func testMemory(t *testing.T, n Net) {
 	in := make(inbox, 10)
 	a := n.Start(1, make(inbox))
