@@ -21,9 +21,9 @@ func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
 }
 
-// Join makes the client's current node join an existing cluster. That node must not belong to a
-// cluster yet. The argument peers lists the peer addresses of nodes in that
-// cluster. The node joins through the first peer that responds.
+// Join makes the node at the client's current endpoint join an existing cluster. That node must not
+// belong to a cluster yet. The argument `peers` lists peer addresses of cluster members. The node
+// joins through the first member that responds.
 func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResponse, error) {
 	response := new(almanacv1.JoinResponse)
 	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Join_FullMethodName,
@@ -118,7 +118,8 @@ type Route struct {
 	LeaderAddress string // client address of the range's leader; empty if there is none
 }
 
-// first returns the start of the range as a sort key for the ranges of one keyspace or topic.
+// first returns the range's start, in a form that sorts correctly among the ranges of one keyspace
+// or topic.
 func (r *Route) first() string {
 	if r.GetTopic() != "" {
 		return fmt.Sprintf("%10s", r.GetStart()) // pad the partition number, so that string order matches numeric order
@@ -126,8 +127,8 @@ func (r *Route) first() string {
 	return string(r.GetStart())
 }
 
-// Routes returns the routes of a keyspace's ranges, in key order. An empty name means all ranges,
-// including those of topics.
+// Routes returns the routes of a keyspace's ranges, in key order. If the keyspace name is empty, it
+// returns the routes of all ranges, including those of topics.
 func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, err error) {
 	ctx, cancel := k.c.withTimeout(ctx)
 	defer cancel()
@@ -221,7 +222,7 @@ func (k *Cluster) TransferLeader(ctx context.Context, rangeID, node uint64) erro
 }
 
 // Operators returns the running operators. An operator is a background task that changes the
-// replicas of a range. If the argument all is true, the result also includes queued operators.
+// replicas of a range. If `all` is true, the result also includes queued operators.
 func (k *Cluster) Operators(ctx context.Context, all bool) ([]*almanacv1.Operator, error) {
 	response := new(almanacv1.OperatorsResponse)
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Operators_FullMethodName,
@@ -255,8 +256,8 @@ func (k *Cluster) Chains(
 	}
 }
 
-// ChangeChain changes the members of a chain or their order, and returns the resulting chain. If
-// change.DryRun is set, it changes nothing, and reports the data that the change would lose.
+// ChangeChain changes a chain's members or their order, and returns the resulting chain. If
+// change.DryRun is set, it only reports which data would be lost.
 func (k *Cluster) ChangeChain(
 	ctx context.Context, change *almanacv1.ChangeChainRequest,
 ) (*almanacv1.ChangeChainResponse, error) {

@@ -58,7 +58,7 @@ type RangeOptions struct {
 type RangeResult struct {
 	KVs      []KeyValue // in key order
 	Count    int64      // number of keys in the span, ignoring the limit
-	More     bool       // the limit left out some keys
+	More     bool       // the span has more keys than the limit allowed to be returned
 	Revision uint64     // the revision of the state that was read
 }
 
@@ -150,9 +150,9 @@ func (kv *KV) PutIfAbsent(ctx context.Context, key, value []byte) (revision uint
 	return kv.put(ctx, key, value, true, 0)
 }
 
-// CompareAndPut is a compare-and-swap: it writes a key only if the key's ModRevision equals the
-// argument last. If last is 0, the key must not exist. If the condition does not hold, the call
-// fails with ReasonCompareFailed.
+// CompareAndPut is a compare-and-swap: it writes a key only if the key's ModRevision equals `last`.
+// If `last` is 0, the key must not exist. If the condition is false, the call fails with
+// ReasonCompareFailed.
 func (kv *KV) CompareAndPut(ctx context.Context, key, value []byte, last uint64) (revision uint64, err error) {
 	return kv.put(ctx, key, value, last == 0, last)
 }
@@ -185,11 +185,11 @@ func (kv *KV) Delete(ctx context.Context, span Span) (DeleteResult, error) {
 
 // roundTrip makes a KV call on the shared stream, with retries. The error is nil or an *Error.
 //
-// For a write, id points to the request ID inside call, and roundTrip fills it in. For a read, id
-// is nil.
+// For a write, `id` points to the request ID field of `call`, and roundTrip fills in that field.
+// For a read, `id` is nil.
 //
-// The argument `key` selects the range, and the argument `to` selects a replica of that range. If
-// the client does not know that replica's node, it uses another node.
+// The call is routed to the range that holds `key`, and `to` selects one of its replicas. If the
+// client does not know which node has that replica, it uses another node.
 func (kv *KV) roundTrip(
 	ctx context.Context, id *almanacv1.RequestId, to ReadSource, key []byte, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, error) {
@@ -210,12 +210,12 @@ func (kv *KV) roundTrip(
 				return reply, nil
 			}
 		}
-		// Connecting and retrying need a context that carries the deadline. Creating the context
-		// this late saves its cost for calls that succeed immediately.
+		// Connecting and retrying need a context that carries the deadline. The context is created
+		// only here, so that calls which succeed immediately do not pay for it.
 		if !bounded && !deadline.IsZero() {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, deadline)
-			defer cancel() // deferred at most once, because bounded is set below
+			defer cancel() // runs at most once despite the loop, because the next line sets `bounded`
 			bounded = true
 		}
 		if m == nil {

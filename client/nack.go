@@ -47,7 +47,7 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 }
 
 // addNack adds an event to a queued nack that has the same options. If there is none, it queues a
-// new nack. s.mu is held.
+// new nack. The caller must hold s.mu.
 func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
 	i := slices.IndexFunc(s.nacks, func(b ackBatch) bool {
 		return b.ackKey == id.ackKey && *b.nack == *o && len(b.positions) < maxAckPositions
@@ -60,7 +60,7 @@ func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
 	b.positions, b.attempts = append(b.positions, id.position), append(b.attempts, attempt)
 }
 
-// outgoingNacks returns the nacks to send now. s.mu is held.
+// outgoingNacks returns the nacks to send now. The caller must hold s.mu.
 func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
 	if s.ackPause && !s.closing {
 		return nil
@@ -86,8 +86,8 @@ func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
 	return nacks
 }
 
-// protoAttempts returns the attempt numbers in their wire form, which is a single value if all are
-// equal.
+// protoAttempts converts delivery attempt numbers to their wire form. If all numbers are equal, the
+// wire form holds the number only once.
 func protoAttempts(from []uint32) []uint32 {
 	for _, n := range from {
 		if n != from[0] {
@@ -123,7 +123,8 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 	now := time.Now()
 	for _, e := range events {
 		id := e.id()
-		// the deadline starts only when the application takes the event
+		// An ack deadline can be extended only once it is running. It starts when the application
+		// receives the event.
 		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() {
 			d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
 			s.extended = append(s.extended, extension{id, by})
@@ -141,9 +142,9 @@ func (s *Subscription) AckDeadline() time.Duration {
 	return s.inbox.timeout
 }
 
-// repeatExtension resends an event's deadline extension after the event was delivered again, for
-// example after a reconnect. Otherwise the server would apply the group's default ack deadline to
-// the new delivery. s.mu is held.
+// repeatExtension resends an ack deadline extension when its event is redelivered, for example
+// after a reconnect. Otherwise the server would use the group's default ack deadline for the new
+// delivery. The caller must hold s.mu.
 func (s *Subscription) repeatExtension(id eventID, now time.Time) {
 	d := s.inbox.held[id]
 	if d == nil || d.extendedBy == 0 {
@@ -161,7 +162,7 @@ type extension struct {
 	by time.Duration
 }
 
-// outgoingExtensions returns the new deadlines to send now. s.mu is held.
+// outgoingExtensions returns the ack deadline extensions to send now. The caller must hold s.mu.
 func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequest) {
 	var last *almanacv1.SubscribeExtend
 	for _, e := range s.extended {

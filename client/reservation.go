@@ -54,8 +54,8 @@ func (t *transaction) reserve(ctx context.Context, spans []*almanacv1.RangeReque
 	return err
 }
 
-// releaseReservation unblocks the other writers. It is best effort: if the request is lost, the
-// reservation expires after a few seconds.
+// releaseReservation releases the transaction's reserved keys, so that other writers can proceed.
+// It is best effort: if the request is lost, the reservation expires after a few seconds.
 func (t *transaction) releaseReservation() {
 	if len(t.reserved) == 0 {
 		return
@@ -67,10 +67,11 @@ func (t *transaction) releaseReservation() {
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 }
 
-// touched returns the transaction's read set and write set as spans, for the next attempt to
-// reserve. If wide is set, it also includes the full span of each scan that stopped early.
-// Reserving those spans blocks more writers, but helps if the next attempt scans further, for
-// example to the new head of a queue.
+// touched returns the spans that the transaction has read or written, so that the next attempt can
+// reserve them.
+//
+// If `wide` is set, a scan that stopped early contributes its full span. This blocks more writers,
+// but helps if the next attempt scans further, for example to the new head of a queue.
 func (t *transaction) touched(wide bool) []*almanacv1.RangeRequest {
 	all := t.reads
 	if wide {

@@ -13,19 +13,20 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// retryClass determines after which errors the client may retry a call.
+// retryClass classifies calls by when it is safe to retry them.
 type retryClass uint8
 
 const (
-	// idempotent calls are reads, and writes that have a request ID (see request.go).
+	// An idempotent call is a read, or a write that has a request ID (see request.go).
 	idempotent retryClass = iota
-	// unhedged calls are reads that are too expensive to hedge. They may be retried, but two
-	// attempts are never in flight at once.
+	// An unhedged call is a read that is too expensive to send to two servers at once. It can be
+	// retried after a failure.
 	unhedged
-	// rerunnable calls are writes without a request ID that are safe to execute twice in sequence.
+	// A rerunnable call is a write that has no request ID, but can safely be executed twice in a
+	// row.
 	rerunnable
-	// nonIdempotent calls are writes without a request ID that must not be executed twice. The
-	// client retries them only if it is certain that the failed attempt had no effect.
+	// A nonIdempotent call is a write that has no request ID and must not be executed twice. The
+	// client retries it only if the failed attempt certainly had no effect.
 	nonIdempotent
 )
 
@@ -73,8 +74,8 @@ type attempts struct {
 	unreachableSince time.Time  // when all servers became unreachable; zero while any server is reachable
 	notified         bool       // Options.Trying has been called for this outage
 	singleServer     bool       // never connect to another server
-	// reserves is set if the call is a key reservation. A reservation has a request ID, but writes
-	// nothing.
+	// reserves is set if the call reserves keys for a transaction. Such a call has a request ID,
+	// but writes nothing.
 	reserves bool
 }
 
@@ -83,10 +84,9 @@ func (a *attempts) writes() bool {
 	return a.id != nil && !a.reserves || a.kind == rerunnable || a.kind == nonIdempotent
 }
 
-// expired returns an error if a call's context has ended or its deadline has passed, and nil
-// otherwise. The argument `left` is the time that remains until the deadline, as computed by the
-// function remaining. Checking only ctx is not enough, because a context's timer fires slightly
-// after the deadline.
+// expired returns an error if a call's context has ended or its deadline has passed. The argument
+// `left` is the time until the deadline, as returned by remaining(). Checking only ctx is not
+// enough, because a context's timer fires slightly after the deadline.
 func expired(ctx context.Context, left time.Duration) *Error {
 	err := ctx.Err()
 	if err == nil && left == overdue {
@@ -96,8 +96,8 @@ func expired(ctx context.Context, left time.Duration) *Error {
 		return nil
 	}
 	e := fromContext(err)
-	// Clear the cause. Otherwise backOff would conclude from the deadline error that the server is
-	// hung, although the request was never sent.
+	// Clear the cause, because the request was never sent. If the cause were a deadline error,
+	// backOff would wrongly conclude that the server is hung.
 	e.notSent, e.ended, e.cause = true, err, nil
 	return e
 }
@@ -109,9 +109,9 @@ func neverStarted(err error) bool {
 	return errors.As(err, &e) && e != nil && e.notSent && e.ended != nil && e.before == nil && e.cause == nil
 }
 
-// resume runs the retry loop of a resumable call, in which each attempt continues where the
-// previous attempt failed. The attempt function returns true if it made progress. Progress resets
-// the backoff and the retry time limit.
+// resume runs the retry loop of a resumable call. Each attempt continues from the point where the
+// previous one failed. The callback `attempt` returns true if it made progress, which resets the
+// backoff and the retry time limit.
 func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server) (further bool, e *Error)) *Error {
 	a := attempts{c: c, kind: k}
 	for {
@@ -122,7 +122,7 @@ func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server)
 				return nil
 			}
 			if further {
-				a.n = 0 // treat this failure as the first one
+				a.n = 0 // reset the attempt counter, so that the backoff starts over
 			}
 		}
 		if e = a.handleFailure(ctx, s, e); e != nil {
@@ -132,7 +132,7 @@ func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server)
 }
 
 // streamed makes one attempt of a server-streaming call. It passes each message to the callback
-// take, until the callback returns false. The boolean result reports whether any message arrived.
+// `take`, until the callback returns false. The boolean result reports whether any message arrived.
 func streamed[Request, Response any](
 	ctx context.Context, call func(
 		context.Context, *Request, ...grpc.CallOption,
@@ -166,9 +166,9 @@ func streamed[Request, Response any](
 }
 
 // resumeWithProgress is like Client.resume, but for a write that reports progress. Each attempt
-// receives a function `report`, and calls it with the number of events that the attempt has changed
-// so far. resumeWithProgress adds the counts of earlier attempts, and passes the total to the
-// function `progress`.
+// calls its `report` callback with the number of events that it has changed so far.
+// resumeWithProgress adds the counts of earlier attempts, and passes the total to the `progress`
+// callback.
 func (c *Client) resumeWithProgress(
 	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
 ) error {
@@ -208,9 +208,11 @@ func (a *attempts) server() *server {
 	return a.c.current()
 }
 
-// handleFailure decides whether to retry after an attempt failed with e. To retry, it waits for the
-// backoff delay and returns nil. Otherwise it returns the error for the caller, which has
-// ReasonUnknownOutcome if any attempt of a write may have taken effect.
+// handleFailure decides whether to retry after an attempt failed with e. If so, it waits for the
+// backoff delay and returns nil.
+//
+// Otherwise it returns the call's final error. That error has ReasonUnknownOutcome if any attempt
+// of a write may have taken effect.
 func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *Error {
 	if a.id != nil || a.writes() {
 		e = markAmbiguous(e)
@@ -230,14 +232,14 @@ func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *E
 // last reports whether the current attempt is the last one permitted.
 func (a *attempts) last() bool { return a.c.opts.RetryFor < 0 || a.n > 0 && time.Now().After(a.until) }
 
-// backOff decides whether to retry, chooses the server for the next attempt, and waits for the
-// backoff delay. Unlike its caller handleFailure, it ignores whether an earlier attempt may have
-// taken effect.
+// backOff decides whether to retry. If so, it chooses the server for the next attempt and waits for
+// the backoff delay. It does not consider whether an earlier attempt may have taken effect;
+// handleFailure does that.
 func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if deadline, ok := ctx.Deadline(); ok {
 		e.attributeToDeadline(a.began, deadline)
 	}
-	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may be hung, so later calls avoid it
+	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may be hung, so make later calls avoid it
 		a.c.failOver(from)
 	}
 	outlasts := outlastsServer(ctx, e)
@@ -283,8 +285,8 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 
 const remedyUnknownOutcome = "the write may or may not have taken effect: read the data before you retry"
 
-// markAmbiguous converts the error of a write to ReasonUnknownOutcome if the connection was lost
-// after the write was sent.
+// markAmbiguous handles a write whose connection was lost after the request was sent. In that case,
+// it converts the error to one with ReasonUnknownOutcome.
 func markAmbiguous(e *Error) *Error {
 	if e.notSent || !e.lost || e.Reason != ReasonUnavailable && e.Reason != ReasonInternal && e.Reason != ReasonClosed {
 		return e
@@ -297,18 +299,20 @@ func markAmbiguous(e *Error) *Error {
 	}
 }
 
-// ambiguous reports whether a write whose attempt failed with e may have taken effect, or may still
-// do so. If the client timed out or cancelled after sending the write, the write is ambiguous. If
-// the server itself reports a timeout, the write is not ambiguous, because the server has written
-// nothing. A timeout from the server has a nil cause field.
+// ambiguous reports whether a write that failed with e may have taken effect, or may still do so.
+//
+// A timeout is ambiguous only if the client gave up after sending the write. The same is true of a
+// cancellation. If the server reports the timeout, it has written nothing. A timeout from the
+// server is recognized by its nil e.cause.
 func (e *Error) ambiguous() bool {
 	stopped := (e.Reason == ReasonDeadline || e.Reason == ReasonCancelled) && e.cause != nil
 	return e.Reason == ReasonUnknownOutcome || stopped && !e.notSent
 }
 
-// final reports whether the error e proves that no earlier attempt of the same write took effect.
-// Most errors prove nothing about earlier attempts, because conditions can change between attempts.
-// For example, a token can expire, a keyspace can be deleted, or a different node can be busy.
+// final reports whether e proves that no earlier attempt of the same write took effect. Most errors
+// do not prove this, because their cause may have arisen after an earlier attempt succeeded. For
+// example, a token may have expired, a keyspace may have been deleted, or the retry may have
+// reached a busy node.
 func (e *Error) final() bool {
 	switch e.Reason {
 	case ReasonCompareFailed, ReasonConflict, ReasonItemRefused, ReasonCompacted, "future_revision":
@@ -319,9 +323,9 @@ func (e *Error) final() bool {
 	return false
 }
 
-// unknownOutcome returns the error for a write that may have taken effect. Its arguments are the
-// error of the earlier, ambiguous attempt and the error of the last attempt. If the last error is a
-// context error, errors.Is still matches it.
+// unknownOutcome returns the error for a write that may have taken effect. It combines two errors:
+// `earlier` comes from an attempt with an unknown outcome, and `last` comes from the final attempt.
+// If `last` is a context error, errors.Is still finds it in the result.
 func unknownOutcome(earlier, last *Error) *Error {
 	if last.Reason == ReasonUnknownOutcome {
 		return last

@@ -28,13 +28,13 @@ type SubscribeOptions struct {
 	Topic, Group string
 	Start        Start
 	// Mode determines whether events with the same ordering key are delivered one at a time. If
-	// Mode is set and the group exists, the group must have this mode. If Mode is not set, a new
-	// group gets the shared mode, which has no such restriction.
+	// Mode is set, an existing group must have the same mode. By default, a new group uses shared
+	// mode, which can deliver such events concurrently.
 	Mode almanacv1.GroupMode
 	// Policy is the policy to use if the group does not exist yet. If the group exists, its policy
 	// must match every field that is set here. A nil Policy matches any group.
 	Policy *almanacv1.GroupPolicy
-	// Prefetch is the maximum number of events that are delivered and not acked. 0 means 1,000.
+	// Prefetch limits how many events can be delivered but not yet acked. 0 means 1,000.
 	Prefetch int
 }
 
@@ -57,8 +57,8 @@ type Event struct {
 
 	group      string
 	groupID    uint64 // 0 if the node did not report it
-	generation uint64 // the group's generation, which increases with each reset
-	taken      uint64 // number of events that the subscription returned to the application before this one
+	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
+	taken      uint64 // how many events the application received from the subscription before this one
 }
 
 // Lateness returns the time between the event's due time and its arrival at the client. It is
@@ -70,12 +70,12 @@ func (e *Event) Lateness() time.Duration {
 // ackKey identifies the events that can be batched into one ack.
 type ackKey struct {
 	partition  uint32
-	generation uint64 // the group's generation, which increases with each reset
+	generation uint64 // the consumer group's generation, a number that increases each time the group is reset
 }
 
-// eventID identifies an event within a subscription. It includes the group's generation, which
-// increases when the group is reset. An event that is redelivered after a reset therefore has a new
-// ID, and is not dropped as a duplicate.
+// eventID identifies an event within a subscription. It includes the consumer group's generation, a
+// number that increases when the group is reset. An event that is redelivered after a reset
+// therefore has a new ID, and is not dropped as a duplicate.
 type eventID struct {
 	ackKey
 	position Position
@@ -106,17 +106,17 @@ type Subscription struct {
 	nacks     []ackBatch          // nacks that are waiting to be sent
 	groupID   uint64              // ID of the joined group; 0 if no node has reported it
 	extended  []extension         // deadline extensions that are waiting to be sent
-	inFlight  map[uint64]ackBatch // acks and nacks that were sent, by ack ID
-	busy      map[ackKey]int      // number of acks in flight for each partition and generation
+	inFlight  map[uint64]ackBatch // sent acks and nacks that await confirmation, by ack ID
+	busy      map[ackKey]int      // number of acks in flight, by partition and consumer group generation
 	lastAck   uint64
 	ackPause  bool // acks are paused for backoff after a failure
-	pauses    int  // number of consecutive backoff pauses
+	pauses    int  // number of consecutive times that the subscription has backed off
 	settled   chan struct{}
 	started   bool // the application has called Next, so the server may deliver
 	closing   bool
 	err       *Error // why the subscription ended; nil while it runs or after Close
 	streamErr *Error // the error that explains why the subscription currently has no stream
-	notice    *Error // the server's latest reason for not delivering events; cleared by the next delivery
+	notice    *Error // why the server last said it is not delivering events; cleared by the next delivery
 
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
 }
@@ -131,7 +131,7 @@ type settling struct {
 type ackBatch struct {
 	ackKey
 	positions []Position
-	attempts  []uint32 // one for each position
+	attempts  []uint32 // the delivery attempt number for each entry of positions
 	nack      *NackOptions
 }
 
@@ -207,8 +207,8 @@ func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 	}
 }
 
-// Notice returns the server's latest reason for not delivering events, such as a paused group. It
-// returns nil if there has been no notice since the last delivery.
+// Notice returns the most recent reason that the server gave for not delivering events, such as a
+// paused group. It returns nil if the server has given none since the last delivery.
 func (s *Subscription) Notice() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -235,7 +235,7 @@ func (s *Subscription) tryNext() (*Event, error) {
 }
 
 // signal wakes a caller of Next if events are queued. It also wakes the sender goroutine if there
-// are credits to return to the server. s.mu is held.
+// are flow control credits to return to the server. The caller must hold s.mu.
 func (s *Subscription) signal() {
 	if len(s.inbox.queue) > 0 {
 		select {
@@ -290,8 +290,8 @@ func (s *Subscription) Ack(events ...*Event) error {
 	return nil
 }
 
-// endedErr returns an error if the subscription is closed or has failed, so that events can no
-// longer be acked. s.mu is held.
+// endedErr returns an error if the subscription is closed or has failed. In both cases, events can
+// no longer be acked. The caller must hold s.mu.
 func (s *Subscription) endedErr() error {
 	switch {
 	case s.closing:

@@ -12,7 +12,7 @@ import (
 // Relation is the comparison operator of a Compare.
 type Relation uint8
 
-// These are the relations.
+// These are the comparison operators for a Compare.
 const (
 	Equal Relation = iota
 	Greater
@@ -24,26 +24,26 @@ const (
 // in the span.
 type Compare struct{ p *almanacv1.Compare }
 
-// CompareVersion compares the number of writes since the key was created. 0 means that the key
-// does not exist.
+// CompareVersion compares the key's Version with the given number. The Version counts the writes
+// since the key was created, and is 0 if the key does not exist.
 func CompareVersion(key []byte, r Relation, version int64) Compare {
 	return compareNumber(almanacv1.Compare_TARGET_VERSION, key, r, version)
 }
 
-// CompareCreated compares the revision in which the key was created. 0 means that the key does
-// not exist.
+// CompareCreated compares the key's CreateRevision with the given revision. A key that does not
+// exist has a CreateRevision of 0.
 func CompareCreated(key []byte, r Relation, revision uint64) Compare {
 	return compareNumber(almanacv1.Compare_TARGET_CREATE_REVISION, key, r, int64(revision))
 }
 
-// CompareModified compares the revision of the key's last write. 0 means that the key does not
-// exist.
+// CompareModified compares the key's ModRevision with the given revision. A key that does not exist
+// has a ModRevision of 0.
 func CompareModified(key []byte, r Relation, revision uint64) Compare {
 	return compareNumber(almanacv1.Compare_TARGET_MOD_REVISION, key, r, int64(revision))
 }
 
-// CompareValue compares the key's value byte by byte. It does not hold if the key does not
-// exist.
+// CompareValue compares the key's value with the given value, byte by byte. The comparison is false
+// if the key does not exist.
 func CompareValue(key []byte, r Relation, value []byte) Compare {
 	return Compare{&almanacv1.Compare{
 		Key: bytes.Clone(key), Value: bytes.Clone(value),
@@ -77,7 +77,7 @@ func (c Compare) String() string {
 	return strings.TrimRight(keys+" "+what+" "+is+" "+operand, " ")
 }
 
-// word formats a key for a transaction script of "almanac txn", and quotes the key if necessary.
+// word formats a key for use in an "almanac txn" script. It quotes the key if necessary.
 func word(key []byte) string {
 	text := string(key)
 	quoted := strconv.Quote(text)
@@ -170,15 +170,15 @@ type TxnResult struct {
 	Results   []OpResult // in the order of the operations
 }
 
-// OpResult is the result of an Op. Only the field for that kind of operation is set. For OpPut, no
-// field is set.
+// OpResult is the result of an Op. Only the field that matches the kind of operation is set. OpPut
+// sets no field.
 type OpResult struct {
 	Range   *RangeResult // the result of OpRange
 	Deleted int64        // the number of keys that OpDelete deleted
-	Txn     *TxnResult   // the result of OpTxn
+	Txn     *TxnResult   // set for a nested transaction (OpTxn)
 }
 
-// Txn runs a transaction.
+// Txn atomically evaluates the conditions of t and runs the chosen operations.
 func (kv *KV) Txn(ctx context.Context, t Txn) (*TxnResult, error) {
 	r := t.request()
 	r.Keyspace = kv.keyspace

@@ -14,16 +14,16 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// group is a consumer group.
+// group holds the state of a consumer group in the fake server.
 type group struct {
 	t    *topic
 	info *almanacv1.Group // copy-on-write, because responses share it
-	// generations holds the group's generation in each partition. A reset increases the generation,
-	// which invalidates earlier deliveries.
+	// generations holds one generation number per partition. Resetting the group increases the
+	// number, which invalidates earlier deliveries.
 	generations []uint64
 	events      map[*event]*progress
 	letters     []*almanacv1.DeadLetter // sorted by partition and number
-	numbers     []uint64                // the next dead letter number of each partition
+	numbers     []uint64                // for each partition, the number that its next dead letter will get
 	members     int
 	deleted     bool
 }
@@ -31,8 +31,8 @@ type group struct {
 // progress is the delivery state of an event in a group.
 type progress struct {
 	standing almanacv1.EventStanding // acked, retrying or dead; zero in any other state
-	holder   *session                // the member that holds the event; nil if none does
-	sinceMS  int64                   // when the event was delivered to holder
+	holder   *session                // the member to which the event is currently delivered; nil if there is none
+	sinceMS  int64                   // when the current holder received the event
 	untilMS  int64                   // the ack deadline; 0 until the application receives the event
 	attempts uint32                  // number of deliveries
 	untaken  uint32                  // deliveries that never reached the application, and so do not count as attempts
@@ -43,7 +43,8 @@ type progress struct {
 	replayed bool
 }
 
-// settled reports whether the group has acked or dead-lettered the event.
+// settled reports whether the consumer group has acked the event or moved it to the dead-letter
+// queue.
 func (p *progress) settled() bool {
 	return p.standing == almanacv1.EventStanding_EVENT_STANDING_ACKED ||
 		p.standing == almanacv1.EventStanding_EVENT_STANDING_DEAD
@@ -105,8 +106,8 @@ func (g *group) deadLetter(e *event, cause almanacv1.DeadReason) almanacv1.AckOu
 	return almanacv1.AckOutcome_ACK_OUTCOME_DEAD
 }
 
-// redeliver schedules a settled event for another delivery. It ignores an event that is cancelled
-// or not settled.
+// redeliver schedules another delivery of an event that was acked or dead-lettered. It ignores all
+// other events, and cancelled ones.
 func (g *group) redeliver(e *event) {
 	if p := g.at(e); p.settled() && !e.cancelled {
 		*p = progress{standing: almanacv1.EventStanding_EVENT_STANDING_RETRYING, replayed: true}
@@ -138,9 +139,9 @@ func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error
 	return out, nil
 }
 
-// begin moves the group's cursor in a partition to the position `behind`. The result reports how
-// many events the move skips, and how many it causes to be delivered again. In a dry run, begin
-// changes nothing.
+// begin resets the group's cursor in a partition to the position `behind`. It returns how many
+// events the group will skip, and how many it will receive again. If `dry` is true, it only
+// computes these counts.
 func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *almanacv1.GroupReset {
 	out := &almanacv1.GroupReset{Partition: partition, Cursor: behind}
 	for _, e := range g.t.due() {
@@ -165,7 +166,8 @@ func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *a
 	return out
 }
 
-// policy returns a copy of p with the change applied, or an error if the result is invalid.
+// policy merges `change` into a copy of p and returns the copy. It returns an error if the merged
+// policy is invalid.
 func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 	p = proto.CloneOf(p)
 	proto.Merge(p, change)
@@ -188,7 +190,7 @@ func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 	return p, nil
 }
 
-// newGroup creates a group.
+// newGroup creates a consumer group on topic t.
 func (s *Server) newGroup(
 	t *topic, name string, start *almanacv1.GroupStart, as *almanacv1.GroupPolicy,
 ) (*group, error) {
@@ -230,7 +232,7 @@ func (s *Server) newGroup(
 	return g, nil
 }
 
-// group returns a group. mu is held.
+// group looks up a consumer group by topic and name. The caller must hold s.mu.
 func (s *Server) group(topic, name string) (*group, error) {
 	t, err := s.topic(topic)
 	if err != nil {
@@ -342,8 +344,8 @@ func (g *group) describe(partition uint32) *almanacv1.GroupPartition {
 	case g.members == 0:
 		out.State = almanacv1.GroupState_GROUP_STATE_NO_MEMBERS
 	}
-	// passes stays true as long as every event so far is acked, dead-lettered or waiting for a
-	// retry. The cursor advances past those events.
+	// The cursor advances past events that are acked, dead-lettered or waiting for a retry. The
+	// variable `passes` becomes false at the first other event.
 	passes := true
 	for _, e := range g.t.due() {
 		if e.GetPartition() != partition {

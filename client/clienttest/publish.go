@@ -15,18 +15,18 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// event is an event of a topic.
+// event is a published event, as the fake server stores it.
 type event struct {
-	*almanacv1.Delivery                     // the fields that are specific to one delivery are unset
+	*almanacv1.Delivery                     // the event's data; fields that differ between deliveries are left unset
 	handle              *almanacv1.Position // the position at which the event was first published
-	// freeMS is when the deduplication window of the event's message ID ends. If the event is not
-	// due by then, the ID stays reserved until it is.
+	// freeMS is when the event's message ID can be used again. If the event is not due by then, the
+	// ID stays reserved until the event is due.
 	freeMS    int64
 	cancelled bool
-	gone      bool // it was cancelled or replaced before it was due
+	gone      bool // the event was cancelled or replaced before it was due
 	onlyIf    *almanacv1.Guard
-	decided   uint64 // the revision at which onlyIf was evaluated
-	skipped   bool   // onlyIf did not hold
+	decided   uint64 // the revision at which the delivery condition onlyIf was evaluated
+	skipped   bool   // the event is not delivered, because its condition onlyIf was false
 }
 
 // messageID is the deduplication key of an event: its partition and its message ID.
@@ -35,7 +35,7 @@ type messageID struct {
 	id        string
 }
 
-// inOrder compares positions.
+// inOrder compares two positions by due time, and then by sequence number.
 func inOrder(a, b *almanacv1.Position) int {
 	return cmp.Or(cmp.Compare(a.GetDueMs(), b.GetDueMs()), cmp.Compare(a.GetSequence(), b.GetSequence()))
 }
@@ -203,8 +203,9 @@ func (t *topic) byMessageID(partition uint32, id string) *event {
 	return e
 }
 
-// partitionOf returns the partition of an event or of an event reference, by hashing the ordering
-// key or the message ID. If both are empty, it uses the partition that the client chose.
+// partitionOf returns the partition of an event, or of a reference to an event. It hashes the
+// ordering key, or the message ID if there is no ordering key. If both are empty, it uses the
+// partition that the client chose.
 func (t *topic) partitionOf(e interface {
 	GetOrderingKey() []byte
 	GetMessageId() string
@@ -221,8 +222,8 @@ func (t *topic) partitionOf(e interface {
 	return chosen % t.info.GetPartitions()
 }
 
-// lastOf returns the sequence of the last event that was published with an ordering key; -1 if
-// there is none.
+// lastOf returns the sequence number of the last event that was published with the given ordering
+// key, or -1 if there is none.
 func (t *topic) lastOf(partition uint32, key []byte) int64 {
 	last := int64(-1)
 	for _, e := range t.events {
@@ -328,8 +329,8 @@ type bucket struct {
 	at   time.Time
 }
 
-// wait refills the bucket, and returns how many milliseconds the next publish must wait. rate is
-// the limit per second; 0 means no limit.
+// wait refills the token bucket, and returns how many milliseconds the next publish must wait. The
+// argument `rate` is the limit per second; 0 means no limit.
 func (b *bucket) wait(rate uint64) int64 {
 	if rate == 0 {
 		return 0

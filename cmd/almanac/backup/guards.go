@@ -18,16 +18,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An event guard (a delivery condition on keys) refers to a keyspace by ID. A restore assigns new
-// keyspace IDs, so it must translate the IDs in guards. A restored guard reads the first of these
-// that applies:
-//   1. The keyspace that is restored together with the guard's topic.
-//   2. The cluster's existing keyspace of the same name.
-//   3. A future keyspace of that name. The guard then refers to the name, and waits until that
-//      keyspace exists.
+// An event can have a guard, which is a delivery condition on keys. A guard refers to a keyspace by
+// ID. A restore assigns new keyspace IDs, so it must point each guard to a new keyspace. It chooses
+// in this order of preference:
+//   - The restored copy of the keyspace, if it is restored together with the guard's topic.
+//   - An existing keyspace of the same name.
+//   - A keyspace of that name that is created later. The guard then stores the name, and waits
+//     until the keyspace exists.
 
-// guardedKeyspace links a keyspace of the backed-up cluster to its counterpart in the cluster that
-// is being restored.
+// guardedKeyspace links a keyspace in the backup's source cluster to the corresponding keyspace in
+// the target cluster.
 type guardedKeyspace struct {
 	owner    *archive.Owner
 	omitted  bool    // the keyspace was excluded from the backup
@@ -35,8 +35,8 @@ type guardedKeyspace struct {
 	existing uint64  // ID of the keyspace with the same name in the target cluster; 0 if there is none
 }
 
-// id returns the ID by which restored event guards (delivery conditions on keys) must refer to this
-// keyspace. Call it only after the restore has created its keyspaces.
+// id returns the keyspace ID to store in the delivery conditions (guards) of restored events. Call
+// it only after the restore has created its keyspaces.
 func (k *guardedKeyspace) id() uint64 {
 	switch {
 	case k.restored != nil:
@@ -47,9 +47,9 @@ func (k *guardedKeyspace) id() uint64 {
 	return uint64(catalogue.NameRef(k.owner.Keyspace))
 }
 
-// guardedKeyspaces returns all keyspaces of the backed-up cluster, including those excluded from
-// the backup. An event guard (a delivery condition on keys) can refer to one keyspace by several
-// IDs, and the map has an entry for each of them.
+// guardedKeyspaces returns all keyspaces of the backup's source cluster, including those excluded
+// from the backup. The map's keys are the IDs that event guards (delivery conditions) use. One
+// keyspace can appear under several IDs.
 func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedKeyspace, error) {
 	list, err := w.client.Keyspaces.List(ctx)
 	if err != nil {
@@ -65,9 +65,9 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 			continue
 		}
 		omitted := n >= len(w.backup.Owners)
-		// When the backup was taken, another restore may have been filling this keyspace under a
-		// temporary name. Strip the temporary suffix, so that event guards wait for a keyspace with
-		// the final name.
+		// This keyspace may have had a temporary name, because it was being restored when the
+		// backup was taken. Strip the temporary suffix, so that event guards (delivery conditions)
+		// wait for a keyspace with the final name.
 		if omitted {
 			o.Keyspace = strings.TrimSuffix(o.Keyspace, catalogue.InterimSuffix)
 		}
@@ -86,9 +86,9 @@ func (w *restoreRun) guardedKeyspaces(ctx context.Context) (map[uint64]*guardedK
 	return byID, nil
 }
 
-// mapKeyspaces gives each restored topic the mapping from old to new keyspace IDs. The restore
-// needs this mapping to rewrite the topic's event guards (delivery conditions on keys), which refer
-// to keyspaces by ID.
+// mapKeyspaces gives each restored topic a map from old keyspace IDs to new ones. An event can have
+// a guard, which is a delivery condition on keys. Guards refer to keyspaces by ID, so the restore
+// must translate those IDs.
 func (w *restoreRun) mapKeyspaces() {
 	ids := make(map[uint64]uint64, len(w.keyspaces))
 	for old, k := range w.keyspaces {
@@ -101,8 +101,9 @@ func (w *restoreRun) mapKeyspaces() {
 	}
 }
 
-// checkGuards prints a warning if event guards (delivery conditions on keys) that are not evaluated
-// yet will read a different keyspace after the restore.
+// checkGuards examines the event guards that are not evaluated yet. A guard is an event's delivery
+// condition on keys. checkGuards prints a warning if a guard will read a different keyspace after
+// the restore.
 func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	if w.keyspaces, err = w.guardedKeyspaces(ctx); err != nil {
 		return err
@@ -134,9 +135,9 @@ func (w *restoreRun) checkGuards(ctx context.Context) (err error) {
 	return nil
 }
 
-// checkGuarded checks a keyspace that a topic's event guards (delivery conditions on keys) will
-// read when they are evaluated. It prints a warning if the guards may behave differently after the
-// restore, and returns an error if they could not work.
+// checkGuarded checks one keyspace that a topic's event guards will read. A guard is an event's
+// delivery condition on keys. checkGuarded prints a warning if the guards might behave differently
+// after the restore. It returns an error if they could not work at all.
 func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64) error {
 	switch k := w.keyspaces[id]; {
 	case k == nil && catalogue.IsNameRef(base.KeyspaceID(id)):
@@ -170,11 +171,12 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 	return nil
 }
 
-// checkFilled rejects the restore of a topic if its event guards (delivery conditions on keys)
-// would read a keyspace whose data is missing. This means that the keyspace is empty in this
-// cluster, but had keys or may have had keys at the time of the backup. A guard waits if its
-// keyspace does not exist, but not if the keyspace is empty. The guards would therefore be
-// evaluated immediately, against the wrong data.
+// checkFilled rejects the restore of a topic whose event guards would read a keyspace that has lost
+// its data. A guard is an event's delivery condition on keys. The data counts as lost if the
+// keyspace is empty now, but may have had keys when the backup was taken.
+//
+// A guard waits for a keyspace that does not exist, but it does not wait for an empty one. It would
+// be evaluated immediately, against the wrong data.
 func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedKeyspace) error {
 	name := k.owner.Keyspace
 	if !k.omitted && !slices.ContainsFunc(w.backup.RangesOf(k.owner), func(r *archive.Range) bool {
@@ -186,7 +188,7 @@ func (w *restoreRun) checkFilled(ctx context.Context, topic *target, k *guardedK
 		return err
 	}
 	for _, err := range w.client.WithKeyspace(name).Scan(ctx, client.Prefix(nil), client.ScanOptions{KeysOnly: true}) {
-		return err // the first result decides: err is nil if the keyspace is not empty
+		return err // err is nil if the scan found a key, which shows that the keyspace is not empty
 	}
 	problem := fmt.Sprintf("topic %q has event guards (delivery conditions) on keyspace %q, which is empty in this "+
 		"cluster; the guards may therefore deliver or skip the wrong events", topic.Name, name)
@@ -210,12 +212,12 @@ func (w *restoreRun) sameCluster(ctx context.Context) (bool, error) {
 	return status.GetClusterId() == w.backup.Cluster, err
 }
 
-// scanGuards finds the event guards (delivery conditions on keys) in one range of a topic that are
-// not evaluated yet. It adds the ID of each keyspace that they read to the map `used`.
+// scanGuards finds the keyspaces that the unevaluated guards in one range of a topic will read. It
+// adds their IDs to the set `used`. A guard is an event's delivery condition on keys.
 func (w *restoreRun) scanGuards(ctx context.Context, r *archive.Range, used map[uint64]bool) error {
-	// Each range has an index of its unevaluated guards, which sorts after all its other records.
-	// Read the chunks backwards. Most ranges have an empty index, and the last chunk is enough to
-	// show that.
+	// Each range has an index of the event guards (delivery conditions) that are not evaluated yet.
+	// That index sorts after the range's other records, so read the chunks backwards. The index is
+	// usually empty, and then only the last chunk has to be read.
 	indexed := false
 	for i := range slices.Backward(r.Chunks) {
 		chunk, err := w.from.Get(ctx, &r.Chunks[i])
@@ -227,7 +229,8 @@ func (w *restoreRun) scanGuards(ctx context.Context, r *archive.Range, used map[
 			return err
 		}
 		for _, record := range records {
-			family, _, suffix, _ := keys.Decode(record.Key) // Records has validated the key
+			// cannot fail, because the key was validated when the chunk was parsed
+			family, _, suffix, _ := keys.Decode(record.Key)
 			indexed = indexed || family == keys.FamilyGuard
 			if err := timeline.EditGuard(family, suffix, record.Value, func(guard []byte, decided bool) {
 				if g, err := mvcc.DecodeGuard(guard); err == nil && !decided {

@@ -14,7 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
 
-// sampleInterval is the time between two measurements in the experiment "failure".
+// sampleInterval is the time between two measurements in the "failure" benchmark.
 const sampleInterval = 250 * time.Millisecond
 
 // gapMeter counts operations, and tracks the longest interval between two of them.
@@ -61,19 +61,20 @@ func (p *gapMeter) counted(request func(int) workload.Request) func(int) workloa
 	}
 }
 
-// outage is one run of the experiment "failure", which kills members of the chain under load.
+// outage is one run of the "failure" benchmark, which kills members of a chain under load.
 type outage struct {
 	*chain
 	began         time.Time
 	reads, writes gapMeter
 	victim        uint64                          // the node that is killed
 	place         string                          // the victim's place in the chain: head, middle or tail
-	killed        bool                            // the victim has not been restarted yet
-	now           atomic.Pointer[almanacv1.Chain] // the placement service's latest view of the chain
+	killed        bool                            // the victim is down: it was killed and has not been restarted yet
+	now           atomic.Pointer[almanacv1.Chain] // the chain's most recent state, as reported by the placement service
 	points        []*point
 }
 
-// failure kills and restarts the head, a middle member and the tail, one at a time, under load.
+// failure kills and restarts three members of a chain under load, one at a time: the head, a middle
+// member and the tail.
 func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	if err := c.fill(ctx, byChain, chainKeys, size); err != nil {
 		return nil, err
@@ -85,8 +86,8 @@ func (c *chain) failure(ctx context.Context, size int) ([]*point, error) {
 	defer work.Wait()
 	defer end()
 	reads := c.load(c.flags.clients, o.reads.counted(c.keys(workload.Get, chainKeys, size, c.everywhere(byChain)...)))
-	// The writes use different keys than the reads. The keys being read then have no writes in
-	// flight, so a replica can serve them without querying the tail.
+	// Write to keys that the benchmark does not read. Reads then never meet a write in flight, so a
+	// replica can serve them without asking the chain's tail.
 	writes := c.load(c.flags.clients, o.writes.counted(c.compareAndSet(size)))
 	for _, l := range []workload.Load{reads, writes} {
 		l.Duration = 0 // run until background is cancelled
@@ -169,8 +170,8 @@ func (o *outage) role() string {
 	return "gone"
 }
 
-// sample records measurements until the function `holds` returns true. It then keeps recording for
-// the time given by --duration.
+// sample records measurements until the callback `holds` returns true. After that, it continues to
+// record for the time set by the flag --duration.
 func (o *outage) sample(ctx context.Context, holds func() bool) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()

@@ -49,7 +49,7 @@ type failure struct {
 
 func describe(cmd *cobra.Command, err error) failure {
 	var e *client.Error
-	var f *fault.Error // returned by a node that runs in this process
+	var f *fault.Error // a node that runs inside this process returns this error type
 	var unwritten outputError
 	var out failure
 	switch {
@@ -91,10 +91,11 @@ func describe(cmd *cobra.Command, err error) failure {
 	return out
 }
 
-// remedies holds the default remedy (advice to the user) for each error reason. The default is used
-// if an error has no remedy of its own. It also replaces the client library's generic remedy, which
-// does not mention command-line flags. Defaults are needed because most of these errors arise in
-// this process or in the connection, where no server can supply a remedy.
+// remedies maps error reasons to default advice for the user. Most of these errors arise in this
+// process or in the connection, so no server can supply advice for them.
+//
+// The default is used if an error has no advice of its own. It also replaces the client library's
+// generic advice, which does not mention command-line flags.
 var remedies = map[string]string{
 	string(client.ReasonUnavailable): "start a node with `almanac start`, or specify other nodes with --endpoints",
 	string(client.ReasonDeadline): "check --endpoints and that the nodes are running, or allow more time with " +

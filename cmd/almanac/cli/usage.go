@@ -20,15 +20,15 @@ type usageError struct {
 
 func (e usageError) Unwrap() error { return e.error }
 
-// Usage marks err as a usage error, which has exit code 2. hint is the remedy, such as a suggested
-// correction, and may be empty.
+// Usage marks err as a usage error, which has exit code 2. The optional `hint` tells the user how
+// to fix the error.
 func Usage(err error, hint string) error { return usageError{err, hint} }
 
 // Usagef formats a usage error that needs no separate remedy.
 func Usagef(format string, args ...any) error { return Usage(fmt.Errorf(format, args...), "") }
 
-// Positional returns the names of a command's positional arguments, taken from its usage line. It
-// also returns how many arguments are required; those come first in the list.
+// Positional returns the names of a command's positional arguments, taken from its usage line. The
+// required arguments come first, and the second result is their number.
 func Positional(cmd *cobra.Command) (names []string, required int) {
 	for _, word := range strings.Fields(cmd.Use)[1:] {
 		name, optional := strings.CutPrefix(word, "[")

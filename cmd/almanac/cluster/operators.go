@@ -173,8 +173,8 @@ its node.`,
 	return cmd
 }
 
-// parseID parses the ID of a range, a node or an operator (a background replica change). The first
-// parameter names the command-line argument in the error.
+// parseID parses the ID of a range, a node or an operator. An operator is a background task that
+// changes replicas. If parsing fails, the error refers to the command-line argument as `what`.
 func parseID(what, arg string) (uint64, error) {
 	id, err := strconv.ParseUint(arg, 10, 64)
 	if err != nil || id == 0 {

@@ -16,12 +16,13 @@ func shellCommand(command string) *exec.Cmd { return exec.Command("/bin/sh", "-c
 // command.
 func syntaxCheck(command string) *exec.Cmd { return exec.Command("/bin/sh", "-n", "-c", command) }
 
-// firstProgram matches a command that starts with a literal word and does not define a function.
+// firstProgram captures the first word of a shell command, if that word is a literal. It does not
+// match a function definition.
 var firstProgram = regexp.MustCompile(`^\s*([\w./+-]+)(?:\s*$|\s+[^\s(]|[;<>|&])`)
 
-// missingProgram returns the name of the command's first program if the shell cannot run that
-// program, and otherwise "". It skips the check if the command contains "||", because the fallback
-// may work without the first program.
+// missingProgram checks whether the shell can run the first program in a command. If not, it
+// returns the program's name, and otherwise "". It skips the check if the command contains "||",
+// because the part after "||" may still work.
 func missingProgram(command string) string {
 	m := firstProgram.FindStringSubmatch(command)
 	// Skip the check if the first word consists only of digits. Such a word is not a program but

@@ -27,7 +27,7 @@ type condition func(context.Context, *client.Tx) (holds bool, err error)
 // keys that were read. For other statements, it returns nil.
 type step struct {
 	line  int
-	event bool  // the statement publishes, cancels or moves an event
+	event bool  // the statement publishes, cancels or reschedules an event
 	wipes *wipe // set if the statement deletes keys up to the end of a keyspace
 	do    func(context.Context, *client.Tx) ([]client.KeyValue, error)
 }
@@ -75,7 +75,7 @@ type parser struct {
 	line     int
 	words    []word         // the words of the current line that are not parsed yet
 	end      int            // the column just past the end of the line
-	changed  map[string]int // keys and events that the current branch changes, with the line of each change
+	changed  map[string]int // maps each key or event that the current branch changes to the script line that does so
 }
 
 type word struct {
@@ -153,9 +153,9 @@ func firstWord(text string) (w word, n int, err error) {
 	return w, n, nil
 }
 
-// checkUnchanged rejects a second change to the same key or event within one branch, because that
-// usually indicates a typo. The argument `what` describes the key or event, and `of` names its
-// keyspace or topic.
+// checkUnchanged returns an error if one branch changes the same key or event twice, because that
+// usually indicates a typo. The argument `what` describes the key or event. The argument `of` is
+// the name of its keyspace or topic.
 func (p *parser) checkUnchanged(column int, what, of string) error {
 	if of != "" {
 		what += " of " + of
@@ -171,8 +171,8 @@ func (p *parser) checkUnchanged(column int, what, of string) error {
 	return nil
 }
 
-// checkKeyUnchanged rejects a second change of a key. It treats "default" and "" as the same
-// keyspace.
+// checkKeyUnchanged returns an error if the current branch already changes the key. It treats
+// "default" and "" as the same keyspace.
 func (p *parser) checkKeyUnchanged(column int, key string) error {
 	keyspace := p.keyspace
 	if keyspace == "default" {
@@ -181,8 +181,7 @@ func (p *parser) checkKeyUnchanged(column int, key string) error {
 	return p.checkUnchanged(column, fmt.Sprintf("key %q", key), keyspace)
 }
 
-// next consumes the next word. Its argument describes the expected word, and appears in the error
-// if the word is missing.
+// next consumes the next word. If there is none, it returns the error "<what> is missing".
 func (p *parser) next(what string) (word, error) {
 	if len(p.words) == 0 {
 		return word{}, p.errorf("%s is missing", what)

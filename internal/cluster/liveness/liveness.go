@@ -26,10 +26,11 @@ type Reporter struct {
 	Capacity func() allocator.Capacity
 	Stopping bool // the node is shutting down
 
-	describe      map[base.RangeID]bool // ranges whose descriptors the placement service has requested
-	catalogueAsOf base.Timestamp        // the timestamp as of which the last heartbeat response reflected the catalogue
-	number        uint64                // sequence number of the last heartbeat
-	sent          clock.Mono            // when Report began building the last heartbeat
+	describe map[base.RangeID]bool // ranges whose descriptors the placement service has requested
+	// the timestamp of the catalogue state on which the last heartbeat response was based
+	catalogueAsOf base.Timestamp
+	number        uint64     // sequence number of the last heartbeat
+	sent          clock.Mono // when Report began building the last heartbeat
 	// reported holds the state of each replica as last reported to the placement service. If the
 	// map is nil, the next heartbeat lists all replicas.
 	reported map[base.RangeID]reportedReplica
@@ -38,7 +39,8 @@ type Reporter struct {
 	recheck *clock.Wheel[base.RangeID]
 }
 
-// reportedReplica is the last reported state of a replica, with its timer in Reporter.recheck.
+// reportedReplica holds a replica's state as it was last reported, and the replica's timer in the
+// timer wheel Reporter.recheck.
 type reportedReplica struct {
 	allocator.Replica
 	recheck clock.Handle
@@ -48,9 +50,8 @@ type reportedReplica struct {
 // only the replicas that have changed, so idle ranges add no cost.
 func (r *Reporter) Report() *wire.Heartbeat {
 	r.number++
-	// Read the clock before examining the replicas. If the response grants a read lease, the lease
-	// counts from r.sent. The heartbeat must therefore include every change to a replica that
-	// happened before r.sent.
+	// Read the clock before examining the replicas. A read lease granted for this heartbeat starts
+	// at r.sent, so the heartbeat must report every replica change up to that time.
 	r.sent = r.Store.Clock().Mono()
 	b := &wire.Heartbeat{
 		Node:      catalogue.Node{NodeDescriptor: r.Node(), Locality: r.Locality, Level: command.Level},
@@ -171,9 +172,10 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }
 
-// excepted returns the ranges to which the read lease in a heartbeat response does not apply. Older
-// versions of the placement service do not list these ranges. To be safe with those versions,
-// excepted returns every range that the response asks the node to describe, create or remove.
+// excepted returns the ranges that are excluded from the read lease in a heartbeat response.
+//
+// Older versions of the placement service do not list these ranges. For those versions, it
+// conservatively returns every range that the response asks the node to describe, create or remove.
 func excepted(reply *wire.HeartbeatReply) []base.RangeID {
 	if reply.Level >= command.ExceptLevel {
 		return reply.Except

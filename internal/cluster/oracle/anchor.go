@@ -15,8 +15,8 @@ func millis(ms int64) time.Duration {
 	return time.Duration(max(0, min(ms, 1<<40))) * time.Millisecond
 }
 
-// msCeil rounds t up to a whole millisecond. Every timestamp in the returned millisecond is
-// therefore at or above t.
+// msCeil rounds t up to a whole millisecond, and returns it in milliseconds. No timestamp within
+// that millisecond is below t.
 func msCeil(t base.Timestamp) int64 {
 	ms := t.Millis()
 	if t.Logical() > 0 {
@@ -25,10 +25,12 @@ func msCeil(t base.Timestamp) int64 {
 	return ms
 }
 
-// slewedClock is the oracle's clock. The field `us` is the clock's reading in microseconds, and the
-// field `at` is the monotonic time of that reading. From there, the clock advances with monotonic
-// time. As in NTP, it corrects an offset by slewing: it runs slightly slower or faster until the
-// offset is gone. It never goes backward.
+// slewedClock is the timestamp oracle's clock. It stores one reading (`us`, in microseconds) and
+// the monotonic time of that reading (`at`). From that reading, it advances at the pace of the
+// monotonic clock.
+//
+// The clock never goes backward. Like NTP, it corrects an error by slewing: it runs slightly slower
+// or faster until the error is gone.
 type slewedClock struct {
 	us int64
 	at clock.Mono
@@ -56,8 +58,9 @@ func (p *slewedClock) ms(now clock.Mono) int64 {
 	return min(p.read(now)/1000, base.MaxTimestamp.Millis())
 }
 
-// advance brings the clock's reading (p.us) and its remaining offset (p.offset) up to the given
-// monotonic time. Any fraction of a microsecond carries over to the next call.
+// advance updates the clock to the given monotonic time. It changes both the reading (p.us) and the
+// error that is still to be corrected (p.offset). Any fraction of a microsecond carries over to the
+// next call.
 func (p *slewedClock) advance(now clock.Mono) {
 	advanced, corrected := p.elapsed(now)
 	p.us += advanced.Microseconds()
@@ -65,16 +68,16 @@ func (p *slewedClock) advance(now clock.Mono) {
 	p.at = now.Add(-(advanced % time.Microsecond))
 }
 
-// slewToward adjusts the rate of clock p, so that it gradually approaches the median of the voters'
-// wall clocks. The parameter `ahead` is how far p is currently ahead of that median.
+// slewToward adjusts the clock's rate, so that the clock gradually approaches the median of the
+// voters' wall clocks. The argument `ahead` is the clock's current lead over that median.
 func (p *slewedClock) slewToward(ahead time.Duration, now clock.Mono) {
 	p.advance(now)
 	p.offset = ahead
 }
 
-// raiseTo steps the clock forward to the time ms, if the clock is behind that time. It returns the
-// size of the step. It also adds the step to p.offset, so that the clock then runs slightly slower
-// until the step is undone.
+// raiseTo makes the clock jump forward to the time `ms`, unless it is already there or later. It
+// returns the size of the jump. The jump is added to p.offset, so the clock then runs slightly
+// slower until it has lost that time again.
 func (p *slewedClock) raiseTo(ms int64, now clock.Mono) time.Duration {
 	p.advance(now)
 	gain := max(0, ms*1000-p.us)
@@ -111,7 +114,7 @@ type sample struct {
 	wallMS    int64
 	at        clock.Mono
 	ahead     time.Duration // offset from the median in the last successful round; positive if ahead
-	known     bool          // whether ahead is valid
+	known     bool          // whether the field `ahead` has been set
 }
 
 func (r *round) setVoters(voters []base.NodeID) {
@@ -138,8 +141,8 @@ func (r *round) add(node base.NodeID, wallMS int64, now clock.Mono) {
 	s.wallMS = max(0, min(wallMS, base.MaxTimestamp.Millis()))
 }
 
-// fail records that a request for a voter's wall clock has failed. The parameter sentAt is when the
-// request was sent. Requests from earlier sampling rounds are ignored.
+// fail records that a request for a voter's wall clock has failed. It ignores the failure if the
+// send time, sentAt, belongs to an earlier sampling round.
 func (r *round) fail(node base.NodeID, sentAt clock.Mono) {
 	if i, ok := slices.BinarySearch(r.voters, node); ok && r.open && sentAt >= r.since {
 		r.clocks[i].failed = true
@@ -231,10 +234,11 @@ func (o *Oracle) openRound() bool {
 	return true
 }
 
-// finishRound ends the sampling round once it is complete or has timed out. The first successful
-// round of a term sets the oracle's clock to the median of the voters' clocks. Later rounds correct
-// the oracle's clock toward the median. finishRound returns the node that should take over
-// leadership, or 0.
+// finishRound ends the clock sampling round if it is complete or has timed out. It returns the node
+// that should take over leadership, or 0.
+//
+// The first successful round of a term sets the oracle's clock to the median of the voters' clocks.
+// Later rounds only adjust the clock toward the median.
 func (o *Oracle) finishRound() (transfer base.NodeID) {
 	r := &o.round
 	if !r.open || !r.complete() && o.now < r.since.Add(o.opt.Election) {
@@ -260,17 +264,17 @@ func (o *Oracle) finishRound() (transfer base.NodeID) {
 	return o.chooseTransferTarget()
 }
 
-// minStep decides how the oracle corrects its clock when network delay has left the clock behind.
-// If the lag exceeds minStep, the clock jumps forward. Otherwise it runs slightly faster.
+// minStep is the smallest lag that the oracle corrects by making its clock jump forward. It applies
+// to lag caused by network delay. To correct a smaller lag, the clock runs slightly faster.
 const minStep = 10 * time.Millisecond
 
-// correct adjusts the oracle's clock toward the median of the voters' wall clocks, which is given
-// in microseconds. If the oracle's clock is ahead, it runs slower until the median catches up. If
-// it is behind, it runs slightly faster, but never passes the median.
+// correct adjusts the oracle's clock toward `us`, the median of the voters' wall clocks in
+// microseconds. If the oracle's clock is ahead, it runs slower until the median catches up. If it
+// is behind, it runs slightly faster, but never passes the median.
 //
 // The oracle's clock jumps forward in two cases:
-//   - It is behind because it was last set from samples that the network had delayed.
-//   - StepRounds consecutive sampling rounds find it behind by more than the maximum clock offset.
+//   - It is behind because the samples that last set it were delayed by the network.
+//   - It is behind by more than the maximum clock offset for StepRounds sampling rounds in a row.
 //     These rounds run back to back, without the usual interval.
 func (o *Oracle) correct(us int64) {
 	ahead := micros(o.time.read(o.now) - us)
@@ -298,16 +302,17 @@ func (o *Oracle) correct(us int64) {
 func (o *Oracle) step(by time.Duration) {
 	o.time.slewToward(0, o.now)
 	o.time.us += by.Microseconds()
-	o.proposed = o.bound // allow proposing a new upper bound; the one in flight is now too low
+	o.proposed = o.bound // the proposed upper bound on timestamps is now too low, so allow a new proposal
 	o.counters.Steps++
 	o.counters.SteppedBy += by
 	o.emit(Event{Kind: SteppedForward, By: by})
 }
 
-// chooseTransferTarget returns the voter that should take over leadership because this node's wall
-// clock is wrong, or 0. A clock is wrong if it differs from the median by more than the maximum
-// clock offset. Among the voters with correct clocks, the function picks the voter whose clock is
-// closest to the median.
+// chooseTransferTarget checks whether this node's wall clock is wrong. If so, it returns the voter
+// that should take over leadership, and otherwise 0.
+//
+// A clock is wrong if it differs from the median by more than the maximum clock offset. Among the
+// voters with correct clocks, the one closest to the median is chosen.
 func (o *Oracle) chooseTransferTarget() base.NodeID {
 	r := &o.round
 	i, ok := slices.BinarySearch(r.voters, o.self)

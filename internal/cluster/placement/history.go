@@ -10,14 +10,15 @@ import (
 )
 
 const (
-	// gcThresholdTimeout bounds the command that raises a range's GC threshold.
+	// gcThresholdTimeout is the timeout of the command that raises a range's GC threshold.
 	gcThresholdTimeout = 3 * time.Second
-	// gcThresholdReportDelay is how long to wait after raising a range's GC threshold before
-	// raising it again. The delay gives the leader's node time to report the new threshold.
+	// gcThresholdReportDelay is the minimum time between two increases of a range's GC threshold.
+	// It gives the range leader's node time to report the new threshold.
 	gcThresholdReportDelay = time.Second
 )
 
-// histories asks range leaders to raise their GC thresholds as far as the keyspace policies allow.
+// histories enforces the keyspaces' MVCC history policies. It asks range leaders to raise their GC
+// thresholds as far as those policies allow.
 type histories struct {
 	*term
 	raising map[base.RangeID]bool
@@ -39,8 +40,8 @@ func (t *histories) raise(pass *allocator.Pass) {
 	if t.writing || len(pass.Aged(t.opts.Store.Clock().WallMS())) == 0 {
 		return
 	}
-	// Getting the timestamp oracle's time may need a remote request. To avoid needless requests,
-	// the first call of pass.Aged used the local clock instead.
+	// The first call of pass.Aged, above, was only a cheap check against the local clock. Repeat it
+	// with the timestamp oracle's time, which may cost a remote request.
 	nowMS := t.opts.Store.Timestamps().OracleTime()
 	for _, d := range pass.Aged(nowMS) {
 		if t.raising[d.Range] {

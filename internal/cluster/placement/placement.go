@@ -33,7 +33,7 @@ type Options struct {
 	// Bootstrap describes how the cluster was formed. The first leader of the system range writes
 	// it to the catalogue.
 	Bootstrap *catalogue.Bootstrap
-	// Closed creates the cluster with access control already enabled.
+	// Closed, if set, makes a new cluster start with access control enabled.
 	Closed bool
 	// DeadAfter is how long a node may go without a heartbeat before it counts as dead. The default
 	// is 3 s.
@@ -46,19 +46,19 @@ type Options struct {
 	SplitBytes uint64
 }
 
-// Placement serves heartbeats and requests to change the catalogue while this node leads the system
-// range. All fields except the mailbox are owned by the event loop.
+// Placement is the placement service. While this node leads the system range, it handles heartbeats
+// and catalogue changes. Only the event loop may access its fields, except for the mailbox.
 type Placement struct {
 	opts   Options
 	box    mailbox
-	now    clock.Mono // the time of the current iteration
+	now    clock.Mono // the time at which the event loop began its current iteration
 	timers *clock.Wheel[func()]
-	term   *term // nil while this node is not known to lead the system range
+	term   *term // nil unless this node knows that it leads the system range
 }
 
 const (
-	// tickInterval is how often the placement service checks whether the system range has entered a
-	// new Raft term, and whether queued requests have expired.
+	// tickInterval is how often the placement service runs its periodic checks. It checks for a new
+	// Raft term in the system range, and for queued requests that have expired.
 	tickInterval = 50 * time.Millisecond
 	// resolution is the granularity of placement's timers.
 	resolution = 5 * time.Millisecond
@@ -83,11 +83,11 @@ func New(o Options) *Placement {
 // Start runs the event loop on a new goroutine until Close is called.
 func (p *Placement) Start() { go p.box.run(p.opts.Store.Clock(), p.Iterate) }
 
-// Close stops the event loop after the current iteration. Queued requests get no response, so stop
-// the servers that deliver them first.
+// Close stops the event loop after it finishes its current iteration. Requests that are still
+// queued get no response, so stop the RPC servers before calling Close.
 func (p *Placement) Close() { p.box.close() }
 
-// Pending reports whether work is queued for the next iteration. Simulators use it.
+// Pending reports whether work is queued for the event loop. Simulators use it.
 func (p *Placement) Pending() bool { return p.box.pending() }
 
 // Iterate runs one iteration of the event loop: it handles the mailbox and the timers that are due.
@@ -113,9 +113,11 @@ func (p *Placement) tick() {
 	p.after(tickInterval, p.tick)
 }
 
-// lead returns the service's state for the current Raft term of the system range. It returns an
-// error unless this node leads that range and has read the catalogue. When a new term begins, lead
-// discards the old state, because the node reports in it may be outdated (R1).
+// lead returns the placement service's state for the system range's current Raft term. It fails
+// unless this node leads the system range and has read the catalogue.
+//
+// Each new term starts with fresh state, because what the nodes reported in an earlier term may be
+// outdated (R1).
 func (p *Placement) lead() (*term, error) {
 	v := p.opts.Store.Replica(base.SystemRange)
 	var err *fault.Error
@@ -141,7 +143,7 @@ func (p *Placement) lead() (*term, error) {
 	return nil, err
 }
 
-// call sends an asynchronous request to a node. done runs in a later iteration of the event loop.
+// call sends an asynchronous request to a node. The callback `done` runs later, on the event loop.
 func (p *Placement) call(
 	to base.NodeID, m wire.Method, r base.RangeID, body wire.Body, timeout time.Duration, done func(error),
 ) {

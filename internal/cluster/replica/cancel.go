@@ -7,13 +7,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// refineCancelResults corrects the results of cancelling events that were already due (E8). The
-// state machine must assume that every due event has been delivered, because the log does not
-// record deliveries.
+// refineCancelResults corrects the results of cancelling events that were already due (E8). The log
+// does not record deliveries, so the state machine must assume that every due event has been
+// delivered.
 //
-// The leader knows more: if an event fell due during its own term, only this leader could have
-// delivered it. If the leader has not done so, no consumer has received the event or ever will. The
-// result is then changed to ResultWithdrawn.
+// The leader knows more. If an event fell due during this leader's term, no other replica can have
+// delivered it. If this leader has not delivered it either, no consumer will ever receive it, and
+// the result becomes ResultWithdrawn.
 func (l *leaderState) refineCancelResults() {
 	for _, c := range l.effects.Cancelled {
 		for i := range c.Changes {
@@ -32,9 +32,9 @@ func (l *leaderState) forwardCancels() {
 	for _, c := range l.effects.Cancelled {
 		var due []base.Position
 		for _, e := range c.Changes {
-			// ResultCancelled usually means that the event was not due yet. But an event that is
-			// due also gets this result if its guard (its condition on keys) has not been evaluated
-			// yet.
+			// ResultCancelled usually means that the event was not due yet. A due event can have
+			// this result too, if it was still waiting for its delivery condition (guard) to be
+			// evaluated.
 			open := e.Result == timeline.ResultCancelled && e.Position.DueMS <= l.r.state.Clock.Millis()
 			if e.Result == timeline.ResultDelivered || e.Result == timeline.ResultWithdrawn || open {
 				due = append(due, e.Position)

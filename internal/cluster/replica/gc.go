@@ -11,24 +11,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Collect is one step of MVCC garbage collection (K8): it deletes versions that can no longer be
-// read from this replica's store. It is not a replicated command. Each replica collects garbage
-// independently, up to a timestamp derived from its own applied state.
+// Collect is one step of MVCC garbage collection (K8). It deletes unreadable old versions from this
+// replica's store. It is not a replicated command: each replica collects its own garbage, and uses
+// its own applied state to decide which versions are old enough.
 type Collect struct {
-	// Descriptor is the range descriptor that the replica had published when the GC pass began. If
-	// the replica has published another descriptor since then, it rejects this Collect, which ends
-	// the pass. The replica publishes a new descriptor after every snapshot, split and protocol
-	// change. After any of those, the store may again contain versions that the pass has already
-	// deleted.
+	// Descriptor is the replica's published range descriptor from the start of the GC pass. The
+	// replica publishes a new descriptor after every snapshot, split and protocol change. Those
+	// events can bring back versions that the pass has already deleted. If the descriptor has
+	// changed, the replica therefore rejects this Collect, which ends the pass.
 	Descriptor *base.RangeDescriptor
 	Garbage    mvcc.Garbage
-	// Counted is set if this GC pass has measured the total size of the range's superseded
-	// versions. The replica keeps a running total of that size in State.Old. If Counted is set,
-	// Missing is the measured size minus the running total, in bytes. The replica adds Missing to
-	// State.Old to correct it.
+	// Counted and Missing correct State.Old, the replica's running total of bytes in superseded
+	// versions. Counted is set if this GC pass has measured the true total. Missing is then the
+	// true total minus State.Old, and the replica adds it to State.Old.
 	Counted bool
 	Missing int64
-	Done    func(error) // called once, on the worker; it must not block
+	Done    func(error) // called once, on the replica's worker goroutine; must not block
 }
 
 // Reject implements Item.

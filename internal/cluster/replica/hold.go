@@ -24,10 +24,10 @@ import (
 // drained: the whole log is applied, and no transaction holds locks in the range.
 type Hold struct {
 	Backup   uint64        // unique ID of the backup attempt
-	Duration time.Duration // writes resume after this duration at the latest
+	Duration time.Duration // the maximum length of the pause
 	Until    clock.Mono    // deadline; 0 means none
-	// Done receives the range's span once in-flight writes have finished. It is called once, on the
-	// worker, and must not block.
+	// Done is called with the range's span when in-flight writes have finished. It is called once,
+	// on the replica's worker goroutine, and must not block.
 	Done func(base.Span, error)
 }
 
@@ -49,23 +49,23 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 			r.id).OnRange(r.id))
 	default:
 		l.appendLazy()
-		// The range may already have no writes in flight. The worker checks that by calling
-		// respondToHold later in the current iteration of its loop.
+		// Do not respond here, even if the range has no writes in flight. The worker calls
+		// respondToHold later in the same pass of its event loop.
 		l.hold = &backupHold{Hold: h, since: now, ends: now.Add(h.Duration)}
 		l.awaitingTimestamp = l.dropPrewrites(l.awaitingTimestamp)
 	}
 }
 
-// backupHold is the leader's state for an active Hold.
+// backupHold is the leader's state while its range is paused for a backup (see Hold).
 type backupHold struct {
 	*Hold
 	since   clock.Mono
 	ends    clock.Mono
-	drained bool // in-flight writes have finished and Done has been called
+	drained bool // in-flight writes have finished, and the callback Hold.Done has been called
 }
 
-// respondToHold responds to a backup's Hold request once the range has finished its in-flight
-// writes and has no locks.
+// respondToHold responds to a backup's request to pause the range (see Hold). It does so only when
+// in-flight writes have finished and the range has no locks.
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
 	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex || r.state.Locks > 0 {
@@ -75,7 +75,8 @@ func (l *leaderState) respondToHold() {
 	h.Done(r.state.Descriptor.Span, nil)
 }
 
-// holdEnds returns when a backup's pause of the range expires, or 0 if the range is not paused.
+// holdEnds returns when the range's current pause for a backup expires, or 0 if the range is not
+// paused.
 func (l *leaderState) holdEnds() clock.Mono {
 	if l.hold == nil {
 		return 0
@@ -96,12 +97,12 @@ func (l *leaderState) endHold(now clock.Mono) {
 	l.r.deliverHeld(now)
 }
 
-// Release ends a backup's pause of a range (see Hold).
+// Release ends the pause that a Hold started for a backup.
 //
-// If the field At is nonzero, the node has taken its storage engine snapshot, and At is the backup
-// timestamp. Release then succeeds only if the pause is still in effect and this replica confirms
-// its leadership. Release also counts as a read at the backup timestamp, so all later writes get
-// higher timestamps.
+// After the node has taken its storage engine snapshot, it sets the field At to the backup
+// timestamp. Release then succeeds only if the range is still paused and this replica confirms its
+// leadership. It also counts as a read at the backup timestamp, so all later writes get higher
+// timestamps.
 type Release struct {
 	ReadIndex
 	Backup  uint64
@@ -134,8 +135,10 @@ func (r *Replica) bypassesHold(k command.Kind) bool {
 	return r.status.Successor == 0 && k.Unlocks()
 }
 
-// rejectPrewrite rejects p and returns true if p is a prewrite and the range is paused for a
-// backup. Making the prewrite wait could deadlock. Its transaction may already hold locks in other
+// rejectPrewrite rejects p if it is a prewrite and the range is paused for a backup. It reports
+// whether it rejected p.
+//
+// Letting the prewrite wait could cause a deadlock. Its transaction may already hold locks in other
 // ranges, and the backup waits for those locks to be released.
 func (l *leaderState) rejectPrewrite(p *Proposal) bool {
 	rejected := l.hold != nil && p.isPrewrite

@@ -10,11 +10,11 @@ import (
 )
 
 // TimestampRequest asks the oracle for N consecutive timestamps. If the oracle is still starting
-// up, the request waits instead of failing, because startup is quicker than a retry.
+// up, the request waits instead of failing, because waiting takes less time than a retry would.
 type TimestampRequest struct {
 	N     int
 	Until clock.Mono                            // deadline; 0 means none
-	Done  func(first base.Timestamp, err error) // called on the worker; must not block
+	Done  func(first base.Timestamp, err error) // called on the replica's worker goroutine; must not block
 
 	since clock.Mono
 }
@@ -35,9 +35,9 @@ func (q *TimestampRequest) deliver(r *Replica, now clock.Mono) {
 	}
 }
 
-// ClockSample is the wall clock time of one voter of the system range, as collected for the
-// timestamp oracle (T2). The oracle treats the sample as if the clock had been read at the moment
-// when the sample arrives.
+// ClockSample is a wall clock reading from one voter of the system range, collected for the
+// timestamp oracle (T2). The oracle ignores network delay: it assumes that the clock was read when
+// the sample arrived.
 type ClockSample struct {
 	notice
 	Node        base.NodeID
@@ -64,10 +64,10 @@ type oracleRole struct {
 	leader          *leaderState
 	oracle          *oracle.Oracle
 	status          *oracle.Status      // as of the last tick
-	waiting         []*TimestampRequest // waiting for the oracle to be ready or for leadership confirmation
-	bound           base.Timestamp      // the persisted upper bound on timestamps, as last passed to the oracle
-	epoch           uint64              // version of the replica list from which the oracle took its voters
-	pendingTransfer *Transfer           // a leadership transfer that is waiting for the oracle to prepare
+	waiting         []*TimestampRequest // requests that wait until the oracle is ready or leadership is confirmed
+	bound           base.Timestamp      // the persisted upper bound on timestamps that the oracle was last told about
+	epoch           uint64              // the range's ConfigEpoch when the oracle last received the list of voters
+	pendingTransfer *Transfer           // a leadership transfer that waits until the oracle is ready to move
 }
 
 func newOracleRole(l *leaderState, now clock.Mono) *oracleRole {
@@ -101,8 +101,8 @@ func (w *oracleRole) publishStatus(now clock.Mono) {
 	w.status = &st
 }
 
-// voters returns the nodes whose replicas will be voters once any membership change in progress
-// completes.
+// voters returns the nodes that hold the range's voters. During a membership change, it uses the
+// new configuration.
 func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 	for _, rep := range d.Replicas {
 		if rep.Role.IsNewVoter() {
@@ -112,8 +112,8 @@ func voters(d *base.RangeDescriptor) (nodes []base.NodeID) {
 	return nodes
 }
 
-// boundApplied notifies the oracle when a higher upper bound on its timestamps has been persisted
-// (T3).
+// boundApplied checks whether the range has persisted a higher upper bound for the oracle's
+// timestamps (T3). If so, it notifies the oracle.
 func (w *oracleRole) boundApplied(now clock.Mono) {
 	if bound := w.leader.r.state.Bound; bound > w.bound {
 		w.bound = bound
@@ -154,8 +154,8 @@ func (w *oracleRole) step(now clock.Mono) {
 }
 
 // request issues timestamps immediately if this replica holds the leader lease. Otherwise it queues
-// the request until a quorum confirms leadership. Only a heartbeat round that begins after the
-// request arrived counts as confirmation (T1).
+// the request until a quorum confirms leadership. The confirmation must come from heartbeats that
+// were sent after the request arrived (T1).
 func (w *oracleRole) request(now clock.Mono, q *TimestampRequest) {
 	q.since = now
 	switch {

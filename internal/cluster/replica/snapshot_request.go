@@ -8,20 +8,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// SnapshotRequest asks for a snapshot on behalf of a replica that has never had any state. Any
-// replica of the range may send the snapshot, not only the leader. That is safe because the
-// requesting replica has never voted or acknowledged an entry, so it cannot have forgotten doing
-// so.
+// SnapshotRequest asks this replica to send a snapshot to another replica, which has never had any
+// state. The sender does not have to be the leader. That is safe because the recipient has never
+// voted or acknowledged an entry, so it has made no promise that it could break.
 type SnapshotRequest struct {
 	wire.SnapshotRequest
-	Done func(error) // called once, on the worker; it must not block
+	Done func(error) // called once, on the replica's worker goroutine; must not block
 }
 
 // Reject implements Item.
 func (q *SnapshotRequest) Reject(cause error) { q.Done(cause) }
 
 // Deadline implements Item.
-func (q *SnapshotRequest) Deadline() clock.Mono { return 0 } // it is handled immediately
+func (q *SnapshotRequest) Deadline() clock.Mono { return 0 } // no deadline, because the request never waits
 
 func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	config := replication.ConfigurationOf(&r.state.Descriptor)
@@ -42,13 +41,14 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	q.Done(nil)
 }
 
-// sendState sends a snapshot to a replica that has no state. It returns false if the node has no
-// memory for another snapshot.
+// sendState sends a snapshot to a replica that has no state. It returns false if this node lacks
+// the memory for another snapshot.
 //
-// The message that accompanies the snapshot has no protocol-specific body. On the receiving node,
-// the store therefore handles the message itself, and the replication protocol is not involved. The
-// snapshot is exactly at the applied index, because the worker applies nothing until sendState
-// returns.
+// The snapshot's message has no Raft or chain body, so the receiving store handles it without
+// involving the replication protocol.
+//
+// The snapshot reflects exactly the applied index, because the worker applies no entries while
+// sendState runs.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
 	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
 		Range:    r.id,

@@ -46,7 +46,7 @@ type splitKeySearch struct {
 	span     base.Span
 	half     uint64
 	key      []byte // the best candidate so far
-	distance uint64 // how far that candidate is from an even split, in bytes
+	distance uint64 // how far the best candidate is from an even split, in bytes
 	err      error
 }
 
@@ -59,8 +59,8 @@ func (m *splitKeySearch) before(key []byte) uint64 {
 	return n
 }
 
-// reaches reports whether at least half of the range's bytes precede key. It also records key if it
-// is the best candidate so far.
+// reaches reports whether at least half of the range's bytes come before the given key. It also
+// remembers that key if it is the best split key so far.
 func (m *splitKeySearch) reaches(key []byte) bool {
 	if bytes.Compare(key, m.span.Start) <= 0 {
 		return false
@@ -97,13 +97,13 @@ func (m *splitKeySearch) searchPartitions() {
 // memory.
 const maxSplitKeyBytes = 512
 
-// searchKeys searches for a split key by extending the given prefix one byte at a time, so that the
-// split key is no longer than necessary.
+// searchKeys searches for a split key that starts with the given prefix. It appends one byte at a
+// time, which keeps the split key as short as possible.
 func (m *splitKeySearch) searchKeys(key []byte) {
 	for m.distance > m.half/8 && m.err == nil && len(key) < maxSplitKeyBytes {
 		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })
 		if next == 0 {
-			return // no longer key can help, because the range's midpoint lies within one key's data
+			return // the midpoint lies within one key's data, so appending more bytes cannot help
 		}
 		key = append(key, byte(next-1))
 	}

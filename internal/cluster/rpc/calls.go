@@ -31,7 +31,8 @@ type call struct {
 	done   Done
 }
 
-// end completes a call that has already been removed from the pending calls.
+// end delivers a call's result. The caller must already have removed the call from the pending
+// calls.
 func (c *call) end(body []byte, err error) {
 	c.parts.free()
 	c.done(body, err)
@@ -67,8 +68,8 @@ func (b *calls) take(to base.NodeID, id uint64) *call {
 	return c
 }
 
-// takeAll removes and returns the pending calls that match the predicate, oldest first. It scans
-// all calls. It runs so rarely that a scan is cheaper than keeping the calls sorted by deadline.
+// takeAll removes and returns the pending calls that match the predicate, oldest first. It runs
+// rarely, so scanning all calls is cheaper than keeping them sorted by deadline.
 func (b *calls) takeAll(over func(*call) bool) (list []*call) {
 	b.mu.Lock()
 	for id, c := range b.pending {
@@ -97,8 +98,8 @@ func (b *calls) reply(from base.NodeID, m *wire.Reply) {
 // mutates reports whether a method changes the cluster's data.
 func mutates(m wire.Method) bool { return m == wire.MethodPropose || m == wire.MethodPlacement }
 
-// lost returns the error for a call that was sent but got no response. The reason argument
-// completes the sentence "node N ...", for example with "disconnected".
+// lost returns the error for a call that was sent but got no response. The error message has the
+// form "node N <reason>", such as "node 3 disconnected".
 func (c *call) lost(reason string) *fault.Error {
 	switch c.method {
 	case wire.MethodPropose:

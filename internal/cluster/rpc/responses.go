@@ -43,7 +43,8 @@ type response struct {
 
 // replier returns the function that sends a call's response to the calling node.
 func (p *Peers) replier(to base.NodeID, c *wire.Call) Done {
-	id, method, until := c.ID, c.Method, p.Deadline(c) // copied, so the closure does not retain the body
+	// copy the fields, so that the closure does not keep c.Body in memory
+	id, method, until := c.ID, c.Method, p.Deadline(c)
 	return func(body []byte, err error) {
 		if err == nil && len(body) > wire.MaxBody {
 			err = responseTooLarge(method, len(body))
@@ -119,7 +120,7 @@ const partTimeout = 5 * time.Second
 type parts struct {
 	body  []byte
 	total uint64          // size of the complete body; 0 until the first part arrives
-	held  *admission.Pool // the memory pool in which the complete body's size is reserved
+	held  *admission.Pool // the pool in which memory for the complete body is reserved
 }
 
 // begin reserves memory for the complete response. It returns false if the pool is exhausted.

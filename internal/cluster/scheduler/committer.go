@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// save is the write to the log store that one iteration of a worker's loop produces. It also holds
-// the messages and replicas that wait for that write.
+// save is one batched write to the log store. A worker produces it in one pass of its event loop.
+// It also holds the messages and replicas that wait for the write to finish.
 type save struct {
 	worker *Worker
 	batch  *logstore.Batch
@@ -20,9 +20,10 @@ type save struct {
 }
 
 // Committer implements group commit for a node's log store. It writes the batches of all workers in
-// submission order, and all queued batches share one fsync. Workers keep running during the fsync,
-// so it delays only the messages that depend on it. The queue has no size limit of its own; the
-// memory pool replica.Options.Unsaved bounds it.
+// submission order, and all queued batches share one fsync.
+//
+// Workers keep running during an fsync. Only the messages that depend on the fsync have to wait.
+// The queue has no size limit of its own, but the memory pool replica.Options.Unsaved bounds it.
 type Committer struct {
 	transport transport.Transport
 	fatal     func(error)
@@ -34,7 +35,7 @@ type Committer struct {
 	late   int  // number of messages that wait for queued or in-progress log writes
 	busy   bool // a commit is in progress; stays true after a failure
 	closed bool
-	signal chan struct{} // capacity 1
+	signal chan struct{} // wakes Run; has a capacity of 1
 	done   chan struct{}
 	failed error // first log store error; nothing is written or sent after it (S6)
 }
@@ -82,8 +83,10 @@ func (c *Committer) Pending() bool {
 }
 
 // Take moves all queued log writes into a new group commit, unless a commit is already in progress.
-// Commit normally calls Take itself. The simulator calls Take ahead of Commit to model a slow
-// fsync: writes that arrive between the two calls must wait for the next commit.
+// Commit normally calls Take itself.
+//
+// The simulator models a slow fsync by calling Take first and Commit later. Writes that arrive in
+// between must wait for the next commit.
 func (c *Committer) Take() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -123,8 +126,8 @@ func (c *Committer) release(s *save) {
 	s.worker.box.post(mail{saved: s})
 }
 
-// write writes the batches in order. An fsync covers all earlier writes, so only the last write
-// requests one.
+// write writes the batches in order. Only the last write requests an fsync, because that fsync also
+// makes the earlier writes durable.
 func (c *Committer) write(saves []*save) {
 	last, sync := -1, false
 	for i, s := range saves {
@@ -142,7 +145,7 @@ func (c *Committer) write(saves []*save) {
 	}
 }
 
-// Run commits until Close is called. It is the committer's goroutine.
+// Run commits queued log writes until Close is called. Call it on its own goroutine.
 func (c *Committer) Run() {
 	defer close(c.done)
 	for {

@@ -11,16 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// endRanges prepares the ranges in a span for deletion. It starts the work on the ranges that this
-// node leads and does not wait, so the caller must poll. The request's Close field selects the
-// step:
-//   - If Close is true, endRanges closes the ranges to new writes. It returns the closed ranges
-//     that no transaction needs any more.
-//   - If Close is false, endRanges seals each range's log by appending a final entry. It returns
-//     the ranges that are already sealed.
+// endRanges prepares the ranges in a span for deletion. It acts only on ranges that this node
+// leads. It does not wait for the work to finish, so the caller must poll.
 //
-// The ranges are looked up among the local replicas, because the placement service may not know
-// about the latest split.
+// There are two steps, which the request's Close field selects:
+//   - If Close is true, endRanges makes the ranges reject new writes. It returns the closed ranges
+//     that no transaction needs any more.
+//   - If Close is false, endRanges appends a final entry (a seal) to each range's log. It returns
+//     the ranges whose logs have already ended.
+//
+// endRanges finds the ranges among the local replicas, because the placement service may not know
+// about a recent split.
 func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.EndRanges
 	if err := m.Decode(c.Body); err != nil {
@@ -48,8 +49,8 @@ func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	done(ended.Append(nil), nil)
 }
 
-// close proposes that a range stop accepting new writes. It ignores the result, which the next
-// endRanges call reveals.
+// close proposes a command that makes a range reject new writes. It does not wait for the result,
+// because the next call of endRanges checks whether the range is closed.
 func (h handlers) close(d *base.RangeDescriptor, until clock.Mono) {
 	env, err := command.Encode(command.Header{Kind: command.KindClose, SpanEpoch: d.SpanEpoch}, &twophase.Close{})
 	if err == nil {

@@ -40,13 +40,14 @@ import (
 // cluster.
 type Options struct {
 	Node base.NodeID
-	// identifies this incarnation of the node; replicas of other incarnations are rejected
+	// Instance identifies the node's current stores. It changes when the node loses them. Replicas
+	// that belong to another instance ID are rejected.
 	Instance      base.InstanceID
 	Clock         clock.Clock
-	Steady        clock.Steady  // detects pauses of Clock, which invalidate leases
+	Steady        clock.Steady  // detects when Clock has been paused, because a pause invalidates leases
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
-	Workers       int           // not counting the system range's dedicated worker; default 2
+	Workers       int           // number of workers, plus an uncounted one for the system range; default 2
 	Log           *logstore.Store
 	Engine        engine.Engine // the state store's engine
 	Transport     transport.Transport
@@ -54,12 +55,12 @@ type Options struct {
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
-	// applied entries kept for slow followers; 0 means 4096, or fewer if a node has over 256
-	// replicas
+	// KeepEntries is how many applied log entries a replica keeps for slow followers. 0 means 4096,
+	// or fewer if the node has more than 256 replicas.
 	KeepEntries uint64
-	// Proposals is the memory pool for commands. A command uses it from its arrival until its
-	// response. The field Reads, below, is the corresponding limit for reads that this node serves
-	// for other nodes. For both fields, nil means no limit.
+	// Proposals is the memory pool for commands. A command holds its memory from its arrival until
+	// its response is sent. The field Reads, below, similarly limits the reads that this node
+	// serves for other nodes. For both fields, nil means no limit.
 	Proposals *admission.Pool
 	// Unsaved is the memory pool for entries that have not been written to the log store yet; see
 	// replica.Options. The system range is exempt.
@@ -70,20 +71,20 @@ type Options struct {
 	Limits    Limits
 	Collect   Collect
 	Logger    *slog.Logger
-	Observe   *observe.Listener // must come from observe.Join; nil means no listener
+	Observe   *observe.Listener // must be created with observe.Join; nil means no listener
 	// Recover finishes a transaction whose coordinator is unresponsive. It must not block. Nil
 	// disables recovery.
 	Recover func(*base.Holder)
-	// Decide evaluates the guards (delivery conditions on keys) of a range's due events. It must
-	// not block. If Decide is nil, guards are not evaluated.
+	// Decide evaluates the guards of a range's due events. A guard is a delivery condition on keys.
+	// Decide must not block. If it is nil, guards are not evaluated.
 	Decide func(base.RangeID)
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
-	// After calls a function on another goroutine after a delay. The function may block. The
-	// default implementation starts a goroutine. The simulator's implementation calls the function
-	// inline if the delay is zero.
+	// After runs a callback on another goroutine after a delay. The callback is allowed to block.
+	// The default implementation starts a goroutine. The simulator's implementation runs the
+	// callback inline if the delay is zero.
 	After func(time.Duration, func())
-	// IdleCPUs returns the number of recently idle CPU cores. Backups are throttled harder when
+	// IdleCPUs returns how many CPU cores were idle recently. Backups are throttled harder when
 	// less than one core is idle. If IdleCPUs is nil, one core is assumed to be idle.
 	IdleCPUs func() float64
 	// Fatal is called on an unrecoverable error. The node must then stop (S6).
@@ -109,17 +110,17 @@ func (m Machines) of(d *base.RangeDescriptor) (func(replication.Start) (replica.
 		OnRange(d.Range).WithRemedy("upgrade this node to a version that supports the protocol")
 }
 
-// Limits bound the memory that a node uses, regardless of its data and load. A zero field selects
-// the default of the package that it configures.
+// Limits caps the memory that a node uses, regardless of its data and load. If a field is zero, the
+// package that enforces that limit uses its own default.
 type Limits struct {
 	Mailbox           int // items queued per worker; see scheduler.Options
 	MaxQueued         int // requests queued per range; see replica.Options
-	VersionCacheBytes int // cache of the newest versions of keys; see engine.WithVersionCache
+	VersionCacheBytes int // size of the cache for each key's newest version; see engine.WithVersionCache
 	Scans             int // concurrent scans of keys or events; 0 means no limit; see BeginScan
 }
 
-// ElectionTimeout returns the minimum time without contact from the leader before a follower starts
-// an election.
+// ElectionTimeout returns how long, at least, a follower waits to hear from the leader before it
+// starts an election.
 func (o *Options) ElectionTimeout() time.Duration {
 	return time.Duration(o.ElectionTicks) * o.Tick
 }
@@ -180,7 +181,7 @@ type Store struct {
 
 	spans        spanTable
 	pending      pendingMessages
-	lastReported atomic.Pointer[logstore.Tombstone] // the last tombstone that Removed returned
+	lastReported atomic.Pointer[logstore.Tombstone] // the tombstone that Store.Removed returned most recently
 	liveCounter  liveCounter
 	gc           collector
 	switcher     protocolSwitcher
@@ -259,12 +260,12 @@ func (s *Store) Committer() *scheduler.Committer { return s.commits }
 // Cluster holds the cluster-wide settings that a node learns from the placement service.
 type Cluster struct {
 	Level        uint32 // the feature level that all nodes support (K12)
-	SnapshotRate uint64 // per-node limit in each direction, in bytes per second; 0 means none
+	SnapshotRate uint64 // snapshot rate limit in bytes per second, per node and direction; 0 means none
 	Lease        *Lease // a new lease for this node; nil if none was granted
 }
 
-// Learn applies the settings from a heartbeat response. Responses arrive every second, so Learn
-// also triggers periodic cleanup and garbage collection.
+// Learn applies the cluster settings from a heartbeat response. It is called once a second, so it
+// also serves as the trigger for periodic cleanup and garbage collection.
 func (s *Store) Learn(c Cluster) {
 	s.features.Raise(c.Level)
 	s.snapshots.Limit(c.SnapshotRate)
@@ -285,8 +286,8 @@ func (s *Store) Disk() *Disk { return s.disk }
 // Sessions returns the delivery sessions of this node's gateways.
 func (s *Store) Sessions() *sessions.Sessions { return s.sessions }
 
-// Close stops each worker at the end of the current iteration of its loop, and flushes the applied
-// state to disk.
+// Close stops the workers and flushes the applied state to disk. Each worker first finishes the
+// current pass of its event loop.
 func (s *Store) Close() error {
 	if !s.spans.close() {
 		return nil
@@ -314,8 +315,9 @@ func (s *Store) Clock() clock.Clock { return s.opts.Clock }
 func (s *Store) Timestamps() *oracleclient.Fetcher { return s.oracle }
 
 // workerIndex returns the index of the worker that owns a range, given the total number of workers.
-// The system range has worker 0 to itself, because reads and writes throughout the cluster depend
-// on its oracle, which must not be delayed by other ranges' disk writes.
+//
+// Worker 0 runs only the system range, which hosts the timestamp oracle. Reads and writes
+// throughout the cluster wait for the oracle, so the disk writes of other ranges must not delay it.
 func workerIndex(r base.RangeID, workers int) int {
 	if r == base.SystemRange {
 		return 0
@@ -348,8 +350,9 @@ func (s *Store) Submit(r base.RangeID, item replica.Item) {
 	}
 }
 
-// Respond queues the response to a request that the replica itself sent. Unlike Post, it succeeds
-// even if the worker's mailbox is full. If the replica no longer exists, the item is dropped.
+// Respond delivers a response to the local replica of range r, which sent the request. Unlike Post,
+// it succeeds even if the worker's mailbox is full. If the replica no longer exists, the response
+// is dropped.
 func (s *Store) Respond(r base.RangeID, item replica.Item) { s.worker(r).Respond(r, item) }
 
 // Replica returns the published state of a range's local replica, or nil if there is none.
@@ -381,11 +384,11 @@ func (s *Store) Size(r base.RangeID) replica.Size {
 		return replica.Size{}
 	}
 	size := rep.Size(s.opts.Clock.Coarse())
-	// Do not count the live bytes of a range that is being restored, because the range would reject
-	// the result.
+	// Do not measure the live data of a range that is being restored. Such a range would reject the
+	// measurement.
 	if v := rep.Visible(); v.Serving && !v.Counted && !v.Loading && v.Descriptor.Topic == 0 {
 		s.liveCounter.begin(s, r)
-		size.Until = 0 // make the caller ask again soon: begin does nothing if another range is being counted
+		size.Until = 0 // make the caller ask again soon, in case liveCounter was busy with another range
 	}
 	return size
 }
@@ -400,9 +403,9 @@ func (s *Store) panicked(err error) {
 	s.opts.Fatal(err)
 }
 
-// oraclePrepareAttempts limits how long HandOver waits for the timestamp oracle to prepare its move
-// to another node, as a number of attempts. Attempts are 50 ms apart, so the wait is slightly
-// longer than an election timeout.
+// oraclePrepareAttempts is how many calls of HandOver wait for the timestamp oracle to get ready to
+// move to another node. The calls are 50 ms apart, so the total wait is slightly longer than an
+// election timeout.
 const oraclePrepareAttempts = 25
 
 // HandOver prepares the node for a graceful shutdown. It transfers the leadership of the node's
@@ -421,9 +424,9 @@ func (s *Store) HandOver(attempt int) int {
 			n++
 		}
 	}
-	// The leader of the system range runs the placement service. Keep that leadership while this
-	// node is still in a chain. A new placement leader would first wait for heartbeats from all
-	// nodes, which would delay this node's removal from its chains.
+	// Keep leading the system range until this node has left all its chains. The system range's
+	// leader runs the placement service, which removes the node from chains. A new leader would
+	// delay the removal, because it first waits for heartbeats from all nodes.
 	keepPlacement := n > 0 && attempt < oraclePrepareAttempts
 	for _, v := range replicas {
 		if !elsewhere(v, s.opts.Node, base.RoleVoter) {
@@ -441,13 +444,14 @@ func (s *Store) HandOver(attempt int) int {
 	return n
 }
 
-// inChain reports whether the node should leave a chain before it stops. That is the case if the
-// chain's writes pass through the node's replica, and another replica could serve the range without
-// it. Two kinds of inactive replica also count as part of the chain:
-//   - A replica that is still saving a new chain configuration.
-//   - A replica that has been fenced (asked to stop participating), but has not yet seen the
-//     configuration that excludes it. The placement service may change leaders before it writes
-//     that configuration, and the new leader then needs a heartbeat from this node.
+// inChain reports whether the node should leave a chain before it stops. That is the case if writes
+// pass through the node's replica, and another replica can serve the range.
+//
+// An inactive replica still counts as part of the chain in two cases:
+//   - It is still saving a new chain configuration.
+//   - It has been told to stop participating (fenced), but has not yet seen a configuration that
+//     excludes it. The placement service could get a new leader before writing that configuration,
+//     and the new leader would need a heartbeat from this node.
 func inChain(v *replica.Visible, node base.NodeID) bool {
 	own, _ := v.Descriptor.ReplicaOn(node)
 	return own.Role.Writes() && (!v.Fenced || v.Place.Role.Writes()) && elsewhere(v, node, base.RoleServing)

@@ -7,9 +7,9 @@ type Protocol uint8
 const (
 	ProtocolRaft  Protocol = 1
 	ProtocolChain Protocol = 2
-	// NoProtocol is used as a range's next protocol when the range's log has ended permanently,
-	// because its topic or keyspace is being deleted. 127 is the highest value that the range's
-	// state record can encode in one byte.
+	// NoProtocol marks a range whose topic or keyspace is being deleted. The range's state then
+	// lists NoProtocol as the next protocol, which means that the log has ended permanently. 127 is
+	// the highest value that the state record can encode in one byte.
 	NoProtocol Protocol = 127
 )
 
@@ -24,9 +24,8 @@ func (p Protocol) String() string {
 	return "unknown"
 }
 
-// Has reports whether a replica can have role r under protocol p. For a protocol that it does not
-// know, Has accepts every role, because a later version of Almanac may have introduced that
-// protocol.
+// Has reports whether a replica can have role r under protocol p. If p is unknown, Has returns true
+// for every role, because p may come from a newer version of Almanac.
 func (p Protocol) Has(r Role) bool {
 	switch p {
 	case ProtocolRaft:
@@ -44,20 +43,20 @@ type Role uint8
 const (
 	RoleVoter   Role = 1
 	RoleLearner Role = 2 // receives the log but does not vote
-	// Raft changes voters by joint consensus: during the change, both a majority of the old voters
-	// and a majority of the new voters must agree. A replica with RoleVoter is in both sets.
-	RoleIncoming Role = 3 // votes only in the new set
-	RoleOutgoing Role = 4 // votes only in the old set, and then leaves the Raft group
-	RoleDemoting Role = 5 // votes only in the old set, and then becomes a learner
+	// Raft changes voters by joint consensus: during the change, decisions need a majority in both
+	// the old and the new configuration. A replica with RoleVoter votes in both.
+	RoleIncoming Role = 3 // votes only in the new configuration
+	RoleOutgoing Role = 4 // votes only in the old configuration, and then leaves the Raft group
+	RoleDemoting Role = 5 // votes only in the old configuration, and then becomes a learner
 
 	// These are the roles in a chain. The descriptor lists a chain's replicas in chain order.
 	RoleServing Role = 6 // writes pass through this replica, and it holds every committed entry
 	RoleJoining Role = 7 // writes pass through this replica, but it may lack committed entries
 	RoleSyncing Role = 8 // copies missing data from the chain's tail; writes do not pass through it yet
 	RoleOut     Role = 9 // has stale data and does not participate in the chain
-	// RoleOrphan marks a replica that a chain has left behind, because a user forced the chain to
-	// continue without that replica's data. The replica serves no requests. It keeps its data until
-	// a user decides whether to use or discard the data.
+	// RoleOrphan marks a replica that was dropped when a user forced its chain to continue without
+	// it. The replica serves no requests. It keeps its data until a user decides whether to use or
+	// discard that data.
 	RoleOrphan Role = 10
 )
 
@@ -90,17 +89,19 @@ func (r Role) Joint() bool { return r == RoleIncoming || r == RoleOutgoing || r 
 // reconfigured.
 func (r Role) Settled() bool { return r == RoleVoter || r == RoleServing }
 
-// IsOldVoter reports whether the replica is a voter in the old configuration, that is, before any
-// membership change in progress.
+// IsOldVoter reports whether the replica is a voter. During a membership change, it checks the old
+// configuration.
 func (r Role) IsOldVoter() bool { return r == RoleVoter || r == RoleOutgoing || r == RoleDemoting }
 
-// IsNewVoter reports whether the replica is a voter in the new configuration, that is, after any
-// membership change in progress.
+// IsNewVoter reports whether the replica is a voter. During a membership change, it checks the new
+// configuration.
 func (r Role) IsNewVoter() bool { return r == RoleVoter || r == RoleIncoming }
 
-// ReplicaDescriptor describes where a replica is located. A replica belongs to one instance of a
-// node, and a node becomes a new instance when it loses its stores (see InstanceID). The replica is
-// then lost permanently, but the node may later get a new replica of the same range.
+// ReplicaDescriptor describes where a replica is located.
+//
+// A node gets a new InstanceID when it loses its stores, and each replica is tied to one
+// InstanceID. A replica is therefore lost permanently with the stores. The node can later get a new
+// replica of the same range.
 type ReplicaDescriptor struct {
 	Node     NodeID
 	Instance InstanceID
@@ -125,21 +126,21 @@ type RangeDescriptor struct {
 	Replicas    []ReplicaDescriptor
 	NextReplica ReplicaID // the ID that the next replica will get; all lower IDs have been used
 	Term        uint64    // leadership term of a chain's head; 0 under Raft, which tracks terms itself
-	// Target is the number of replicas that a user has requested for this chain. With 0, the
-	// replication factor of the keyspace or topic applies.
+	// Target is the number of replicas that a user has requested for this chain. If it is 0, the
+	// chain uses the replication factor of its keyspace or topic.
 	Target uint8
 }
 
 // MaxChain is the maximum number of replicas in a chain.
 const MaxChain = 9
 
-// FirstEpoch is the initial value of both ConfigEpoch and Term in a chain's descriptor. The log of
-// a new range starts with a nonzero term, and FirstEpoch is higher than that term.
+// FirstEpoch is the initial value of both ConfigEpoch and Term in a chain's descriptor. It must be
+// higher than the nonzero term with which the log of a new range starts.
 const FirstEpoch = 6
 
-// Shares shows where a chain's writes come from. It has one value per replica, in chain order. The
-// value is the percentage of the last full minute's writes that arrived through that replica's
-// node. All values are zero if the minute had too few writes.
+// Shares shows which nodes a chain's writes arrive through. It holds one percentage per replica, in
+// chain order: the share of writes that arrived through that replica's node. The shares are
+// measured over the last full minute. They are all zero if that minute had too few writes.
 type Shares [MaxChain]uint8
 
 // ReplicaOn returns the replica on a node.
@@ -182,8 +183,8 @@ func (d *RangeDescriptor) Ends() (head, tail NodeID) {
 	return head, tail
 }
 
-// Orphaned reports whether the range has a replica that a forced recovery left out of the chain
-// (see RoleOrphan).
+// Orphaned reports whether the range has a replica with RoleOrphan. Such a replica was dropped from
+// its chain by a forced recovery.
 func (d *RangeDescriptor) Orphaned() bool {
 	for i := range d.Replicas {
 		if d.Replicas[i].Role == RoleOrphan {
@@ -208,7 +209,7 @@ type NodeDescriptor struct {
 	Node        NodeID
 	Address     string // for clients, as host:port
 	Peer        string // for other nodes, as host:port
-	HTTP        string // for HTTP, as host:port; empty if unknown
+	HTTP        string // address of the HTTP port, as host:port; empty if unknown
 	Version     string // version of the node's binary
 	Instance    InstanceID
 	Incarnation Incarnation // zero until the node has joined a cluster
@@ -222,8 +223,8 @@ type Incarnation struct {
 	Process   uint64 // random number that identifies the process
 }
 
-// After reports whether i certainly started after j. That is the case if i has a newer data
-// directory, or is a later start with the same directory.
+// After reports whether the process i certainly started after the process j. That is the case if i
+// has a newer data directory, or has the same directory and a higher start count.
 func (i Incarnation) After(j Incarnation) bool {
 	if i.Directory != j.Directory {
 		return i.Directory > j.Directory

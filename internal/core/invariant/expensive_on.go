@@ -2,5 +2,6 @@
 
 package invariant
 
-// Expensive reports whether checks that cost more than a comparison are enabled.
+// Expensive is true in builds that enable the costly invariant checks. A check is costly if it
+// takes more than a comparison.
 const Expensive = true

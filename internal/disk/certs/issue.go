@@ -59,7 +59,7 @@ func (d Dir) NewAuthority() error {
 }
 
 // NewNode issues a certificate for a node that is reachable at the given hosts. It writes the
-// certificate, its key and ca.crt into the directory named by the parameter `to`.
+// certificate, its key and ca.crt into the directory `to`.
 func (d Dir) NewNode(to string, hosts ...string) error {
 	for _, host := range hosts {
 		if _, err := netip.ParseAddr(host); err != nil && !hostName.MatchString(host) {
@@ -108,15 +108,16 @@ func (d Dir) EnsureNode(hosts ...string) error {
 // issuedBy reports whether ca signed any certificate in tls.crt, either the leaf or an
 // intermediate.
 func (d Dir) issuedBy(ca *issuer) bool {
-	// if the file is unreadable, the chain is empty and the result is false
+	// If the file is unreadable, the certificate chain is empty and the result is false.
 	chain, _ := Read(filepath.Join(d.Path, pairFile))
 	return slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return c.CheckSignatureFrom(ca.cert) == nil })
 }
 
 // hasReplacement reports whether an administrator has replaced tls.crt with an unexpired
-// certificate from a CA other than ca. During a CA rotation, a node receives either a new ca.key or
-// a new tls.crt. The two files then belong to different CAs. Only their modification times show
-// which of the two CAs is the new one.
+// certificate that the given CA did not issue.
+//
+// During a CA rotation, a node receives either a new ca.key or a new tls.crt. In both cases, the
+// two files belong to different CAs. Only their modification times show which file was replaced.
 func (d Dir) hasReplacement(ca *issuer) bool {
 	chain, err := Read(filepath.Join(d.Path, pairFile))
 	if err != nil || d.Now().After(chain[0].NotAfter) || d.issuedBy(ca) || d.newer(authorityKeyFile, pairFile) {
@@ -136,7 +137,7 @@ func (d Dir) newer(a, b string) bool {
 }
 
 // NewUser issues a client certificate for a user. It writes the certificate, its key and ca.crt
-// into the directory named by the parameter `to`.
+// into the directory `to`.
 func (d Dir) NewUser(to, name string) error {
 	if err := CheckUser(name); err != nil {
 		return err

@@ -26,14 +26,15 @@ var (
 // returns the empty string if there is none.
 func ShellSyntax(path string) string { return shellSyntax.FindString(path) }
 
-// LocalPath validates a path that a user has supplied, and returns the path to open. It expands a
-// leading ~/, because paths in configuration files and service definitions do not pass through a
-// shell. It rejects other shell syntax, such as $HOME, and remote locations, such as host:/dir.
-// Without this check, the program would create local files with those literal names.
+// LocalPath validates a path that a user has supplied, and returns the path to open. An empty path
+// is returned unchanged.
 //
-// If a file with such a literal name already exists, it may hold data, so LocalPath accepts the
-// path unchanged. A path that is clearly remote, such as a URL, is rejected even if the file
-// exists. An empty path is returned unchanged.
+// It expands a leading ~/, because no shell expands the paths in configuration files and service
+// definitions. It rejects other shell syntax, such as $HOME, and remote locations, such as
+// host:/dir. Otherwise the program would create local files with those literal names.
+//
+// If a file with such a name already exists, LocalPath accepts the path, because the file may hold
+// data. However, it always rejects a path that is clearly remote, such as a URL.
 func LocalPath(path string) (string, error) {
 	hasVolume := filepath.VolumeName(path) != "" // On Windows, C:\dir and \\host\share are ordinary paths.
 	_, err := os.Lstat(path)

@@ -19,9 +19,9 @@ const (
 // openTables returns how many SSTables an engine keeps open.
 func openTables() int { return min(maxOpenTables, maxOpenFiles()/4) }
 
-// SpareFiles returns how many file descriptors the process may use for other purposes while the
-// given number of engines are open. The process must not use more, because a flush fails if it
-// cannot open its output file.
+// SpareFiles returns how many file descriptors are left for the rest of the process while the given
+// number of engines are open. The process must not use more, because a flush fails if it cannot
+// open its output file.
 func SpareFiles(engines int) int { return maxOpenFiles() - engines*(openTables()+otherOpenFiles) }
 
 // flushRetryDelay is the delay before a failed flush or compaction is retried. Without it, Pebble
@@ -68,8 +68,8 @@ func WatchedFS(fs vfs.FS, l Listener) (vfs.FS, io.Closer) {
 	})}, closer
 }
 
-// namedFS adds the file's path to write and sync errors. The underlying errors lack it, but an
-// operator needs it to identify a failing disk.
+// namedFS adds the file's path to write and sync errors. The underlying errors lack the path, and
+// an administrator needs it to identify a failing disk.
 type namedFS struct{ vfs.FS }
 
 type namedFile struct {

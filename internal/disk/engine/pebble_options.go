@@ -36,13 +36,14 @@ type Options struct {
 	// MemtableBytes is the size at which a memtable is flushed. 0 means 16 MiB. It is capped at 32
 	// MiB, which keeps log replay at startup short (S4).
 	MemtableBytes int64
-	// Memtables is how many memtables may be in memory before writes stall until a flush completes.
-	// 0 means 4.
+	// Memtables is the maximum number of memtables in memory. At this limit, writes stall until a
+	// flush completes. 0 means 4.
 	Memtables int
 	// FlushAge is how long a commit may stay in memory before a flush starts. 0 means 3 s. An
 	// engine with a write-ahead log ignores FlushAge.
 	FlushAge time.Duration
-	// FS is the file system. nil means the operating system's, monitored for slow operations.
+	// FS is the file system. If it is nil, the engine uses the operating system's file system, and
+	// reports slow operations.
 	FS vfs.FS
 	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6). In
 	// the meantime, all writes return that error. Fatal must not call the engine.
@@ -79,19 +80,21 @@ const (
 	// overlapping L0 file increases read amplification.
 	l0CompactionThreshold = 8
 
-	// l0FileThreshold is the total number of L0 files at which Pebble moves files to a lower level,
-	// even if the files do not overlap. Pebble can drop a file whose keys are all deleted, but only
-	// once the file has left L0. This threshold therefore limits the disk space of deleted events
-	// to about 128 MiB. A lower threshold would make compactions rewrite more data.
+	// l0FileThreshold is the number of L0 files at which Pebble moves files to a lower level, even
+	// if they do not overlap.
+	//
+	// Pebble can drop a fully deleted file only after the file has left L0. This threshold
+	// therefore limits the disk space that deleted events occupy to about 128 MiB. A lower
+	// threshold would make compactions rewrite more data.
 	l0FileThreshold = 64
 
 	// l0FileBytes is the target size of SSTables in L0. baseFileBytes is the target size in the
 	// base level, just below L0. The size doubles with each further level.
 	//
-	// Keep 25 * baseFileBytes below the amount of flushed data that triggers a compaction. Pebble
-	// fills a compaction with extra L0 files up to that size, even if they overlap no file in a
-	// lower level. With a larger value, compactions would rewrite files that Pebble could simply
-	// move.
+	// Pebble adds extra L0 files to a compaction until it reaches 25 * baseFileBytes. It adds even
+	// files that overlap nothing in a lower level, and so rewrites files that it could simply move.
+	// To avoid that, keep 25 * baseFileBytes below the amount of flushed data that triggers a
+	// compaction.
 	l0FileBytes   = 2 << 20
 	baseFileBytes = 512 << 10
 
@@ -123,7 +126,7 @@ func immediateSuccessor(dst, prefix []byte) []byte {
 		return dst
 	}
 	dst = dst[:len(dst)-1]
-	dst[len(dst)-1]++ // the terminator ends in 0x01
+	dst[len(dst)-1]++ // cannot overflow, because the terminator's last byte is 0x01
 	return dst
 }
 
@@ -206,8 +209,8 @@ func (p *Pebble) listener(o Options) *pebble.EventListener {
 	}
 }
 
-// pebbleLogger adapts slog to Pebble's logger interface. Its Fatalf records the error as the
-// engine's failure instead of exiting the process.
+// pebbleLogger adapts slog to Pebble's logger interface. Its Fatalf method marks the engine as
+// failed instead of exiting the process.
 type pebbleLogger struct {
 	p *Pebble
 	l *slog.Logger

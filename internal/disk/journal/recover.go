@@ -10,14 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// headName is the name of the HEAD file, which records where the journal ends. It holds the newest
-// segment's number, durable length and file size. Recovery needs this file to detect that the
-// newest segment was lost or cut short. Without it, the remaining files would look like an intact
-// journal, because no segment refers to its successor.
+// headName is the name of the HEAD file, which records where the journal ends. The file holds the
+// number, the durable length and the file size of the newest segment.
 //
-// The HEAD file contains one frame, with the segment number headNumber. The frame's body is the
-// newest segment's file size. The recorded values are lower bounds, and are written only after the
-// data that they describe is durable. The journal can therefore open safely if the HEAD file is
+// Recovery needs the HEAD file to detect that the newest segment was lost or cut short. No segment
+// refers to its successor, so the remaining files would otherwise look like an intact journal.
+//
+// The HEAD file consists of one journal frame. That frame uses headNumber as its segment number,
+// and its body is the newest segment's file size. The recorded values are lower bounds, written
+// only after the data is durable. It is therefore safe to open the journal if the HEAD file is
 // missing or torn.
 const (
 	headName   = "HEAD"
@@ -29,7 +30,7 @@ const (
 type durableEnd struct {
 	segment  uint32
 	size     int64 // durable length of the segment's frames, in bytes
-	fileSize int64 // includes the space that was preallocated for later commits
+	fileSize int64 // size of the segment file, including space preallocated for later commits
 }
 
 // saveHead durably records the end of the journal in the HEAD file. The caller must have synced the
@@ -41,8 +42,8 @@ func (j *Journal) saveHead() error {
 	return j.headFile.SyncData()
 }
 
-// writeHead records the end of the journal in the HEAD file. Unlike saveHead, it does not sync the
-// HEAD file, which saves each commit a second fsync.
+// writeHead records the end of the journal in the HEAD file. Unlike saveHead, it does not sync that
+// file, so a commit needs only one fsync.
 func (j *Journal) writeHead() error {
 	record := binary.BigEndian.AppendUint32(make([]byte, headerBytes), uint32(j.fileSize))
 	header{length: 4, number: headNumber, synced: uint32(j.synced), first: j.active.number}.encode(record, 0)
@@ -85,8 +86,9 @@ func (j *Journal) open() error {
 	if err := j.startSegment(); err != nil {
 		return err
 	}
-	// Remove obsolete segments only after startSegment. The frame that declared them obsolete may
-	// have been only in the page cache, and startSegment has made that frame durable.
+	// Obsolete segments may be removed only after startSegment has run. A journal frame records
+	// which segments are obsolete, and that frame is not guaranteed to be on disk until
+	// startSegment has synced it.
 	for _, n := range numbers {
 		if n < j.first {
 			if err := j.fs.Remove(j.path(n)); err != nil {
@@ -140,10 +142,10 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		case n == durable.segment && int64(len(file)) < durable.fileSize:
 			err = fault.New(fault.Corrupt, "the file was truncated from %d bytes to %d", durable.fileSize, len(file))
 		case c.size > 0 || durable.segment == 0:
-			// A search for later frames needs the checksum salt, which is stored in the segment's
-			// first frame. If that frame is missing, the search works only in a journal of format
-			// 1, which uses no salts. Format 1 has no HEAD file either, so search only if there is
-			// no HEAD file.
+			// checkTail searches the rest of the file for valid frames. To verify their checksums,
+			// it needs the salt from the segment's first frame. If the first frame is missing, the
+			// search works only for journals of format 1, which use no salt. Those journals are
+			// recognized by having no HEAD file.
 			err = checkTail(file, n, c)
 		}
 		if err != nil {

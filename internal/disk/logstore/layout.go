@@ -59,7 +59,8 @@ func checksum(key, body []byte) uint32 {
 	return crc32.Update(crc32.Checksum(key, castagnoli), castagnoli, body)
 }
 
-// newValue starts a value in the buffer b, with space for the checksum that setChecksum fills in.
+// newValue empties the buffer b and reserves its first four bytes for the checksum. After appending
+// the body, call setChecksum to fill them in.
 func newValue(b []byte) []byte { return append(b[:0], 0, 0, 0, 0) }
 
 func setChecksum(key, value []byte) []byte {
@@ -88,7 +89,7 @@ func appendEntry(b []byte, e *base.Entry) []byte {
 	return append(b, e.Data...)
 }
 
-// decodeEntry decodes a stored entry. The entry's Data aliases value.
+// decodeEntry decodes a stored log entry. The entry's Data shares memory with the argument `value`.
 func decodeEntry(r base.RangeID, index uint64, key, value []byte) (base.Entry, error) {
 	body, ok := verifyChecksum(key, value)
 	if !ok {

@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// StateIn reads the state record of a range from a view of the engine. It fails with RangeNotFound
-// if there is none.
+// StateIn reads a range's state record from the given reader. It fails with RangeNotFound if there
+// is no such record.
 func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 	record, ok, err := from.Get(keys.RangeState(r))
 	if err != nil {
@@ -31,9 +31,11 @@ func StateIn(from storage.Reader, r base.RangeID) (*command.State, error) {
 }
 
 // ReadRecords reads one chunk of a range's records for a backup, in the encoding that command.Load
-// accepts. The parameter `from` is the first key to read, and `size` is the average chunk size in
-// bytes. The result `next` is the first key of the following chunk, or nil after the last chunk.
-// ReadRecords reuses buf if buf is large enough. The range must have no locks.
+// accepts. The range must have no locks.
+//
+// The chunk starts at the key `from`, and chunks are `size` bytes long on average. The second
+// result is the first key of the next chunk, or nil after the last chunk. The buffer `buf` is
+// reused if it is large enough.
 //
 // Chunking is content-defined: a boundary depends only on the record before it. Later backups
 // therefore split unchanged data at the same keys and can share chunks.
@@ -88,8 +90,8 @@ func readFamily(it storage.Iterator, records []byte, size int) (_, next []byte, 
 const maxChunkFactor = 3
 
 // isChunkBoundary reports whether a backup chunk ends after the record with the given key. The
-// parameter `bytes` is the record's length, and `size` is the desired average chunk size. The
-// decision depends on a hash of the key. A longer record is more likely to end a chunk.
+// decision is pseudo-random, based on a hash of the key. The longer the record (`bytes`), the more
+// likely it is to end a chunk. The desired average chunk size is `size`.
 func isChunkBoundary(key []byte, bytes, size int) bool {
 	return xxhash.Sum64(key) < uint64(bytes)*(math.MaxUint64/uint64(bytes+size))
 }
@@ -98,7 +100,8 @@ func isChunkBoundary(key []byte, bytes, size int) bool {
 // invalidate the cache of MVCC versions, so it may be used only for keys that have never been read.
 func Load(e engine.Engine, r base.RangeID, records []command.Record) (err error) {
 	var files []string
-	// Write one SSTable per key family, because keys of other ranges lie between the families.
+	// Write a separate SSTable for each key family. A single SSTable would span the keys of other
+	// ranges, which sort between this range's families.
 	for len(records) > 0 && err == nil {
 		files = append(files, fmt.Sprintf("load-%d-%d", r, len(files)))
 		err = e.StageSST(files[len(files)-1], func(w engine.SSTWriter) (err error) {

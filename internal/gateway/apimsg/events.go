@@ -51,8 +51,8 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 // MaxNackDelayMS is the longest redelivery delay that a nack may request: 365 days.
 const MaxNackDelayMS = 365 * 24 * 3600 * 1000
 
-// CheckAttempts validates how many delivery attempt numbers an ack has. An ack may have no attempt
-// number, one number for all its events, or one number per event.
+// CheckAttempts checks that an ack carries a valid count of delivery attempt numbers. An ack can
+// carry none, one that applies to all its events, or one per event.
 func CheckAttempts(m *almanacv1.Ack) error {
 	if n := len(m.GetAttempts()); n > 1 && n != len(m.GetPositions()) {
 		return fault.New(fault.Invalid, "the ack has %d positions but %d attempt numbers", len(m.GetPositions()), n).
@@ -125,8 +125,8 @@ func EventCount(s *timeline.Step) *almanacv1.EventCount {
 	}
 }
 
-// GroupState returns the state of a consumer group in one partition: either running, or the reason
-// why the group receives no new events there.
+// GroupState returns the state of a consumer group in one partition. The state is either "running",
+// or says why the group receives no new events from that partition.
 func GroupState(p *events.Progress) almanacv1.GroupState {
 	switch {
 	case p.Group.Policy.Paused:

@@ -38,10 +38,11 @@ func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
 	return &kvServer{Server: &server}, nil
 }
 
-// selectedKeyspace returns the keyspace that the caller selected with keyspaceHeader. A missing or
-// empty header selects the default keyspace. The returned name is then "default" rather than "".
-// Callers put the name into an rbac.Grant, where an empty keyspace name means a permission on
-// topics instead of keys.
+// selectedKeyspace returns the keyspace that the client selected with the header keyspaceHeader. A
+// missing or empty header selects the default keyspace.
+//
+// The returned name is never empty; it is "default" in that case. Callers use the name in an
+// rbac.Grant, and a Grant with an empty keyspace name applies to topics, not keys.
 func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name string, err error) {
 	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
 	if len(names) == 0 || names[0] == "" {

@@ -201,7 +201,8 @@ func (s *backupsServer) Load(
 	return &almanacv1.BackupsLoadResponse{Targets: r.Targets}, nil
 }
 
-// describeTarget copies the results of checking a restore target into the target's API message.
+// describeTarget copies what Backups.Check found out about the restore target t into the API
+// message m.
 func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
 	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
 	m.GuardsCanWait = t.GuardsCanWait
@@ -220,7 +221,7 @@ func (s *backupsServer) abort(ctx context.Context) (*almanacv1.BackupsLoadRespon
 	return &almanacv1.BackupsLoadResponse{Aborted: aborted}, nil
 }
 
-// targetOf converts a restore target from its API message. The second argument is the backup
+// targetOf converts an API message to a restore target. The argument `from` is the backup's
 // timestamp.
 func targetOf(m *almanacv1.BackupTarget, from base.Timestamp) (t backups.Target, err error) {
 	t.Name, t.ID, t.Keyspaces, t.HasGroups = m.Name, m.Id, m.Keyspaces, m.HasGroups

@@ -31,22 +31,22 @@ type Keys interface {
 	KnownKeyspace(name string) (id base.KeyspaceID, ok bool)
 	// KeyspaceName returns the name of a keyspace, or "" if it is not cached on this node.
 	KeyspaceName(id base.KeyspaceID) string
-	// GuardKeyspace is like Keyspace, but is used when publishing an event with a guard (a
-	// condition on keys). It fails if any node of the cluster does not support event guards.
+	// GuardKeyspace is like Keyspace, but looks up the keyspace for a new event's delivery
+	// condition (guard). It fails if any node in the cluster does not support guards.
 	GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 	Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error)
 	Range(ctx context.Context, ops []mvcc.Op, at base.Timestamp, local bool) ([]mvcc.RangeResult, base.Timestamp, error)
-	// Compact raises the GC threshold of a keyspace to the given timestamp, which discards older
-	// history. It returns a current timestamp. If the given timestamp is 0, the returned timestamp
-	// becomes the threshold.
+	// Compact discards a keyspace's older history by raising its GC threshold to the timestamp
+	// `at`. If `at` is 0, it uses the current timestamp. In both cases, it returns the current
+	// timestamp.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (now base.Timestamp, err error)
 	Scan(
 		ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 	) error
 	Txn(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (*mvcc.TxnResult, base.Timestamp, error)
-	// Commit atomically commits a transaction's key writes (u) and event operations (items). It
-	// fails with fault.Conflict if another writer has changed the read set. It fails with
-	// fault.ItemRefused if an event operation is rejected.
+	// Commit atomically commits a transaction. The argument `u` holds its key writes, and `items`
+	// holds its event operations. It fails with fault.Conflict if another writer has changed the
+	// read set. It fails with fault.ItemRefused if an event operation is rejected.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
 	// Reserve reserves keys for a transaction, so that other writers of those keys wait for the
 	// transaction. ReleaseReservation ends the reservation.
@@ -59,8 +59,8 @@ type Keys interface {
 	) bool
 }
 
-// Events is the part of events.Gateway that the Events and Transactions services use. EventsOf
-// adapts a gateway to it.
+// Events is the subset of events.Gateway that the Events and Transactions services use. The
+// function EventsOf wraps a Gateway in this interface.
 type Events interface {
 	Topics
 
@@ -68,8 +68,9 @@ type Events interface {
 	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool
 	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
-	// WithTxnItems converts a transaction's event operations to items that each address one
-	// partition. It then passes the items, in their original order, to the commit callback.
+	// WithTxnItems converts a transaction's event operations to timeline items. Each item applies
+	// to a single partition. It then passes the items, in their original order, to the callback
+	// `commit`.
 	WithTxnItems(
 		ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error,
 	) error
@@ -157,8 +158,9 @@ type Catalogue interface {
 	Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error)
 	RangeAt(ctx context.Context, key []byte) (base.RangeDescriptor, error)
 	Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error)
-	// Successors maps old keyspace IDs to the IDs of the restored keyspaces that replace them. An
-	// event guard that refers to an old ID reads the restored keyspace instead.
+	// Successors maps old keyspace IDs to the IDs of the restored keyspaces that replace them. If
+	// an event's delivery condition (guard) refers to an old ID, it is evaluated against the
+	// restored keyspace.
 	Successors(ctx context.Context) (map[base.KeyspaceID]base.KeyspaceID, error)
 	CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error)
 	// SplitAt splits ranges so that a range starts at each of the given keys. The keys must be

@@ -67,8 +67,8 @@ func protocolOf(name string) (base.Protocol, error) {
 	return 0, fault.New(fault.Invalid, "unknown replication protocol %q", name).WithRemedy("use raft or chain")
 }
 
-// optionalProtocol parses the replication protocol in a request to alter a keyspace or topic. If
-// the protocol is not set, the result is 0, which means no change.
+// optionalProtocol parses the name of a replication protocol, taken from a request that alters a
+// keyspace or topic. If the name is nil, it returns 0, which means "keep the current protocol".
 func optionalProtocol(name *string) (base.Protocol, error) {
 	if name == nil {
 		return 0, nil

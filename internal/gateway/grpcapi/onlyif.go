@@ -18,8 +18,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// onlyIf validates the guard (a condition on keys) of a new event. It returns the guard in the
-// encoding that is stored with the event.
+// onlyIf validates a new event's guard, which is its delivery condition on keys. It returns the
+// guard encoded for storage with the event.
 func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
 	switch n := len(r.GetCompares()); {
 	case n == 0:
@@ -44,9 +44,9 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 	return g.Append(nil), nil
 }
 
-// publishGrants returns the grants that a publish requires. The caller needs permission to publish
-// to the topic. If events have guards (conditions on keys), the caller also needs permission to
-// read those keys.
+// publishGrants returns the grants that a publish requires. The client needs permission to publish
+// to the topic. If an event has a delivery condition (guard), the client also needs permission to
+// read the keys in that condition.
 func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	grants := []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}
 	for _, e := range r.GetEvents() {
@@ -64,9 +64,9 @@ func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 	return grants, nil
 }
 
-// storedEvents converts events and their guards (conditions on keys) to API messages. A guard
-// contains keys and values, which may be confidential. If the client lacks permission to read any
-// of those keys, it receives an empty guard instead.
+// storedEvents converts events to API messages, including their guards. A guard is a delivery
+// condition, and contains keys and values that may be confidential. Unless the client has
+// permission to read all of those keys, it receives an empty guard.
 func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Listed) ([]*almanacv1.StoredEvent, error) {
 	list, names := make([]*almanacv1.StoredEvent, len(found)), make(map[base.KeyspaceID]string)
 	for i := range found {
@@ -86,9 +86,9 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 		list[i].OnlyIf, list[i].Decided = &almanacv1.Guard{}, uint64(found[i].Decided)
 		denied := func(need rbac.Grant) bool { return !s.authorizer.May(ctx, need) }
 		if slices.ContainsFunc(readNeeds(names[g.Keyspace], g.Compares), denied) {
-			// The client may not see this event's guard. Subtract the guard's length from the
-			// event's size, because the size would otherwise reveal the length of the guard's
-			// values.
+			// The client is not allowed to see this event's guard (delivery condition). Subtract
+			// the guard's length from the event's size, so that the size does not reveal how long
+			// the guard's values are.
 			list[i].Size -= min(list[i].Size, uint64(len(found[i].OnlyIf)))
 			continue
 		}
@@ -100,7 +100,8 @@ func (s *eventsServer) storedEvents(ctx context.Context, found ...timeline.Liste
 	return list, nil
 }
 
-// readNeeds returns the grants that are needed to read the keys that a stored event guard compares.
+// readNeeds returns the grants that a caller needs to read the keys in the given compares. The
+// compares come from an event's delivery condition (guard).
 func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 	needs := make([]rbac.Grant, len(compares))
 	for i := range compares {
@@ -110,10 +111,12 @@ func readNeeds(keyspace string, compares []mvcc.Compare) []rbac.Grant {
 	return needs
 }
 
-// authorizeMove checks that the client may reschedule an event that has a guard (a condition on
-// keys). By rescheduling the event, the client chooses when the guard is evaluated. Like a
-// publisher, it therefore needs permission to read the guard's keys. The argument `method` is the
-// gRPC method to record in the audit log.
+// authorizeMove checks that the client may reschedule an event that has a guard. A guard is a
+// delivery condition on keys.
+//
+// Rescheduling lets the client choose when the guard is evaluated. The client therefore needs
+// permission to read the guard's keys, just as the publisher did. The argument `method` is the gRPC
+// method to record in the audit log.
 func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string, ref *events.Ref) error {
 	if s.authorizer.Open() {
 		return nil
@@ -132,17 +135,17 @@ func (s *eventValidator) authorizeMove(ctx context.Context, method, topic string
 	}
 	err = s.authorizer.Authorize(ctx, method, auth.Always(readNeeds(keyspace, g.Compares)...), nil)
 	if kind := fault.KindOf(err); kind == fault.PermissionDenied || kind == fault.Unauthenticated {
-		// Do not return the original error. It names the missing permission, and would thus reveal
-		// a key that the event's guard reads.
+		// Do not return the original error. That error names the missing permission, which would
+		// reveal a key in the event's delivery condition (guard).
 		return fault.New(kind, "rescheduling this event requires permission to read the keys of its guard").
 			WithRemedy("ask an administrator for that permission, or publish a replacement for the event")
 	}
 	return err
 }
 
-// nameOf returns the name of the keyspace that an event guard reads, given the keyspace ID stored
-// in the guard. If that keyspace is deleted or not yet restored, nameOf returns a description such
-// as "deleted keyspace 7".
+// nameOf returns the name of the keyspace with the given ID. The ID comes from an event's delivery
+// condition (guard). If the keyspace is deleted or not yet restored, nameOf returns a description
+// such as "deleted keyspace 7".
 func (s *eventValidator) nameOf(ctx context.Context, id base.KeyspaceID) (string, error) {
 	if name := s.keys.KeyspaceName(id); name != "" {
 		return name, nil

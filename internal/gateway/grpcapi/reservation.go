@@ -31,7 +31,8 @@ func (s *transactionsServer) reserve(ctx context.Context, r *almanacv1.TurnReque
 	return &almanacv1.TurnResponse{Snapshot: uint64(at)}, err
 }
 
-// reservationOf validates a TurnRequest and converts it to a key reservation.
+// reservationOf validates a request to reserve keys (a TurnRequest), and converts it to a
+// Reservation.
 func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.TurnRequest) (*txn.Reservation, error) {
 	by, err := attemptOf(r.GetRequestId())
 	if err != nil {

@@ -20,8 +20,8 @@ import (
 type eventItem struct {
 	events.Op
 	item int // index of the item in the request
-	// resultName returns the name of a result code. The name is that of the API enum value which
-	// the same operation returns outside a transaction.
+	// resultName converts a result code to a name. It uses the same API enum names that the
+	// operation returns outside a transaction.
 	resultName func(uint8) string
 }
 
@@ -67,9 +67,9 @@ func (s *transactionsServer) eventItemOf(
 
 func changeResultName(n uint8) string { return almanacv1.EventAnswer(n).String() }
 
-// eventName returns the name of the item's nth event for error messages. The name is the event's
-// message ID, if it has one. Otherwise, a new event is named by its index, and an existing event by
-// its position in the partition.
+// eventName returns a name for the item's nth event, for use in error messages. It prefers the
+// event's message ID. Without an ID, it uses the index for a new event, and the position in the
+// partition for an existing event.
 func (a *eventItem) eventName(n int) string {
 	var ref timeline.Ref
 	switch {
@@ -128,9 +128,9 @@ func (r *itemRejection) Error() string { return r.cause.Error() }
 // Unwrap returns the underlying error.
 func (r *itemRejection) Unwrap() error { return r.cause }
 
-// explainRejection extends the error of a transaction that failed because an event operation was
-// rejected. The new error identifies the request item and the event at fault. Any other error is
-// returned unchanged.
+// explainRejection adds detail to a transaction's error if the cause was a rejected event
+// operation. The new error identifies the item of the request, and the event that was rejected. Any
+// other error is returned unchanged.
 func explainRejection(eventItems []eventItem, err error) error {
 	var cause *fault.Error
 	if !errors.As(err, &cause) || cause.Item == nil {

@@ -102,8 +102,10 @@ func (x *exchange) settle(topic, group string) error {
 }
 
 // parseAcks returns the acks and nacks in a request body. The body is a sequence of JSON values,
-// separated by any whitespace. Each value is an object or an array of objects. If the body has a
-// syntax error, parseAcks parses each line separately, so that only the broken lines fail.
+// separated by whitespace. Each value is an object or an array of objects.
+//
+// If the body has a syntax error, parseAcks parses each line separately, so that only the broken
+// lines fail.
 func parseAcks(body []byte) iter.Seq[ackItem] {
 	return func(yield func(ackItem) bool) {
 		pieces := bytes.Lines(body)
@@ -136,8 +138,9 @@ func syntaxError(text []byte) error {
 	return parseValues(text, func(int, []byte) bool { return true })
 }
 
-// parseValues calls the function visit with the offset and bytes of each JSON value in the input,
-// until visit returns false. For a top-level array, it calls visit once per element.
+// parseValues passes each JSON value in the input, with its offset, to the callback `visit`. The
+// elements of a top-level array are passed one by one. Parsing stops when the callback returns
+// false.
 func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	var value json.RawMessage
@@ -162,8 +165,9 @@ func parseValues(text []byte, visit func(offset int, value []byte) bool) error {
 	}
 }
 
-// parseSettlement parses one ack or nack. It rejects unknown fields, because misspelling the field
-// "error" or "delay_ms" would otherwise turn a nack into an ack.
+// parseSettlement parses one ack or nack. A nack differs from an ack only by having the field
+// "error" or "delay_ms". Unknown fields are therefore rejected, so that a typo cannot turn a nack
+// into an ack.
 func parseSettlement(value []byte) (s settlement, err error) {
 	decoder := json.NewDecoder(bytes.NewReader(value))
 	decoder.DisallowUnknownFields()

@@ -11,14 +11,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// unackedSet tracks the most recent deliveries of a stream that the client has neither acked nor
-// nacked. It determines which events a cumulative ack (up_to) covers.
+// unackedSet tracks a stream's most recent deliveries that the client has neither acked nor nacked.
+// It is used to find the events that a cumulative ack (up_to) acknowledges.
 type unackedSet struct {
 	limit int // maximum number of deliveries to track
 
 	mu         sync.Mutex
 	n          int
-	sent       uint64                               // total number of deliveries added
+	sent       uint64                               // total number of deliveries ever added to the set
 	partitions map[base.Partition][]unackedDelivery // each list is in delivery order
 }
 
@@ -94,8 +94,8 @@ func indexOf(list []unackedDelivery, p base.Position) int {
 	return slices.IndexFunc(list, func(e unackedDelivery) bool { return e.position == p })
 }
 
-// setList replaces the list of a partition and updates the total count. The last argument is the
-// length of the old list. The caller must hold h.mu.
+// setList replaces a partition's list of deliveries, and updates the total count. The argument
+// `before` is the length of the old list. The caller must hold h.mu.
 func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before int) {
 	h.n += len(list) - before
 	if len(list) == 0 {
@@ -108,8 +108,8 @@ func (h *unackedSet) setList(partition uint32, list []unackedDelivery, before in
 // upTo expands a cumulative ack (up_to) into an explicit list of acks, and removes those deliveries
 // from the set.
 //
-// The event named in up_to may be missing from the set, because the client has already acked or
-// nacked it, or received it on another stream. In that case, the list contains only that event.
+// If the event that up_to names is not in the set, the list contains only that event. This happens
+// if the client has already acked or nacked the event, or received it on another stream.
 func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -122,8 +122,8 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	}
 	batch := timeline.SettleBatch{Generation: list[end-1].generation}
 	for _, e := range list[:end] {
-		// Skip a delivery if the consumer group was reset since then, which starts a new
-		// generation. The group will receive that event again.
+		// Skip deliveries from an earlier generation. The consumer group has been reset since they
+		// were sent, and will receive those events again.
 		if e.generation == batch.Generation {
 			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
 		}
@@ -132,8 +132,8 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 	return batch
 }
 
-// restore puts back the deliveries for which a cumulative ack (up_to) failed, so that the client
-// can retry the ack. A nil outcomes slice means that the whole ack failed, so all its deliveries
+// restore puts deliveries back into the set after a cumulative ack (up_to) failed for them. The
+// client can then retry the ack. If `outcomes` is nil, the whole ack failed, and all its deliveries
 // are put back.
 func (h *unackedSet) restore(b *timeline.SettleBatch, outcomes []timeline.Outcome) {
 	h.mu.Lock()

@@ -24,15 +24,15 @@ const publishesPerSecond = 20_000
 // event's number, which receivers use to detect duplicates and missing events.
 type Events struct {
 	Topic       string
-	Publishers  []*client.Client // assigned round-robin to the workload's clients
+	Publishers  []*client.Client // the connections for publishing; the workload's clients share them round-robin
 	Subscriber  *client.Client
 	Payloads    Filler // payloads must be at least 8 bytes long
 	IDs         bool   // give each event a 16-byte message ID
 	Groups      int    // consumer groups, each receiving all events; 0 means 1
 	Members     int    // members per group; 0 means 1
 	NackPercent int    // percentage of events that are nacked on every delivery
-	// Held is a number of events whose acks are delayed. The first member of each group acks that
-	// many events only after HoldTime.
+	// Held is how many events are acked late. In each group, the first member waits for HoldTime
+	// before it acks these events.
 	Held      int
 	Keys      int          // number of ordering keys, assigned round-robin; 0 means none
 	Ordered   bool         // put the groups in ordered mode
@@ -44,9 +44,9 @@ type Events struct {
 // AtOnce is a due-time function for Publish that makes every event due immediately.
 func AtOnce(int64) time.Time { return time.Time{} }
 
-// Publish returns a function for Load.Request that publishes numbered events. The callback due
-// receives an event's number and returns that event's due time. If the callback returns the zero
-// time, the event is due immediately.
+// Publish returns a request generator, for use as Load.Request, that publishes numbered events. The
+// callback `due` maps each event's number to its due time. The zero time makes the event due
+// immediately.
 func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 	return func(i int) Request {
 		c := e.Publishers[i%len(e.Publishers)]
@@ -97,8 +97,8 @@ func (e *Events) subscribe(ctx context.Context) (*receiver, error) {
 	return r, nil
 }
 
-// Consume receives and acks events that have already been published. Its latencies measure how long
-// a member waits for each batch.
+// Consume receives and acks events that have already been published. The reported latency is the
+// time that a group member waits for each batch.
 func (e *Events) Consume(ctx context.Context, published int64, duration time.Duration) (Tally, error) {
 	r, err := e.subscribe(ctx)
 	if err != nil {
@@ -147,7 +147,8 @@ type Fired struct {
 	Soonest time.Duration // shortest time from due time to receipt; negative if an event came early
 }
 
-// Lateness collects how late events are received. It is not safe for concurrent use.
+// Lateness collects statistics on how long after their due time events are received. It is not safe
+// for concurrent use.
 type Lateness struct{ f Fired }
 
 // NewLateness returns an empty Lateness.
@@ -166,8 +167,8 @@ func (l *Lateness) Observe(late time.Duration) {
 	observe(l.f.Latencies, late)
 }
 
-// Fired returns the result so far. It leaves Fired.Missing at 0, because a Lateness does not know
-// how many events were published.
+// Fired returns the lateness statistics collected so far. Their Missing field is always 0, because
+// l does not know how many events were published.
 func (l *Lateness) Fired() Fired { return l.f }
 
 // Fire publishes l.Count events, and measures how late each event is received. The due times are
@@ -202,8 +203,8 @@ func (e *Events) Fire(ctx context.Context, l Load, over time.Duration, w io.Writ
 	return f, nil
 }
 
-// FireLead returns how far in the future the first event must be due, so that publishing finishes
-// before any event fires.
+// FireLead returns how far in the future to schedule the first event, so that all events are
+// published before any of them is due.
 func FireLead(l Load) time.Duration {
 	rate := l.Rate
 	if rate == 0 {

@@ -60,8 +60,7 @@ func (g *RangeLimiter) Enter(ctx context.Context, r base.RangeID) error {
 	return g.wait(ctx, r, q, place, admitted)
 }
 
-// TryEnter does the same as Enter without waiting. It returns false if the request would have
-// to wait.
+// TryEnter is the non-blocking form of Enter. It returns false if the request would have to wait.
 func (g *RangeLimiter) TryEnter(r base.RangeID) bool {
 	if g.MaxInFlight == 0 {
 		return true

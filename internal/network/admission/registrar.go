@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// streamBytes is the approximate memory that an idle client stream needs: its goroutines, and the
-// data that flow control lets the client send before the server reads it.
+// streamBytes is the approximate memory cost of an idle client stream. It includes the stream's
+// goroutines and its flow control window.
 const streamBytes = 32 << 10
 
 // Registrar registers gRPC services so that their calls reserve memory from a MemoryLimiter. A call
@@ -24,18 +24,20 @@ type Registrar struct {
 	Status func(context.Context, error) error
 	// Unary, if set, is called around the handlers of unary methods.
 	Unary grpc.UnaryServerInterceptor
-	// Waits, if set, cancels calls and streams that wait too long for their client. To use it,
-	// create the gRPC server with the server option that the function Codec returns.
+	// Waits, if set, cancels calls and streams that wait too long for their client. It works only
+	// if the gRPC server was created with the option Codec().
 	Waits *Waits
 
 	mu      sync.Mutex
-	streams map[any]int // number of open streams by connection; the key is the connection's address value
+	streams map[any]int // number of open streams per connection, keyed by the connection's remote address
 }
 
 // RegisterService implements grpc.ServiceRegistrar. It registers each unary method as a stream with
-// one message in each direction, which makes no difference to clients. Only a stream handler can
-// account for the memory of both messages. For an ordinary unary method, gRPC receives the request
-// before the handler runs, and sends the response after the handler has returned.
+// one message in each direction. Clients see no difference.
+//
+// This lets the handler account for the memory of the request and the response. An ordinary unary
+// handler cannot do that: gRPC receives the request before the handler runs, and sends the response
+// after it returns.
 func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	wrapped := *d
 	wrapped.Methods = nil
@@ -106,9 +108,9 @@ func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	}
 }
 
-// countStream adds a new stream to its connection's count. One connection may use at most a quarter
-// of the memory that is set aside for streams. Above that limit, countStream returns a Busy error.
-// On success, the caller must call the returned function when the stream ends.
+// countStream increments the number of open streams on the caller's connection. It returns a Busy
+// error if that connection would use more than a quarter of the memory budget for streams. On
+// success, the caller must call the returned function when the stream ends.
 func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || r.MemoryLimiter.Streams == nil {
@@ -136,8 +138,8 @@ func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
 	}, nil
 }
 
-// messageBytes estimates the memory for a received message and for the command that is built from
-// it.
+// messageBytes estimates how much memory a received message needs, including the command that will
+// be built from it.
 func messageBytes(m any) int {
 	if p, ok := m.(proto.Message); ok {
 		return 2 * proto.Size(p)

@@ -16,7 +16,7 @@ type conn struct {
 	port       *Port
 	remote     *remote
 	prefetched []byte        // bytes that awaitFirstBytes has read, and that Read must still return
-	idleEntry  *list.Element // the element in port.idle; nil once the connection has sent data or is closed
+	idleEntry  *list.Element // this connection's entry in the list port.idle; nil once it has sent data or is closed
 	closed     bool
 }
 
@@ -45,7 +45,8 @@ func (c *conn) Close() error {
 // NetConn returns the underlying socket, like tls.Conn.NetConn.
 func (c *conn) NetConn() net.Conn { return c.tcp }
 
-// interruptRead ends the wait for a connection's first bytes by setting a deadline in the past.
+// interruptRead unblocks a read that is waiting for the connection's first bytes. It does so by
+// setting a read deadline in the past.
 func (c *conn) interruptRead() { _ = c.tcp.SetReadDeadline(time.Unix(1, 0)) }
 
 // peekFirstByte waits until data is available, and returns the first byte without consuming it. ok
@@ -62,17 +63,17 @@ func (c *conn) peekFirstByte() (first byte, ok bool) {
 	return first, err == nil && ok
 }
 
-// RemoteAddr implements net.Conn. The address implements admission.Cutter, through which package
-// admission can close the connection.
+// RemoteAddr implements net.Conn. The returned address also implements admission.Cutter, so package
+// admission can use it to close the connection.
 func (c *conn) RemoteAddr() net.Addr { return c.remote }
 
-// remote is the remote address of a connection. gRPC passes it to handlers, so it also carries the
-// per-connection state that they need.
+// remote is the remote address of a connection. It also carries the per-connection state that
+// handlers need, because gRPC passes the address to every handler.
 type remote struct {
 	net.Addr
 	conn    *conn
 	name    string    // the common name in the client's certificate
-	issued  time.Time // when that certificate was issued
+	issued  time.Time // when the client's certificate was issued
 	begun   atomic.Int64
 	limited atomic.Bool
 }
@@ -89,7 +90,7 @@ func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
-// Limited returns a flag that records that this client cannot receive large messages. The gateway
+// Limited returns a flag that is true if this client cannot receive large messages. The gateway
 // sets the flag when the client ends a stream because a message was too large.
 func (r *remote) Limited() *atomic.Bool { return &r.limited }
 

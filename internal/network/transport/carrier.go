@@ -8,8 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Carrier is the protocol that carries the messages of a link. All carriers use the same
-// handshakes and frames.
+// Carrier is the network protocol that carries messages between two nodes. All carriers use the
+// same handshakes and frames.
 type Carrier string
 
 // These are the supported carriers.
@@ -27,10 +27,11 @@ func (c Carrier) Check() error {
 	return nil
 }
 
-// handshaker is the dialing side of a carrier. It sends this node's handshake on conn, which is a
-// new connection to addr with its deadline already set. It returns the peer's handshake, and a
-// stream for writing frames. A Read on the stream blocks until the stream ends. Closing the stream
-// also closes the connection.
+// handshaker performs the dialing side of a carrier's handshake. The caller passes a new connection
+// to addr, with its deadline already set. The function sends this node's handshake, and returns the
+// peer's handshake and a stream for writing frames.
+//
+// A Read on the stream blocks until the stream ends. Closing the stream also closes the connection.
 type handshaker func(
 	conn net.Conn, addr string, ours handshake,
 ) (stream io.ReadWriteCloser, theirs handshake, err error)

@@ -1,7 +1,7 @@
-// Package transport sends messages between nodes, without interpreting them. Links implements it
-// with connections that carry the same frames over TCP, gRPC or HTTP. Package simnet has a second,
-// in-memory implementation with fault injection, for the simulator. Package transporttest has the
-// conformance tests that every implementation must pass.
+// Package transport sends messages between nodes, without interpreting them. The type Links is the
+// real implementation, and can use TCP, gRPC or HTTP. Package simnet has an in-memory
+// implementation with fault injection, for the simulator. Package transporttest has the conformance
+// tests that every implementation must pass.
 package transport
 
 import (
@@ -47,8 +47,8 @@ type Transport interface {
 	Send(to base.NodeID, class Class, msgs ...wire.Message) bool
 }
 
-// Handler receives messages. It must not block. Messages of one peer and class arrive in the
-// order in which they were sent.
+// Handler receives messages. It must not block. Messages arrive in the order in which they were
+// sent, as long as they have the same sender and the same Class.
 type Handler interface {
 	Receive(from base.NodeID, msgs []wire.Message)
 }

@@ -11,22 +11,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SessionOpen opens a delivery session: a subscription through which a range's leader sends events
-// to a gateway (E7). The gateway sends this message to the leader of the range in Call.Range. It
+// SessionOpen opens a delivery session, through which a range's leader sends events to a gateway
+// (E7). The gateway sends this message to the range's leader, with the range ID in Call.Range. It
 // sends the message again to refresh an open session. The response is a SessionOpened.
 type SessionOpen struct {
 	Session    uint64 // the session ID; chosen by the gateway, and unique among its sessions
 	Topic      base.TopicID
 	Partitions []base.Partition
 	Group      base.GroupID
-	Granted    uint64 // flow control credits: total deliveries allowed since the session began
+	Granted    uint64 // flow control: how many deliveries the leader may send in total during the session
 	Refresh    bool   // set to refresh an existing session; the leader rejects a refresh if the session has ended
 	Taken      uint64 // the application has received all deliveries numbered below this value
 	Returned   []Numbers
 	Extended   []Extension
 	// Heartbeat is a counter that shows that the subscribing application is alive. It increases
-	// whenever the application extends an ack deadline, or receives an event from any range. 0
-	// means unknown. The field requires feature level command.TakenLevel.
+	// whenever the application receives an event, from any range, or extends an ack deadline. 0
+	// means unknown. The field can be used only if all nodes support feature level
+	// command.TakenLevel.
 	Heartbeat uint64
 }
 
@@ -103,7 +104,7 @@ func (x *SessionOpen) Spans() []base.Span {
 // SessionOpened is the response to SessionOpen.
 type SessionOpened struct {
 	Next  uint64 // number of the next delivery; all earlier ones were sent before this response
-	Pause Pause  // set if delivery of new events from one of the session's partitions is paused
+	Pause Pause  // set if at least one of the session's partitions has paused the delivery of new events
 }
 
 // Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
@@ -116,8 +117,8 @@ const (
 	Paused     Pause = 1 // a user paused the group
 	WindowFull Pause = 2 // too many events have been acked ahead of the oldest unacked event
 	RetryFull  Pause = 3 // the group's retry list is full
-	MemoryFull Pause = 4 // the leader's node is tracking too many events, summed over all groups
-	Pauses     Pause = 5 // number of values
+	MemoryFull Pause = 4 // the leader's node has reached its limit on events tracked for all groups together
+	Pauses     Pause = 5 // the number of Pause values; not itself a reason
 )
 
 // String returns the reason's label value in metrics.
@@ -157,10 +158,10 @@ type Flight struct {
 	UntilMS int64 // the ack deadline; 0 if the member's application has not received the event yet
 }
 
-// DeliveryStatuses is the response to MethodDeliveryStatuses.
+// DeliveryStatuses is the response to the RPC MethodDeliveryStatuses.
 type DeliveryStatuses struct {
-	Partitions []DeliveryStatus // for EventRead.Status, the group's state in each partition
-	Flights    []Flight         // in-flight deliveries of the requested event; set only for EventRead.Find
+	Partitions []DeliveryStatus // set only if the request has EventRead.Status: the group's state in each partition
+	Flights    []Flight         // set only if the request has EventRead.Find: the in-flight deliveries of that event
 }
 
 // Append implements Body.
@@ -190,16 +191,15 @@ func (x *DeliveryStatuses) Decode(b []byte) error {
 type SessionClose struct {
 	Session  uint64
 	Returned []Numbers // deliveries that never reached the group member
-	Left     bool      // the member left gracefully; set only by old gateways that lack the field Taken
-	// Taken is the number of the first delivery that the application has not received. The
-	// application has received all earlier deliveries, and no later ones. Taken may also be
-	// AllTaken, which means that the application may have received every delivery.
+	Left     bool      // the member left gracefully; sent only by older gateways, which do not send Taken
+	// Taken tells which deliveries the application has received: exactly those numbered below
+	// Taken. The special value AllTaken means that it may have received all of them.
 	Taken uint64
 }
 
-// AllTaken is the value of SessionClose.Taken that means that the application may have received
-// every delivery. It is encoded by omitting the field. Nodes below feature level command.TakenLevel
-// understand no other value.
+// AllTaken is a special value of SessionClose.Taken. It means that the application may have
+// received every delivery. It is encoded by omitting the field. Older nodes, below feature level
+// command.TakenLevel, understand only this value.
 const AllTaken = math.MaxUint64
 
 // Append implements Body.
@@ -237,7 +237,7 @@ type Delivery struct {
 	Attempt    uint32 // 1 for the event's first delivery; a nack must include this value
 	Failures   uint32 // number of earlier nacks and missed ack deadlines
 	DeadlineMS int64  // time allowed for the ack, counted from when the application receives the event
-	Replayed   bool   // the group had already finished with the event, but must process it again
+	Replayed   bool   // the group has already processed the event, but must process it again
 	Event      timeline.Event
 }
 
@@ -279,7 +279,7 @@ func (x *SessionEnd) Decode(b []byte) error {
 	return d.End("SessionEnd")
 }
 
-// appendEvent appends an event.
+// appendEvent appends the wire encoding of an event to b.
 func appendEvent(b []byte, e *timeline.Event) []byte {
 	b = timeline.AppendHandle(codec.AppendPosition(b, e.Position), e.Handle, e.Position)
 	b = append(codec.AppendNumbers(b, uint64(e.Revision)), byte(e.Flags))

@@ -46,7 +46,7 @@ type Backups struct {
 func New(o Options) *Backups { return &Backups{opts: o, run: o.Router.Runtime()} }
 
 // Snapshot is a consistent snapshot of the whole cluster. The nodes release it when Backups.End is
-// called, or after a minute without reads.
+// called, or when it has not been read for a minute.
 type Snapshot struct {
 	Number uint64
 	At     base.Timestamp // the backup timestamp; the snapshot contains all writes up to this time and no later writes
@@ -71,18 +71,18 @@ func (m *Snapshot) Nodes() (list []base.NodeID) {
 }
 
 const (
-	// maxAttempts limits the attempts to take a snapshot. In each attempt, the leaders pause (hold)
-	// their ranges, which blocks new requests. The pause of the first attempt lasts at most
-	// firstHold, which is enough for clusters with low network latency. The maximum pause doubles
-	// with each retry, up to maxHold.
+	// maxAttempts limits how often a backup tries to take a snapshot. In each attempt, the leaders
+	// pause their ranges, which blocks new requests. The first pause lasts at most firstHold, which
+	// is enough for clusters with low network latency. This limit doubles with each retry, up to
+	// maxHold.
 	maxAttempts = 10
 	firstHold   = 250 * time.Millisecond
 	maxHold     = 2 * time.Second
-	// noLeaderDelay is the delay before a retry if an attempt failed before pausing any range,
-	// typically because a range had no leader.
+	// noLeaderDelay is the retry delay after an attempt that failed before it paused any range. The
+	// typical cause is a range without a leader.
 	noLeaderDelay = time.Second
-	// pauseFactor determines the delay after a failed snapshot attempt. Each attempt may block
-	// client requests for a limited time. The delay is that time multiplied by pauseFactor, so that
+	// pauseFactor sets the delay before a failed snapshot attempt is retried. The delay is
+	// pauseFactor times the longest time that an attempt may block client requests. This lets
 	// clients make progress between attempts.
 	pauseFactor = 10
 	// takeTimeout is how long the coordinator waits for the nodes to take their engine snapshots.
@@ -97,8 +97,8 @@ func (b *Backups) Begin(ctx context.Context, excluded []base.Span, done func(*Sn
 	b.startAttempt(ctx, 1, firstHold, excluded, done)
 }
 
-// ExcludedSpans returns the key spans that a backup must exclude. They cover the keyspaces and
-// topics listed in names, and every keyspace or topic that is being restored.
+// ExcludedSpans returns the key spans to leave out of a backup. These are the spans of the named
+// keyspaces and topics, and of every keyspace or topic that is being restored.
 func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []base.Span, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -118,9 +118,9 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 	return list, nil
 }
 
-// beingRestored reports whether a restore is filling the keyspace or topic o, or may be about to
-// start. It recognizes such an o by the temporary name that restores use. A user can choose such a
-// name too, so beingRestored returns false if o contains data that clients wrote.
+// beingRestored reports whether a keyspace or topic is the target of an unfinished restore. It
+// recognizes a target by the temporary name that restores use. A user could choose such a name too,
+// so the result is false if clients have written data to the keyspace or topic.
 func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	if !o.hasInterimName() {
 		return false
@@ -129,8 +129,8 @@ func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	return err != nil || c.partial(o) || c.lastWrite == 0
 }
 
-// Explain improves an error from Begin that refers to a range. It adds a remedy that names the
-// range's keyspace or topic, so that the user can exclude it from the backup.
+// Explain adds advice to an error from Begin, if the error concerns a specific range. The advice
+// names the range's keyspace or topic, so that the user can exclude it from the backup.
 func (b *Backups) Explain(ctx context.Context, err error) error {
 	cause := fault.As(err)
 	if cause.Range <= base.SystemRange {
@@ -189,7 +189,7 @@ func (b *Backups) startAttempt(
 		switch {
 		case !t.began:
 			pause, next = noLeaderDelay, hold
-		case n == 1 || fault.KindOf(err) == fault.WrongRange: // probably a brief disturbance or a split, so retry soon
+		case n == 1 || fault.KindOf(err) == fault.WrongRange: // probably a transient failure or a split, so retry soon
 			pause = hold
 		}
 		until, limited := ctx.Deadline()
@@ -207,8 +207,8 @@ func (b *Backups) startAttempt(
 	t.begin()
 }
 
-// attempt is one attempt to take a snapshot. Its steps run sequentially: begin, findLeaders, hold
-// and take.
+// attempt is one attempt to take a snapshot. It runs these methods in order: begin, findLeaders,
+// hold and take.
 type attempt struct {
 	*Backups
 	ctx          context.Context
@@ -235,9 +235,9 @@ func (t *attempt) begin() {
 	})
 }
 
-// readRanges reads range descriptors from the catalogue at a fresh timestamp. It returns only
-// descriptors that have changed since t.asOf, or all descriptors if t.asOf is zero. It omits the
-// ranges that the backup excludes.
+// readRanges reads range descriptors from the catalogue at a fresh timestamp. If t.asOf is nonzero,
+// it reads only the descriptors that have changed since that timestamp. It omits the ranges that
+// the backup excludes.
 func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, error)) {
 	request := wire.ReadRequest{
 		Reads: []wire.Read{{Span: catalogue.RangesSpan(), Options: mvcc.RangeOptions{MinMod: t.asOf}}},
@@ -253,9 +253,8 @@ func (t *attempt) readRanges(done func([]base.RangeDescriptor, base.Timestamp, e
 	})
 }
 
-// findLeaders determines which nodes lead the ranges. This step blocks no writes, so clients are
-// not affected if it has to wait for an unresponsive node. It stops waiting as soon as every range
-// has a known leader.
+// findLeaders asks the nodes which ranges they lead. It stops waiting as soon as every range has a
+// known leader. Writes are not paused yet, so an unresponsive node does not delay clients.
 func (t *attempt) findLeaders() {
 	var led []wire.HeldRange
 	t.broadcast(nodesOf(t.known), wire.MethodBackupHold,
@@ -292,9 +291,8 @@ func nodesOf(ranges []base.RangeDescriptor) (nodes []base.NodeID) {
 	return nodes
 }
 
-// hold asks the leaders to pause their ranges. Each node responds once its ranges are idle, which
-// means that they have applied their whole logs and have no locks. A node also responds if the
-// pause expires first.
+// hold asks the leaders to pause their ranges. Each node responds as soon as its ranges are idle,
+// or when the pause expires. A range is idle if it has applied its whole log and has no locks.
 func (t *attempt) hold() {
 	t.began = true
 	request := &wire.BackupHold{
@@ -307,13 +305,13 @@ func (t *attempt) hold() {
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
 		return err
 	}, func(error) {
-		// Ignore calls that failed. If a node has failed, other nodes may have taken over its
-		// ranges, and checkCovered detects any range that is still missing.
+		// Ignore failed calls. Other nodes may have taken over a failed node's ranges, and
+		// checkCovered detects any range that is still missing.
 		//
 		// Read the catalogue again, to find the ranges that have changed since this attempt began.
-		// The read cannot miss a change, because the system range, which stores the catalogue, is
-		// paused too. The read gets its timestamp while all ranges are idle, so that timestamp can
-		// serve as the backup timestamp.
+		// The catalogue cannot change now, because the system range that stores it is paused too.
+		// All ranges are idle during this read, so the read's timestamp can serve as the backup
+		// timestamp.
 		t.readRanges(func(changed []base.RangeDescriptor, at base.Timestamp, err error) {
 			if err == nil {
 				err = checkCovered(append(t.known, changed...), held)
@@ -328,9 +326,9 @@ func (t *attempt) hold() {
 	})
 }
 
-// checkCovered checks that no range is missing from the snapshot. The span of every range in `all`
-// must be covered by ranges that the leaders reported as ready. A reported range is ready unless
-// its Reason field is set.
+// checkCovered checks that no range is missing from the snapshot. Every range in `all` must lie
+// within the spans that the leaders reported as ready. A reported range is ready if its Reason
+// field is empty.
 func checkCovered(all []base.RangeDescriptor, reported []wire.HeldRange) error {
 	var spans []base.Span
 	for i := range reported {
@@ -429,12 +427,14 @@ func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 	}
 }
 
-// End releases the snapshot with the given number. nodes must be the result of Snapshot.Nodes.
+// End releases the snapshot with the given number. For `nodes`, pass the result of Snapshot.Nodes.
 func (b *Backups) End(number uint64, nodes []base.NodeID) { b.drop(number, nodes) }
 
-// Read returns one chunk of range r's records, from the snapshot on the given node. If the caller
-// already has a copy of the chunk, it can put that copy's checksum in the request. If the checksum
-// matches, the response omits the records.
+// Read returns one chunk of records of range r. It reads them from the snapshot that the given node
+// keeps.
+//
+// A caller that already has a copy of the chunk can put the copy's checksum in the request. If the
+// checksum matches, the response omits the records.
 func (b *Backups) Read(
 	ctx context.Context, node base.NodeID, r base.RangeID, request *wire.BackupRead,
 ) (wire.BackupRecords, error) {

@@ -30,8 +30,8 @@ type Owner struct {
 	Topic    *catalogue.Topic
 	Groups   []catalogue.Group // the consumer groups of the topic
 	Made     base.Timestamp    // when the keyspace's catalogue record was created
-	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. An event guard (a
-	// delivery condition on keys) that contains one of these IDs reads this keyspace.
+	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. If an event's
+	// delivery condition (guard) refers to one of these IDs, it is evaluated against this keyspace.
 	Former []base.KeyspaceID
 }
 
@@ -116,24 +116,25 @@ type Target struct {
 	ID      uint64 // ID of the new keyspace or topic
 	Restore command.Restore
 	Parts   []Part // the ranges in the backup, in key order; not set in calls of Backups.Load
-	// Keyspaces maps keyspace IDs in the backup to keyspace IDs in this cluster. The restore of a
-	// topic uses it to rewrite event guards (delivery conditions on keys), which refer to keyspaces
-	// by ID.
+	// Keyspaces maps keyspace IDs in the backup to keyspace IDs in this cluster. When a topic is
+	// restored, the map is used to rewrite the keyspace IDs in its events' delivery conditions
+	// (guards).
 	Keyspaces map[uint64]uint64
 	// HasGroups is set if Owner.Groups lists all consumer groups of the topic. It is false for
 	// older clients, which omit that list when they send the backup's records.
 	HasGroups bool
-	// SameCluster is set if the backup was taken from this cluster, so its IDs are valid here.
+	// SameCluster is set if the backup was taken from this cluster. The IDs in the backup are then
+	// valid in this cluster too.
 	SameCluster bool
 
 	// Complete is set by Backups.Check if an earlier restore has already finished this target.
 	Complete bool
-	// ErasesUntil is nonzero if the restore will erase the history of an existing keyspace.
-	// Backups.Check then sets it to the timestamp of that keyspace's last write.
+	// ErasesUntil is set by Backups.Check if the restore will erase the history of an existing
+	// keyspace. It is the timestamp of that keyspace's last write. Otherwise it is 0.
 	ErasesUntil base.Timestamp
-	// GuardsCanWait reports whether all nodes support event guards (delivery conditions on keys)
-	// that refer to a keyspace by name instead of by ID. Such a guard waits until its keyspace
-	// exists. Backups.Check sets this field.
+	// GuardsCanWait is set by Backups.Check if all nodes support guards that refer to a keyspace by
+	// name instead of by ID. A guard is an event's delivery condition on keys. A guard that uses a
+	// name waits until its keyspace exists.
 	GuardsCanWait bool
 
 	placement wire.Place // the placement policy that the target is created with
@@ -153,8 +154,8 @@ func (t *Target) origin() catalogue.Origin {
 	return catalogue.Origin{Topic: base.TopicID(t.ID), Name: t.Name, Source: source, Guards: xxhash.Sum64(ids)}
 }
 
-// Part describes one range in the backup. It holds the range's start, and the periods for which the
-// range has no MVCC history.
+// Part describes one range in the backup: where the range starts, and which periods are missing
+// from its MVCC history.
 type Part struct {
 	Start       []byte         // the range's first key, if the range belongs to a keyspace
 	From        base.Partition // the range's first partition, if the range belongs to a topic
@@ -162,11 +163,10 @@ type Part struct {
 	Gaps        command.Gaps
 }
 
-// missingHistory returns the periods for which at least one range in the backup has no MVCC
-// history. After the restore, no range of the target may serve reads at a timestamp in those
-// periods. The result gcThreshold is the highest GC threshold of the ranges. The result gaps lists
-// the intervals whose history is missing because the data was itself restored from an earlier
-// backup.
+// missingHistory returns the periods in which at least one backed-up range has no MVCC history.
+// After the restore, all ranges of the target must reject reads in those periods. The results are:
+//   - gcThreshold: the highest GC threshold of any range.
+//   - gaps: the periods that are missing because the data itself came from an earlier restore.
 func (t *Target) missingHistory() (gcThreshold base.Timestamp, gaps command.Gaps) {
 	for i := range t.Parts {
 		gcThreshold = max(gcThreshold, t.Parts[i].GCThreshold)
@@ -194,9 +194,9 @@ func (t *Target) checkTime() error {
 		return fault.New(fault.FutureRevision, "revision %d is later than the backup, which was taken at revision %d",
 			until, t.Restore.Backup).
 			WithRemedy("use a later backup, or an earlier time")
-	// The keyspace did not exist before its catalogue record was created. The exception is a
-	// keyspace that was itself restored from a backup: its history can be older than its record. A
-	// restore leaves gaps in the history, so gaps identify that exception.
+	// A keyspace has no history from before its catalogue record was created, unless the keyspace
+	// itself was restored from a backup. Every restore leaves a gap in the history, so a keyspace
+	// without gaps was never restored.
 	case until < t.Owner.Made && len(gaps) == 0:
 		return fault.New(fault.NotFound, "keyspace %q did not exist at revision %d: it was created at revision %d",
 			t.Owner.Keyspace.Name, until, t.Owner.Made).
@@ -227,17 +227,18 @@ func (t *Target) interimName() string {
 	return name + catalogue.InterimSuffix
 }
 
-// Check returns an error if the target cannot be restored. If `resumes` is true, Check also accepts
-// a target that an earlier restore has already finished. For such a target, it sets t.Complete and
-// t.ID.
+// Check returns an error if the target cannot be restored.
+//
+// When continuing an interrupted restore, set `resumes`. Check then also accepts a target that is
+// already fully restored, and sets t.Complete and t.ID for it.
 func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	if err := t.checkTime(); err != nil {
 		return err
 	}
 	now, err := b.opts.Router.FreshTimestamp(ctx)
-	// Each range in the backup stores its own current time, the range clock. That time can be
-	// slightly ahead of the backup's timestamp. If the backup was taken only moments ago, wait
-	// until the timestamp oracle has passed the time of every range clock.
+	// Each range in the backup records its own current time, which can be slightly later than the
+	// backup's timestamp. If the backup was taken only moments ago, wait until the timestamp oracle
+	// has passed all those times.
 	if early := t.Restore.Backup.Millis() + maxClockLeadMS - now.Millis(); err == nil && early >= 0 &&
 		early <= maxClockLeadMS {
 		select {
@@ -267,10 +268,10 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	return b.checkName(ctx, t, resumes)
 }
 
-// checkName returns an error if an existing keyspace or topic already has the target's name. There
-// are two exceptions. The default keyspace may be overwritten if it is empty. Also, a resumed
-// restore may reuse a keyspace or topic that it restored earlier, provided that the data has not
-// been modified since.
+// checkName returns an error if a keyspace or topic with the target's name already exists. There
+// are two exceptions:
+//   - A restore may overwrite the default keyspace if that keyspace is empty.
+//   - A resumed restore may reuse what it restored earlier, if the data is still unmodified.
 func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error {
 	o, err := b.find(ctx, &t.Owner, t.Name)
 	if o == nil {
@@ -318,8 +319,9 @@ func isDefault(k *catalogue.Keyspace, name string) bool {
 	return k != nil && k.ID == base.DefaultKeyspace && name == k.Name
 }
 
-// maxClockLeadMS is a generous bound on how far a range clock (a range's replicated current time)
-// can be ahead of the timestamp oracle, in milliseconds (E2).
+// maxClockLeadMS is a generous upper bound on how far a range clock can run ahead of the timestamp
+// oracle, in milliseconds (E2). A range clock is the current time as recorded in a range's
+// replicated state.
 const maxClockLeadMS = 100
 
 func (t *Target) span() base.Span {
@@ -329,9 +331,9 @@ func (t *Target) span() base.Span {
 	return keys.KeyspaceSpan(base.KeyspaceID(t.ID))
 }
 
-// load proposes the Load command l to each range that overlaps span. Each range receives only its
-// own part of the span. If l.Opens is set, the command ends the restore, and the ranges start to
-// serve requests at the timestamp `at`.
+// load proposes the command l to each range that overlaps the span. Each range receives only its
+// own part of the span. If l.Opens is set, the command ends the restore: the ranges start to serve
+// requests, beginning at the timestamp `at`.
 func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.Timestamp, l *command.Load) error {
 	h := command.Header{Kind: command.KindLoad, Time: at}
 	return b.opts.Router.ProposeEach(ctx, span, h, true, func(part base.Span) any {
@@ -341,9 +343,9 @@ func (b *Backups) load(ctx context.Context, t *Target, span base.Span, at base.T
 	})
 }
 
-// Load writes one chunk of backup records to a target. The records must belong to t.Owner. If the
-// parameter `resumes` is true, Load skips the chunk if an interrupted restore has already written
-// it.
+// Load writes one chunk of backup records to a target. The records must belong to the keyspace or
+// topic t.Owner. When continuing an interrupted restore, set `resumes`: Load then skips a chunk
+// that is already written.
 func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bool) error {
 	all, err := command.Records(packed)
 	if err != nil {
@@ -397,9 +399,9 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	return load(false)
 }
 
-// translate converts a backup record to a record of the target, by rewriting the IDs in the record.
-// The result `wanted` is false if the record must be skipped. This applies to versions newer than
-// the requested restore time, and to records of deleted consumer groups.
+// translate rewrites the IDs in a backup record, so that the record belongs to the target. The
+// second result is false if the record must be skipped. Two kinds are skipped: versions newer than
+// the requested restore time, and records of deleted consumer groups.
 func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err error) {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil || !t.Owner.Span().ContainsKey(logical) {
@@ -438,8 +440,9 @@ func (t *Target) keepsGroup(id base.GroupID, tombstone bool) bool {
 	return id == 0 || !tombstone && (!t.HasGroups || slices.ContainsFunc(t.Owner.Groups, listed))
 }
 
-// keyspaceFor translates a keyspace ID in an event guard (a delivery condition on keys). Given the
-// keyspace's ID in the backup, it returns the ID in this cluster, or 0 if the keyspace was deleted.
+// keyspaceFor maps a keyspace ID from the backup to the corresponding ID in this cluster. It
+// returns 0 if the keyspace was deleted. It is used to rewrite the delivery conditions (guards) of
+// events.
 func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	id, mapped := t.Keyspaces[uint64(old)]
 	if !mapped && (t.SameCluster || catalogue.IsNameRef(old)) {
@@ -448,8 +451,9 @@ func (t *Target) keyspaceFor(old base.KeyspaceID) base.KeyspaceID {
 	return base.KeyspaceID(id)
 }
 
-// Open completes the restore and makes the targets available to clients. It lets their ranges serve
-// requests, and then gives the targets their final names.
+// Open completes the restore and makes the targets available to clients. First it lets the targets'
+// ranges serve requests. Then it renames the targets from their temporary names to their final
+// names.
 func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	open := &wire.OpenRestored{}
 	for i := range targets {
@@ -463,9 +467,11 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 	return err
 }
 
-// openRanges lets the ranges of a target serve requests. It first stores the current timestamp in
-// the catalogue. If the restore is interrupted after that, clients may already be writing to some
-// ranges. A later restore uses the stored timestamp to distinguish their writes from restored data.
+// openRanges lets the ranges of a target serve requests.
+//
+// It first records the current timestamp in the catalogue. If the restore is then interrupted,
+// clients may already be writing to some ranges. A later restore uses the recorded timestamp to
+// tell client writes from restored data.
 func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	if t.Restore.Name == 0 { // CreateTarget found that an earlier restore had finished this target
 		return nil
@@ -481,9 +487,10 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 	return b.load(ctx, t, t.span(), origin.Opened, &command.Load{Opens: true, GCThreshold: gcThreshold, Gaps: gaps})
 }
 
-// restored returns the request that asks the placement service to give the target its final name.
-// The request restores consumer groups in the paused state. A running group would immediately
-// receive events again that its members acked between the backup and the restore.
+// restored builds the request that asks the placement service to give the target its final name.
+//
+// The request restores consumer groups in the paused state. Otherwise a group would immediately
+// receive duplicates of the events that its members acked after the backup.
 func (t *Target) restored() wire.Restored {
 	r := wire.Restored{Name: t.Name}
 	if t.Owner.Topic == nil {

@@ -40,7 +40,7 @@ type Gateway struct {
 	topics    topicCache
 }
 
-// New returns a gateway.
+// New returns a Gateway with the given options.
 func New(o Options) *Gateway {
 	if o.Attempt == 0 {
 		o.Attempt = time.Second

@@ -22,10 +22,10 @@ type Options struct {
 	Peers *rpc.Peers
 	// System returns the system range's descriptor.
 	System func() base.RangeDescriptor
-	// Timeout is the timeout of a request whose context has no earlier deadline. The default is
-	// five seconds.
+	// Timeout limits the duration of each request. An earlier deadline in the request's context
+	// takes precedence. The default is five seconds.
 	Timeout time.Duration
-	// Attempt is the timeout of one attempt of a request that is safe to retry. The default is 1 s.
+	// Attempt is the timeout for each attempt of a retryable request. The default is 1 s.
 	Attempt time.Duration
 	Observe *observe.Listener // receives metrics events; may be nil
 	// RangeLimiter limits the number of concurrent client requests per range. If it is nil, there
@@ -41,7 +41,7 @@ type Runtime struct {
 	AfterFunc func(d time.Duration, f func()) Timer
 	// Background runs f without blocking the caller.
 	Background func(f func())
-	// Random returns a random duration in [0, d).
+	// Random returns a random duration that is at least 0 and less than d.
 	Random func(d time.Duration) time.Duration
 }
 
@@ -100,12 +100,13 @@ func New(o Options) *Router {
 	return r
 }
 
-// Runtime returns the router's Runtime, for callers that build on asynchronous requests.
+// Runtime returns the timers, goroutines and randomness that the router uses. Callers use it to
+// build their own asynchronous operations.
 func (r *Router) Runtime() *Runtime { return &r.opts.Runtime }
 
-// Enter acquires one of the admission slots that limit concurrent requests to the range that holds
-// key. It is for an operation that consists of several Requests. The caller must call leave to
-// release the slot.
+// Enter waits for admission to the range that holds the given key. Admission limits the concurrent
+// requests per range. Use Enter for an operation that consists of several Requests. When the
+// operation ends, the caller must call the returned function.
 func (r *Router) Enter(ctx context.Context, key []byte) (leave func(), err error) {
 	rt, err := r.Lookup(ctx, key)
 	if err == nil {
@@ -133,7 +134,8 @@ func within(ctx context.Context, timeout time.Duration) (context.Context, contex
 	return context.WithTimeout(ctx, timeout)
 }
 
-// withCallerMargin shortens a caller's timeout so that the response reaches the caller in time.
+// withCallerMargin returns a timeout slightly shorter than d, so that the response reaches the
+// caller before the caller times out.
 func withCallerMargin(d time.Duration) time.Duration { return d - min(d/10, 100*time.Millisecond) }
 
 // withResponseMargin shortens the timeout of one attempt so that its response arrives before the

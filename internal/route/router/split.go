@@ -18,7 +18,8 @@ import (
 // parallel, and so on.
 func (r *Router) SplitAt(ctx context.Context, keys [][]byte) error {
 	for step := 1 << bits.Len(uint(len(keys))) >> 1; step > 0; step /= 2 {
-		odd := (len(keys)/step + 1) / 2 // this pass splits at key number step, 3*step, 5*step, ...; count those keys
+		// number of splits in this pass, which uses the odd multiples of step as key numbers
+		odd := (len(keys)/step + 1) / 2
 		if err := each(ctx, odd, func(ctx context.Context, i int) error {
 			return r.splitAt(ctx, keys[(2*i+1)*step-1])
 		}); err != nil {

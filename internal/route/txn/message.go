@@ -14,15 +14,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// machine is a Coordinator or a Recovery.
+// machine is a state machine of two-phase commit: either a twophase.Coordinator or a
+// twophase.Recovery.
 type machine interface {
 	Begin() []twophase.Message
 	HandleResponse(m twophase.Message, a twophase.Response, err error) []twophase.Message
 }
 
-// runMachine drives a Coordinator or a Recovery: it sends the machine's messages and passes the
-// responses back to the machine. It calls the callback `after` once per response, with true if no
-// further response is expected. The callback must not block.
+// runMachine drives a two-phase commit Coordinator or Recovery. It sends the machine's messages,
+// and passes the responses back to the machine.
+//
+// The callback `after` runs once per response, and must not block. Its argument is true if no more
+// responses are expected.
 func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
 	open := 0 // messages still waiting for a response
@@ -36,7 +39,8 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 				after(open == 0)
 				mu.Unlock()
 				if len(next) > 0 {
-					// this callback may run on a replica worker, which must not block
+					// Send in the background, because this callback can run on a replica worker,
+					// which must not block.
 					t.run.Background(func() { send(next) })
 				}
 			})
@@ -139,9 +143,9 @@ func (o *proposal) Done(err error) {
 	o.done(o.result, nil)
 }
 
-// mayTakeEffect reports whether the command may still take effect, although the proposal failed
-// with err. That is the case if any attempt had an unknown outcome. err describes only the last
-// attempt, and o.ambiguous covers the earlier ones.
+// mayTakeEffect reports whether the command might still be applied, although the proposal failed
+// with err. That is the case if any attempt had an unknown outcome. The error tells this for the
+// last attempt, and o.ambiguous tells it for the earlier ones.
 func (o *proposal) mayTakeEffect(err error) bool {
 	return fault.KindOf(err) == fault.UnknownOutcome || o.ambiguous
 }
@@ -178,7 +182,7 @@ func (t *Transactions) check(c *twophase.Check, done func(twophase.Response, err
 
 // checkRequests returns the read requests that validate a read set, one for each range.
 func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadRequest) {
-	at := make(map[base.RangeID]int) // index into requests
+	at := make(map[base.RangeID]int) // maps each range to the index of its request in `requests`
 	legacy := t.store.Level() < command.ChangedLevel
 	for _, left := range c.Reads {
 		for more := true; more; {
@@ -189,7 +193,7 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 					part.End, left.Start = rt.Desc.Span.End, rt.Desc.Span.End
 				}
 			} else {
-				more = false // the range is unknown, so send one read; the router rejects it if it spans ranges
+				more = false // no route is known: send the rest as one read, which fails if it spans ranges
 			}
 			i, ok := at[id]
 			if !ok || id == 0 {
@@ -204,8 +208,8 @@ func (t *Transactions) checkRequests(c *twophase.Check) (requests []wire.ReadReq
 	return requests
 }
 
-// verifyReply checks the reply to a read that validates a transaction's read set (see
-// checkRequests). It returns a Conflict error if any span in the read set has changed.
+// verifyReply examines the reply to one of the reads that checkRequests built. It returns a
+// Conflict error if any span in the transaction's read set has changed.
 func verifyReply(c *twophase.Check, req wire.ReadRequest, reply wire.ReadReply) error {
 	for i := 0; i < len(reply.Results); i += 2 {
 		if err := c.Verify(req.Reads[i].Span, reply.Results[i], reply.Results[i+1]); err != nil {

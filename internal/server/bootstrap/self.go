@@ -11,35 +11,35 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 )
 
-// Self holds a node's own addresses and, once the node has joined a cluster, its identity, which
-// Self persists. It is safe for concurrent use after Load.
+// Self holds a node's own addresses. Once the node has joined a cluster, Self also holds and
+// persists the node's identity. It is safe for concurrent use after Load.
 type Self struct {
 	logger     *slog.Logger
-	advertised base.NodeDescriptor // the addresses that other nodes use, without the node ID
+	advertised base.NodeDescriptor // the node's advertised addresses; the node ID is not set
 	log        *logstore.Store
 	dir        *datadir.Dir
 	joined     chan struct{} // closed once the node has an identity
 
-	// FormsWithAccessControl is set if a cluster that this node forms starts with access control
-	// enabled.
+	// FormsWithAccessControl applies if this node forms a new cluster. If it is set, that cluster
+	// starts with access control enabled.
 	FormsWithAccessControl bool
 
 	mu sync.Mutex
 	id *Identity
 }
 
-// NewSelf returns the Self of a process that has not read its data directory yet. The parameter
-// `advertised` contains the node's addresses, its version and the random ID of the process.
+// NewSelf returns a Self for a process that has not read its data directory yet. The descriptor
+// `advertised` holds the node's addresses, its version and a random process ID.
 func NewSelf(advertised base.NodeDescriptor, logger *slog.Logger) *Self {
 	return &Self{advertised: advertised, logger: logger, joined: make(chan struct{})}
 }
 
-// Load reads the node's identity from the log store. If the stores are new, it reads the copy in
-// the data directory instead. It then increments the identity's count of process starts, and saves
-// the identity in both places. A node that has not joined a cluster has no identity.
+// Load reads the node's identity from the log store. If the log store is new, it reads the copy in
+// the data directory instead. It then increments the start counter in the identity, and saves the
+// identity in both places. A node that has not joined a cluster has no identity.
 //
-// If Load reports a corrupt store, the caller may quarantine the stores, call Renew, and call Load
-// again.
+// If Load reports a corrupt store, the caller can recover: quarantine the stores, call Renew, and
+// call Load again.
 func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	s.log, s.dir = log, dir
 	id, err := identityIn(log.Node())
@@ -86,7 +86,8 @@ func (s *Self) Identity() *Identity {
 // Joined returns a channel that is closed once the node has an identity.
 func (s *Self) Joined() <-chan struct{} { return s.joined }
 
-// Descriptor returns the node's addresses, its ID and the incarnation of this process.
+// Descriptor returns the node's addresses, its ID and its Incarnation, which identifies this run of
+// the process.
 func (s *Self) Descriptor() base.NodeDescriptor {
 	d := s.advertised
 	if id := s.Identity(); id != nil {

@@ -54,9 +54,10 @@ func cgroupMemoryLimit(root fs.FS) (lowest int64) {
 		} else if fields[1] != "" {
 			continue
 		}
-		// Check the cgroup's directory and each parent directory up to the cgroup root. This also
-		// handles a container without a cgroup namespace. In such a container, /proc shows the
-		// host's cgroup path, but the container's own cgroup is mounted at the root.
+		// Check the cgroup's directory and each parent directory up to the cgroup root.
+		//
+		// This also works in a container without a cgroup namespace. There, /proc shows the
+		// cgroup's path on the host, but the container's own cgroup is mounted at the root.
 		for dir := path.Clean("/" + fields[2]); ; dir = path.Dir(dir) {
 			text, _ := fs.ReadFile(root, path.Join(mount, dir, file))
 			// Without a limit, v2 reports "max", and v1 reports a number just below 2^63.

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 )
 
-// Listener returns callbacks that log the node events that matter to an operator. Events that can
-// occur in bursts are rate-limited.
+// Listener returns callbacks that log the node events that matter to an administrator. Events that
+// can occur in bursts are rate-limited.
 func Listener(log *slog.Logger) observe.Listener {
 	cuts := rateLimited(3, time.Second)
 	rejections := rateLimited(0, 10*time.Second)
@@ -100,9 +100,9 @@ func oracleFields(e observe.OracleEvent) (fields []any) {
 	return fields
 }
 
-// rateLimited returns a function that takes a key and a callback. That function runs the callback
-// at most once per interval for each key. The parameter `first` is the number of initial calls per
-// key that are exempt from the limit.
+// rateLimited returns a rate limiter, as a function that takes a key and a callback. The limiter
+// runs the callback at most once per interval for each key. Each key is also allowed an initial
+// burst of `first` calls.
 func rateLimited(first int, interval time.Duration) func(key string, f func()) {
 	var mu sync.Mutex
 	limits := make(map[string]*rate.Sometimes)

@@ -29,7 +29,8 @@ func (o *Options) certs() certs.Dir {
 	return certs.Dir{Path: cmp.Or(o.Certs, datadir.Certs(o.DataDir)), Now: o.Now}
 }
 
-// certs returns the certificate directory, set up to check validity against n.now.
+// certs returns the node's certificate directory. The result uses n.now as its clock when it checks
+// whether certificates are valid.
 func (n *Node) certs() certs.Dir {
 	dir := n.opts.certs()
 	dir.Now = n.now
@@ -51,7 +52,8 @@ func (n *Node) now() time.Time {
 	return n.opts.Now()
 }
 
-// checkCerts returns an error if the node needs its cluster's certificates and has none.
+// checkCerts returns an error if the node has no certificates, but needs ones issued by its
+// cluster's CA.
 func (o *Options) checkCerts() error {
 	if !o.encrypts() || !o.certs().Empty() || o.Certs == "" && len(o.Join) == 0 {
 		return nil
@@ -114,8 +116,8 @@ func (n *Node) renew(dir certs.Dir) error {
 }
 
 // hosts returns the host names and IP addresses to put in the node's certificate. The list always
-// has the advertised addresses and the loopback addresses. If the node listens on all interfaces,
-// the list also has every address of the machine.
+// includes the advertised addresses and the loopback addresses. If the node listens on all
+// interfaces, it also includes every address of the machine.
 func (n *Node) hosts() []string {
 	hosts := []string{"localhost", "127.0.0.1", "::1"}
 	for _, addr := range []string{n.Address(), n.PeerAddress(), n.HTTPAddress()} {
@@ -163,8 +165,8 @@ func (n *Node) reloadCerts() {
 	n.reportCerts(renewErr, n.tls.Reload())
 }
 
-// reportCerts stores the given errors as the current problems with the certificate files, replacing
-// the earlier problems. The problems appear in the log and in `almanac cluster status`.
+// reportCerts replaces the node's list of certificate problems with the given errors. The problems
+// appear in the log and in `almanac cluster status`.
 func (n *Node) reportCerts(errs ...error) {
 	var problems []string
 	for _, err := range errs {

@@ -22,7 +22,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// servers holds a member's gRPC and HTTP servers, and the services behind them.
+// servers holds the gRPC and HTTP servers of a node that has joined a cluster, and the services
+// behind them.
 type servers struct {
 	client  *grpc.Server
 	web     *httpapi.Server
@@ -47,8 +48,7 @@ func newServers(m *member) *servers {
 		s.waits.NotePressure()
 		n.listener.Busy(observe.Memory)
 	}}
-	// admitting returns a gRPC service registrar that applies admission control to each service
-	// that it registers.
+	// admitting returns a gRPC service registrar that adds admission control to every service.
 	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
 		return &admission.Registrar{
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
@@ -181,9 +181,9 @@ func clientServerOptions() []grpc.ServerOption {
 		grpc.ConnectionTimeout(5 * time.Second),
 		grpc.MaxHeaderListSize(64 << 10),
 		admission.Codec(),
-		// Keepalive pings detect within 40 s that a client is gone or has stopped reading its
-		// socket. Clients may send their own pings as often as every 5 s, because etcd clients are
-		// advised to send pings.
+		// The server's keepalive pings detect within 40 s that a client is gone or has stopped
+		// reading its socket. The server also accepts pings from clients, up to one every 5 s,
+		// because etcd clients are advised to send them.
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
@@ -191,9 +191,8 @@ func clientServerOptions() []grpc.ServerOption {
 	}
 }
 
-// peerServerOptions returns the gRPC options that limit the resources that a caller on the peer
-// port may use. A client that calls this port by mistake gets an error that names the client
-// address.
+// peerServerOptions returns the gRPC options that limit resource use on the peer port. If a client
+// calls this port by mistake, the error tells it to use the address `clients` instead.
 func peerServerOptions(clients string) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.MaxConcurrentStreams(16),

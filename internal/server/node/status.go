@@ -15,7 +15,7 @@ import (
 // status provides information about this node to the gRPC API.
 type status struct{ *member }
 
-// Status implements the gateway's Node.
+// Status returns this node's current status.
 func (s status) Status() diagnosis.NodeStatus {
 	st := diagnosis.NodeStatus{
 		ID:        s.store.Node(),
@@ -55,10 +55,10 @@ func (s status) Problems(ctx context.Context, of base.NodeID) ([]string, error) 
 	return x.Texts, err
 }
 
-// ClientAddress implements the gateway's Node.
+// ClientAddress returns the address at which clients reach the given node.
 func (s status) ClientAddress(id base.NodeID) string { return s.directory.Client(id) }
 
-// OracleNode implements the gateway's Node.
+// OracleNode returns the node that leads the system range and therefore runs the timestamp oracle.
 func (s status) OracleNode() base.NodeID {
 	if v := s.store.Replica(base.SystemRange); v != nil {
 		return v.Leader
@@ -66,7 +66,7 @@ func (s status) OracleNode() base.NodeID {
 	return 0
 }
 
-// OracleTime implements the gateway's Node.
+// OracleTime returns the timestamp oracle's current time, in milliseconds.
 func (s status) OracleTime() int64 { return s.store.Timestamps().OracleTime() }
 
 // etcdStatus provides information about this node to the etcd gateway.

@@ -8,12 +8,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Allows returns nil if the proposed chain configuration (next) may safely replace the current one.
+// Allows returns nil if the proposed chain configuration `next` can safely replace the current one.
 // Otherwise it returns an error that explains why not.
 //
-// Decision.Lapsed lists the replicas that can be removed only because their leases have expired.
-// Before calling Allows, the caller must use Leases.Bar to withhold new leases from those replicas.
-// The leases must stay withheld until the caller knows whether the new configuration was written.
+// Some replicas are safe to remove only because their leases have expired; Decision.Lapsed lists
+// them. Before calling Allows, the caller must block new leases for those replicas with Leases.Bar.
+// It must keep the block until it knows whether the new configuration was written.
 func (c *Chain) Allows(next *replication.Configuration) error {
 	if next.Epoch != c.Epoch+1 {
 		return fault.New(fault.Invalid, "chain epoch %d cannot follow epoch %d: epochs must be consecutive",
@@ -43,10 +43,11 @@ func (c *Chain) Allows(next *replication.Configuration) error {
 	return nil
 }
 
-// checkData verifies that the proposed chain configuration (next) loses no committed entry. The
-// proposed head must already be a serving replica. At least one serving replica whose node still
-// sends reports must remain in the chain. checkData also verifies that a new head starts a new
-// term.
+// checkData verifies that the proposed chain configuration `next` loses no committed entry. It
+// checks three rules:
+//   - The proposed head must already be a serving replica.
+//   - The chain must keep at least one serving replica whose node is still sending reports.
+//   - A new head must start a new term.
 func (c *Chain) checkData(next *replication.Configuration) error {
 	path := writePath(next)
 	if len(path) == 0 {
@@ -71,9 +72,9 @@ func (c *Chain) checkData(next *replication.Configuration) error {
 	return fault.New(fault.Unavailable, "the change would leave no reachable replica that is known to have all data")
 }
 
-// checkRole verifies the role that the proposed chain configuration gives to replica r. A replica
-// may advance by only one role at a time (syncing, joining, serving), and must have the data that
-// the new role requires.
+// checkRole verifies that replica r may have the role that a proposed chain configuration gives it.
+// A replica must advance one step at a time, from syncing to joining to serving. It must also have
+// the data that its new role requires.
 func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	was := c.member(r.Replica)
 	switch {
@@ -95,10 +96,12 @@ func (c *Chain) checkRole(r base.ReplicaDescriptor) error {
 	return fault.New(fault.Invalid, "cannot promote the replica on node %d: it has not caught up yet", r.Node)
 }
 
-// blockingReader checks the replicas that the proposed chain configuration (next) would remove from
-// the write path. It returns one that may still serve reads from its local store, or nil if there
-// is none. A replica that is inactive in an older configuration epoch may also serve reads later,
-// because it could still receive a delayed configuration that activates it.
+// blockingReader returns a replica that is not yet safe to remove, or nil if there is none. It
+// checks the replicas that the proposed configuration `next` would take off the write path. Such a
+// replica is unsafe to remove if it might still serve reads from its local store.
+//
+// An inactive replica can be unsafe too, if its configuration epoch is out of date. A delayed
+// configuration could still arrive and activate it.
 func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	for _, m := range c.leaving(next) {
 		if !m.fenced(c.Epoch) && !m.Lapsed {
@@ -108,8 +111,8 @@ func (c *Chain) blockingReader(next *replication.Configuration) *Member {
 	return nil
 }
 
-// leaving returns the members that the proposed chain configuration (next) removes from the write
-// path.
+// leaving returns the members that would no longer be on the write path under the proposed
+// configuration `next`.
 func (c *Chain) leaving(next *replication.Configuration) (list []*Member) {
 	for i := range c.Members {
 		m := &c.Members[i]

@@ -13,10 +13,10 @@ import (
 // Settings holds the cluster-wide settings that users can change.
 type Settings struct {
 	DownAfter   time.Duration // how long a node may be unreachable before its replicas are replaced
-	Split       uint64        // size in bytes above which ranges of topics split automatically; 0 for never
+	Split       uint64        // topic ranges split automatically above this size in bytes; 0 means never
 	NoRebalance bool          // rebalancing of replicas and leaders is disabled
-	Arrivals    int           // maximum number of new replicas that a node receives at once, by snapshot
-	Snapshots   uint64        // limit on snapshot traffic per node and direction, in bytes per second
+	Arrivals    int           // maximum number of new replicas for which a node receives snapshots at the same time
+	Snapshots   uint64        // snapshot rate limit in bytes per second, for each node and in each direction
 }
 
 // Setting describes one of the Settings for display to users.

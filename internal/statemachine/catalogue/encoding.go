@@ -10,17 +10,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Table encodes the records of one table as a format version followed by the fields. The encoding
-// is stored on disk. To change a record, increase its table's format version and keep decoding the
-// previous format.
+// Table encodes and decodes the records of one catalogue table. An encoded record is a format
+// version followed by the fields. Records are stored on disk, so to change the fields, increase the
+// format version and keep decoding the previous one.
 type Table[T any] struct {
 	format      byte
 	description string
 	append      func([]byte, *T) []byte
 	read        func(*codec.Reader, *T)
 	// addedBytes lets Decode read records of the previous format, which lack some trailing fields.
-	// It is the number of zero bytes that Decode appends to such a record, so that the missing
-	// fields decode as empty. 0 means that no previous format is supported.
+	// Decode pads such a record with this many zero bytes, so that the missing fields decode as
+	// empty. 0 means that no previous format is supported.
 	addedBytes int
 }
 
@@ -47,8 +47,9 @@ var (
 // Encode returns the value of a record.
 func (t *Table[T]) Encode(record *T) []byte { return t.append([]byte{t.format}, record) }
 
-// Decode decodes the value of a record. Byte slices in the result alias value. The error has the
-// kind Corrupt, or Unimplemented for an unknown format version.
+// Decode decodes a record from its stored value. Byte slices in the result share memory with the
+// argument. An error has the kind Unimplemented if the format version is unknown, and Corrupt
+// otherwise.
 func (t *Table[T]) Decode(value []byte) (T, error) {
 	var record T
 	if t.addedBytes > 0 && len(value) > 0 && value[0] == t.format-1 {
@@ -70,7 +71,7 @@ func AppendNode(b []byte, n *Node) []byte {
 	return binary.AppendUvarint(codec.AppendBytes(codec.AppendNode(b, &n.NodeDescriptor), n.Locality), uint64(n.Level))
 }
 
-// ReadNode reads a node.
+// ReadNode decodes a node record that AppendNode encoded.
 func ReadNode(r *codec.Reader, n *Node) {
 	r.Node(&n.NodeDescriptor)
 	n.Locality, n.Level = base.Locality(r.Text()), r.Uint32()
@@ -85,8 +86,8 @@ func readCounters(r *codec.Reader, c *Counters) {
 	c.Topic, c.Group = base.TopicID(r.Uvarint()), base.GroupID(r.Uvarint())
 }
 
-// AppendKeyspace appends the encoding of a keyspace that network messages use. That encoding omits
-// the history policy.
+// AppendKeyspace appends a keyspace, encoded for network messages. This encoding omits the history
+// policy.
 func AppendKeyspace(b []byte, k *Keyspace) []byte {
 	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name)
 	b = binary.AppendVarint(append(b, byte(k.Protocol)), int64(k.Replicas))
@@ -100,9 +101,9 @@ func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 	ReadDomains(r, &k.Domains)
 }
 
-// appendKeyspace appends a keyspace followed by its history policy. It omits the policy if the
-// keyspace has always kept its history forever. That keeps the record readable for older versions
-// of Almanac, which support only that policy.
+// appendKeyspace appends a keyspace's encoding, followed by its history policy. It omits the policy
+// if that has always been "keep forever". Older versions of Almanac support only that policy, and
+// can then still read the record.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
 	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 {
 		b = binary.AppendVarint(b, int64(k.History))
@@ -199,18 +200,18 @@ func AppendGroup(b []byte, g *Group) []byte {
 	return codec.AppendBool(codec.AppendBool(b, g.Ready), g.Deleted)
 }
 
-// ReadGroup reads a group.
+// ReadGroup decodes a consumer group that AppendGroup encoded.
 func ReadGroup(r *codec.Reader, g *Group) {
 	g.ID, g.Topic, g.Name = base.GroupID(r.Uvarint()), base.TopicID(r.Uvarint()), r.Text()
 	g.Start, g.Policy, g.Ready, g.Deleted = timeline.ReadStart(r), timeline.ReadPolicy(r), r.Bool(), r.Bool()
 }
 
-// AppendBootstrap appends a Bootstrap.
+// AppendBootstrap appends the encoding of x to b.
 func AppendBootstrap(b []byte, x *Bootstrap) []byte {
 	return codec.AppendList(append(b, x.Cluster[:]...), x.Nodes, codec.AppendNode)
 }
 
-// ReadBootstrap reads a Bootstrap.
+// ReadBootstrap decodes a Bootstrap that AppendBootstrap encoded.
 func ReadBootstrap(r *codec.Reader, x *Bootstrap) {
 	copy(x.Cluster[:], r.Take(uint64(len(x.Cluster))))
 	x.Nodes = codec.List(r, codec.MinNode, (*codec.Reader).Node)

@@ -1,12 +1,13 @@
-// Package chain replicates the log of a range by chain replication, with reads at every member as
-// in CRAQ. Writes enter at the head and pass through every member, and the tail commits the entries
-// that all members have persisted.
+// Package chain replicates a range's log with chain replication. Writes enter at the head and pass
+// through every member. The tail commits the entries that all members have persisted. As in CRAQ,
+// every member can serve reads.
 //
-// The package implements one replica as a deterministic state machine without I/O. It tracks the
-// order of the members and the progress of the replica's neighbours. It also runs the message
-// rounds by which the head and the tail confirm that they still have their roles. The placement
-// service decides the membership. The caller, called the host, interprets entries, stores the log
-// and transports messages.
+// The package implements one replica as a deterministic state machine without I/O. The replica
+// tracks the order of the members and the progress of its neighbours. The head and the tail
+// exchange messages with other members to confirm that they still have their roles.
+//
+// The placement service decides the membership. The code that uses this package is called the host.
+// The host interprets entries, stores the log and transports messages.
 //
 // A Machine is not safe for concurrent use.
 package chain
@@ -18,24 +19,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Machine is one replica of a chain. Step, Notice and Propose change it. Ready returns work for the
-// host, and the host calls Applied and Saved when the work is done.
+// Machine is the state machine of one chain replica. Its inputs are Step, Notice and Propose. Its
+// output is Ready, which returns work for the caller (the host). The host calls Applied and Saved
+// when that work is done.
 type Machine struct {
 	opts Options
 	now  clock.Mono
 	log  entries
 
-	epoch     uint64 // the latest configuration epoch that the replica has installed or was fenced at
+	epoch     uint64 // the highest configuration epoch in which the replica has been configured or fenced
 	place     place  // the replica's state in the current epoch
-	termStart uint64 // at the head, the index of the term's first entry
+	termStart uint64 // index of the first entry in the current term; used only by the chain's head
 
 	commit     uint64
 	dispatched uint64 // entries up to this index have been passed to the host to apply
 	saving     saving
 	state      applied
 
-	snapshot *replication.SnapshotMeta // an accepted snapshot for the next Ready to return
-	pending  bool                      // Ready may have something to return
+	snapshot *replication.SnapshotMeta // a snapshot that was accepted, and that the next Ready will return
+	pending  bool                      // a call of Ready might return work
 	bodies   replication.Bodies
 }
 
@@ -63,10 +65,10 @@ func New(o Options) (*Machine, error) {
 		saving: saving{submitted: last, saved: last, epoch: o.HardState.Term, submittedEpoch: o.HardState.Term},
 		state:  applied{mark: base.LogMark{Index: o.Applied, Term: appliedTerm}, config: o.Config},
 	}
-	// A new log is created with a persisted epoch that is one below the chain's first epoch. If a
-	// replica restarts in that state, it may already have started to take part in the first epoch,
-	// so it must not use that epoch again. This does not affect a range created by a split or from
-	// a snapshot, which has nothing persisted yet.
+	// A new log is created with its persisted epoch set to the chain's first epoch minus one. A
+	// replica that restarts with that value may already have participated in the first epoch, so
+	// treat that epoch as used. This does not apply after a split or a snapshot, because such a
+	// replica has persisted nothing yet.
 	if o.Restarted && o.HardState.Term+1 == o.Config.Epoch {
 		m.epoch = o.Config.Epoch
 	}
@@ -76,7 +78,7 @@ func New(o Options) (*Machine, error) {
 	return m, nil
 }
 
-// Notice handles a notification from the host.
+// Notice handles a notification, such as a tick, from the code that drives the Machine.
 func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	m.now = now
 	switch n := n.(type) {
@@ -121,8 +123,8 @@ func (m *Machine) order(t base.EntryType, data []byte) base.LogMark {
 	return m.log.last
 }
 
-// Stop must be the last call. It does nothing, because the Machine holds none of the node's shared
-// memory.
+// Stop must be the last call on the Machine. It does nothing, because a chain Machine has no shared
+// memory to release.
 func (m *Machine) Stop() {}
 
 // Status returns the state of the replica and its view of the chain.
@@ -161,7 +163,7 @@ func (m *Machine) Status() replication.Status {
 	return s
 }
 
-// broken panics because an invariant is violated or the log cannot be read.
+// broken panics. It is called when an invariant is violated or the log cannot be read.
 func (m *Machine) broken(kind fault.Kind, format string, v ...any) {
 	panic(fault.New(kind, "chain, replica %d: "+format, append([]any{m.opts.Replica}, v...)...).OnRange(m.opts.Range))
 }

@@ -6,21 +6,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Effects collects the changes to events that the leader of a range must act on, for example by
-// dispatching events or arming a timer. Apply appends to it. A rejected command has no effects.
+// Effects collects the changes that applied commands made to events. The range's leader acts on
+// them, for example by dispatching events or setting a timer. Apply appends the effects of each
+// command, unless it rejects the command.
 type Effects struct {
 	Published []NewEvents
 	Groups    []GroupChange
 	Cancelled []Cancelled
 	Swept     []timeline.Swept
-	// Released lists the partitions in which blocked deliveries may be able to continue. Either a
-	// transaction on the partition has finished, or an event is no longer waiting for the
-	// evaluation of its guard (a delivery condition on keys).
+	// Released lists the partitions in which blocked deliveries may now be unblocked. There are two
+	// causes:
+	//   - A transaction on the partition has finished.
+	//   - An event has stopped waiting for its delivery condition (guard) to be evaluated.
 	Released  []base.PartitionID
 	OverQuota int // number of events rejected because of a quota
-	// Committed and CommittedBytes are the number and total size of the events that were published
-	// by committed transactions. The topic's rate limit charges for such events at the time of the
-	// commit.
+	// Committed and CommittedBytes are the number and total size of the events that committed
+	// transactions have published. These events count against the topic's rate limit when the
+	// transaction commits.
 	Committed, CommittedBytes int
 	// Acked counts the events that consumer groups have acked. Failed counts the events that failed
 	// and will be retried. Dead counts the events that were moved to the dead-letter queue.
@@ -33,7 +35,8 @@ type GroupChange struct {
 	Group     base.GroupID
 	Settled   []base.Position // events that are now acked or dead-lettered, by this command or an earlier one
 	Retrying  []base.Position // events whose entry in the retry list was added or updated
-	// if not zero, retention deleted events up to this position before the group had finished them
+	// Gone is set if retention has deleted events that the group had not processed yet. It is the
+	// position up to which events were deleted.
 	Gone base.Position
 }
 
@@ -72,7 +75,7 @@ func (fx *Effects) Reset() {
 	fx.Released = fx.Released[:0]
 }
 
-// ended records the effects on events of transactions that have just committed or aborted.
+// ended records how transactions that have just committed or aborted affect events.
 func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 	for i := range list {
 		e := &list[i]
@@ -114,9 +117,9 @@ func (fx *Effects) published(p *timeline.Publish, responses []timeline.Published
 			}
 		}
 		responses = responses[len(b.Events):]
-		// This publish may have replaced a due event that was waiting for its guard (delivery
-		// condition) to be evaluated. That event was blocking the delivery of later events, which
-		// may now continue.
+		// This publish may have replaced a due event that was blocking the delivery of later
+		// events. An event blocks them while it waits for its delivery condition (guard) to be
+		// evaluated. Mark the partition as released, so that delivery can continue.
 		if fx.Published = append(fx.Published, events); replaced {
 			fx.Released = append(fx.Released, b.Partition)
 		}
@@ -124,8 +127,8 @@ func (fx *Effects) published(p *timeline.Publish, responses []timeline.Published
 }
 
 // settled records the effects of a Settle command, which acks and nacks events. To avoid an
-// allocation, it overwrites the command's Acks slices with the positions of the events that are now
-// acked or dead-lettered.
+// allocation, it reuses the command's Acks slices. It overwrites them with the positions of the
+// events that are now acked or dead-lettered.
 func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 	for i := range s.Batches {
 		b := &s.Batches[i]

@@ -7,13 +7,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Gap is a period that is missing from the history of a restored range. It covers the timestamps
-// strictly between After and Before.
+// Gap is a period that is missing from the history of a restored range. It is the open interval of
+// timestamps (After, Before).
 type Gap struct{ After, Before base.Timestamp }
 
 // Gaps lists the periods that are missing from a range's history, earliest first. Each restore from
-// a backup adds one gap, and drops the gaps that the GC threshold has passed. A list is never
-// modified in place.
+// a backup adds one gap, and drops any gaps that are older than the GC threshold. A Gaps slice is
+// never modified in place.
 type Gaps []Gap
 
 // Around returns the gap that contains a timestamp, if there is one.
@@ -45,9 +45,10 @@ func (g *Gaps) List() Gaps {
 	return *g
 }
 
-// with returns the history gaps of a restored range. These are the gaps g from the backup, followed
-// by the gap `last`, which this restore creates. Two kinds of gap in g are omitted: gaps that begin
-// within `last`, and gaps below the GC threshold, where reads are rejected anyway.
+// with returns the history gaps of a restored range. It takes g, the gaps recorded in the backup,
+// and appends `last`, the gap that this restore creates. It drops two kinds of gap from g:
+//   - Gaps that begin inside `last`.
+//   - Gaps below the GC threshold, where reads are rejected anyway.
 func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	all := Gaps{}
 	for _, gap := range g {

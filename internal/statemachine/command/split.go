@@ -13,19 +13,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Split is the command that splits a range in two (R2). The range keeps the keys below Key. The
-// other keys go to the new range Right, which has the same replicas. No data is moved.
+// Split is the command that splits a range in two (R2). The existing range keeps the keys below the
+// split key, Key. The other keys go to a new range, which has the ID Right and the same replicas.
+// No data is moved.
 type Split struct {
-	Key         []byte // logical key
+	Key         []byte // the logical key at which the new range starts
 	Right       base.RangeID
-	ConfigEpoch uint64 // the version of the range's replica set for which the split was planned
+	ConfigEpoch uint64 // the range's ConfigEpoch at the time when the split was planned
 }
 
 // FirstMark is the log position just before the first entry of every new range. It is above zero,
 // so that the initial state of a range cannot be mistaken for an empty log (S3).
 var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 
-// IsInitial reports whether a range still has the span and the configuration with which it was
+// IsInitial reports whether a range's span and membership are unchanged since the range was
 // created. If so, a new replica can start from the range's initial state, and needs no data from
 // other replicas.
 func IsInitial(d *base.RangeDescriptor) bool {
@@ -72,8 +73,8 @@ func applySplit(a application, s *Split) (Result, error) {
 	return Result{Split: &right}, nil
 }
 
-// check returns an error if the split is not allowed on the range. It need not check that the range
-// contains the split key, because the function named fence has already done so.
+// check returns an error if the range cannot be split as requested. It assumes that the range
+// contains the split key, because fence in apply.go has already checked that.
 func (s *Split) check(r *base.RangeDescriptor) error {
 	switch {
 	case r.Keyspace == base.SystemKeyspace:
@@ -116,10 +117,10 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 	return locks + intents, err
 }
 
-// Inherit returns the initial state of the new range that a split creates; st is the state of the
-// original range. The new range inherits everything except the descriptor, the log position and the
-// lock count. A key that moves to the new range therefore never sees its range's clock, last
-// timestamp or GC threshold go backwards. The reader r must contain the keys of both ranges.
+// Inherit returns the initial state of the new range that a split creates. It copies the original
+// range's state, st, except for the descriptor, the log position and the lock count. For the keys
+// that move, the range's clock, last timestamp and GC threshold therefore never go backwards. The
+// reader r must contain the keys of both ranges.
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark

@@ -10,10 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Collection is one pass of MVCC garbage collection over a span. It is given a timestamp, called
-// the limit, and finds the versions that no read at or above the limit can see (K8). For each key,
-// it considers the versions at or below the limit. All but the newest of those are garbage. The
-// newest is garbage too if it is a tombstone.
+// Collection is one pass of MVCC garbage collection over a span (K8). The pass has a timestamp,
+// called the limit. A version is garbage if no read at or above the limit can see it.
+//
+// Among a key's versions at or below the limit, all but the newest are garbage. The newest is
+// garbage too if it is a tombstone.
 type Collection struct {
 	it    storage.Iterator
 	limit base.Timestamp
@@ -22,11 +23,11 @@ type Collection struct {
 	prefix    []byte // physical prefix of the current key
 	size      int    // length of the current logical key
 	newest    bool   // the next version is the newest of its key
-	covered   bool   // a version of this key at or below the GC limit has been seen, so older ones are garbage
-	tombstone []byte // physical key of a garbage tombstone that Next has not returned yet
+	covered   bool   // the key's remaining versions are garbage: a newer one is at or below the GC limit
+	tombstone []byte // a deletion marker that is garbage but that Next has not returned yet, as a physical key
 
 	Bytes int64 // total size of the versions examined so far
-	Old   int64 // the part of Bytes in superseded versions and tombstones, including garbage
+	Old   int64 // how many of the bytes in Bytes belong to superseded versions and tombstones, garbage or not
 }
 
 // Garbage is a list of versions to delete.
@@ -48,9 +49,9 @@ func Collect(r storage.Reader, span base.Span, limit base.Timestamp) (*Collectio
 // Close releases the iterator of the pass.
 func (c *Collection) Close() error { return c.it.Close() }
 
-// Next examines up to maxVersions versions, and returns those that are garbage. Once it has
-// examined more than maxVersions/2 versions, it stops early at the end of a key. The result `more`
-// is false at the end of the span.
+// Next examines up to maxVersions versions, and returns those that are garbage. After half that
+// many, it stops as soon as it finishes a key. The second result is false once the whole span has
+// been examined.
 //
 // Next returns a key's tombstone only after all of that key's other garbage. Otherwise a crash
 // between two batches of deletes could remove the tombstone but leave an older version, which would
@@ -83,7 +84,8 @@ func (c *Collection) Rest() (key []byte, ok bool) {
 	return bytes.Clone(key), err == nil
 }
 
-// classify adds the iterator's current version to the byte counts, and to g if it is garbage.
+// classify examines the iterator's current version. It adds the version's size to the byte counts.
+// If the version is garbage, it also adds the version to g.
 func (c *Collection) classify(g *Garbage) error {
 	k := c.it.Key()
 	n := keys.Split(k)
@@ -130,10 +132,11 @@ func (g *Garbage) add(key []byte, size int64) {
 	g.Bytes += size
 }
 
-// Lasting wraps an iterator over MVCC versions so that it skips garbage. Garbage means the versions
-// that garbage collection up to the timestamp `limit` would delete (see Collection). The caller may
-// move the returned iterator only with First and Next. The wrapped iterator must start at the
-// newest version of a key, or at a version that is not garbage.
+// Lasting returns an iterator that skips the MVCC versions that are garbage. These are the versions
+// that garbage collection up to the timestamp `limit` would delete (see Collection).
+//
+// The result supports only the moves First and Next. The underlying iterator must start either at
+// the newest version of a key, or at a version that is not garbage.
 func Lasting(versions storage.Iterator, limit base.Timestamp) storage.Iterator {
 	return &lasting{Iterator: versions, limit: limit}
 }
@@ -183,8 +186,8 @@ func (l *lasting) skipGarbage(ok bool) bool {
 	return false
 }
 
-// OldBytes returns the total size of the superseded versions and tombstones in a span. As in
-// LiveBytes, the size of a version is the length of its key plus that of its value.
+// OldBytes returns the total size of the superseded versions and tombstones in a span. Like
+// LiveBytes, it counts the key and the value of each version.
 func OldBytes(r storage.Reader, span base.Span) (int64, error) {
 	c, err := Collect(r, span, 0)
 	if err != nil {

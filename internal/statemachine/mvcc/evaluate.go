@@ -12,8 +12,8 @@ import (
 // evaluates the transaction with the code in this file. The gateway determines which operations
 // run, and commits their writes as an Update. The result is the same as if one range held all keys.
 
-// Reads executes operations of kind OpRange. All operations that do not specify a timestamp are
-// read at the same snapshot.
+// Reads is a function that executes range reads (OpRange). A read can specify its own timestamp.
+// All other reads must use one common snapshot.
 type Reads func([]Op) ([]RangeResult, error)
 
 // Evaluation is a transaction whose compares have been evaluated. It holds the operations of the
@@ -21,7 +21,7 @@ type Reads func([]Op) ([]RangeResult, error)
 type Evaluation struct {
 	Result  *TxnResult
 	steps   []step
-	readSet []base.Span // the spans that the compares read to choose the branches
+	readSet []base.Span // the spans that were read to evaluate the compares
 	seen    map[*Compare][]KeyValue
 }
 
@@ -33,8 +33,9 @@ type step struct {
 	done   bool
 }
 
-// Evaluate determines which operations of a valid transaction run. It calls the read function once,
-// for the keys of all compares. If there are no compares, it reads nothing.
+// Evaluate evaluates a transaction's compares to determine which operations run. The transaction
+// must be valid. Evaluate fetches all compared keys with one call of the function `read`, or with
+// no call if there are no compares.
 func Evaluate(t *Txn, read Reads) (*Evaluation, error) {
 	e := &Evaluation{}
 	if cs := t.compares(nil); len(cs) > 0 {
@@ -102,7 +103,7 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 			}
 			return nil
 		})
-		if !ok { // this compare alone decides the branch, so only its span joins the read set
+		if !ok { // one false compare decides the branch, so add only its span to the read set
 			e.readSet = append(e.readSet, c.Span)
 			return false
 		}
@@ -113,12 +114,14 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 	return true
 }
 
-// Update returns the writes of the transaction and the read set on which they depend. A read-only
+// Update computes the transaction's writes, and the read set that they depend on. A read-only
 // transaction has no writes.
 //
-// If a write depends on existing data, Update reads that data at the same snapshot as the compares.
-// Update also executes the read operations that specify their own revision. It does so now because
-// such a read can fail, and the transaction must then be rejected before anything is written.
+// If a write depends on existing data, this method reads the data from the snapshot that the
+// compares used.
+//
+// The method also executes the reads that ask for a specific revision. Such a read can fail, and a
+// failure must reject the transaction before anything is written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
 	u := &Update{Reads: e.readSet}
 	found, err := e.find(read)
@@ -156,7 +159,7 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 		case OpDelete:
 			for _, kv := range was {
 				if covered(kv.Key, deleted) {
-					continue // an earlier operation of this transaction already deletes it
+					continue // an earlier operation of this transaction already deletes this key
 				}
 				s.result.Deleted++
 				if s.PrevKV {
@@ -173,8 +176,8 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 	return u, nil
 }
 
-// find reads the existing keys that each step needs in order to compute its writes. The result has
-// one entry per step, which is nil if the step needs no keys.
+// find reads the existing keys that the transaction's writes depend on. It returns one result for
+// each step of the transaction. The result is nil for a step that needs no keys.
 func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 	found := make([]*RangeResult, len(e.steps))
 	var reads, counts []Op
@@ -218,12 +221,14 @@ func errTooMany(keys int64) error {
 		WithRemedy("write or delete fewer keys in each transaction")
 }
 
-// Finish executes the remaining reads of the transaction at its commit timestamp. A read must not
-// see the writes of later operations in the same transaction. Keys that those operations write are
-// therefore read at the timestamp `before`, which is just below the commit timestamp.
+// Finish executes the transaction's remaining reads at the commit timestamp.
+//
+// A read must not see what later operations of the same transaction write. If a later operation
+// writes a key, Finish therefore reads that key at the timestamp `before`, just below the commit
+// timestamp.
 func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	var ops []Op
-	ends := make([]int, len(e.steps)) // for each step, the index in ops just after the step's reads
+	ends := make([]int, len(e.steps)) // ends[i] is the length of ops after the reads of step i were appended
 	for i := range e.steps {
 		if s := &e.steps[i]; s.Kind == OpRange && !s.done {
 			ops = e.appendRead(ops, i, before)
@@ -252,10 +257,13 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 }
 
 // appendRead appends to ops the reads that execute the step e.steps[at]. The step must see the
-// writes of earlier steps, but not the writes of later steps. If both earlier and later steps write
-// to its span, appendRead splits the read into several. It reads the keys that earlier steps write
-// at the commit timestamp, and all other keys at the timestamp `before`. This is correct because a
-// transaction writes each key at most once.
+// writes of earlier steps, but not those of later steps.
+//
+// If both earlier and later steps write to the step's span, the read is split into pieces:
+//   - Keys that earlier steps write are read at the commit timestamp.
+//   - All other keys are read at the timestamp `before`, just below the commit timestamp.
+//
+// This is correct because a transaction writes each key at most once.
 func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	read := *e.steps[at].Op
 	if read.Range.At != 0 || len(e.written(e.steps[at+1:], read.Span)) == 0 {
@@ -291,8 +299,8 @@ func (e *Evaluation) appendRead(ops []Op, at int, before base.Timestamp) []Op {
 	return ops
 }
 
-// written returns the spans that the given steps write, sorted by start key. It includes only those
-// that overlap the span `in`.
+// written returns the spans that the given steps write, sorted by start key. It omits spans that
+// lie entirely outside the span `in`.
 func (*Evaluation) written(steps []step, in base.Span) (spans []base.Span) {
 	for i := range steps {
 		if s := &steps[i]; s.Kind != OpRange && !empty(s.Span) && s.Span.Overlaps(in) {

@@ -22,21 +22,22 @@ type Write struct {
 	Key    []byte
 	Value  []byte
 	Delete bool
-	// If Trace is set, the write leaves the key's value unchanged and only records the request ID.
-	// Other attempts of the request can then see that it was already executed (K10).
+	// Trace, if set, makes the write record only the request ID, and leave the key's value
+	// unchanged. A retry of the request finds that ID, and so knows that the request was already
+	// executed (K10).
 	Trace bool
 }
 
 // ApplyUpdate validates and applies an update, and returns its commit timestamp. If an earlier
 // attempt has already taken effect, ApplyUpdate returns the timestamp of that attempt.
 //
-// An error of kind Conflict, Compacted or FutureRevision rejects the update and all of its later
-// attempts. After a conflict, for example, a later attempt finds the same conflicting version. That
+// Errors of kind Conflict, Compacted and FutureRevision are final: all later attempts of the update
+// fail too. After a conflict, for example, a later attempt finds the same conflicting version. That
 // version is kept until the GC threshold passes the update's snapshot.
 //
 // An error of kind Locked means that a key is locked. NotFound means that the range is closed to
-// writes. Any other error is a storage failure or corruption, after which the caller must discard
-// v.
+// writes. Any other error is a storage failure or corruption, and the caller must then discard the
+// batch v.
 func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -58,8 +59,8 @@ func ApplyUpdate(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 }
 
 // alreadyApplied returns the timestamp at which an earlier attempt committed the update, or 0 if
-// none did. It checks only one of the update's keys, because an update stores its request ID with
-// every key that it writes. Even a delete of a key that does not exist stores the ID.
+// none did. Checking one of the update's keys is enough, because an update stores its request ID
+// with every key that it writes. It does so even when it deletes a key that does not exist.
 func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) {
 		return 0, nil
@@ -67,8 +68,8 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
 }
 
-// admit returns nil if the update can be applied. That requires that none of its keys is locked,
-// that the range is not closed, and that its read set has not changed.
+// admit returns nil if the update can be applied. There are three conditions: none of its keys is
+// locked, the range still accepts writes, and its read set has not changed.
 func (a *applier) admit(u *Update) error {
 	if err := a.checkWritable(); err != nil {
 		return err
@@ -126,8 +127,8 @@ func (u *Update) Outdated(r storage.Reader) (bool, error) {
 	return false, nil
 }
 
-// changed returns the first key of a span that has a version in (since, upTo], tombstones
-// included, and the timestamp of that version. The key is nil if there is none.
+// changed finds the first key in the span that was written or deleted in the time interval (since,
+// upTo]. It returns the key and the timestamp of that change. The key is nil if nothing changed.
 func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte, at base.Timestamp, err error) {
 	if span.IsPoint() {
 		suffix, _, it, err := r.find(span.Start, upTo)

@@ -1,12 +1,12 @@
-// Package raft is a thin wrapper around etcd's Raft library, go.etcd.io/raft, and is the only
-// package that uses the library's types. It adds:
-//   - leader leases measured in monotonic time;
-//   - a delay before a restarted replica votes;
-//   - an index and term for each proposal, returned immediately;
-//   - validation of incoming messages.
+// Package raft is a thin wrapper around etcd's Raft library, go.etcd.io/raft. No other package uses
+// the library's types. The wrapper adds these features:
+//   - Leader leases are measured in monotonic time.
+//   - A restarted replica waits before it votes.
+//   - Propose returns the entry's index and term immediately.
+//   - Incoming messages are validated.
 //
-// The caller, called the host, interprets entries, stores the log, transports messages and provides
-// the contents of snapshots.
+// The code that uses this package is called the host. The host interprets entries, stores the log,
+// transports messages and provides the contents of snapshots.
 //
 // A Machine is not safe for concurrent use. It is deterministic except for the library's randomized
 // election timeouts.
@@ -25,8 +25,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Machine is the Raft instance of one replica. Step, Notice and Propose change it. Ready returns
-// work for the host, and the host calls Applied and Saved when the work is done.
+// Machine is the Raft state machine of one replica. Its inputs are Step, Notice and Propose. Its
+// output is Ready, which returns work for the caller (the host). The host calls Applied and Saved
+// when that work is done.
 type Machine struct {
 	opts    Options
 	node    *etcdraft.RawNode
@@ -42,12 +43,12 @@ type Machine struct {
 	voteLease  voteLease
 	succession succession
 	handover   handover
-	// timeoutNow holds the leader's request that this replica take over leadership. The Raft
-	// library ignores such a request while membership changes are waiting to be applied.
-	// Machine.Applied therefore passes the request to the library again.
+	// timeoutNow holds a pending MsgTimeoutNow, with which the leader asks this replica to take
+	// over. The Raft library ignores that message while membership changes are unapplied, so
+	// Machine.Applied passes it to the library again.
 	timeoutNow        *pb.Message
-	campaignTicksLeft int    // remaining ticks on which to retry a requested campaign
-	deferredTicks     int    // ticks not yet passed to the Raft library, counted since the leader's last message
+	campaignTicksLeft int    // for how many more ticks to retry a requested election
+	deferredTicks     int    // ticks since the leader's last message that the Raft library has not received yet
 	readyCommit       uint64 // the commit index as of the last Ready
 	logEnd            logEnd
 
@@ -56,7 +57,7 @@ type Machine struct {
 	saves         []save     // log writes that the host has not finished yet, oldest first
 	applying      []applying // batches of committed entries that the host is applying, oldest first
 	ballot        ballot
-	notices       notices // the leader's delayed commit notices in this term
+	notices       notices // commit index updates that the leader has delayed sending in this term
 }
 
 // New returns the Machine for a replica, initialized from its persisted state.
@@ -155,8 +156,9 @@ func (m *Machine) observe() {
 	case !s.IsLeader:
 		s.TermStart = 0
 	case !led || s.Term != was:
-		// This replica has just become leader and appended the no-op entry that starts its term.
-		// Its own Match index does not include that entry yet, so the entry's index is Match+1.
+		// This replica has just become leader and appended a no-op entry to start its term. Raft's
+		// Match index for this replica still points to the previous entry, so the no-op entry is at
+		// Match+1.
 		m.node.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
 			if id == uint64(m.opts.Replica) {
 				s.TermStart = pr.Match + 1
@@ -167,7 +169,7 @@ func (m *Machine) observe() {
 	}
 }
 
-// Notice handles a notification from the host.
+// Notice handles a notification, such as a tick, from the code that drives the Machine.
 func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	m.at(now)
 	switch n := n.(type) {
@@ -203,10 +205,12 @@ func (m *Machine) tick() {
 	}
 	m.storage.tick()
 	if m.status.Leader != 0 && !m.status.IsLeader && m.now < m.voteLease.until {
-		// A follower whose leader is alive has no use for ticks, and this is the common case. The
-		// follower therefore only counts them. It passes them to the Raft library if it hears
-		// nothing from the leader until its vote lease (its promise not to elect another leader)
-		// expires.
+		// This is the common case: a follower with a live leader. Only count the tick, and do not
+		// pass it to the Raft library.
+		//
+		// After each message from the leader, the follower promises for a while not to elect
+		// another leader. If that promise (the vote lease) expires, the library receives all
+		// counted ticks at once.
 		m.campaignTicksLeft = 0
 		return
 	}
@@ -226,9 +230,9 @@ func (m *Machine) tick() {
 	}
 }
 
-// campaignRetryTicks is the number of ticks during which a replica that was asked to campaign keeps
-// retrying, as long as there is no leader. Retries are needed because the other replicas of a new
-// range may not exist yet.
+// campaignRetryTicks is how long a replica keeps retrying a requested election, in ticks. It stops
+// earlier if a leader is elected. Retries are needed because the other replicas of a new range may
+// not exist yet.
 const campaignRetryTicks = 20
 
 // campaign starts an election now. It does nothing while this replica's vote lease (its promise not
@@ -243,12 +247,13 @@ func (m *Machine) campaign() {
 }
 
 // Propose appends an entry to the leader's log and returns its index and term. It fails with
-// NotLeader on a follower and during a leadership transfer. Nothing is appended on failure. The
-// caller must not modify data afterwards. The data of a configuration entry is an encoded
+// NotLeader on a follower and during a leadership transfer, and then appends nothing. The caller
+// must not modify `data` afterwards. For a configuration entry, `data` is an encoded
 // replication.Change.
 //
-// Proposals are buffered, because the Raft library sends a message to every follower for each
-// proposal call. The buffer is passed to the library as one batch before any other input.
+// The Raft library sends a message to every follower each time it receives proposals. To save
+// messages, the Machine buffers proposals. It passes them to the library as one batch, before any
+// other input.
 func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 	switch {
 	case len(data) == 0:
@@ -316,7 +321,7 @@ func (m *Machine) Status() replication.Status {
 	return s
 }
 
-// broken panics because an invariant is violated.
+// broken panics. It is called when an invariant is violated.
 func (m *Machine) broken(format string, v ...any) {
 	panic(fault.New(fault.Internal, "raft, replica %d: %s",
 		m.opts.Replica, fmt.Sprintf(format, v...)).OnRange(m.opts.Range))

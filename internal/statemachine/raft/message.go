@@ -14,18 +14,20 @@ import (
 type body struct {
 	kind pb.MessageType
 	term uint64
-	// commit is the sender's commit index, capped at the part of the log that the receiver has.
+	// commit is the sender's commit index, but at most the last index that the receiver has in its
+	// log.
 	commit uint64
 	hint   uint64 // in a rejection of an append, the highest index at which the logs may match
-	// round is a send time on the leader's monotonic clock. Leader leases are measured from that
-	// time. In an append or heartbeat, it is the time at which the leader sent the message. In a
-	// response, the follower echoes the latest such time that it has received in the term. 0 means
-	// none.
+	// round is a time on the leader's monotonic clock, from which leader leases are measured. 0
+	// means none.
+	//
+	// The leader sets it to the send time of each append and heartbeat. In its responses, a
+	// follower echoes the highest value that it has received in the current term.
 	round    clock.Mono
 	reject   bool
 	transfer bool // the vote request is part of a leadership transfer
-	// declines is set in a response to the leader if the sender would not accept leadership now,
-	// because it has just restarted or its node is shutting down.
+	// declines tells the leader that the sender would not accept a leadership transfer now. The
+	// sender sets it in responses if it has just restarted or its node is shutting down.
 	declines bool
 }
 
@@ -58,7 +60,7 @@ func (b *body) append(to []byte) []byte {
 	return to
 }
 
-// decode parses the output of append. It returns false if the input is malformed.
+// decode parses a body that body.append encoded. It returns false if the input is malformed.
 func (b *body) decode(from []byte) bool {
 	r := codec.NewReader(from)
 	b.kind = pb.MessageType(r.Byte())

@@ -15,7 +15,7 @@ import (
 // Action is the operation that a grant allows. The values are stored on disk; never renumber them.
 type Action uint8
 
-// These are the actions.
+// These are the actions that a grant can allow.
 const (
 	Read      Action = iota + 1 // read keys
 	Write                       // write keys
@@ -25,9 +25,9 @@ const (
 	View                        // view the state of the cluster
 	Admin                       // administer the cluster, including users and permissions
 
-	// See allows a user to know that a topic or keyspace exists. It cannot be granted directly. Any
-	// grant on a topic or keyspace implies See on that topic or keyspace. View implies See on every
-	// topic and keyspace.
+	// See is the permission to know that a topic or keyspace exists. It cannot be granted directly,
+	// but other grants imply it. A grant on a topic or keyspace makes that topic or keyspace
+	// visible. A View grant makes all of them visible.
 	See
 )
 
@@ -117,7 +117,7 @@ func (r *Permissions) add(a Action, keyspace string, s base.Span) {
 // because every grant implies one of them.
 func (r *Permissions) empty() bool { return !r.all && !r.views && len(r.spans[See]) == 0 }
 
-// Allow reports whether the permissions cover the whole of the needed grant.
+// Allow reports whether the permissions allow need.Action on everything in need.Span.
 func (r *Permissions) Allow(need Grant) bool {
 	if r.all || r.views && (need.Action == View || need.Action == See) {
 		return true
@@ -132,11 +132,11 @@ func (r *Permissions) Allow(need Grant) bool {
 	return i >= 0 && spans[i].Contains(need.Span)
 }
 
-// Part trims forbidden keys from both ends of need.Span. The result reaches from the first to the
-// last key on which need.Action is permitted, but keys in between may still be forbidden. ok is
-// false if no key is permitted.
+// Part returns need.Span with the forbidden keys trimmed from both ends. A key is forbidden if the
+// permissions do not allow need.Action on it. The result can still contain forbidden keys in the
+// middle. ok is false if all keys are forbidden.
 //
-// Each bound of the result is either a bound of one of the grants, or a permitted key.
+// Each bound of the result is either a permitted key or is copied from one of the grants.
 func (r *Permissions) Part(need Grant) (part base.Span, ok bool) {
 	part = need.Span
 	if r.all {
@@ -172,7 +172,7 @@ func (r *Permissions) Grants() (list []Grant) {
 	return list
 }
 
-// compare orders grants, so that equal lists have equal encodings.
+// compare defines the sort order of grants. Sorting gives each list of grants a canonical encoding.
 func compare(a, b Grant) int {
 	return cmp.Or(cmp.Compare(a.Action, b.Action), cmp.Compare(a.Keyspace, b.Keyspace),
 		bytes.Compare(a.Span.Start, b.Span.Start), bytes.Compare(a.Span.End, b.Span.End))

@@ -5,18 +5,18 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// Seal is the data of the final log entry that a range writes under its current replication
-// protocol. After a seal, the range can switch to the protocol in the field To. Entries after the
-// seal are ignored.
+// Seal is the content of the log entry that ends a range's log under its current replication
+// protocol. Any later entries are ignored. The range can then switch to a new protocol, given by
+// the field To.
 //
-// A seal takes effect only if the range's SpanEpoch and ConfigEpoch still match the seal's when the
-// seal is applied. Otherwise the seal is ignored and the log continues.
+// A seal takes effect only if its SpanEpoch and ConfigEpoch match those of the range when it is
+// applied. Otherwise the seal is ignored and the log continues.
 type Seal struct {
 	To                     base.Protocol
 	SpanEpoch, ConfigEpoch uint64
 }
 
-// Append appends the encoding of the seal.
+// Append appends the encoded Seal to b.
 func (x *Seal) Append(b []byte) []byte {
 	return codec.AppendNumbers(append(b, byte(x.To)), x.SpanEpoch, x.ConfigEpoch)
 }
@@ -28,8 +28,8 @@ func (x *Seal) Decode(data []byte) error {
 	return r.End("the log entry that ends a replication protocol")
 }
 
-// Ends reports whether applying the seal ends the log of range d. It returns false if the seal must
-// be ignored.
+// Ends reports whether this seal (a final log entry) is valid for range d, and therefore ends the
+// range's log. If Ends returns false, the seal must be ignored.
 func (x *Seal) Ends(d *base.RangeDescriptor) bool {
 	c := ConfigurationOf(d)
 	return x.To != 0 && x.To != d.Protocol && x.SpanEpoch == d.SpanEpoch && x.ConfigEpoch == d.ConfigEpoch && !c.Joint()

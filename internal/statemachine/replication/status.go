@@ -11,15 +11,16 @@ type Status struct {
 	// replica reports a new epoch only after persisting it.
 	Epoch       uint64
 	Term        uint64
-	IsLeader    bool           // this replica is the Raft leader or chain head in Term
+	IsLeader    bool           // this replica is the Raft leader or the chain's head in the current term
 	Leader      base.ReplicaID // the leader in Term; 0 if unknown
 	Campaigning bool           // this replica was asked to campaign, and there is no leader yet
-	// Successor is the target of this replica's leadership transfer, or 0 if there is none. It
-	// stays set until the new leader is known. A leader accepts no proposals while it is set.
+	// Successor is the replica to which this replica is transferring leadership, or 0 if there is
+	// none. It stays set until the new leader is known. A leader accepts no proposals while
+	// Successor is set.
 	Successor base.ReplicaID
-	// LastIndex and LastTerm identify the last log entry. On a leader, they also cover proposals
-	// that have not yet been passed to the host in a Ready. On other replicas, they are updated
-	// only with each Ready.
+	// LastIndex and LastTerm identify the last log entry. A leader updates them as soon as it
+	// accepts a proposal, before a Ready returns the new entry. Other replicas update them only
+	// when they produce a Ready.
 	LastIndex uint64
 	LastTerm  uint64
 	// TermStart is the index of the leader's first log entry in the current term. It is 0 on other
@@ -27,42 +28,42 @@ type Status struct {
 	TermStart uint64
 	Commit    uint64
 	Applied   uint64
-	Pending   bool       // Ready has something to return
+	Pending   bool       // a call of Ready would return work
 	Quiescent bool       // the replica is idle: ticks have no effect until it receives some other input
-	ReadyAt   clock.Mono // when delayed work becomes due and Ready should be called; 0 if there is none
+	ReadyAt   clock.Mono // when to call Ready for work that was postponed; 0 if there is no such work
 
 	// The remaining fields describe a replica under chain replication, mainly for the placement
 	// service. They are zero under Raft.
 
-	Role base.Role // the replica's role in the configuration that Epoch identifies
-	// Active is true while the replica participates in Epoch. A replica that becomes inactive stays
-	// inactive for the rest of that epoch.
+	Role base.Role // the replica's role in the current configuration epoch
+	// Active is true while the replica participates in the current configuration epoch. A replica
+	// that becomes inactive stays inactive until a new epoch begins.
 	Active bool
-	// Fenced is true if the replica currently takes part in no chain configuration. It then applies
-	// no more entries until it receives a configuration with a new epoch.
+	// Fenced is true if the replica has stopped participating in its chain. A fenced replica
+	// applies no more entries until it receives a configuration with a new epoch.
 	Fenced    bool
-	Effective bool   // the replica has applied the configuration entry of Epoch
+	Effective bool   // the replica has applied the log entry that holds the current configuration
 	Saved     uint64 // the log is durable up to this index
 	EntrySize uint64 // mean size in bytes of the entries appended since startup
 	// Keep is the first log index that the next replica in the chain may still need, or 0 if there
 	// is no next replica. The host must keep the log from this index on.
 	Keep uint64
-	// Commits identifies the replica that is the first to learn of each commit. In a chain, this is
-	// the tail. That replica can provide the read index for a read of the newest versions. If
-	// Commits is 0, use Leader instead.
+	// Commits is the replica that decides when entries are committed. In a chain, this is the tail.
+	// Ask that replica for a read index in order to read the newest versions. If Commits is 0, ask
+	// the leader instead.
 	Commits base.ReplicaID
-	// WaitsFor is the neighbour whose response this replica is waiting for, and Since is when the
-	// wait began. WaitsFor is this replica's own ID if its disk is stalled, and 0 if it is not
-	// waiting.
+	// WaitsFor is the chain neighbour from which this replica awaits a response, or 0 if it is not
+	// waiting. If the replica is waiting for its own stalled disk, WaitsFor is its own ID. The
+	// field Since is when the wait began.
 	WaitsFor base.ReplicaID
 	Since    clock.Mono
-	// LeaseAfter determines whether the node's read lease applies to this replica. The node obtains
-	// a lease with a heartbeat, and the lease applies only if that heartbeat was sent after
-	// LeaseAfter. By that time, the host had published a status with the current Epoch. If
-	// LeaseAfter is 0, no lease applies.
+	// LeaseAfter determines whether this replica may use its node's read lease. A node obtains each
+	// lease by sending a heartbeat. The replica may use the lease only if that heartbeat was sent
+	// after LeaseAfter. This ensures that the replica's current Epoch was published before the
+	// heartbeat was sent. If LeaseAfter is 0, the replica may not use any lease.
 	//
-	// While a lease applies, the replica may read the newest version of a key from its local store,
-	// unless an unapplied log entry touches that key.
+	// With a lease, the replica may read a key's newest version from its local store, unless an
+	// unapplied log entry touches that key.
 	LeaseAfter clock.Mono
 }
 
@@ -73,17 +74,17 @@ type Reads struct {
 	Replica base.ReplicaID // for ReadElsewhere and ReadClean, the replica to contact
 }
 
-// Way is one of the ways to serve a read.
+// Way specifies where and how a read can be served.
 type Way uint8
 
-// The ways to serve a read.
+// These values specify where and how a read can be served.
 const (
 	ReadNowhere   Way = iota // no known replica can serve the read
 	ReadHere                 // this replica serves the read once it has applied up to Index
 	ReadLater                // a leadership check or an election is in progress; retry after the next Step
 	ReadElsewhere            // the replica named in Reads.Replica serves the read
-	// ReadClean means that this replica serves the read from its local store if the keys are clean.
-	// Keys are clean if no unapplied log entry touches them. For other keys, this replica first
-	// gets a read index from the replica named in Reads.Replica.
+	// ReadClean means that this replica reads clean keys from its local store. A key is clean if no
+	// unapplied log entry touches it. To read other keys, this replica first asks the replica
+	// Reads.Replica for a read index.
 	ReadClean
 )

@@ -11,14 +11,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Count is a request to count the events that match a filter in some partitions.
+// Count is a request to count the events that match a filter.
 type Count struct {
 	Filter
 	// StepMS is the width of a histogram bucket (a Step) in milliseconds. Steps are aligned to the
 	// Unix epoch. If StepMS is 0, all events are counted together.
 	StepMS int64
 	Exact  bool // scan every event instead of estimating large counts
-	// Outcomes also requests Step.Waiting and Step.Dead, the delivery state of the due events.
+	// Outcomes, if set, also counts the due events by delivery state. The counts are returned in
+	// Step.Waiting and Step.Dead.
 	Outcomes bool
 }
 
@@ -27,19 +28,19 @@ type Step struct {
 	FromMS        int64 // start of the bucket in Unix milliseconds; 0 if Count.StepMS is 0
 	Events, Bytes uint64
 	Estimated     bool
-	Waiting       uint64 // due events that some group has not finished, excluding cancelled events
-	Dead          uint64 // events that some group has dead-lettered, except those in Waiting
+	Waiting       uint64 // due events that at least one group has yet to process, excluding cancelled ones
+	Dead          uint64 // events that at least one group has dead-lettered, unless they are counted in Waiting
 }
 
 const (
-	// maxCountScans is the number of events that a Count request may scan, summed over its
-	// partitions. The remaining events are estimated.
+	// maxCountScans is how many events a Count request may scan in total, across all its
+	// partitions. Beyond this limit, the counts are estimated.
 	maxCountScans = 200_000
 	// maxSteps is the maximum number of histogram buckets in the result of a Count.
 	maxSteps = 50_000
 )
 
-// Sizes estimates how many bytes the keys [lower, upper) take on disk.
+// Sizes is a function that estimates the disk space used by the keys in [lower, upper), in bytes.
 type Sizes func(lower, upper []byte) (uint64, error)
 
 // ReadCount counts the events in the partitions [from, to) of a topic, and returns the non-empty
@@ -58,9 +59,9 @@ func ReadCount(
 	return all.steps.sorted(), nil
 }
 
-// Join merges histogram buckets. It passes the start time of each bucket to the callback `move`,
-// which returns a new start time. It then sums the buckets that have the same new start time. The
-// result is in time order.
+// Join merges histogram buckets into larger ones, and returns them in time order. The callback
+// `move` maps each bucket's start time to a new start time. Buckets with the same new start time
+// are summed.
 func Join(list []Step, move func(ms int64) int64) []Step {
 	joined := make(steps)
 	for _, s := range list {
@@ -90,7 +91,7 @@ func (m steps) sorted() []Step {
 	return list
 }
 
-// counter holds the state of a Count request while it visits the partitions one by one.
+// counter holds the state of a Count request while the partitions are counted one by one.
 type counter struct {
 	*Count
 	r       storage.Reader
@@ -112,9 +113,9 @@ func (c *counter) partition() error {
 		upTo.Compare(now) > 0 && upTo.DueMS != math.MaxInt64 {
 		return c.scan(&meta, after, upTo, c.add)
 	}
-	// Fast path that avoids a full scan. The partition's meta record holds the total number of
-	// events. The count checkpoints, which are stored prefix sums, give the number of events up to
-	// any position that is already due.
+	// Fast path: avoid a full scan by using stored totals. The partition's meta record holds the
+	// total for all events. Count checkpoints (stored prefix sums) give the total up to any
+	// position that is already due.
 	total := Step{Events: meta.Events, Bytes: meta.Bytes}
 	if upTo.Compare(now) <= 0 {
 		if total, err = c.upTo(&meta, upTo); err != nil {
@@ -132,9 +133,9 @@ func (c *counter) partition() error {
 	return nil
 }
 
-// upTo counts the events at or before pos, which must not be later than the range's replicated
-// current time. It starts from the nearest count checkpoint (a stored prefix sum), and scans only
-// the events after that checkpoint.
+// upTo counts the events at or before the position `pos`. That position must already be due,
+// according to the range's replicated clock. upTo starts from the nearest count checkpoint, which
+// is a stored prefix sum, and scans only the events after it.
 func (c *counter) upTo(meta *Stats, pos base.Position) (total Step, err error) {
 	from, known, err := c.p.checkpointBefore(c.r, meta, pos)
 	if err != nil {
@@ -159,12 +160,12 @@ func (c *counter) add(s Step) {
 	c.steps.add(&s)
 }
 
-// scan calls the callback `add` for the matching events whose positions are in the interval (after,
-// upTo].
+// scan counts the events that match the filter and have a position in (after, upTo]. It passes the
+// counts to the callback `add`.
 //
-// Unless c.Exact is set, scan stops reading events when it has used up the budget c.left. It then
-// estimates the remaining histogram buckets from SSTable sizes. If the filter matches every event,
-// scan also estimates any bucket that appears to hold more events than the budget has left.
+// Unless c.Exact is set, scan reads at most c.left events. It estimates the remaining histogram
+// buckets from SSTable sizes. If the filter matches every event, scan also estimates any bucket
+// that appears too large for the remaining budget.
 func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (err error) {
 	w, err := c.p.events(c.r, after, upTo)
 	if err != nil {
@@ -233,8 +234,8 @@ func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (
 	return nil
 }
 
-// endOfStep returns the last event position of the histogram bucket that contains the position
-// `at`. The result is capped at upTo.
+// endOfStep finds the histogram bucket that contains the position `at`. It returns the bucket's
+// last position, or upTo if that comes first.
 func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	if c.StepMS <= 0 {
 		return upTo
@@ -245,16 +246,16 @@ func (c *counter) endOfStep(at, upTo base.Position) base.Position {
 	return upTo
 }
 
-// The counter scans a key span that is smaller than fewBytes, instead of estimating its events. The
-// storage engine knows sizes only at block granularity, which is too coarse for such a span.
-// fewEvents is the approximate number of events in a span of that size.
+// If a key span is smaller than fewBytes, its events are counted by a scan and not estimated. An
+// estimate would be too coarse, because the storage engine measures sizes in whole blocks. A span
+// of that size holds about fewEvents events.
 const (
 	fewBytes  = 64 << 10
 	fewEvents = 1000
 )
 
-// share estimates, from SSTable sizes, the fraction of the partition's events that lie between from
-// and upTo. It returns 0 if the span is small or has not been flushed to SSTables yet.
+// share estimates what fraction of the partition's events lies between the two positions, based on
+// SSTable sizes. It returns 0 if that span is small or has not been flushed to SSTables yet.
 func (c *counter) share(from, upTo base.Position) (float64, error) {
 	size := func(from, upTo base.Position) (uint64, error) {
 		lower := bytes.Clone(c.p.eventKey(from))

@@ -11,18 +11,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A count checkpoint is a stored prefix sum: the number and size of all events at or before a
-// position. The sum includes the events that retention has since deleted. To count the events up to
-// a position, it is enough to scan from the nearest earlier checkpoint.
+// A count checkpoint is a stored prefix sum. It holds the number and total size of all events up to
+// a position, including events that retention has since deleted. To count the events up to any
+// position, start from the nearest earlier checkpoint and scan only the rest.
 //
-// Checkpoints stay valid because they cover only due events, which never change until retention
-// deletes them. The retention floor (the position up to which events are deleted) serves as the
-// first checkpoint.
+// Checkpoints stay valid because they count only due events, which never change until retention
+// deletes them. The position up to which retention has deleted events serves as the first
+// checkpoint.
 
-// checkpointEvery is the number of new events after which a partition writes a count checkpoint. A
-// checkpoint covers only due events, and each one can advance by up to 2*checkpointEvery of them.
-// If many events fall due long after they were published, the checkpoints fall behind. Advancing
-// twice as fast as events are published lets them catch up.
+// checkpointEvery is how many events are published to a partition between two count checkpoints.
+//
+// Checkpoints count only due events, so they fall behind if many events fall due long after they
+// were published. To catch up, each checkpoint can advance by up to 2*checkpointEvery events.
 var checkpointEvery uint64 = 4096 // a variable so that tests can lower it
 
 func (p *partition) checkpointKey(pos base.Position) []byte {
@@ -39,7 +39,7 @@ func (e *editor) writeNextCheckpoint() error {
 	if _, pending, err := NextDue(e.v, e.p.id, e.clockMS); err != nil {
 		return err
 	} else if !pending && now == endOf(e.clockMS) {
-		// all events are due, so the partition's totals in e.meta can serve as the checkpoint
+		// All events are due, so the partition's totals in e.meta can serve as the checkpoint.
 		return e.setCheckpoint(base.Position{DueMS: e.clockMS, Seq: e.meta.NextSeq - 1}, e.meta.cumulative())
 	}
 	from, total, err := e.p.checkpointBefore(e.v, &e.meta, now)
@@ -68,9 +68,10 @@ func (e *editor) writeNextCheckpoint() error {
 }
 
 // nextCheckpointTime returns when the background Sweep command should write the next count
-// checkpoint, in Unix milliseconds. It returns 0 if no checkpoint is needed. Normally, publishes
-// write the checkpoints. Sweep has to write one only if events fall due long after the last
-// publish.
+// checkpoint, in Unix milliseconds. It returns 0 if no checkpoint is needed.
+//
+// Checkpoints are normally written while events are published. Sweep has to write one only if
+// events fall due long after the last publish.
 func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS int64) (atMS int64, err error) {
 	if meta.Events < 2*checkpointEvery {
 		return 0, nil
@@ -89,15 +90,17 @@ func (p *partition) nextCheckpointTime(r storage.Reader, meta *Stats, clockMS in
 	return atMS, w.Close()
 }
 
-// cumulative returns the sum over the partition's current events and the events that retention has
-// deleted. It does not count events that were removed by a cancel, a reschedule or a replacement.
+// cumulative returns the totals of the partition's current events plus the events that retention
+// has deleted. Events that were removed by cancelling, rescheduling or replacing them are not
+// counted.
 func (s *Stats) cumulative() Sum {
 	total := s.Gone
 	total.add(s.Sum)
 	return total
 }
 
-// sumOf returns the Sum and the encoded value of the event at the iterator's current position.
+// sumOf reads the event that the iterator points to. It returns a Sum that counts only this event,
+// and the event's encoded value.
 func (e *editor) sumOf(w *positions) (one Sum, value []byte, err error) {
 	if value, err = w.value(); err != nil {
 		return one, nil, err
@@ -115,9 +118,11 @@ func (e *editor) setCheckpoint(at base.Position, total Sum) error {
 	return e.v.Set(e.p.checkpointKey(at), e.value)
 }
 
-// checkpointBefore returns the position and totals of the last count checkpoint at or before pos.
-// If there is none, it returns the position up to which retention has deleted events (meta.Floor),
-// and the totals of those events (meta.Gone).
+// checkpointBefore finds the last count checkpoint at or before pos, and returns its position and
+// totals.
+//
+// If there is no such checkpoint, the events that retention has deleted serve as one. The position
+// is then meta.Floor, and the totals are meta.Gone.
 func (p *partition) checkpointBefore(
 	r storage.Reader, meta *Stats, pos base.Position,
 ) (at base.Position, total Sum, err error) {
@@ -137,8 +142,8 @@ func (p *partition) checkpointBefore(
 	return p.readCheckpoint(it, len(prefix))
 }
 
-// readCheckpoint decodes the count checkpoint at the iterator's current key. prefix is the number
-// of key bytes that precede the position.
+// readCheckpoint decodes the count checkpoint that the iterator points to. The checkpoint's
+// position is encoded in the key, starting at the byte offset `prefix`.
 func (p *partition) readCheckpoint(it storage.Iterator, prefix int) (at base.Position, total Sum, err error) {
 	at, rest, err := keys.DecodePosition(it.Key()[prefix:])
 	if err != nil || len(rest) > 0 {

@@ -12,17 +12,18 @@ import (
 )
 
 // Publishes are deduplicated by message ID. Publishing an event stores a deduplication entry for
-// its ID. The ID counts as "taken" until that entry expires, as measured by the range's replicated
-// clock. Entries are grouped into buckets by expiry time, as in a hierarchical timing wheel. One
-// range deletion can then remove a whole bucket of expired IDs.
+// its ID. The ID counts as "taken" until that entry expires, according to the range's replicated
+// clock.
 //
-// Buckets come in levels. A bucket of one level covers twice as much time as a bucket of the level
-// below. An ID goes into the lowest level whose buckets cover at least the ID's remaining lifetime.
-// At any time, the unexpired IDs of a level are therefore in only two buckets: the current one and
-// the next.
+// Entries are grouped into buckets by expiry time, as in a hierarchical timing wheel. A single
+// DeleteRange can then remove a whole bucket of expired IDs.
+//
+// Buckets are arranged in levels, and the time interval of a bucket doubles with each level. An ID
+// goes into the lowest level whose interval is at least the ID's remaining lifetime. In each level,
+// only two buckets can therefore hold unexpired IDs: the current one and the next.
 
-// shortestBucketMS is the duration of a message ID bucket at level 0. The duration doubles with
-// each level, and reaches 7 days at level 7.
+// shortestBucketMS is the time interval of the smallest (level 0) buckets of message IDs. The
+// interval doubles with each level, and reaches 7 days at level 7.
 const shortestBucketMS = base.DefaultDedupWindowMS >> 7
 
 // bucket identifies a set of message IDs that expire within the same time interval. The level
@@ -32,7 +33,8 @@ type bucket struct {
 	number uint64 // index of the interval, counted from the Unix epoch
 }
 
-// bucketAt returns the bucket of the given level that covers the Unix time ms.
+// bucketAt returns the bucket at the given level whose time interval contains `ms`, a Unix time in
+// milliseconds.
 func bucketAt(level uint8, ms int64) bucket {
 	return bucket{level, uint64(ms / (shortestBucketMS << level))}
 }
@@ -44,16 +46,16 @@ func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
 }
 
-// buckets is a bit set that records which buckets of message IDs are in use. At any time, the
-// unexpired IDs of a level are in two adjacent buckets. Two bits per level are therefore enough:
-// one for the bucket with an even number, and one for the bucket with an odd number.
+// buckets is a bit set that records which buckets of message IDs are in use. In each level of
+// buckets, only two consecutive buckets can hold unexpired IDs. Each level therefore needs only two
+// bits: one for its even-numbered bucket, and one for its odd-numbered bucket.
 type buckets uint64
 
 func (b bucket) bit() buckets { return 1 << (2*uint64(b.level) + b.number&1) }
 
 func (s buckets) has(b bucket) bool { return s&b.bit() != 0 }
 
-// each calls fn once for every level that has at least one bucket in use.
+// each calls fn for every level of the bucket hierarchy that has a bucket in the set s.
 func (s buckets) each(fn func(level uint8) error) error {
 	for s != 0 {
 		level := uint8(bits.TrailingZeros64(uint64(s)) / 2)
@@ -72,11 +74,11 @@ type takenID struct {
 	located       // the event's current and original position; the event may no longer exist
 	fresh   bool  // this command created the entry and has not written it yet
 
-	replaced bool // an earlier publish has been validated and will replace the event, but is not written yet
+	replaced bool // an earlier publish, validated but not written yet, will replace this event
 }
 
-// located is an event's current position and its handle, which is the position at which it was
-// published.
+// located holds two positions of an event: its current position (`now`), and the position at which
+// it was first published (`handle`).
 type located struct{ now, handle base.Position }
 
 func (p *partition) idKey(in bucket, id string) []byte {
@@ -100,12 +102,12 @@ func (p *partition) findID(
 	return taken, ok, err
 }
 
-// findIDs returns the unexpired deduplication entries of the given message IDs. Entries are stored
-// in buckets by expiry time, and findIDs reads only the buckets in the set `used`.
+// findIDs returns the unexpired deduplication entries for the given message IDs. Entries are
+// grouped into buckets by expiry time. Only the buckets in the set `used` are read.
 //
-// It sorts ids in place, because the storage engine serves lookups faster in key order. It uses
-// point lookups instead of an iterator: nearly all IDs are absent, and Get can detect an absent key
-// without searching the memtable.
+// findIDs sorts the slice `ids` in place, because lookups are faster in key order. It calls Get for
+// each ID instead of using an iterator. Nearly all IDs are absent, and Get can detect that without
+// searching the memtable.
 func (p *partition) findIDs(
 	r storage.Reader, used buckets, clockMS int64, ids []string,
 ) (found map[string]takenID, err error) {
@@ -145,8 +147,8 @@ func (p *partition) readID(r storage.Reader, in bucket, id string) (taken takenI
 	return taken, err == nil, err
 }
 
-// findTaken looks up the deduplication entries for the events' message IDs, and stores the result
-// in a.ids and a.taken. The caller must call it before writing any of the events.
+// findTaken looks up which of the events' message IDs are already in use. It stores the IDs in
+// a.ids, and their deduplication entries in a.taken. Call it before writing any of the events.
 func (a *publisher) findTaken(events []NewEvent) (err error) {
 	a.ids = a.ids[:0]
 	for i := range events {
@@ -158,8 +160,9 @@ func (a *publisher) findTaken(events []NewEvent) (err error) {
 	return err
 }
 
-// take creates a deduplication entry for a message ID. The entry expires at freeMS. It stays in
-// memory until writeTaken writes it. The caller must first have looked up the ID with findTaken.
+// take marks a message ID as used until the time freeMS, by creating a deduplication entry. The
+// entry stays in memory until writeTaken writes it. The caller must first look up the ID with
+// findTaken.
 func (a *publisher) take(id string, freeMS int64, at located) {
 	if freeMS <= a.clockMS {
 		return
@@ -181,8 +184,9 @@ func (a *publisher) free(id string) error {
 	return a.v.Delete(a.p.idKey(taken.in, id))
 }
 
-// writeTaken writes the message ID entries that this command has created. They are written together
-// and in key order, which is faster than interleaving them with the events.
+// writeTaken writes the deduplication entries that this command has created for message IDs. It
+// writes them together and in key order, which is faster than writing each entry along with its
+// event.
 func (a *publisher) writeTaken() error {
 	for i, id := range a.ids {
 		t := a.taken[id]
@@ -198,8 +202,8 @@ func (a *publisher) writeTaken() error {
 	return nil
 }
 
-// dropBuckets deletes the buckets of message IDs that expired between fromMS and toMS. Both times
-// are readings of the range's replicated clock.
+// dropBuckets deletes the buckets whose message IDs expired while the range's replicated clock
+// advanced from fromMS to toMS.
 func (e *editor) dropBuckets(fromMS, toMS int64) error {
 	return e.meta.Buckets.each(func(level uint8) error {
 		now := bucketAt(level, toMS)
@@ -210,7 +214,8 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		if err := e.v.DeleteRange(lower, e.p.bucketKey(now)); err != nil {
 			return err
 		}
-		// a deleted bucket may share its bit with one of these, so recheck them
+		// Each bit in e.meta.Buckets is shared by several buckets, including the deleted ones. Keep
+		// a bit set only if the current or the next bucket still has entries.
 		for _, in := range [...]bucket{now, now.next()} {
 			left, err := firstUnder(e.v, e.p.bucketKey(in))
 			if err != nil {

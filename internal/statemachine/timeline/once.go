@@ -6,16 +6,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// changesSuffix is appended to the key of the deduplication record of a cancel or reschedule
-// request. Publish requests have deduplication records too, in a different format. Without the
-// suffix, the two kinds of record would share a key if a client reused a request ID.
+// changesSuffix marks the deduplication records of cancel and reschedule requests. It is appended
+// to their keys. Publish requests have deduplication records too, in a different format. Without
+// the suffix, the two kinds would collide if a client reused a request ID.
 const changesSuffix = 1
 
-// ChangeOnce makes a request to cancel or reschedule events idempotent. It calls the callback
-// `change`, and records the results under the request ID. If an earlier attempt has left such a
-// record, ChangeOnce returns the recorded results instead.
+// ChangeOnce makes a request to cancel or reschedule events idempotent. On the first attempt, it
+// calls the callback `change` and stores the results under the request ID. On later attempts, it
+// returns the stored results.
 //
-// Results are recorded even if nothing changed. Otherwise, a delayed attempt could cancel or
+// The results are stored even if no event changed. Otherwise, a delayed attempt could cancel or
 // reschedule an event that was published after the first attempt.
 func ChangeOnce(v storage.View, id base.PartitionID, part Part, change func() ([]Changed, error)) ([]Changed, error) {
 	if part.Request == (base.RequestID{}) {
@@ -54,14 +54,14 @@ func decodeChanges(id base.PartitionID, n uint64, value []byte) ([]Changed, erro
 	return changes, nil
 }
 
-// AppendChanges appends the results of a Cancel or a Move.
+// AppendChanges appends the encoded results of a request that cancelled or rescheduled events.
 func AppendChanges(b []byte, changes []Changed) []byte {
 	return codec.AppendList(b, changes, func(b []byte, c *Changed) []byte {
 		return codec.AppendPosition(append(b, byte(c.Result)), c.Position)
 	})
 }
 
-// ReadChanges reads what AppendChanges has written.
+// ReadChanges decodes the results that AppendChanges encoded.
 func ReadChanges(d *codec.Reader) []Changed {
 	return codec.List(d, 3, func(d *codec.Reader, c *Changed) {
 		c.Result, c.Position = ChangeResult(d.Byte()), d.Position()

@@ -7,17 +7,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// ResetEffect describes the effect of resetting a group in one partition. The counts cover due
-// events, including cancelled ones.
+// ResetEffect describes what resetting a consumer group does in one partition. Again and Skipped
+// count only due events, and include those that were cancelled.
 type ResetEffect struct {
 	Partition base.Partition
 	Cursor    base.Position // the group's cursor after the reset
-	Again     uint64        // events that the group had finished with and will receive again
-	Skipped   uint64        // events that the group has not finished with and will no longer receive
+	Again     uint64        // number of events that the group has already processed, and will now receive again
+	Skipped   uint64        // number of events that the group has not processed, and will now never receive
 }
 
-// GoneMS detects a reset to a position whose events retention has already deleted. For such a
-// reset, it returns the due time of the last deleted event. Otherwise it returns 0.
+// GoneMS checks whether a reset reaches back to events that retention has already deleted. If so,
+// it returns the due time of the last deleted event. Otherwise it returns 0.
 func (e *ResetEffect) GoneMS(to *Start) int64 {
 	if to.Rule == StartLatest || to.Behind.Compare(e.Cursor) >= 0 {
 		return 0
@@ -40,11 +40,10 @@ func ReadReset(
 	if e.Cursor, err = p.start(r, clockMS, to); err != nil {
 		return e, false, err
 	}
-	// Count the events between the old and the new cursor. Normally the group has finished with the
-	// events up to its cursor, and with no others. Correct the count for two exceptions:
-	//   - Events that were acked out of order are finished, although they come after the old
-	//     cursor.
-	//   - Events in the retry list are unfinished, even if the old cursor has passed them.
+	// Count the events between the old and the new cursor. Normally, the group has processed
+	// exactly the events up to its cursor. Correct the count for two exceptions:
+	//   - An event after the old cursor is already processed if it was acked out of order.
+	//   - An event before the old cursor is still unprocessed if it is in the retry list.
 	low, high := g.Cursor, e.Cursor
 	if high.Compare(low) < 0 {
 		low, high = high, low

@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 )
 
-// Peers is a set of nodes with real peer ports on the loopback interface. It implements Net. The
-// nodes that Start creates have send queues that hold at most Bound messages.
+// Peers implements Net with nodes that listen on real loopback ports. For a node created by Start,
+// each send queue holds at most Bound messages.
 type Peers struct {
 	t       testing.TB
 	carrier transport.Carrier
@@ -71,7 +71,8 @@ func (p *Peers) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return d.DialContext(ctx, "tcp", at)
 }
 
-// peer is a running node. Its channels receive the callbacks of its transport's listeners.
+// peer is a running node. Whenever its transport calls a listener, the call is recorded on one of
+// the channels below.
 type peer struct {
 	*transport.Links
 	inbox          inbox
@@ -79,10 +80,10 @@ type peer struct {
 	disconnected   chan error
 	dropped        chan int // receives the number of messages each time that some are dropped
 	unsent         chan wire.Message
-	unreachable    chan bool  // true if the dial failed with ECONNREFUSED
-	rejectedByPeer chan error // errors with which other nodes rejected this one
-	rejectedPeer   chan error // errors with which this node rejected others
-	broke          chan error // errors with which this node ended incoming streams
+	unreachable    chan bool  // receives a value for each failed dial: true if the error was ECONNREFUSED
+	rejectedByPeer chan error // receives the error whenever another node rejects this one
+	rejectedPeer   chan error // receives the error whenever this node rejects another node
+	broke          chan error // receives the error whenever this node ends an incoming stream
 	stop           func()
 }
 
@@ -118,7 +119,7 @@ func (p *Peers) start(id base.NodeID, change func(*transport.Options)) *peer {
 	n.Links = links
 	n.stop = p.listen(name(id), links)
 	p.t.Cleanup(func() {
-		p.Flow() // releases any dial that still waits for Flow
+		p.Flow() // unblock any dial that is still waiting for Flow to be called
 		n.stop()
 	})
 	return n
