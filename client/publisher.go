@@ -16,7 +16,7 @@ type PublisherOptions struct {
 	Linger     time.Duration // how long an event waits for a batch to fill; default 5 ms
 	BatchBytes int           // approximate maximum size of a request; default 512 KiB
 	InFlight   int           // maximum number of concurrent requests; default 4
-	Buffer     int           // limit on queued and in-flight bytes; Publish blocks above it; default 16 MiB
+	Buffer     int           // maximum bytes queued or in flight before Publish blocks; default 16 MiB
 }
 
 // Publisher publishes events asynchronously, in batches. Events with the same ordering key are
@@ -47,8 +47,8 @@ type publisherShard struct {
 	queue   []queuedEvent
 	bytes   int
 	running bool // a goroutine is publishing this shard's events
-	// callbacksDone is closed when the callbacks of the shard's last request have finished. It is
-	// nil before the first request.
+	// callbacksDone is closed when all callbacks for the shard's most recent request have finished.
+	// It is nil before the first request.
 	callbacksDone chan struct{}
 	full          chan struct{} // signalled when the queue holds a full batch
 }
@@ -121,9 +121,8 @@ func (p *Publisher) waitUntil(ctx context.Context, holds func() bool) error {
 	return nil
 }
 
-// shardFor returns the shard for an event, by a hash of its ordering key or message ID. Events
-// without an ordering key or message ID go to one shard until it has a full batch, and then to the
-// next shard. p.mu is held.
+// shardFor picks the shard for an event by hashing its ordering key or message ID. Events that have
+// neither fill one shard's batch, and then move to the next shard. The caller must hold p.mu.
 func (p *Publisher) shardFor(e *NewEvent) *publisherShard {
 	if name := cmp.Or(string(e.OrderingKey), e.MessageID); name != "" {
 		h := fnv.New64a()
@@ -149,7 +148,8 @@ func (p *Publisher) run(l *publisherShard) {
 		for i := range batch {
 			list[i] = batch[i].event
 		}
-		results, err := p.events.Publish(context.Background(), p.topic, list...) // Options.Timeout applies
+		// the client's Options.Timeout limits this call
+		results, err := p.events.Publish(context.Background(), p.topic, list...)
 		size, outcomes := 0, make([]outcome, len(batch))
 		for i := range batch {
 			size += batch[i].bytes
@@ -162,9 +162,9 @@ func (p *Publisher) run(l *publisherShard) {
 		p.pendingCallbacks++
 		p.release(size)
 		p.mu.Unlock()
-		// Run the callbacks in their own goroutine, in request order. Running them here could
-		// deadlock: a callback that publishes may block on a full buffer, and only this loop frees
-		// buffer space.
+		// Run the callbacks on a separate goroutine, in request order. Running them in this loop
+		// could deadlock. A callback that publishes an event may wait for buffer space, and only
+		// this loop frees that space.
 		go func() {
 			if before != nil {
 				<-before

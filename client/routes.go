@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// followDelay is the delay between a client's first call and the start of its watch on the
-	// routing table. The delay spares short-lived programs from fetching the table.
+	// followDelay is how long the client waits after its first call before it starts to watch the
+	// routing table. Short-lived programs therefore never fetch the table.
 	followDelay = 200 * time.Millisecond
 	// avoidFor is how long calls avoid a node that was unresponsive or failed a call.
 	avoidFor = 30 * time.Second
@@ -43,7 +43,7 @@ type route struct {
 	start, end []byte
 	partitions uint32    // the topic's partition count; 0 for a keyspace
 	leader     *server   // nil if it is unknown
-	readers    []*server // the servers that can serve reads without the leader
+	readers    []*server // the servers that can serve reads without contacting the leader
 }
 
 // in returns the ranges of a keyspace or topic, or nil if the client does not know them.
@@ -70,8 +70,8 @@ func find(list []route, key []byte) *route {
 	return &list[i]
 }
 
-// leader returns the leader of the range that contains a key, if the client knows that node and is
-// connected to it.
+// leader returns the server that leads the range of a key. It returns nil unless the client knows
+// that server and is connected to it.
 func (r *routes) leader(in place, key []byte) *server {
 	to := find(r.in(in), key)
 	if !to.hasLeader() || !to.leader.ready() {
@@ -93,7 +93,7 @@ func (s *server) ready() bool {
 // hasLeader reports whether the range has a known leader that the client is not avoiding.
 func (r *route) hasLeader() bool { return r != nil && r.leader != nil && !r.leader.avoided() }
 
-// avoid makes calls avoid the server for the duration avoidFor.
+// avoid steers calls away from the server until avoidFor has passed.
 func (s *server) avoid() { s.avoidUntil.Store(time.Now().Add(avoidFor).UnixNano()) }
 
 func (s *server) avoided() bool {
@@ -110,8 +110,8 @@ func (c *Client) followSoon() {
 // follow keeps the routes up to date until ctx ends.
 func (c *Client) follow(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
-		// Do not keep retrying a wrong password: each failure also delays logins by the user's
-		// other clients on this host.
+		// Do not keep retrying a wrong password. Each failed login also delays the logins of this
+		// user's other clients on the same host.
 		if c.opts.auth.passwordRejected() {
 			_ = sleep(ctx, time.Second, nil)
 			continue
@@ -123,8 +123,9 @@ func (c *Client) follow(ctx context.Context) {
 				c.learn(known, addresses)
 				return true
 			})
-			// The node is too old to have the Routes RPC. Such a node cannot report the cluster's
-			// time either, so the client cannot generate request IDs, which contain that time.
+			// The node is too old to support the Routes RPC. The client then cannot generate
+			// request IDs either: they contain the cluster's time, which such a node does not
+			// report.
 			if e.Reason == ReasonUnimplemented {
 				close(c.requests.unsupported)
 				return
@@ -136,13 +137,13 @@ func (c *Client) follow(ctx context.Context) {
 		if time.Since(began) > stableStreamAge {
 			n = 0
 		}
-		_ = sleep(ctx, c.opts.pause(n), nil) // the loop condition checks ctx
+		_ = sleep(ctx, c.opts.pause(n), nil) // the error means that ctx has ended, which also ends the loop
 	}
 }
 
-// followRoutes watches the routes of a keyspace, or of all ranges if keyspace is empty. After each
-// change, it calls f with two maps: range ID to route, and node ID to address. It returns nil once
-// f returns false.
+// followRoutes watches the routes of one keyspace. If `keyspace` is empty, it watches the routes of
+// all ranges. After each change, it passes two maps to the callback f: routes by range ID, and
+// addresses by node ID. It returns nil once f returns false.
 func (s *server) followRoutes(
 	ctx context.Context, keyspace string, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
 ) *Error {
@@ -173,12 +174,12 @@ func (s *server) followRoutes(
 	}
 }
 
-// learn installs a new routing table. It also records the cluster's nodes, so that the client can
-// fail over to them if no configured endpoint responds.
+// learn installs a new routing table. It also remembers the cluster's nodes. The client falls back
+// to them if none of its configured endpoints responds.
 func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
 	nodes := make(map[uint64]*server)
 	for id, address := range addresses {
-		if s, err := c.server(address); err == nil { // on error, calls use another node
+		if s, err := c.server(address); err == nil { // if this fails, calls go to another node
 			nodes[id] = s
 		}
 	}
@@ -197,7 +198,7 @@ func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]s
 		}
 		if in.topic != "" {
 			if to.partitions == 0 {
-				continue // skip the route, because the node that sent it did not know the topic's partition count
+				continue // unusable route: its sender did not know the topic's partition count
 			}
 			to.start, to.end = partitionBound(to.start), partitionBound(to.end)
 		}

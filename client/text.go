@@ -40,7 +40,8 @@ func checkEventText(r *almanacv1.PublishRequest) *Error {
 	return checkText(r)
 }
 
-// badText returns the path of a string field that is not UTF-8, or "".
+// badText returns the path of a string field that contains invalid UTF-8, or "" if there is no such
+// field.
 func badText(m protoreflect.Message) (path string) {
 	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
 		name := string(f.Name())

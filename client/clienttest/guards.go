@@ -9,8 +9,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// evaluateGuards evaluates the guards (conditions on keys) of all events that have fallen due. It
-// must be called before every write of keys and before every read of events. mu is held.
+// evaluateGuards evaluates the guard of each event that has fallen due. A guard is a condition on
+// keys. Call evaluateGuards before writing any key and before reading any event. The caller must
+// hold mu.
 func (s *Server) evaluateGuards() {
 	now := time.Now().UnixMilli()
 	for _, t := range s.topics {

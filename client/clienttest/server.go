@@ -1,10 +1,12 @@
-// Package clienttest provides an in-memory fake server for testing programs that use the client. It
-// is a small model of keys and events, and supports fault injection. It responds like a cluster,
-// but does not simulate individual nodes.
+// Package clienttest provides an in-memory fake server for testing programs that use the client.
+// The fake models keys and events, and supports fault injection. It responds like a cluster, but
+// does not simulate individual nodes.
 //
-// It differs from a real cluster in these ways: every keyspace exists, reads that allow a stale
-// result return the newest state, retention never deletes events or dead letters, and a group's
-// retry list and ack window are unbounded.
+// It differs from a real cluster in these ways:
+//   - Every keyspace exists.
+//   - Reads always return the newest state, even if they allow a stale result.
+//   - Retention never deletes events or dead letters.
+//   - A group's retry list and ack window are unbounded.
 package clienttest
 
 import (
@@ -33,7 +35,8 @@ type Faults struct {
 	// Lose simulates a lost reply on the KV stream. It is called after a call has taken effect. If
 	// it returns true, the server drops the reply and breaks all streams.
 	Lose func(*almanacv1.StreamCall) bool
-	// Unary may return an error to fail a unary call. method is the full gRPC method name.
+	// Unary is called before each unary RPC, with the full gRPC method name. If it returns an
+	// error, the RPC fails with that error.
 	Unary func(method string, request any) error
 	// Publish intercepts each published event. If it returns a result, the server reports that
 	// result and does not publish the event.
@@ -43,10 +46,11 @@ type Faults struct {
 	Ack func(*almanacv1.Ack) *almanacv1.AckResult
 	// Notice returns an informational message that the server sends to each new subscriber.
 	Notice func() *almanacv1.Error
-	// Open may return an error to reject a subscription.
+	// Open is called for each new subscription. If it returns an error, the server rejects the
+	// subscription.
 	Open func(*almanacv1.SubscribeOpen) error
-	// Listed is called after the server has sent each event of a listing. It may return an error to
-	// break the stream.
+	// Listed is called each time the server has sent one event of a listing. If it returns an
+	// error, the stream fails.
 	Listed func(*almanacv1.StoredEvent) error
 	// Leave is called when a subscriber half-closes its stream. The server ends the stream only
 	// after Leave returns.
@@ -67,8 +71,8 @@ type Server struct {
 	NodeList     []*almanacv1.Node
 	RangeList    []*almanacv1.RangeInfo
 	ChainList    []*almanacv1.Chain
-	// RouteList is sent by the Routes call, together with NodeList. If RouteList is nil, Routes
-	// fails as unimplemented.
+	// RouteList and NodeList together form the response of the Routes RPC. If RouteList is nil,
+	// that RPC fails as unimplemented.
 	RouteList []*almanacv1.Route
 
 	listener *bufconn.Listener
@@ -86,7 +90,7 @@ type Server struct {
 	responses map[request]any // results of writes by request ID, to deduplicate retries
 }
 
-// request identifies a write, or one event of a publish, for deduplication.
+// request is the deduplication key of a write, or of one event in a publish request.
 type request struct{ client, number, event uint64 }
 
 // once makes a request idempotent. It calls f for the first attempt, and returns the stored result
@@ -124,7 +128,7 @@ func Start() *Server {
 	return s
 }
 
-// Serve also accepts connections from l, until the server stops.
+// Serve makes the server accept connections from an additional listener, until the server stops.
 func (s *Server) Serve(l net.Listener) { go func() { _ = s.grpc.Serve(l) }() }
 
 // Stop stops the server and closes all connections.
@@ -163,7 +167,8 @@ func (s *Server) broken() <-chan struct{} {
 	return s.cut
 }
 
-// errBroken is the error of a broken stream. Like gRPC's own error it has no details.
+// errBroken is the error that a broken stream returns. It has no status details, just like the
+// error that gRPC returns for a lost connection.
 var errBroken = status.Error(codes.Unavailable, "the connection broke")
 
 func (s *Server) intercept(
@@ -196,7 +201,7 @@ func (n Network) DialOption() grpc.DialOption {
 	})
 }
 
-// Error returns an error in the form that a server embeds in a response message.
+// Error builds an error of the type that a server embeds in a response message.
 func Error(code codes.Code, reason, message string) *almanacv1.Error {
 	return &almanacv1.Error{
 		Code: int32(code), Message: message,

@@ -14,7 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// count returns the number of a group's events whose state satisfies fits.
+// count returns the number of events in a group for which the predicate `fits` returns true.
 func (s *Server) count(topic, group string, fits func(*progress) bool) (n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -55,20 +55,20 @@ func (s *Server) Redeliver(topic, group string) {
 	g.t.wake()
 }
 
-// session is a Subscribe stream.
+// session is the server's state for one Subscribe stream.
 type session struct {
 	s            *Server
 	t            *topic
 	g            *group
 	credits      uint32
-	reportsTaken bool     // the client reports how many deliveries its application has taken
+	reportsTaken bool     // the client reports how many deliveries its application has started to process
 	claimed      []*event // deliveries that are still in the client's prefetch buffer, in order
-	taken        uint64   // number of deliveries that the application has taken
-	// movedMS is when the member last made progress: it took an event, extended a deadline, or
-	// received a delivery while idle.
+	taken        uint64   // number of deliveries that the application has started to process
+	// movedMS is when the group member last made progress. A member makes progress when it starts
+	// to process an event, extends a deadline, or receives a delivery while idle.
 	movedMS int64
-	// stalled is set once prefetched events were taken away from this member. It receives no more
-	// events until it makes progress.
+	// stalled is set when the server takes prefetched events back from this group member. The
+	// member then receives no more events until it makes progress.
 	stalled       bool
 	held          []*almanacv1.Delivery // deliveries that the client has neither acked nor nacked, in order
 	pauseNotified bool                  // the client has been notified that the group is paused
@@ -185,8 +185,8 @@ func (x *session) release() {
 	x.t.wake()
 }
 
-// uncount decreases an event's delivery count for a delivery that was prefetched but never reached
-// the application.
+// uncount removes one delivery from an event's delivery count. It is used when the client
+// prefetched the event but never passed it to the application.
 func (g *group) uncount(p *progress) {
 	if g.info.GetPolicy().GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED {
 		p.untaken++ // the next delivery still needs a new attempt number
@@ -195,10 +195,10 @@ func (g *group) uncount(p *progress) {
 	}
 }
 
-// reclaimStalled takes a prefetched event away from a stalled group member, provided that the
-// session x can receive the event instead. A member is stalled if it has been inactive for a whole
-// ack deadline. A member is active when it passes an event to its application or extends a
-// deadline. reclaimStalled returns the time at which to check again, or 0.
+// reclaimStalled takes a prefetched event away from a stalled group member, if session x can
+// receive the event instead. A member is stalled if, for a whole ack deadline, it has neither
+// passed an event to its application nor extended a deadline. reclaimStalled returns the time at
+// which to check again, or 0.
 func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	h := p.holder
 	if h == nil || h == x || p.untilMS > 0 {
@@ -216,9 +216,9 @@ func (x *session) reclaimStalled(p *progress, now int64) (soonest int64) {
 	return 0
 }
 
-// take returns the next response to send, which holds deliveries or a notice, or nil if there is
-// nothing to send. The two channels signal when to call take again. It fails if the group was
-// deleted.
+// take returns the next response to send, or nil if there is nothing to send. A response holds
+// deliveries or a notice. The caller should call take again when either of the returned channels
+// fires. take fails if the group was deleted.
 func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{}, next <-chan time.Time, err error) {
 	x.s.mu.Lock()
 	defer x.s.mu.Unlock()
@@ -244,7 +244,8 @@ func (x *session) take() (r *almanacv1.SubscribeResponse, changed <-chan struct{
 	return r, x.t.changed, next, nil
 }
 
-// deliveries returns the events to deliver now, and the earliest time at which there may be more.
+// deliveries returns the events to deliver now. It also returns the earliest time at which more
+// events could become deliverable.
 func (x *session) deliveries(now int64) (out []*almanacv1.Delivery, soonest int64) {
 	soonest = math.MaxInt64
 	x.s.evaluateGuards()
@@ -297,8 +298,8 @@ func (x *session) deliver(e *event, p *progress, now int64) *almanacv1.Delivery 
 	return d
 }
 
-// took handles the client's report that the application has taken n deliveries in total, and starts
-// their ack deadlines. mu is held.
+// took handles a client's report that its application has started to process n deliveries in total.
+// It starts the ack deadlines of those deliveries. The caller must hold mu.
 func (x *session) took(n uint64) {
 	for x.taken < n && len(x.claimed) > 0 {
 		if p := x.g.at(x.claimed[0]); p.holder == x {
@@ -345,7 +346,7 @@ func (x *session) listen() error {
 		for _, ack := range r.GetAcks().GetAcks() {
 			working.Go(func() {
 				results := &almanacv1.AckResults{Results: []*almanacv1.AckResult{x.ack(ack)}}
-				// The error can be ignored, because the receiver notices a broken stream.
+				// Ignore the error: if the stream is broken, the next receive fails too.
 				_ = x.send(&almanacv1.SubscribeResponse{
 					Response: &almanacv1.SubscribeResponse_AckResults{AckResults: results},
 				})
@@ -368,7 +369,7 @@ func (x *session) ack(ack *almanacv1.Ack) *almanacv1.AckResult {
 	}
 	result := x.settle(ack, x.acked)
 	if x.ordered() {
-		x.t.wake() // the next events of the same ordering keys can now be delivered
+		x.t.wake() // the ack unblocks later events with the same ordering keys
 	}
 	return result
 }
@@ -407,7 +408,7 @@ func (x *session) nack(nack *almanacv1.Nack) *almanacv1.AckResult {
 	})
 }
 
-// settling is an ack or a nack.
+// settling is the interface that the Ack and Nack messages have in common.
 type settling interface {
 	GetAckId() uint64
 	GetPartition() uint32
@@ -416,7 +417,7 @@ type settling interface {
 	GetAttempts() []uint32
 }
 
-// settle applies an ack or a nack by calling the given function for each event in m. It skips
+// settle applies the ack or nack m by passing each of its events to the callback `one`. It skips
 // events that the group has already acked or dead-lettered.
 func (x *session) settle(
 	m settling, one func(e *event, p *progress, attempt uint32) almanacv1.AckOutcome,

@@ -66,9 +66,9 @@ func newSetCommand(a *cli.App, name string, on bool, short string) *cobra.Comman
 	}
 }
 
-// pendingSuffix returns a suffix for a success message, such as ", but ...". The argument is the
-// server's description of the work that the nodes have not finished yet. If the argument is empty,
-// pendingSuffix returns "".
+// pendingSuffix returns the text ", but " followed by `pending`, for appending to a success
+// message. The argument is the server's description of work that the nodes have not finished yet.
+// If it is empty, the result is empty too.
 func pendingSuffix(pending string) string {
 	if pending == "" {
 		return ""

@@ -44,7 +44,7 @@ reports an error for each backup that is not intact.`,
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			meter, bytes := cli.NewMeter(a), uint64(0)
-			read := make(map[string]error) // result for each chunk; backups share chunks, so each is read once
+			read := make(map[string]error) // caches the result of reading each chunk, because backups share chunks
 			intact, err := listBackups(cmd.Context(), a, args[0], func(from *archive.Archive, name string) error {
 				defer meter.Clear()
 				m, err := from.Read(cmd.Context(), name)
@@ -74,8 +74,8 @@ reports an error for each backup that is not intact.`,
 	}
 }
 
-// listBackups prints the backups in a location that pass the check function, and returns their
-// number. The returned error describes each backup that failed the check.
+// listBackups prints the backups in a location, and returns how many it printed. It skips each
+// backup for which the callback `check` fails. The returned error describes those failures.
 func listBackups(
 	ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error,
 ) (int, error) {
@@ -124,7 +124,7 @@ func record(e archive.Entry) *cli.Record {
 		omitted = append(omitted, o.Keyspace+o.Topic)
 	}
 	slices.Sort(omitted)
-	omitted = slices.Compact(omitted) // an --exclude name can be listed as both a keyspace and a topic
+	omitted = slices.Compact(omitted) // a name appears twice if --exclude listed it as both a keyspace and a topic
 	text := cmp.Or(cli.Printable([]byte(strings.Join(omitted, ", "))), "none")
 	if !m.OmissionsKnown() {
 		text = "unknown"

@@ -24,15 +24,15 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// chain is a temporary cluster for benchmarks. One of its keyspaces is a single replication chain
-// with a replica on every node. A second keyspace uses Raft, for comparison.
+// chain is a temporary cluster for benchmarks. It has two keyspaces. One uses chain replication,
+// with a single chain across all nodes. The other uses Raft, for comparison.
 type chain struct {
 	a       *cli.App
 	flags   *chainFlags
 	dir     string
 	cluster *localcluster.Cluster
 	client  *client.Client
-	readers []*client.Client // one per node, in the order of cluster.Nodes; each connects only to its node
+	readers []*client.Client // one client per node, connected only to that node; in the order of cluster.Nodes
 }
 
 // Each keyspace is named after its replication protocol.
@@ -161,7 +161,8 @@ func (c *chain) atTail(ctx context.Context) ([]workload.Store, error) {
 	return []workload.Store{workload.Almanac(c.readers[i], byChain)}, nil
 }
 
-// writer returns a store for writes to the keyspace, which the client routes to the leader.
+// writer returns a workload.Store for writing to the keyspace. Its client sends the writes to the
+// leader.
 func (c *chain) writer(keyspace string) workload.Store { return workload.Almanac(c.client, keyspace) }
 
 // load returns a load that runs for the configured duration, with no limit on the number of
@@ -178,8 +179,8 @@ func (c *chain) keys(op workload.Op, n, size int, stores ...workload.Store) func
 	}.Request
 }
 
-// measure runs the loads concurrently. It returns the result of each, and the CPU time that all
-// nodes used meanwhile.
+// measure runs the given workloads concurrently. It returns their results, and the total CPU time
+// that the nodes used during the run.
 func (c *chain) measure(ctx context.Context, loads ...workload.Load) ([]workload.Tally, time.Duration, error) {
 	before, err := c.cpu(ctx)
 	if err != nil {

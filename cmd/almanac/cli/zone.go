@@ -29,8 +29,9 @@ func ZoneNamed(name string) (*time.Location, error) {
 	return zone, nil
 }
 
-// unknownZone represents the local time zone when TZ names a zone that does not exist. Times are
-// then printed in UTC and labelled as such, and local times in the input are rejected.
+// unknownZone stands in for the local time zone if the TZ variable names a zone that does not
+// exist. The program then prints times in UTC, with a UTC label, and rejects local times in its
+// input.
 var unknownZone = time.FixedZone("UTC", 0)
 
 func errUnknownZone() error {
@@ -38,8 +39,8 @@ func errUnknownZone() error {
 		"specify a zone such as Europe/Berlin, in TZ or with --tz")
 }
 
-// LocalZone returns the local time zone, or unknownZone if TZ is invalid. time.Local is not enough,
-// because Go falls back to UTC for an invalid TZ without reporting it.
+// LocalZone returns the local time zone, or unknownZone if the TZ variable is invalid. time.Local
+// cannot serve this purpose, because it silently falls back to UTC.
 func LocalZone() *time.Location {
 	name := strings.TrimPrefix(os.Getenv("TZ"), ":")
 	if name == "" {
@@ -58,7 +59,7 @@ func LocalZone() *time.Location {
 	return zone
 }
 
-// trailingOffset matches a time of day that is followed by a UTC offset.
+// trailingOffset matches text that ends with a time of day and a UTC offset.
 var trailingOffset = regexp.MustCompile(`(?i)^(.*(?::\d\d(?:[.,]\d+)?|[ap]m))\s*(z|utc|gmt|[+-]\d\d(?::?\d\d)?)$`)
 
 // offsetZone returns the fixed time zone for a UTC offset such as +05:30, +0530, +05 or Z. It
@@ -86,8 +87,8 @@ func zoneName(zone *time.Location) string {
 	return zone.String()
 }
 
-// NameOfZone returns the IANA name of zone, which is how requests identify a time zone to the
-// nodes.
+// NameOfZone returns the IANA name of a time zone. Requests to the server identify time zones by
+// this name.
 func NameOfZone(zone *time.Location) (string, error) {
 	name := zone.String()
 	if zone == time.Local {

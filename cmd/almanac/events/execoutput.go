@@ -7,30 +7,31 @@ import (
 )
 
 const (
-	// pipeTimeout limits the wait for background processes that inherited the pipes of a command.
+	// pipeTimeout is how long to wait for more output after a command has exited. Background
+	// processes that the command started can keep its pipes open.
 	pipeTimeout = time.Second
-	// maxStderrBytes is how many bytes from the end of a command's stderr are kept as the error
-	// text of a nack.
+	// maxStderrBytes limits the error text of a nack. That text is taken from the end of the
+	// command's stderr.
 	maxStderrBytes = 512
-	// maxPipeBytes is more than a pipe can buffer. If more than this many bytes arrive after the
-	// command has exited, they must come from the command's background processes.
+	// maxPipeBytes exceeds the buffer size of a pipe. So if more bytes than this arrive after the
+	// command has exited, a background process must have written them.
 	maxPipeBytes = 2 << 20
 )
 
-// commandOutput forwards one output stream of the --exec command through a pipe. The pipe shields
-// the command from a closed destination. Without it, the command would fail on its next write, and
-// the event that it is processing would be nacked although nothing is wrong with that event.
+// commandOutput forwards one output stream of the --exec command through a pipe. The pipe lets the
+// command keep writing even if the destination is closed. Otherwise the command would fail, and a
+// perfectly good event would be nacked.
 type commandOutput struct {
 	pipe      *os.File // the command writes here
 	forwarded chan struct{}
 
-	// These fields are valid after the method wait has returned.
+	// The following fields are valid only after commandOutput.wait has returned.
 	tail []byte // the last maxStderrBytes of the output
 	err  error  // the first error from writing to the destination
 }
 
 // forwardOutput creates a pipe for a command's output, and starts copying from the pipe to w. The
-// caller must close the channel when the command has exited.
+// caller must close the channel `exited` when the command has exited.
 func forwardOutput(w io.Writer, exited <-chan struct{}) (*commandOutput, error) {
 	r, pipe, err := os.Pipe()
 	if err != nil {
@@ -56,9 +57,9 @@ func (o *commandOutput) wait() {
 	<-o.forwarded
 }
 
-// forward copies output from the channel chunks to w until that channel is closed. After the
-// command has exited, forward waits at most pipeTimeout in total for more output. The time spent
-// writing to w does not count toward that limit, so no output is lost if w is slow.
+// forward copies output from the channel `chunks` to w until the channel is closed. After the
+// command has exited, forward waits at most pipeTimeout in total for more output. Time spent
+// writing to w does not count toward that limit, so a slow w loses no output.
 func (o *commandOutput) forward(w io.Writer, chunks <-chan []byte, exited <-chan struct{}) {
 	for running := true; running; {
 		select {

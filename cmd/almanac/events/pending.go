@@ -87,8 +87,8 @@ func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 			"the headers")
 }
 
-// filter returns the filter that the flags describe, and the time zone of --tz. It uses the given
-// parser for --from and --to.
+// filter returns the event filter that the flags describe, and the time zone that --tz selects. The
+// function `parse` parses the times in --from and --to.
 func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, zone *time.Location, err error) {
 	if zone, err = cli.ZoneNamed(f.tz); err != nil {
 		return filter, nil, err
@@ -116,7 +116,8 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 		if !ok {
 			return filter, nil, cli.Usagef("--header must have the form NAME=VALUE, not %q", h)
 		}
-		// Trim the spaces in "a = b", but keep the leading space of the value in "a= b".
+		// Trim spaces only if there is one before the "=", as in "a = b". In "a= b", the space is
+		// part of the value.
 		if strings.HasSuffix(name, " ") {
 			name, value = strings.TrimSpace(name), strings.TrimSpace(value)
 		}

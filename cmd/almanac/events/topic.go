@@ -64,7 +64,7 @@ ranges. Each range is replicated on several nodes.`,
 						t.Name, t.Pending)
 				}
 				records := []*cli.Record{topicRecord(t)}
-				if o.IfNotExists { // the topic may have existed already; the client library does not say
+				if o.IfNotExists { // the client library does not report whether the topic already existed
 					return a.Changed(records, "topic %s exists (partitions: %d)", t.Name, t.Partitions)
 				}
 				return a.Changed(records, "created topic %s (partitions: %d)", t.Name, t.Partitions)

@@ -29,7 +29,7 @@ type Options struct {
 	Clock  clock.Clock
 	Engine engine.Engine // the state store's engine
 	Peers  *rpc.Peers
-	// After calls a function on another goroutine after a delay. The function may block.
+	// After runs a callback on another goroutine after a delay. The callback is allowed to block.
 	After func(time.Duration, func())
 	// IdleCPUs returns the number of recently idle CPU cores.
 	IdleCPUs func() float64
@@ -37,7 +37,8 @@ type Options struct {
 
 // Store is the part of a node's replica store that backups use.
 type Store interface {
-	// Replicas returns the published state of all replicas on this node.
+	// Replicas returns, for each replica on this node, the state that it exposes to other
+	// goroutines.
 	Replicas() []*replica.Visible
 	// Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it.
 	Submit(r base.RangeID, item replica.Item)
@@ -59,7 +60,7 @@ type Backups struct {
 type backup struct {
 	ranges   []base.RangeID // the ranges whose writes this node paused for the attempt
 	snapshot engine.Snapshot
-	used     clock.Mono // when a call last used the attempt
+	used     clock.Mono // when this backup attempt was last accessed
 	readers  int
 	dropped  bool // the backup attempt has ended, so the last reader closes the snapshot
 }
@@ -128,8 +129,9 @@ func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {
 	return all
 }
 
-// fanOut starts n asynchronous operations by calling the function do for each. When all operations
-// have reported a result, fanOut calls done with the first error, or with nil.
+// fanOut starts n asynchronous operations by calling `do` once for each. Every operation must
+// report its result to the callback `one`. When all have reported, fanOut passes the first error,
+// or nil, to the callback `done`.
 func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	var mu sync.Mutex
 	var first error
@@ -152,8 +154,8 @@ func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 	one(nil)
 }
 
-// take takes an engine snapshot for a backup, and resumes writes to the paused ranges. It fails if
-// the pause of any range ended before the snapshot was taken.
+// take creates the engine snapshot for a backup, and then resumes writes to the paused ranges. It
+// fails if any range resumed writes before the snapshot was created.
 func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupTake
 	if err := m.Decode(c.Body); err != nil {
@@ -166,7 +168,7 @@ func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		return
 	}
 	b.mu.Lock()
-	if attempt.snapshot == nil { // a duplicate call keeps the first snapshot
+	if attempt.snapshot == nil { // if the call is a duplicate, keep the existing snapshot
 		attempt.snapshot = b.opts.Engine.NewSnapshot()
 	}
 	b.mu.Unlock()
@@ -206,7 +208,7 @@ func describe(from engine.Snapshot, r base.RangeID) (wire.SavedRange, error) {
 	}, nil
 }
 
-// release resumes writes to the ranges that a backup has paused. The callback done receives the
+// release resumes writes to the ranges that a backup has paused. The callback `done` receives the
 // duration of the longest pause.
 func (b *Backups) release(
 	number uint64, ranges []base.RangeID, at base.Timestamp, until clock.Mono,
@@ -262,8 +264,8 @@ func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 }
 
 // records reads a chunk of a range's records and returns the encoded response. If the chunk's hash
-// equals m.Known, the caller already has the records. The response then omits them, and the result
-// same is true.
+// equals m.Known, the requester already has these records. The response then omits them, and the
+// result `same` is true.
 func (b *Backups) records(
 	from engine.Snapshot, r base.RangeID, m *wire.BackupRead,
 ) (body []byte, same bool, err error) {
@@ -301,8 +303,8 @@ func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	done(nil, nil)
 }
 
-// use returns the state of a backup attempt, and keeps the attempt's snapshot open until the caller
-// calls the method leave.
+// use returns the state of a backup attempt. The attempt's snapshot stays open until the caller
+// calls Backups.leave.
 func (b *Backups) use(number uint64) (*backup, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -327,8 +329,8 @@ func (b *Backups) leave(attempt *backup) {
 	b.reading.Done()
 }
 
-// close closes the snapshot if the attempt has been dropped and has no readers. The caller must
-// hold Backups.mu.
+// close closes the engine snapshot of a backup attempt, but only if the attempt has ended and has
+// no readers. The caller must hold Backups.mu.
 func (attempt *backup) close() {
 	if attempt.dropped && attempt.readers == 0 && attempt.snapshot != nil {
 		_ = attempt.snapshot.Close()
@@ -357,9 +359,8 @@ func (b *Backups) Tidy() {
 	b.dropIf(func(attempt *backup) bool { return attempt.used <= before && attempt.readers == 0 })
 }
 
-// DropAll drops the engine snapshots of all backups, so that the engine can reclaim the space of
-// deleted data that the snapshots still pin. The affected backups start over with a new backup
-// timestamp.
+// DropAll closes the engine snapshots of all backups in progress. This lets the engine reclaim the
+// space of deleted data. The affected backups restart with a new backup timestamp.
 func (b *Backups) DropAll() { b.dropIf(func(*backup) bool { return true }) }
 
 // Close waits for all readers and closes all snapshots. The engine can be closed afterwards.

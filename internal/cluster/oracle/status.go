@@ -14,9 +14,9 @@ type Phase uint8
 // The phases, in the order in which an oracle passes through them after an election.
 const (
 	Idle      Phase = iota // this node does not lead the system range
-	Anchoring              // collecting the voters' wall clocks to set the oracle's time
+	Anchoring              // reading the voters' wall clocks to initialize the oracle's clock
 	Starting               // waiting for the node to apply the first log entry of its Raft term
-	Waiting                // waiting until its time exceeds every timestamp that the previous oracle may have issued
+	Waiting                // waiting for its clock to pass every timestamp that the previous oracle could have issued
 	Issuing                // issuing timestamps below the persisted upper bound
 )
 
@@ -48,21 +48,25 @@ func (o *Oracle) Phase() Phase {
 // EventKind identifies the type of an Event.
 type EventKind uint8
 
-// The event kinds. Each comment names the fields of Event that are set.
+// These are the event kinds. The comment on each kind names the fields of Event that it sets.
 const (
-	// the oracle's time was first set; Event.Voters is the number of clocks used
+	// Anchored means that the oracle has initialized its clock. Event.Voters is the number of
+	// voters whose clocks it used.
 	Anchored EventKind = iota + 1
-	// no quorum responded to a clock poll; Event.Voters is the number of responses
+	// RoundFailed means that the oracle polled the voters' clocks, but no quorum responded.
+	// Event.Voters is the number of responses.
 	RoundFailed
-	// the oracle's time must advance by Event.By to pass its predecessor's upper bound
+	// WaitingForBound means that the oracle is waiting for its clock to pass the previous oracle's
+	// timestamp limit. Event.By is how far the clock must still advance.
 	WaitingForBound
-	ContinuedFromBound // the oracle's time jumped by Event.By to its predecessor's upper bound
-	// Serving means that the oracle has started to issue timestamps. Event.By is the time since the
-	// node applied the first log entry of its Raft term.
+	ContinuedFromBound // the clock jumped by Event.By, to the previous oracle's timestamp limit
+	// Serving means that the oracle has started to issue timestamps. Event.By is how long that
+	// took, measured from when the node applied the first log entry of its Raft term.
 	Serving
-	SteppedForward // the oracle's time lagged too far and jumped forward by Event.By
-	// HandedOver means that this node's wall clock is wrong, so Event.Node should take over
-	// leadership. Event.By is how far the clock is ahead of the median.
+	SteppedForward // the oracle's clock was too far behind, so it jumped forward by Event.By
+	// HandedOver means that this node gives up leadership because its wall clock is wrong.
+	// Event.Node is the node that should take over. Event.By is how far this node's clock is ahead
+	// of the voters' median clock.
 	HandedOver
 	BoundRetried // a new upper bound on timestamps was not persisted within Event.By
 )
@@ -108,33 +112,32 @@ func (e Event) String() string {
 
 func (o *Oracle) emit(e Event) { o.events = append(o.events, e) }
 
-// Counters holds cumulative counts since New, across all terms.
+// Counters holds totals since the Oracle was created, across all Raft terms.
 type Counters struct {
 	Issued       uint64        // timestamps issued
-	Rounds       uint64        // polls of the voters' clocks in which a quorum responded
-	RoundsFailed uint64        // polls of the voters' clocks in which no quorum responded
-	Steps        uint64        // number of times that the oracle's time jumped forward
-	SteppedBy    time.Duration // total time by which the oracle's time jumped forward
-	Continued    uint64        // failovers in which the oracle's time jumped to its predecessor's upper bound
+	Rounds       uint64        // successful polls of the voters' clocks: a quorum responded
+	RoundsFailed uint64        // failed polls of the voters' clocks: no quorum responded
+	Steps        uint64        // number of forward jumps of the oracle's clock
+	SteppedBy    time.Duration // sum of all forward jumps of the oracle's clock
+	Continued    uint64        // failovers in which the clock jumped to the previous oracle's timestamp limit
 	Transfers    uint64        // leadership transfers caused by a wrong clock on this node
-	BoundRetries uint64        // times that a new upper bound on timestamps was not persisted in time
-	BoundStalls  uint64        // requests rejected because the oracle had reached its upper bound on timestamps
+	BoundRetries uint64        // times that the write of a new timestamp limit timed out
+	BoundStalls  uint64        // requests rejected because the oracle had reached its persisted timestamp limit
 }
 
-// VoterClock describes a voter's wall clock, as of the last clock poll to which the voter
-// responded.
+// VoterClock describes a voter's wall clock, as the voter last reported it to the oracle.
 type VoterClock struct {
 	Node    base.NodeID
-	Known   bool          // the voter responded to the last successful clock poll
+	Known   bool          // the voter responded when the oracle last polled the clocks successfully
 	Ahead   time.Duration // offset from the median of the voters' clocks; negative if behind
-	Outside bool          // the offset exceeds the maximum clock offset
+	Outside bool          // set if the clock is off by more than the maximum allowed offset
 }
 
 // Status is the state of the oracle, for `cluster status`.
 type Status struct {
 	Phase   Phase
 	Term    uint64
-	TimeMS  int64         // the oracle's time in Unix milliseconds; 0 until it is first set in this term
+	TimeMS  int64         // the oracle's clock in Unix milliseconds; 0 until it is initialized in this term
 	Ahead   time.Duration // how far the oracle's time is ahead of the voters' median clock; may be negative
 	Bound   base.Timestamp
 	Latest  base.Timestamp // see Oracle.Latest

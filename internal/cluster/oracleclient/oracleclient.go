@@ -1,9 +1,10 @@
-// Package oracleclient fetches timestamps from the timestamp oracle for all components of a node. A
-// request never joins a fetch that is already in flight; it is batched into the next fetch. Every
+// Package oracleclient fetches timestamps from the timestamp oracle for all components of a node.
+// It batches requests, but never adds a request to a fetch that is already in flight. Every
 // timestamp therefore comes from a fetch that began after the timestamp was requested (K3, T4).
 //
-// The package also keeps an anchor: a recent oracle time, paired with the local time at which it
-// arrived. The anchor gives a lower bound on the oracle's current time without a round trip.
+// The package also caches a recent reading of the oracle's clock, together with the local time at
+// which it arrived. This pair is called the anchor. It gives a lower bound on the oracle's current
+// time without a round trip.
 package oracleclient
 
 import (
@@ -24,31 +25,31 @@ type Options struct {
 	Node  base.NodeID
 	Clock clock.Clock
 	Peers *rpc.Peers
-	// Leader returns the leader of the system range according to this node's replica. It returns 0
-	// if the leader is unknown or the node has no such replica.
+	// Leader returns the node that leads the system range, according to this node's replica of that
+	// range. It returns 0 if the leader is unknown or this node has no such replica.
 	Leader func() base.NodeID
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
 }
 
-// Fetcher fetches timestamps. Safe for concurrent use.
+// Fetcher fetches timestamps from the timestamp oracle. It is safe for concurrent use.
 type Fetcher struct {
 	opts     Options
 	requests coalesce.Queue[struct{}, request]
 
 	mu       sync.Mutex
-	hint     base.NodeID // the node that last responded, or that an error last named as leader
+	hint     base.NodeID // the likely leader: the last node that responded or that an error named
 	redirect base.NodeID // the leader named by the last error, to be tried next; 0 if none
-	failures int         // consecutive failures, used to rotate through the candidates
-	stale    base.NodeID // the node that Options.Leader named, if a fetch from it failed; otherwise 0
-	anchorMS int64       // a recently received oracle time, in ms since 1970
+	failures int         // number of consecutive failed fetches; selects the next node to try
+	stale    base.NodeID // a node that Options.Leader returned but that then failed a fetch; 0 if none
+	anchorMS int64       // a recent reading of the oracle's clock, in ms since 1970
 	anchorAt clock.Mono
 
 	// client identifies this process in request IDs. The value is unique because it is a timestamp
 	// that the oracle issued to this process.
 	client  uint64
-	number  uint64     // number of the last request ID issued
-	renewed clock.Mono // when the last fetch to refresh anchorMS began
+	number  uint64     // the Number field of the most recently issued request ID
+	renewed clock.Mono // when the most recent refresh of anchorMS started
 }
 
 type request struct {
@@ -57,8 +58,8 @@ type request struct {
 }
 
 const (
-	// maxFetches limits the number of fetches in flight. A limit of two lets a new request start
-	// its own fetch instead of waiting for the current fetch to return.
+	// maxFetches limits the number of fetches in flight. With two, a new request does not have to
+	// wait for the current fetch to return.
 	maxFetches   = 2
 	fetchTimeout = 500 * time.Millisecond
 )
@@ -72,25 +73,25 @@ func New(o Options) *Fetcher {
 	return f
 }
 
-// FetchTimestamps fetches n consecutive timestamps that are higher than any issued before the call.
-// done must not block.
+// FetchTimestamps fetches n consecutive timestamps, all higher than any timestamp issued before the
+// call. The callback `done` receives the first of them, and must not block.
 func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err error)) {
 	if f.requests.Add(struct{}{}, request{n, done}) {
 		f.fetch()
 	}
 }
 
-// OracleAnchor returns the last time that this node has received from the timestamp oracle, in ms
-// since 1970, and the local time at which it arrived. If the node has not received one yet,
+// OracleAnchor returns this node's cached reading of the timestamp oracle's clock, in ms since
+// 1970. It also returns the local time at which the reading arrived. If there is no reading yet,
 // OracleAnchor returns false and starts a fetch in the background.
 func (f *Fetcher) OracleAnchor() (ms int64, at clock.Mono, ok bool) {
 	f.withOracleTime(func(int64) { ms, at, ok = f.anchorMS, f.anchorAt, true })
 	return ms, at, ok
 }
 
-// anchorTTL is the age at which the anchor (the cached reading of the oracle's clock) is refreshed.
-// An estimate from an old anchor is inaccurate, because clocks drift, and because a new oracle's
-// clock may be behind the previous oracle's.
+// anchorTTL is the age at which the cached reading of the oracle's clock is refreshed. An old
+// reading gives inaccurate estimates for two reasons: clocks drift, and a failover can set the
+// oracle's clock back.
 const anchorTTL = 10 * time.Second
 
 // NewRequest returns a unique request ID for the first attempt of a write. It returns the zero
@@ -111,9 +112,9 @@ func (f *Fetcher) OracleTime() (now int64) {
 }
 
 // withOracleTime passes a lower bound on the oracle's current time to the callback, which runs with
-// mu held. The bound is extrapolated from the anchor (the cached oracle time). If there is no
-// anchor yet, the callback is not called. If the anchor is missing or old, withOracleTime starts a
-// background fetch to refresh it.
+// mu held. It extrapolates the bound from a cached reading of the oracle's clock. If there is no
+// reading yet, it skips the callback. If the reading is missing or old, it fetches a new one in the
+// background.
 func (f *Fetcher) withOracleTime(use func(ms int64)) {
 	now := f.opts.Clock.Coarse()
 	f.mu.Lock()
@@ -131,7 +132,8 @@ func (f *Fetcher) withOracleTime(use func(ms int64)) {
 	}
 }
 
-// fetch sends one RPC for the next batch of queued requests. Its response starts the next fetch.
+// fetch sends one RPC for the next batch of queued requests. When the response arrives, the next
+// fetch starts.
 func (f *Fetcher) fetch() {
 	batch := f.requests.Take(struct{}{})
 	if batch == nil {
@@ -195,7 +197,7 @@ func (f *Fetcher) handleResponse(
 	if err != nil {
 		f.failures++
 		f.redirect = 0
-		if from == f.opts.Leader() { // the local replica may have been removed and name an old leader
+		if from == f.opts.Leader() { // Options.Leader can be outdated if this node's replica was removed
 			f.stale = from
 		}
 		if leader := fault.As(err).Leader; leader != 0 {
@@ -208,24 +210,26 @@ func (f *Fetcher) handleResponse(
 		f.stale = 0
 	}
 	if f.client == 0 || (base.RequestID{Number: f.number}).Since() > m.First {
-		// The number in a request ID encodes this node's estimate of the oracle's time. A new
-		// oracle's clock may be behind that estimate, and requests with such numbers would have to
-		// wait until it catches up. To avoid the wait, restart the numbering under a new client ID.
+		// The Number field of a request ID encodes this node's estimate of the oracle's time. After
+		// a failover, the new oracle's clock may be behind the last Number issued. New requests
+		// would then have to wait until that clock catches up. To avoid the wait, restart the
+		// numbering under a new client ID.
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
 	return m.First, nil
 }
 
-// anchor decides whether a newly fetched time, ms, replaces the anchor (the cached reading of the
-// oracle's clock). The parameter `began` is when the fetch started. After a slow response, the
-// anchor can be a better lower bound on the oracle's time than ms is. In that case the anchor is
-// kept, unless the response proves that the anchor runs ahead of the oracle. The caller must hold
-// mu.
+// anchor updates the cached reading of the oracle's clock with a newly fetched time, ms. The
+// parameter `began` is when the fetch started.
+//
+// If the response was slow, the cached reading can give a better lower bound on the oracle's time
+// than ms does. anchor then keeps the cached reading, unless the response proves that it runs ahead
+// of the oracle. The caller must hold mu.
 func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	now := f.opts.Clock.Mono()
-	// ahead estimates the oracle's time at the given local time, from the cached reading. It
-	// returns how far that estimate is ahead of the newly fetched time, ms.
+	// ahead returns by how much the cached reading is ahead of the newly fetched time, ms. It first
+	// extrapolates the cached reading to the given local time.
 	ahead := func(at clock.Mono) time.Duration {
 		return time.Duration(f.anchorMS-ms)*time.Millisecond + minOracleElapsed(at.Sub(f.anchorAt))
 	}
@@ -235,7 +239,7 @@ func (f *Fetcher) anchor(ms int64, began clock.Mono) {
 	}
 }
 
-// minOracleElapsed returns the least time that can pass on the oracle's clock while the local clock
-// advances by d. It subtracts 0.2%, because the oracle's clock may run slow (T2) and the local
-// clock may run fast.
+// minOracleElapsed converts a duration d on the local clock to a lower bound on the time that
+// passed on the oracle's clock. It subtracts 0.2%, because the oracle's clock might run slow (T2)
+// and the local clock might run fast.
 func minOracleElapsed(d time.Duration) time.Duration { return d - d/500 }

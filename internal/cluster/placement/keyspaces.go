@@ -10,8 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// limitedHistory is the name that error messages use for the feature that command.HistoryLevel
-// enables.
+// limitedHistory is how error messages describe the feature that needs command.HistoryLevel.
 const limitedHistory = "automatic garbage collection of old versions"
 
 // createKeyspace creates a keyspace and its ranges.
@@ -43,7 +42,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	}
 	history := catalogue.HistoryAuto
 	if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); err != nil && req.History == nil {
-		history = catalogue.HistoryForever // some nodes are too old for automatic GC, so keep all history, as they do
+		history = catalogue.HistoryForever // some nodes are too old for automatic GC, so keep all history
 	} else if !ready {
 		return err
 	}
@@ -69,8 +68,8 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 	return nil
 }
 
-// alterKeyspace changes the policy of a keyspace. Later planning passes bring its ranges in line
-// with the new policy.
+// alterKeyspace changes the policy of a keyspace. The placement service later adjusts the
+// keyspace's ranges to match the new policy.
 func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 	if err := req.Check(); err != nil {
 		return err
@@ -105,9 +104,9 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		if ready, err := t.levelReached(command.HistoryLevel, limitedHistory, r); !ready {
 			return err
 		}
-		// Wait for in-flight GC threshold updates, which were computed from the old history policy.
-		// Otherwise such an update could take effect after the new policy, and drop history that
-		// the new policy promises to keep.
+		// Wait for any GC threshold update that is in flight, because it was computed from the old
+		// history policy. If it took effect after the policy change, it could drop history that the
+		// new policy promises to keep.
 		if t.histories.raisingIn(k.ID) {
 			t.after(resubmitDelay, func() { t.submit(r) })
 			return nil
@@ -151,8 +150,8 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	return nil
 }
 
-// userKeyspace looks up a keyspace and rejects the system keyspace. The argument `done` names the
-// attempted operation in the error message, for example "deleted".
+// userKeyspace looks up a keyspace, and fails for the system keyspace. The argument `done` is a
+// verb for the error message, such as "deleted".
 func (t *owners) userKeyspace(name, done string) (*catalogue.Keyspace, error) {
 	k := t.view.Catalogue.Keyspaces.Get(catalogue.KeyspaceKey(name))
 	if k == nil {

@@ -16,10 +16,10 @@ import (
 const (
 	// maxSizeSplits is the maximum number of concurrent size-based splits.
 	maxSizeSplits = 8
-	// splitKeyTimeout bounds the search for the key that splits a range in half.
+	// splitKeyTimeout is the timeout for finding the key that splits a range in half.
 	splitKeyTimeout = 10 * time.Second
-	// sizeSplitTimeout bounds a size-based split. After a timeout, the next planning pass decides
-	// again.
+	// sizeSplitTimeout is the timeout for splitting an oversized range. After a timeout, the next
+	// planning pass decides whether to try again.
 	sizeSplitTimeout = 10 * time.Second
 )
 
@@ -29,7 +29,7 @@ type unsplittable struct {
 	reason string
 }
 
-// sizes splits ranges that have grown too large.
+// sizes is the component of the placement service that splits oversized ranges.
 type sizes struct {
 	*term
 	halving      map[base.RangeID]bool // ranges with a size-based split in progress
@@ -53,8 +53,8 @@ func (t *sizes) splitLarge(ranges []allocator.Large) {
 	}
 }
 
-// halve splits a range at the key that the leader's node has chosen. The argument err is set if
-// that node failed to find a split key.
+// halve splits a range in two. The range's leader has already searched for a split key: `key` is
+// the result, and `err` is set if the search failed.
 func (t *sizes) halve(d allocator.Large, key []byte, err error) {
 	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes)
 	r := &request{deadline: t.now.Add(sizeSplitTimeout), serialized: true}

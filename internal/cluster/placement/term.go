@@ -16,32 +16,32 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// term is the state of the placement service during one Raft term in which this node leads the
-// system range. The service reads the catalogue (the cluster's metadata) once per term. It then
-// keeps its in-memory copy current by applying each of its own writes to the copy.
+// term is the state of the placement service while this node leads the system range, for one Raft
+// term. The service reads the cluster's metadata (the catalogue) once per term. After that, it
+// applies each of its own writes to the in-memory copy.
 //
 // At the start of a term, the service rewrites the catalogue's cluster record. That record's
-// revision serves as a fencing token: every later write succeeds only if the revision is unchanged.
-// A delayed write by an earlier leader therefore cannot take effect after this leader has read the
-// catalogue.
+// revision is a fencing token: later writes succeed only if it is unchanged. So once this leader
+// has read the catalogue, no delayed write by an earlier leader can take effect.
 type term struct {
 	*Placement
-	number      uint64
-	ready       bool           // the catalogue has been read
-	fence       base.Timestamp // the revision at which this term wrote the cluster record
-	asOf        base.Timestamp // when the catalogue last changed
-	nodesAt     base.Timestamp // when a node's record last changed
-	view        *allocator.View
-	waiting     []*request
-	writing     bool                                 // a catalogue write is in flight, so queued requests must wait
-	changing    map[base.RangeID]bool                // ranges with a membership or protocol change in flight
-	splitting   map[base.RangeID]bool                // ranges being split, until the catalogue has both halves
-	transfers   map[base.NodeID][]allocator.Transfer // leadership transfers to send in the next heartbeat responses
+	number    uint64
+	ready     bool           // the catalogue has been read
+	fence     base.Timestamp // fencing token: the revision of this term's write to the cluster record
+	asOf      base.Timestamp // when the catalogue last changed
+	nodesAt   base.Timestamp // when a node's record last changed
+	view      *allocator.View
+	waiting   []*request
+	writing   bool                  // a catalogue write is in flight, so queued requests must wait
+	changing  map[base.RangeID]bool // ranges with a membership or protocol change in flight
+	splitting map[base.RangeID]bool // ranges whose split is not fully recorded in the catalogue yet
+	// leadership transfers to request from each node in its next heartbeat response
+	transfers   map[base.NodeID][]allocator.Transfer
 	permissions map[base.NodeID]permissionsReport
 	sweepAt     clock.Mono   // time of the next cleanup of dropped ranges
 	swept       base.RangeID // the next cleanup of dropped ranges resumes after this range
 
-	// The components of the placement service, each with its own per-term state.
+	// These are the components of the placement service. Each one has its own state for this term.
 	planner   planner
 	sizes     sizes
 	histories histories
@@ -50,12 +50,11 @@ type term struct {
 	owners    owners
 }
 
-// writeTimeout bounds a write to the system range.
+// writeTimeout is the timeout of a write to the system range.
 const writeTimeout = 10 * time.Second
 
-// notReady is the error for requests that arrive before the catalogue has been read. Until then,
-// the placement service cannot distinguish a record that does not exist from a record that it has
-// not loaded.
+// notReady returns the error for requests that arrive before the placement service has loaded the
+// catalogue. Until then, the service cannot tell whether a record exists.
 func notReady() *fault.Error {
 	return fault.New(fault.Unavailable,
 		"the cluster has a new leader, which has not loaded the catalogue of nodes and ranges yet").
@@ -63,9 +62,9 @@ func notReady() *fault.Error {
 			"retry in a moment; if the error persists, check that a majority of the nodes listed in --join is running")
 }
 
-// begin starts the service for a new Raft term of the system range. It rewrites the catalogue's
-// cluster record, which fences off earlier leaders, and then reads the catalogue. The first leader
-// of the system range also writes the initial records.
+// begin starts the service for a new Raft term of the system range. It first rewrites the
+// catalogue's cluster record, so that writes by earlier leaders fail. It then reads the catalogue.
+// In a new cluster, it also writes the initial records.
 func (p *Placement) begin(number uint64) {
 	t := &term{
 		Placement:   p,
@@ -102,7 +101,7 @@ func (p *Placement) begin(number uint64) {
 	})
 }
 
-// read loads the catalogue into memory. It reads at the timestamp `at`, which is the revision of
+// read loads the catalogue into memory, as of the timestamp `at`. The caller passes the revision of
 // this term's first write.
 func (t *term) read(at base.Timestamp) error {
 	all := []wire.Read{{Span: keys.KeyspaceSpan(base.SystemKeyspace)}}
@@ -121,12 +120,13 @@ func (t *term) read(at base.Timestamp) error {
 	return nil
 }
 
-// end ends the term and fails all queued requests with reason. The next tick starts a new term if
-// this node still leads the system range.
+// end ends the term, and fails all queued requests with the given error. If this node still leads
+// the system range, the next tick starts a new term.
 func (t *term) end(reason error) {
 	if t.Placement.term == t {
 		t.Placement.term = nil
-		t.opts.Observe.ChainsUnavailable(0) // the next placement leader reports this metric
+		// reset the metric, because the next placement leader takes over reporting it
+		t.opts.Observe.ChainsUnavailable(0)
 	}
 	for _, r := range t.waiting {
 		r.respond(nil, reason)
@@ -158,8 +158,8 @@ func (t *term) rejectIfExpired(r *request) bool {
 
 // next runs queued requests until one of them starts a write to the catalogue. The remaining
 // requests wait for that write, so that each request sees all earlier changes. Only catalogue
-// writes block the queue. A request that waits for another range or node leaves the queue first, so
-// an unresponsive node does not block other requests.
+// writes block the queue. A request leaves the queue before it waits for another range or node, so
+// an unresponsive node delays no other request.
 func (t *term) next() {
 	for !t.writing && len(t.waiting) > 0 {
 		r := t.waiting[0]
@@ -233,8 +233,8 @@ func put(key, value []byte) mvcc.Op {
 
 func remove(span base.Span) mvcc.Op { return mvcc.Op{Kind: mvcc.OpDelete, Span: span} }
 
-// unchanged returns a comparison that holds if the key's modification revision is rev. With rev 0,
-// it holds if the key does not exist.
+// unchanged returns a compare that is true if the key's modification revision equals rev. If rev is
+// 0, the compare is true if the key does not exist.
 func unchanged(key []byte, rev base.Timestamp) mvcc.Compare {
 	return mvcc.Compare{Span: base.PointSpan(key), Target: mvcc.TargetMod, Relation: mvcc.Equal, Number: int64(rev)}
 }

@@ -13,69 +13,69 @@ import (
 )
 
 // Clean tracks which keys are clean, in the sense of CRAQ (chain replication with apportioned
-// queries). A replica can serve the newest version of a clean key from its local store, without
-// contacting another node.
+// queries). A key is dirty if the replica has accepted a log entry that writes the key, but has not
+// applied that entry yet. All other keys are clean. The unapplied entries are called the suffix.
 //
-// In a chain, an entry can commit only after every replica has accepted it. Each replica therefore
-// knows all entries that might be committed. The entries that it has accepted but not applied are
-// called its suffix. Keys that these entries write are dirty, and all other keys are clean.
+// A replica can serve the newest version of a clean key from its local store, without contacting
+// another node. This is safe because a chain commits an entry only after every replica has accepted
+// it. Each replica therefore knows all entries that might be committed.
 //
-// Clean also records when the replica was last known to be up to date, for bounded-staleness reads.
-// It is safe for concurrent use.
+// For bounded-staleness reads, Clean also records when the replica was last known to be up to date.
+// Clean is safe for concurrent use.
 type Clean struct {
-	// lease returns the node's current lease as two times. The first is when the node sent the
-	// heartbeat whose response granted the lease. The second is when the lease expires.
+	// lease returns two times that describe the node's current lease. The result `sent` is when the
+	// node requested the lease in a heartbeat. The result `until` is when the lease expires.
 	lease  func() (sent, until clock.Mono)
 	steady clock.Steady
 	suffix atomic.Pointer[suffix] // written only by the replica's worker
-	// freshAt is the latest time, as a clock.Mono, at which the replica is known to have been up to
-	// date. The replica has applied everything that was committed by then. freshAt is 0 until the
-	// first read index request completes.
+	// freshAt is the most recent time, as a clock.Mono, at which the replica is known to have been
+	// up to date. That is, the replica has applied every entry that was committed by then. freshAt
+	// is 0 until the first read index request completes.
 	freshAt atomic.Int64
-	// missed is the log position that the most recent timed-out read was waiting for. It is nil if
-	// no read has timed out.
+	// missed is the log position that a read was waiting for when it timed out. It is nil if no
+	// read has timed out, and holds the most recent position otherwise.
 	missed atomic.Pointer[base.LogMark]
 }
 
-// suffix describes the end of a replica's log: the entries that the replica has accepted but not
-// applied. It is immutable. The suffix is nil if the replica is not allowed to serve reads of clean
-// keys (see Clean).
+// suffix describes the log entries that a replica has accepted but not yet applied. A suffix is
+// immutable. A replica has a nil suffix while it is not allowed to serve local reads of clean keys
+// (see Clean).
 type suffix struct {
-	// leaseAfter restricts which leases are usable. A lease is usable only if it was granted for a
-	// heartbeat sent after this time. If leaseAfter is 0, no lease is usable.
+	// leaseAfter marks older leases as unusable. The replica can use a lease only if the node
+	// requested it, in a heartbeat, after this time. If leaseAfter is 0, no lease is usable.
 	leaseAfter clock.Mono
-	// unknownUpTo is the index of the last unapplied entry whose write set is unknown, or 0 if
-	// there is no such entry. Such entries must be assumed to write every key.
+	// unknownUpTo is the highest index of an unapplied entry whose written keys are unknown, or 0
+	// if there is none. Readers must assume that such an entry writes every key.
 	unknownUpTo uint64
-	// dirty holds the write sets of the unapplied entries after unknownUpTo, in log order.
+	// dirty lists the keys that each unapplied entry writes, in log order. It includes only entries
+	// whose index is above unknownUpTo.
 	dirty []dirty
 }
 
-// dirty is the write set of one log entry.
+// dirty describes the keys that one log entry writes.
 type dirty struct {
 	index  uint64
 	all    bool // the entry may affect any read of the range
 	writes []base.Span
 }
 
-// Allows reports whether the replica may currently serve a read of a span from its local store. The
-// argument `behind` is the number of recent writes that the read is allowed to miss. The argument
-// `now` is a function that reads the node's clock.
+// Allows reports whether the replica can safely read a span from its local store now. The read is
+// allowed to miss at most `behind` recent writes. The function `now` reads the node's clock.
 func (c *Clean) Allows(now func() clock.Mono, read base.Span, behind uint32) bool {
 	writes, known := c.MissingWrites(now, read)
 	return known && writes <= behind
 }
 
-// MissingWrites returns the number of writes to a span that might be committed but that this
-// replica has not applied. The result `known` is false if the replica cannot determine that number,
-// for example because the node has no valid lease.
+// MissingWrites counts the writes to a span that this replica has not applied, but that may already
+// be committed. The second result is false if the replica cannot know the count, for example
+// because the node has no valid lease.
 func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uint32, known bool) {
-	// Read the clock before the lease: reading the clock detects pauses, which invalidate the
-	// lease.
+	// Read the clock before loading the lease. Reading the clock is what detects that the machine
+	// was paused, and such a pause invalidates the lease.
 	at := now()
-	// Load the lease before the list of unapplied entries. If the list were loaded first, the chain
-	// could be reconfigured between the two loads. A lease for the new configuration would then be
-	// paired with an outdated list.
+	// Load the lease before the list of unapplied entries. In the opposite order, the chain could
+	// be reconfigured between the two loads. This function would then combine the new
+	// configuration's lease with an outdated list.
 	sent, until := c.lease()
 	s := c.suffix.Load()
 	if s == nil || s.leaseAfter == 0 || sent <= s.leaseAfter || at >= until || s.unknownUpTo != 0 {
@@ -93,21 +93,21 @@ func (c *Clean) MissingWrites(now func() clock.Mono, read base.Span) (writes uin
 	return writes, true
 }
 
-// MarkFresh records that the replica has applied everything that was committed at time t. The
-// caller passes the time at which it sent the read index request.
+// MarkFresh records that the replica has applied every entry that was committed by time t. The
+// caller passes the time at which it sent its read index request.
 func (c *Clean) MarkFresh(t clock.Mono) {
 	for was := c.freshAt.Load(); was < int64(t) && !c.freshAt.CompareAndSwap(was, int64(t)); {
 		was = c.freshAt.Load()
 	}
 }
 
-// Missed records that a read timed out while waiting for the replica to apply its log up to the
-// given position.
+// Missed records that a read timed out because the replica had not applied its log up to the
+// position `mark`.
 func (c *Clean) Missed(mark base.LogMark) { c.missed.Store(&mark) }
 
-// Behind reports whether the replica still lacks the entries that an earlier read timed out waiting
-// for. If so, another replica should serve the next read. Behind is always false on the leader. It
-// is also false once the term has advanced, because the missing entries may then never commit.
+// Behind reports whether an earlier read timed out waiting for log entries that the replica still
+// lacks. If so, another replica should serve the next read. Behind is always false on the leader.
+// It is also false after a term change, because the missing entries might then never commit.
 func (v *Visible) Behind() bool {
 	if v.Clean == nil {
 		return false
@@ -131,17 +131,16 @@ func (c *Clean) Dirty() int {
 	return 0
 }
 
-// accept marks the keys of newly accepted entries as dirty. It must run before the entries are
-// written to the log, because other replicas may commit the entries as soon as that write
-// completes. The new entries replace any tracked entries at or above entries[0].Index, just as they
-// do in the log.
+// accept marks the keys that new log entries write as dirty. Call it before writing the entries to
+// the log, because other replicas can commit them as soon as that write completes. As in the log,
+// the new entries replace any entries at or above entries[0].Index.
 func (c *Clean) accept(st *replication.Status, applied uint64, entries []base.Entry) {
 	s := c.suffix.Load()
 	switch {
 	case !st.Active && s == nil: // nothing to track; Raft replicas always take this branch
 	case !st.Active:
 		c.suffix.Store(nil)
-	case s == nil: // tracking starts now, so the write sets of the entries already in the log are unknown
+	case s == nil: // tracking starts now, so it is unknown which keys the existing entries write
 		next := suffix{leaseAfter: st.LeaseAfter, unknownUpTo: st.LastIndex}
 		if len(entries) > 0 {
 			next.unknownUpTo = max(next.unknownUpTo, entries[len(entries)-1].Index)
@@ -168,7 +167,8 @@ func (s *suffix) add(entries []base.Entry) {
 		n--
 	}
 	if n < len(s.dirty) {
-		s.dirty = s.dirty[:n:n] // force the next append to copy: readers may still use the removed entries
+		// make the next append copy the slice, because readers may still use the removed entries
+		s.dirty = s.dirty[:n:n]
 	}
 	for i := range entries {
 		if d := touched(&entries[i]); d.all || len(d.writes) > 0 {
@@ -177,7 +177,7 @@ func (s *suffix) add(entries []base.Entry) {
 	}
 }
 
-// touched returns the write set of an entry.
+// touched returns the keys that a log entry writes.
 func touched(e *base.Entry) dirty {
 	d := dirty{index: e.Index}
 	switch e.Type {
@@ -190,8 +190,8 @@ func touched(e *base.Entry) dirty {
 	return d
 }
 
-// prune forgets the write sets of the entries that have been applied. Call it only after the
-// effects of those entries are visible to readers.
+// prune stops tracking the keys written by entries that have been applied. Call it only after
+// readers can see the effects of those entries.
 func (c *Clean) prune(applied uint64) {
 	s := c.suffix.Load()
 	if s == nil || s.unknownUpTo == 0 && (len(s.dirty) == 0 || s.dirty[0].index > applied) {
@@ -209,9 +209,9 @@ func (c *Clean) prune(applied uint64) {
 	c.suffix.Store(&next)
 }
 
-// LocalPath returns the read path by which the replica can serve a read from its local store,
-// without contacting another replica. It returns 0 if there is no such path. The argument `now` is
-// a function that reads the node's clock.
+// LocalPath checks whether the replica can serve a read from its local store, without contacting
+// another replica. It returns the read path (the method of serving the read) that allows this, or 0
+// if none does. The function `now` reads the node's clock.
 func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.ReadPath {
 	switch {
 	case m.Local:
@@ -228,8 +228,8 @@ func (v *Visible) LocalPath(now func() clock.Mono, m *wire.ReadRequest) wire.Rea
 	return 0
 }
 
-// ReadIndexPath returns the read path of a read that needs a read index. The path names the source
-// of the read index: the chain's tail or the leader.
+// ReadIndexPath says where a read must get its read index: from the chain's tail (PathTail) or from
+// the leader (PathLeader).
 func (v *Visible) ReadIndexPath(m *wire.ReadRequest) wire.ReadPath {
 	if m.Newest && v.CommitNode != 0 {
 		return wire.PathTail
@@ -237,8 +237,8 @@ func (v *Visible) ReadIndexPath(m *wire.ReadRequest) wire.ReadPath {
 	return wire.PathLeader
 }
 
-// Explain describes how the replica serves a read and how stale the result may be. The argument
-// path is the result of LocalPath or ReadIndexPath. The caller must set the Node field of the
+// Explain describes how the replica serves a read, and how stale the result can be. The argument
+// `path` is the result of LocalPath or ReadIndexPath. The caller must set the Node field of the
 // result.
 func (v *Visible) Explain(now func() clock.Mono, m *wire.ReadRequest, path wire.ReadPath) *wire.ReadInfo {
 	info := &wire.ReadInfo{Path: path, Epoch: max(v.Descriptor.ConfigEpoch, v.Place.Epoch)}

@@ -12,10 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// leaderState holds the state that a replica has only while it is the leader of its range (the Raft
-// leader or the head of a chain). It is created when the first entry of the term is applied (K3,
-// K4) and discarded when the term ends, so no state leaks from one term into the next. Only writes
-// that have already been appended outlive it: see appendedWrites.
+// leaderState holds the state that a replica has only while it leads its range, as Raft leader or
+// as head of a chain. It is created when the first entry of the term is applied (K3, K4). It is
+// discarded when the term ends, so no state leaks into the next term. Only writes that are already
+// in the log are tracked for longer; see appendedWrites.
 type leaderState struct {
 	r *Replica
 
@@ -26,17 +26,17 @@ type leaderState struct {
 	// timestampRetries counts the writes that are waiting for a new timestamp because their
 	// previous timestamp was too low. New reads wait while the count is nonzero.
 	timestampRetries int
-	// lastTimestamp is the highest write timestamp so far. It covers the writes appended in this
-	// term and those applied before the term began.
+	// lastTimestamp is the highest write timestamp so far. It includes both the writes appended in
+	// this term and the writes applied in earlier terms.
 	lastTimestamp base.Timestamp
-	// lastTime is the most recent reading of the timestamp oracle that this leader has put into a
-	// command's Time field. Such a command needs only the current time, not a write timestamp.
+	// lastTime is the most recent oracle timestamp that this leader has put into a command's Time
+	// field. That field is for commands that need the current time but no write timestamp.
 	lastTime base.Timestamp
 	// readWatermark is the highest timestamp at which a read was admitted in this term. Every later
 	// write must have a higher timestamp (K4).
 	readWatermark base.Timestamp
 	lastSplit     uint64 // index of the last split appended in this term
-	beganMS       int64  // the range's replicated time, in ms, when this replica started to serve as leader
+	beganMS       int64  // the range's replicated clock, in ms, at the start of this leadership
 
 	lazy         lazyQueue
 	inFlight     inFlightCommands
@@ -51,24 +51,27 @@ type leaderState struct {
 	events       *dispatch.Dispatcher // nil unless the range belongs to a topic
 	oracle       *oracleRole          // nil unless this is the system range
 
-	hold             *backupHold // a backup's current pause of the range, or nil
-	sweepingAttempts bool        // a command that deletes old two-phase commit records (KindSweepAttempts) is in flight
+	hold *backupHold // set while a backup has paused writes to the range
+	// a KindSweepAttempts command, which deletes old two-phase commit records, is in flight
+	sweepingAttempts bool
 
 	effects command.Effects // side effects of the entries that are being applied
-	// dispatchConfirmSince is when the leader started waiting for confirmation that it still leads,
-	// which it needs before it delivers the next batch of events. It is 0 if no batch is waiting.
+	// dispatchConfirmSince is when the next batch of events started to wait for delivery, or 0 if
+	// no batch is waiting. A batch waits until this replica has confirmed that it is still the
+	// leader.
 	dispatchConfirmSince clock.Mono
 }
 
-// startLeading creates the leader state after the first entry of the term has been applied. The
-// read watermark, which is the highest timestamp of an admitted read, can start at zero. That is
-// safe because every timestamp that this leader fetches from the oracle is higher than those of
-// reads in earlier terms (K4).
+// startLeading creates the leader state, after the first entry of the term has been applied.
+//
+// The new leader does not need to know which reads its predecessors served, so readWatermark starts
+// at zero. Every timestamp that it fetches from the oracle is higher than the timestamps of those
+// reads (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
 	l.sweeps.leader, l.guards.leader = l, l
-	// The previous leader may have advanced the range clock (the range's replicated current time)
-	// up to MaxLeadMS beyond the timestamp oracle's time.
+	// The range's replicated clock may be ahead of the timestamp oracle, because the previous
+	// leader was allowed to advance it by up to MaxLeadMS.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
 		l.events = dispatch.New(r.opts.Dispatch)
@@ -86,7 +89,7 @@ func (r *Replica) restoreFinished(now clock.Mono) {
 	r.applier.requestLog = r.opts.RequestLog.Above(r.state.LastTimestamp)
 	if l := r.leader; l != nil {
 		l.end(r.notLeader())
-		r.startLeading(now) // the new leader state also ignores replies to earlier timestamp requests
+		r.startLeading(now) // this also makes the leader ignore replies to its earlier timestamp requests
 	}
 }
 
@@ -114,8 +117,9 @@ func (l *leaderState) end(cause *fault.Error) {
 	}
 }
 
-// stopLeading discards the leader state and rejects the requests that have not been appended.
-// Appended writes keep waiting in r.appended, because they may still commit (K3).
+// stopLeading discards the leader state and rejects the requests that are not in the log yet.
+// Writes that are already in the log keep waiting in r.appended, because they may still commit
+// (K3).
 func (r *Replica) stopLeading(cause *fault.Error) {
 	held, l := r.held, r.leader
 	r.held, r.leader = nil, nil
@@ -130,8 +134,9 @@ func (r *Replica) stopLeading(cause *fault.Error) {
 //   - It was rejected, because this replica is not the leader.
 //   - It was queued, because this replica is campaigning or is not ready to serve yet.
 func (r *Replica) leaderFor(q Item) *leaderState {
-	// r.status may be stale: a message handled earlier in this iteration of the worker loop may
-	// have made the replica a leader or candidate. Check the current status before rejecting.
+	// Check the current status before rejecting the request, because r.status can be stale. A
+	// message earlier in this iteration of the worker loop might have made the replica a leader or
+	// candidate.
 	if !r.status.IsLeader {
 		if now := r.switching.status(); !now.IsLeader && !now.Campaigning {
 			q.Reject(r.notLeader())
@@ -160,7 +165,8 @@ func (r *Replica) hold(q Item) {
 	r.held = append(r.held, q)
 }
 
-// deliverHeld retries the requests that were queued until this replica could serve them.
+// deliverHeld retries the requests that were queued because this replica was not ready to serve
+// them.
 func (r *Replica) deliverHeld(now clock.Mono) {
 	held := r.held
 	r.held = nil
@@ -169,8 +175,8 @@ func (r *Replica) deliverHeld(now clock.Mono) {
 	}
 }
 
-// notReady returns the error for a request that timed out while it waited for this replica to
-// become ready to serve it.
+// notReady returns the error for a request that timed out before this replica was ready to serve
+// it.
 func (r *Replica) notReady(Item) *fault.Error {
 	switch {
 	case r.status.Successor != 0:
@@ -185,9 +191,9 @@ func (r *Replica) notReady(Item) *fault.Error {
 	return fault.New(fault.Deadline, "range %d has a new leader that is not ready yet", r.id).OnRange(r.id)
 }
 
-// hasWork reports whether the leader has pending work that a tick or a message may advance. Such
-// work is anything that waits for a timestamp, for a timeout, or for confirmation that this replica
-// still leads.
+// hasWork reports whether the leader has work that a later tick or message could unblock. Such work
+// is waiting for a timestamp, for a timeout, or for confirmation that this replica is still the
+// leader.
 func (l *leaderState) hasWork() bool {
 	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() ||
 		l.events != nil && l.events.Sessions() > 0 ||
@@ -242,8 +248,8 @@ func (l *leaderState) work(now clock.Mono) bool {
 	return l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
 }
 
-// applied updates the leader's in-memory state after a batch of entries has been applied and
-// published.
+// applied updates the leader's in-memory state. It runs after a batch of log entries has been
+// applied and made visible to readers.
 func (l *leaderState) applied(now clock.Mono) {
 	l.inFlight.prune(l.r.state.Applied.Index)
 	l.resumeLockWaiters(now)
@@ -275,8 +281,8 @@ func (l *leaderState) applied(now clock.Mono) {
 	if fx.Acked+fx.Failed+fx.Dead > 0 {
 		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
 	}
-	// Charge the rate limit for events that transactions have just committed. Plain publishes were
-	// already charged before they were proposed.
+	// Count the events that transactions have just committed against the rate limit. Events outside
+	// transactions were already counted before they were proposed.
 	l.rates.events.tokens -= float64(fx.Committed)
 	l.rates.bytes.tokens -= float64(fx.CommittedBytes)
 	if fx.OverQuota > 0 {

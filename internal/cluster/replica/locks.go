@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// lockRecoveryDelay is how long a two-phase transaction may hold locks before the leader starts
-// recovery for it. Recovery finishes the transaction unless its coordinator reports that it is
-// alive.
+// lockRecoveryDelay is how long a two-phase transaction can hold locks before the leader tries to
+// recover it. Recovery commits or aborts the transaction, unless the transaction's coordinator
+// reports that it is still alive.
 const lockRecoveryDelay = 500 * time.Millisecond
 
 // rebuildTxnTable reloads the in-memory table of two-phase transactions from the locks and
@@ -28,8 +28,8 @@ func (r *Replica) rebuildTxnTable() {
 	}
 }
 
-// recoverStaleTxns starts recovery for transactions that have held locks for too long, and proposes
-// deleting the records of transactions that were aborted long ago.
+// recoverStaleTxns starts recovery for transactions that have held locks for too long. It also
+// proposes a command that deletes the old records of aborted transactions.
 func (l *leaderState) recoverStaleTxns(now clock.Mono) {
 	r := l.r
 	if r.txnTable.Empty() {

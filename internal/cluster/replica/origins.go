@@ -7,18 +7,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// origins measures what share of a range's writes enters the cluster through each replica's node.
-// The placement service uses the shares to choose the head of a chain.
+// origins counts through which node each write to a range enters the cluster. It computes a share
+// for each node that has a replica. The placement service uses these shares to choose the head of a
+// chain.
 type origins struct {
 	shares base.Shares // each node's percentage of the writes in the last full minute
 	counts [base.MaxChain]int
 	total  int
-	epoch  uint64 // version (ConfigEpoch) of the replica list whose indexes the field counts uses
+	epoch  uint64 // counts is indexed like the replica list that has this ConfigEpoch
 	since  clock.Mono
 }
 
-// minWritesPerMinute is the lowest write rate at which each node's share of the writes is
-// meaningful for choosing a chain's head. Below this rate, all shares are reported as zero.
+// minWritesPerMinute is the lowest write rate at which the nodes' shares of the writes are
+// reported. At lower rates, the shares are too unreliable for choosing a chain's head, so they are
+// reported as zero.
 const minWritesPerMinute = 60
 
 // count records a command that a client sent through the given node. It ignores internal commands,
@@ -38,7 +40,8 @@ func (o *origins) count(d *base.RangeDescriptor, from base.NodeID) {
 	}
 }
 
-// tick computes the shares and restarts the counters once per minute.
+// tick does nothing until a minute has passed. It then computes each node's share of the writes and
+// resets the counters.
 func (o *origins) tick(now clock.Mono) {
 	if now.Sub(o.since) < time.Minute {
 		return

@@ -10,14 +10,14 @@ import (
 // truncation decides when to discard the oldest entries of a replica's log.
 type truncation struct {
 	bytes int  // approximate size of the appended entries that have not been truncated
-	due   bool // truncate in the current iteration of the worker loop
+	due   bool // set if the log should be truncated in this iteration of the worker loop
 }
 
-// truncateBytes is roughly how many bytes of log a size-based truncation keeps. Such a truncation
-// happens when the log grows to twice this size.
+// truncateBytes is roughly how many bytes remain in a log that was truncated because of its size.
+// The log is truncated when it reaches twice this size.
 const truncateBytes = 4 << 20
 
-// grew accounts for newly appended entries and returns their size in bytes.
+// grew adds newly appended entries to the tracked log size, and returns their size in bytes.
 func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	for i := range entries {
 		bytes += entries[i].Size()
@@ -26,9 +26,8 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	return bytes
 }
 
-// retained returns how many entries and bytes of the log to keep. The limits are higher while any
-// replica of the range has dropped out of the chain or is catching up, so that the replica can
-// rejoin without a snapshot.
+// retained returns how many entries and bytes of the log to keep. It keeps more while a replica is
+// catching up or has dropped out of the chain. That replica can then rejoin without a snapshot.
 func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {
@@ -37,17 +36,20 @@ func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	return r.opts.KeepEntries, truncateBytes
 }
 
-// worthwhile reports whether the log should be truncated. That is the case once the log has grown
-// to twice the size that a truncation keeps.
+// worthwhile reports whether the log should be truncated now. It returns true once the log is twice
+// as large as it would be after a truncation.
 func (t *truncation) worthwhile(r *Replica) bool {
 	entries, bytes := t.retained(r)
 	return r.state.Applied.Index+1 >= r.opts.Log.First()+2*entries || t.bytes >= 2*bytes
 }
 
-// truncate discards the oldest entries of the log. It discards only entries whose effects the state
-// store has flushed (S1), and keeps enough for a slightly lagging follower to catch up without a
-// snapshot. It does nothing while a snapshot is being sent, because the receiver needs the entries
-// that follow it. Truncation needs no fsync, since losing it in a crash only leaves a longer log.
+// truncate discards the oldest entries of the log. It follows these rules:
+//   - It discards an entry only after the state store has flushed the entry's effects (S1).
+//   - It keeps enough entries for a slightly lagging follower to catch up without a snapshot.
+//   - It does nothing while a snapshot is being sent, because the receiver needs the entries after
+//     the snapshot.
+//
+// Truncation needs no fsync. If a crash undoes it, the log is merely longer.
 func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	log, applied := r.opts.Log, r.state.Applied.Index
 	first := log.First()
@@ -57,7 +59,7 @@ func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	}
 	keep, keepBytes := t.retained(r)
 	if t.bytes >= 2*keepBytes {
-		// The entries are large, so keep only about keepBytes of them.
+		// The log holds too many bytes, so keep only as many entries as fit into about keepBytes.
 		keep = min(keep, held*uint64(keepBytes)/uint64(t.bytes))
 	}
 	to, err := r.env.DurableApplied(r.id)

@@ -30,7 +30,7 @@ type Proposal struct {
 	isSplit           bool
 	isPrewrite        bool
 	retryingTimestamp bool
-	savesBegun        uint64 // number of log writes that the replica had started when the proposal arrived
+	savesBegun        uint64 // how many log writes the replica had started before this proposal arrived
 }
 
 // Reject implements Item.
@@ -53,9 +53,8 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	switch {
 	case l == nil:
 	case r.state.Restoring() && !h.Kind.Loads():
-		// Reject the write instead of queueing it until the restore ends. A restore can take longer
-		// than any request deadline. A queued write would then time out, and its client could not
-		// tell whether it had taken effect.
+		// Reject the write instead of queueing it. A restore can outlast any request deadline, so a
+		// queued write would time out. Its client then could not tell whether it had taken effect.
 		p.Reject(command.RestoringError(r.id))
 	case r.holds() && !r.bypassesHold(h.Kind):
 		if !l.rejectPrewrite(p) {
@@ -113,10 +112,12 @@ func (r *Replica) busy() *fault.Error {
 		OnRange(r.id).WithRemedy("back off and retry")
 }
 
-// append appends a proposal to the log with timestamp ts. The timestamp must be above the read
-// watermark (the highest timestamp of any admitted read), and above every timestamp appended so far
-// (K4). The caller must check both in the same iteration of the worker loop. If the command needs
-// only the current time and no write timestamp, ts serves as the current time.
+// append appends a proposal to the log with timestamp ts. The caller must have checked, in this
+// iteration of the worker loop, that ts is higher than both of these (K4):
+//   - the timestamp of every read that the leader has admitted
+//   - the timestamp of every write in the log
+//
+// Some commands need only the current time, not a write timestamp. They use ts as the current time.
 func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.endTimestampRetry(p)
 	if p.needsTimestamp {
@@ -148,8 +149,8 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 	l.r.appended.add(mark, p)
 }
 
-// proposeInternal proposes a command that originates at the leader itself and needs no write
-// timestamp. The argument until is the deadline, as in Proposal.Until; 0 means none.
+// proposeInternal proposes a command that the leader itself has created and that needs no write
+// timestamp. The argument `until` is the deadline, as in Proposal.Until; 0 means none.
 func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
 	env, err := command.Encode(h, body)
 	if err != nil {
@@ -163,22 +164,21 @@ func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mo
 	l.append(p, 0)
 }
 
-// timestampUsable reports whether a write may be appended with timestamp ts. The timestamp must be
-// above the last write's timestamp, and above the read watermark, which is the highest timestamp of
-// any admitted read (K4).
+// timestampUsable reports whether the leader can append a write with timestamp ts. The timestamp
+// must be higher than that of the last write, and higher than that of every admitted read (K4).
 //
-// The timestamp must also not be far below the range clock (the range's replicated current time).
-// Such an old write may be a retry of a write that took effect. Garbage collection may already have
-// removed the versions that are needed to detect that (K8).
+// The timestamp also must not be far behind the range's replicated clock. A write that old could be
+// a retry of a write that has already committed. The range could not detect the duplicate if
+// garbage collection has removed the first write's versions (K8).
 func (l *leaderState) timestampUsable(ts base.Timestamp) bool {
 	late := max(l.lastTime, l.r.state.Clock).Millis() - ts.Millis()
 	return late <= (command.HistoryKept-command.RequestWindow).Milliseconds() &&
 		ts > l.readWatermark && ts > l.lastTimestamp
 }
 
-// retryTimestamp queues a write to get a new timestamp. New reads wait until the write has been
-// appended. Otherwise reads with ever higher timestamps could keep making the write's new timestamp
-// too old, and starve the write.
+// retryTimestamp queues a write so that it gets a new timestamp. New reads must wait until the
+// write has been appended. Otherwise each new read could overtake the write's new timestamp, and
+// the write would starve.
 func (l *leaderState) retryTimestamp(p *Proposal) {
 	if !p.retryingTimestamp {
 		p.retryingTimestamp = true
@@ -187,7 +187,8 @@ func (l *leaderState) retryTimestamp(p *Proposal) {
 	l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 }
 
-// endTimestampRetry stops p from blocking reads, if it was queued by retryTimestamp.
+// endTimestampRetry undoes the effect of retryTimestamp, so that reads no longer wait for the write
+// p. It does nothing if p is not waiting for a new timestamp.
 func (l *leaderState) endTimestampRetry(p *Proposal) {
 	if p.retryingTimestamp {
 		p.retryingTimestamp = false
@@ -195,8 +196,8 @@ func (l *leaderState) endTimestampRetry(p *Proposal) {
 	}
 }
 
-// expireWrite cleans up after a write whose deadline passed before it was appended, and returns an
-// error that names the cause.
+// expireWrite cleans up a write that timed out before it was appended to the log. It returns an
+// error that says what the write was waiting for.
 func (l *leaderState) expireWrite(p *Proposal) *fault.Error {
 	l.endTimestampRetry(p)
 	if !l.waitsForSave(p) {
@@ -214,16 +215,16 @@ type appendedWrite struct {
 	mark base.LogMark
 }
 
-// appendedWrites holds the appended writes whose outcome is not known yet, sorted by log index.
-// They outlive the term in which they were appended.
+// appendedWrites holds the writes that are in the log but whose outcome is not known yet, sorted by
+// log index. A write can stay in the list after its term has ended.
 type appendedWrites struct{ list []appendedWrite }
 
 // add records a write that was appended at the given log position.
 //
-// The list may still contain a write from an earlier term whose index is at or above the new
-// write's index. The old write is no longer in this leader's log, but it cannot be failed yet.
-// Another replica that has the old write may still become leader and commit it. Its outcome is
-// known only once this replica applies the entry at its index, or any entry of a later term (K3).
+// The list might still hold a write from an earlier term at the same or a higher index. That write
+// is no longer in this leader's log, but add must not reject it. Another replica that has the write
+// could still become leader and commit it. The outcome is known only when this replica applies the
+// entry at that index, or any entry of a later term (K3).
 func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	i := len(a.list)
 	for i > 0 && a.list[i-1].mark.Index > mark.Index {
@@ -232,14 +233,14 @@ func (a *appendedWrites) add(mark base.LogMark, p *Proposal) {
 	a.list = slices.Insert(a.list, i, appendedWrite{p, mark})
 }
 
-// upTo reports whether any write is waiting for an entry at or below index.
+// upTo reports whether any waiting write has a log index of at most `index`.
 func (a *appendedWrites) upTo(index uint64) bool {
 	return len(a.list) > 0 && a.list[0].mark.Index <= index
 }
 
 // take removes and returns the proposal that was appended at the given log position, or nil if
-// there is none. It also rejects the proposals that come before that position in the list. Those
-// can no longer commit, because other entries have replaced them in the log.
+// there is none. It also rejects all proposals that precede that position in the list. They can no
+// longer commit, because other entries have replaced them in the log.
 func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Proposal {
 	for a.upTo(mark.Index) {
 		w := a.list[0]
@@ -253,12 +254,12 @@ func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Pro
 	return nil
 }
 
-// rejectOlderTerms rejects all waiting writes that were appended in a term before the given term.
-// Call it after an entry of the given term has committed. The older writes can then never commit:
-// every future leader has that entry, and no entry of an earlier term can follow it.
+// rejectOlderTerms rejects all waiting writes that were appended before the given term. Call it
+// only after an entry of that term has committed. Every future leader has that entry, and no entry
+// of an earlier term can follow it. The older writes therefore can never commit.
 //
-// Without this function, each write would wait until another entry commits at its log index. If the
-// range got no more writes, that would never happen.
+// Without this function, each such write would wait until another entry commits at its log index.
+// On an idle range, it would wait forever.
 func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term
@@ -291,8 +292,8 @@ func unknownOutcome(r base.RangeID) *fault.Error {
 		OnRange(r).WithRemedy("read the key to check whether the write took effect before retrying")
 }
 
-// respond returns an applied command's result to its proposer. On the leader, a command that was
-// rejected because of a lock or a stale timestamp may be queued for a retry instead.
+// respond sends the result of an applied command to its proposer. If the command was rejected
+// because of a lock or a stale timestamp, the leader can queue it for a retry instead.
 func (r *Replica) respond(now clock.Mono, a response) {
 	f, l := a.result.Rejection, r.leader
 	switch {
@@ -305,9 +306,9 @@ func (r *Replica) respond(now clock.Mono, a response) {
 		}
 		a.result.Rejection = f
 	case f.Kind == fault.Restamp:
-		// Applying the rejected entry changed nothing but the applied index, so the write can be
-		// retried as a new entry (K3). Copy the encoded command before it gets a new timestamp,
-		// because the rejected entry shares those bytes and may still be sent to followers.
+		// The rejected entry changed nothing except the applied index, so it is safe to retry the
+		// write as a new entry (K3). Copy the encoded command before setting its new timestamp. The
+		// rejected entry shares those bytes, and the leader might still send it to followers.
 		a.p.Envelope = bytes.Clone(a.p.Envelope)
 		l.retryTimestamp(a.p)
 		return

@@ -25,9 +25,9 @@ const (
 	// maxReservations limits the number of granted reservations in a range. The same limit applies
 	// separately to waiting reservations.
 	maxReservations = 1000
-	// seniorityMargin determines which writes may ignore a reservation: those that began more than
-	// this long before the reserving transaction. The margin allows for inaccuracy in the start
-	// times that clients put into request IDs.
+	// seniorityMargin is the head start that lets a write ignore a reservation. The write must have
+	// begun more than this long before the reserving transaction. A margin is needed because the
+	// start times come from clients' request IDs and can be inaccurate.
 	seniorityMargin = time.Second
 )
 
@@ -53,7 +53,7 @@ type Waiter struct {
 type Table struct {
 	granted   []grant
 	waiting   []Waiter
-	preempted []grant // reservations that older transactions took over; the previous owners are not notified
+	preempted []grant // reservations lost to an older transaction; their owners are not notified
 }
 
 type grant struct {
@@ -74,9 +74,9 @@ func byAge(a, b base.RequestID) int {
 // Empty reports whether there are no granted, waiting or preempted reservations.
 func (t *Table) Empty() bool { return len(t.granted)+len(t.waiting)+len(t.preempted) == 0 }
 
-// Take grants a reservation as soon as no older transaction has reserved any of its keys. It
-// preempts the overlapping reservations of younger transactions (wound-wait), so two transactions
-// never wait for each other.
+// Take grants a reservation once none of its keys is reserved by an older transaction. If a younger
+// transaction has reserved any of the keys, that transaction loses its reservation (wound-wait).
+// Two transactions therefore never wait for each other.
 func (t *Table) Take(now clock.Mono, w Waiter) {
 	if len(t.waiting) >= maxReservations {
 		w.Done(fault.New(fault.Busy, "too many transactions (%d) are waiting to reserve keys in this range",
@@ -88,8 +88,8 @@ func (t *Table) Take(now clock.Mono, w Waiter) {
 	t.grantWaiters(now)
 }
 
-// grantWaiters grants the waiting reservations that are no longer blocked, oldest first. The order
-// matters: a preemption by an older waiter may unblock a younger one.
+// grantWaiters grants each waiting reservation that is no longer blocked. It starts with the oldest
+// waiter, which may preempt a reservation that also blocks a younger waiter.
 func (t *Table) grantWaiters(now clock.Mono) {
 	slices.SortStableFunc(t.waiting, func(a, b Waiter) int { return byAge(a.First, b.First) })
 	t.waiting = slices.DeleteFunc(t.waiting, func(w Waiter) bool {
@@ -179,10 +179,9 @@ func (t *Table) end(now clock.Mono, matches func(*grant) bool) {
 
 // Allow returns an error if another transaction has reserved a key that the request writes.
 //
-// There is one exception. If the request's own reservation in this range was preempted, the
-// reservations of younger transactions do not block the request. A younger transaction may be
-// waiting for the request's transaction in another range, so blocking the request could cause a
-// deadlock.
+// There is one exception: a request whose own reservation in this range was preempted ignores the
+// reservations of younger transactions. Such a transaction might be waiting for this request in
+// another range. Blocking the request could then cause a deadlock.
 func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span) error {
 	var first base.RequestID // set only if the request's reservation was preempted
 	if i := slices.IndexFunc(t.preempted, func(h grant) bool { return h.Request == request }); i >= 0 {
@@ -202,9 +201,9 @@ func (t *Table) Allow(now clock.Mono, request base.RequestID, writes []base.Span
 	return nil
 }
 
-// senior reports whether a write began more than seniorityMargin before the first attempt of a
-// transaction. That transaction's key reservations do not block such a write. Without this rule, a
-// continuous stream of reservations would starve the writes that make no reservation.
+// senior reports whether a write began more than seniorityMargin before a transaction's first
+// attempt. Such a write ignores the transaction's reservations. Without this rule, a steady stream
+// of reservations would starve ordinary writes.
 func senior(write, first base.RequestID) bool {
 	return write != base.RequestID{} && first.Since().Millis()-write.Since().Millis() > seniorityMargin.Milliseconds()
 }

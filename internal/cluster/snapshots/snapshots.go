@@ -29,7 +29,7 @@ type Options struct {
 	Transport transport.Transport
 	// Memory is the memory pool for outgoing snapshots.
 	Memory *admission.Pool
-	// After calls a function on another goroutine after a delay. The function may block.
+	// After runs a callback on another goroutine after a delay. The callback is allowed to block.
 	After   func(time.Duration, func())
 	Logger  *slog.Logger
 	Observe *observe.Listener
@@ -37,23 +37,25 @@ type Options struct {
 
 // Store is the part of a node's replica store that snapshot transfers use.
 type Store interface {
-	// Replica returns the published state of a range's local replica, or nil if there is none.
+	// Replica returns the state that this node's replica of a range exposes to other goroutines. It
+	// returns nil if there is no such replica.
 	Replica(r base.RangeID) *replica.Visible
 	// Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it.
 	Submit(r base.RangeID, item replica.Item)
-	// Respond queues a response that a replica is waiting for, even if its mailbox is full.
+	// Respond delivers a response that a replica is waiting for. It queues the response even if the
+	// replica's mailbox is full.
 	Respond(r base.RangeID, item replica.Item)
 	// DiskScarce returns an error if there is too little disk space to accept new data for a range.
 	DiskScarce(r base.RangeID) error
-	// Expect checks whether this node can currently create the replica with the given ID from a
-	// snapshot, and returns an error if not. The argument st is the range state in the snapshot.
+	// Expect returns an error if this node cannot accept a snapshot now to create the replica with
+	// the given ID. st is the range state that the snapshot contains.
 	Expect(st *command.State, id base.ReplicaID) error
 	// Begin creates the replica with the given ID from a fully received snapshot. If the replica
 	// cannot be created, Begin discards the snapshot's files.
 	Begin(st *command.State, id base.ReplicaID, files replica.Installer)
 }
 
-// Snapshots sends and receives snapshots. Safe for concurrent use.
+// Snapshots sends and receives range snapshots. It is safe for concurrent use.
 type Snapshots struct {
 	opts     Options
 	store    Store

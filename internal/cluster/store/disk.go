@@ -11,21 +11,22 @@ import (
 
 // Disk applies backpressure when the node runs low on disk space. It is safe for concurrent use.
 //
-// While free space is below the reserve, the ranges that this node leads reject new data. Reads
-// continue, as do deletes, acks and other commands that free space. Below half of the reserve, the
-// node's followers also stop accepting entries, because a failed log write would stop the node.
-// Both restrictions are lifted automatically when space is available again.
+// Each node keeps some disk space in reserve. While free space is below that reserve, the ranges
+// that this node leads reject new data. They still serve reads, deletes, acks and other commands
+// that free space. Below half of the reserve, the node's follower replicas also stop accepting
+// entries, because a failed log write would stop the node. Both restrictions end automatically when
+// space is available again.
 //
 // The system range is exempt: all reads depend on it, and it barely grows.
 type Disk struct {
 	node        base.NodeID
 	observe     *observe.Listener
-	dropBackups func()                      // releases the engine snapshots that are kept for backups
-	scarce      atomic.Pointer[fault.Error] // the error for rejected writes; nil while there is enough space
+	dropBackups func()                      // releases the engine snapshots of the backups in progress
+	scarce      atomic.Pointer[fault.Error] // the error with which to reject writes; nil while there is enough space
 	full        atomic.Bool                 // followers have stopped accepting entries
 }
 
-// Set updates the restrictions from the disk's current free space.
+// Set decides from the disk's current free space whether to reject new data and log entries.
 func (d *Disk) Set(c allocator.Capacity) {
 	var f *fault.Error
 	if c.LowDisk() {
@@ -39,9 +40,9 @@ func (d *Disk) Set(c allocator.Capacity) {
 	if (old == nil) != (f == nil) {
 		d.observe.DiskScarce(observe.Space{Scarce: f != nil, Free: c.DiskFree, Reserve: c.Reserve()})
 	}
-	// Engine snapshots that are held for backups use disk space, so release them when free space
-	// falls below a threshold. Do this only at the transition, so that a node that stays low on
-	// space can still be backed up.
+	// The engine snapshots of backups pin disk space, so release them when free space drops below a
+	// threshold. Release them only at that moment, so that a node that stays low on space can still
+	// be backed up.
 	if old == nil && f != nil || full && !wasFull {
 		d.dropBackups()
 	}

@@ -16,7 +16,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// add creates a replica from a state that is already durable, and assigns it to its worker.
+// add creates a replica from a state that is already durable, and assigns the replica to a worker
+// goroutine.
 func (s *Store) add(st *command.State, hs replication.HardState, restarted bool) error {
 	rep, err := s.newReplica(st, hs, restarted)
 	if err != nil {
@@ -58,8 +59,8 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 	return replica.New(o), nil
 }
 
-// unsaved returns the memory pool for a range's entries that are not yet in the log store. It
-// returns nil (no limit) for the system range.
+// unsaved returns the memory pool that limits a range's entries until they are written to the log
+// store. For the system range, it returns nil, which means no limit.
 func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 	if r == base.SystemRange {
 		return nil
@@ -68,13 +69,13 @@ func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 }
 
 // keepEntries returns how many applied entries a newly opened replica keeps in its log for slow
-// followers. The log store keeps the position of every entry in memory. A node with many replicas
-// therefore keeps fewer entries per log, aiming at about a million entries across all logs.
+// followers. The more replicas the node has, the fewer entries each one keeps. The target is about
+// a million entries per node, because the log store needs memory for the position of every entry.
 func keepEntries(replicas int) uint64 { return uint64(min(max((1<<20)/(replicas+1), 128), 4096)) }
 
-// own returns this node's replica in a range descriptor. It fails if the replica was assigned to
-// this node before the node lost its data, that is, to an earlier instance of the node. That
-// replica may have cast votes and acknowledged entries that the node no longer remembers.
+// own returns this node's replica in a range descriptor. It fails if the node has lost its data
+// since the replica was assigned to it. The lost replica might have cast votes and acknowledged
+// entries that the node no longer remembers.
 func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 	r, ok := d.ReplicaOn(s.opts.Node)
 	if !ok {
@@ -89,9 +90,9 @@ func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 }
 
 // CreateReplica creates this node's replica of a new range, unless the replica already exists or
-// has been removed. asOf is the timestamp at which d was read from the catalogue. The replica is
-// durable when CreateReplica returns (S3). The first replica in the descriptor campaigns
-// immediately.
+// has been removed. The argument asOf is the timestamp at which d was read from the catalogue. The
+// replica is durable when CreateReplica returns (S3). If it is the first replica listed in d, it
+// starts an election immediately.
 func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error {
 	own, err := s.own(&d)
 	if err != nil {
@@ -160,10 +161,9 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	return nil
 }
 
-// follow passes a chain's latest configuration from the placement service to this node's replica.
-// If the replica does not exist yet, follow requests a snapshot from the chain's tail instead. The
-// node creates the replica when the snapshot arrives, and a later call of follow passes the
-// configuration to it.
+// follow passes a new chain configuration from the placement service to this node's replica. If the
+// replica does not exist yet, follow requests a snapshot from the chain's tail instead. The node
+// creates the replica from that snapshot. A later call to follow then delivers the configuration.
 func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescriptor) error {
 	if v := s.Replica(d.Range); v != nil && v.Replica == own.Replica {
 		return s.Post(d.Range, replica.Configure{Protocol: d.Protocol, Configuration: replication.ConfigurationOf(d)})

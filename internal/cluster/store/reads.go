@@ -9,13 +9,14 @@ import (
 
 // Reads holds statistics about the reads that a node's replicas have served.
 type Reads struct {
-	Served      [wire.ReadPaths]uint64 // number of reads by read path
-	TailQueries uint64                 // read index requests sent to chain tails; several reads can share one
-	Lease       time.Duration          // time left on the node's lease for chain reads; 0 if it has none
+	Served [wire.ReadPaths]uint64 // number of reads by read path
+	// read index requests sent to the tail of a chain; one request can serve several reads
+	TailQueries uint64
+	Lease       time.Duration // time until the node's lease for local chain reads expires; 0 if it has none
 }
 
-// reads holds the counters that Store.Reads reports. The counters are atomic so that counting adds
-// no lock to a chain replica's local reads, which must stay fast.
+// reads holds the counters that Store.Reads reports. They are atomic because a lock would slow down
+// the reads that chain replicas serve locally.
 type reads struct {
 	served      [wire.ReadPaths]atomic.Uint64
 	tailQueries atomic.Uint64

@@ -8,13 +8,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// maxRoutes is the maximum number of range descriptors attached to an error. A caller whose keys
-// span more ranges learns the others from later errors or from the catalogue.
+// maxRoutes is the maximum number of range descriptors that one error carries as routing hints. If
+// a request touches more ranges, the caller gets the remaining descriptors from later errors or
+// from the catalogue.
 const maxRoutes = 16
 
-// redirect attaches routing hints to a routing error (R5), and returns other errors unchanged. The
-// hints are the descriptors of the target range and of the local ranges that overlap the given
-// spans.
+// redirect adds routing hints to a routing error (R5). It returns other errors unchanged. The hints
+// are range descriptors: one for the target range, and one for each local range that overlaps the
+// given spans.
 func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) error {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange:
@@ -43,9 +44,9 @@ type route struct {
 	leader base.NodeID // 0 if unknown
 }
 
-// known returns the routing information that this node has about up to maxRoutes ranges. Range r
-// comes first, followed by the other ranges that overlap the given spans. A range is included only
-// if it has a replica on this node, or is about to get one from a split.
+// known returns this node's routing information for at most maxRoutes ranges. It lists range r
+// first, and then the other ranges that overlap the given spans. It includes a range only if this
+// node has a replica of it, or a split is about to create one.
 func (t *spanTable) known(r base.RangeID, spans []base.Span) []route {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

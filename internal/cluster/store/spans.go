@@ -10,29 +10,29 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// spanTable indexes a node's replicas by range ID and by key span. It also holds claims: any
-// operation that creates or destroys a replica on this node must first claim its range and span.
-// This guarantees that no two local replicas own the same key (R4).
+// spanTable indexes a node's replicas by range ID and by key span. It also manages exclusive locks
+// called claims. Before an operation creates or destroys a local replica, it must claim the
+// replica's range and span. This guarantees that no two local replicas own the same key (R4).
 type spanTable struct {
 	mu     sync.RWMutex
 	ranges map[base.RangeID]*replica.Replica
-	// ordered holds the same replicas as the map ranges, sorted by start key. It never needs
+	// ordered holds the same replicas as the field `ranges`, sorted by start key. It never needs
 	// re-sorting, because a range's start key never changes.
 	ordered []*replica.Replica
 	claims  map[base.RangeID]claim
 	// replays has an entry for each replica that is replaying its log after a restart. The value is
 	// the log index at which the replay ends.
 	replays map[base.RangeID]uint64
-	closed  bool // if set, all further attempts to claim a range fail
+	closed  bool // once set, no range can be claimed any more
 	changes ChangeSet
 }
 
-// claim reserves a range on this node.
+// claim is an exclusive lock on a range ID and its key spans, local to this node.
 type claim struct {
 	spans []base.Span
-	// begins is the descriptor of a range that a split has just created, and is set only while that
-	// range's replica is about to start. It is nil for all other claims. While it is set, the
-	// range's worker already accepts mailbox items for the replica.
+	// begins is nil unless a split has just created the range and its replica is about to start. It
+	// then holds the new range's descriptor. While the field is set, requests can already be queued
+	// for the new replica.
 	begins *base.RangeDescriptor
 }
 
@@ -56,14 +56,14 @@ func (t *spanTable) all() []*replica.Replica {
 	return slices.Clone(t.ordered)
 }
 
-// in returns the replicas that own a key in s.
+// in returns the replicas whose spans overlap s.
 func (t *spanTable) in(s base.Span) []*replica.Replica {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	return slices.Clone(t.over(s))
 }
 
-// over returns the replicas that own a key in s. The caller must hold mu.
+// over returns the replicas whose spans overlap s. The caller must hold mu.
 func (t *spanTable) over(s base.Span) []*replica.Replica {
 	from, _ := t.search(s.Start)
 	if from > 0 && spanOf(t.ordered[from-1]).Overlaps(s) {
@@ -86,16 +86,15 @@ func (t *spanTable) search(start []byte) (int, bool) {
 
 func spanOf(rep *replica.Replica) base.Span { return rep.Visible().Descriptor.Span }
 
-// claim reserves a range on this node until spanTable.release is called. The claim covers the given
-// spans, and also the span of the range's local replica if there is one. It fails if the range is
-// already claimed. It also fails if another local range owns or has claimed any of the covered
-// keys.
+// claim takes an exclusive local lock on a range, until spanTable.release is called. It also locks
+// the given spans, and the span of the range's local replica if there is one. It fails if the range
+// is already claimed, or if another local range owns or has claimed any of those keys.
 func (t *spanTable) claim(r base.RangeID, spans ...base.Span) error {
 	return t.claimFrom(r, r, spans...)
 }
 
-// claimFrom is like claim, but for a new range r that a split is creating. The argument `owner` is
-// the range that is being split. Unlike with claim, the spans may overlap the keys of that range.
+// claimFrom is like claim, but claims a new range r that a split is creating. The argument `owner`
+// is the range that is being split. The claimed spans are allowed to overlap that range.
 func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -122,15 +121,16 @@ func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 	return nil
 }
 
-// begins records that the replica of a claimed range is about to start.
+// begins records that a split has created the range d, which is already claimed, and that its
+// replica is about to start.
 func (t *spanTable) begins(d *base.RangeDescriptor) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.claims[d.Range] = claim{t.claims[d.Range].spans, d}
 }
 
-// acceptsItems reports whether a range has a replica on this node, or is about to get one from a
-// split.
+// acceptsItems reports whether this node has a replica of range r, or a split is about to create
+// one.
 func (t *spanTable) acceptsItems(r base.RangeID) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
@@ -162,8 +162,7 @@ func (t *spanTable) add(rep *replica.Replica) {
 }
 
 // replaying reports whether a replica is still replaying its log after a restart. During the
-// replay, the replica's span may be out of date, because a split that it applied before the restart
-// may not have been replayed yet.
+// replay, the replica's span may be out of date, because the rest of the log may contain a split.
 func (t *spanTable) replaying(rep *replica.Replica) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()

@@ -38,12 +38,12 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 	e.store.begin(first, lead)
 }
 
-// begin starts a replica from a state that is already in the engine. The caller must hold the
-// exclusive claim on the range, and begin releases that claim.
+// begin starts a replica from a state that is already in the engine. The caller must have claimed
+// the range (see spanTable.claim), and begin releases that claim.
 //
-// The work runs on the worker that will own the replica, because only that worker may use the
-// range's log. If a log remains from before a crash, begin keeps it, because other replicas rely on
-// the entries and the vote recorded in it.
+// The work runs on the worker that will own the replica, because only that worker is allowed to use
+// the range's log. If a log survives from before a crash, begin keeps it. Other replicas rely on
+// the entries and the vote in that log.
 func (s *Store) begin(st *command.State, lead bool) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {

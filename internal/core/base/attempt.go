@@ -5,7 +5,7 @@ import "bytes"
 // Attempt identifies one attempt to commit a transaction over several ranges by two-phase commit.
 // One client request may lead to several attempts.
 type Attempt struct {
-	Expires Timestamp // no range accepts a prewrite of the attempt after this timestamp
+	Expires Timestamp // after this timestamp, no range lets the attempt take locks (prewrite)
 	Random  uint64    // 48 random bits, followed by the low 16 bits of the coordinator's node ID
 }
 
@@ -18,17 +18,16 @@ func NewAttempt(expires Timestamp, coordinator NodeID, random uint64) Attempt {
 // node ID, so the result may be wrong once node IDs exceed 65,535.
 func (a Attempt) Coordinator() NodeID { return NodeID(a.Random & 0xffff) }
 
-// Holder identifies the transaction that holds the lock on a key. It also describes the part of the
-// transaction that the lock belongs to. A part consists of all the transaction's writes to one
-// range.
+// Holder identifies the transaction that holds the lock on a key. It also describes that
+// transaction's writes to the range that contains the key.
 type Holder struct {
 	Attempt Attempt
-	// the transaction's lowest written key; the range of this key records whether the transaction
-	// committed
+	// Primary is the lowest key that the transaction writes. The range that contains this key
+	// records whether the transaction committed.
 	Primary []byte
 	Request RequestID // the client request that the attempt executes
-	// At is the timestamp at which this range prewrote the transaction's keys. The transaction's
-	// commit timestamp is at least At.
+	// At is the timestamp of the transaction's prewrite (the first phase of two-phase commit) in
+	// this range. The commit timestamp is at least At.
 	At    Timestamp
 	First []byte // the lowest key that the transaction writes in this range; also called the anchor
 	Last  []byte // the highest key that the transaction writes in this range

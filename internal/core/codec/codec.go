@@ -19,7 +19,7 @@ func AppendBytes[S ~[]byte | ~string](b []byte, s S) []byte {
 	return append(binary.AppendUvarint(b, uint64(len(s))), s...)
 }
 
-// Flag returns flag if set is true, and 0 otherwise.
+// Flag returns the bits in `flag` if the condition `set` is true, and 0 otherwise.
 func Flag(flag byte, set bool) byte {
 	if set {
 		return flag
@@ -40,7 +40,8 @@ func AppendNumbers(b []byte, numbers ...uint64) []byte {
 	return b
 }
 
-// AppendList appends the length of a list and its elements.
+// AppendList appends the length of a list, followed by its elements. The callback `one` encodes
+// each element.
 func AppendList[T any](b []byte, list []T, one func([]byte, *T) []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(len(list)))
 	for i := range list {
@@ -74,9 +75,9 @@ func (r *Reader) Failed() bool { return r.err != nil }
 // Len returns how many bytes are left.
 func (r *Reader) Len() int { return len(r.b) }
 
-// End returns nil if the whole input was decoded without a failure. Otherwise it returns a Corrupt
-// error, or an Unimplemented error if Format found an unknown format version. The argument
-// describes the input in the error message, for example "a command".
+// End returns nil if the whole input was decoded without a failure. If Format found an unknown
+// format version, End returns an Unimplemented error. For any other failure, it returns a Corrupt
+// error. The string `what` names the input in the error message, for example "a command".
 func (r *Reader) End(what string) error {
 	if r.err == nil && len(r.b) != 0 {
 		r.Fail("%d unexpected bytes follow the last field", len(r.b))
@@ -91,15 +92,16 @@ func (r *Reader) End(what string) error {
 	return &f
 }
 
-// Format reads the format version of a record, and fails unless that version is the expected one
-// (known). The string `what` names the record in the error message, for example "a command".
+// Format reads a record's format version, and fails unless it equals `known`. The string `what`
+// names the record in the error message, for example "a command".
 func (r *Reader) Format(known byte, what string) {
 	if f := r.Byte(); r.err == nil && f != known {
 		r.b, r.err = nil, UnknownFormat(f, known, what)
 	}
 }
 
-// UnknownFormat returns the error of a record whose format version this binary does not know.
+// UnknownFormat returns the error to report when a record has a format version that this binary
+// does not know.
 func UnknownFormat(format, known byte, what string) *fault.Error {
 	return fault.New(fault.Unimplemented, "%s has format version %d, but this binary supports version %d",
 		what, format, known).
@@ -185,9 +187,9 @@ func (r *Reader) Bytes() []byte {
 // Text reads a length-prefixed string.
 func (r *Reader) Text() string { return string(r.Bytes()) }
 
-// Count reads the length of a list. The argument size is the minimum encoded size of one element,
-// in bytes. Count fails if the remaining input is too short to hold that many elements. A corrupt
-// length therefore cannot cause a huge allocation.
+// Count reads the length of a list. The argument `size` is the minimum encoded size of one element,
+// in bytes. Count fails if the remaining input is too short for the list, so a corrupt length
+// cannot cause a huge allocation.
 func (r *Reader) Count(size int) int {
 	n := r.Uvarint()
 	if n > uint64(len(r.b)/size) {
@@ -198,9 +200,11 @@ func (r *Reader) Count(size int) int {
 }
 
 // Make reads the length of a list, and returns a slice of that length for the caller to fill. It
-// returns nil for an empty list. The argument size is the minimum encoded size of an element, in
-// bytes. Make allocates the whole slice at once, so do not use it for elements that are much larger
-// in memory than in the input.
+// returns nil for an empty list. The argument `size` is the minimum encoded size of an element, in
+// bytes.
+//
+// Make allocates the whole slice at once. Do not use it if an element is much larger in memory than
+// in the input.
 func Make[T any](r *Reader, size int) []T {
 	n := r.Count(size)
 	if n == 0 {
@@ -209,11 +213,11 @@ func Make[T any](r *Reader, size int) []T {
 	return make([]T, n)
 }
 
-// maxPreallocated is the number of list elements for which List allocates memory before it has
-// decoded them. A longer list grows during decoding.
+// maxPreallocated limits how many elements List allocates before it starts decoding. For a longer
+// list, the slice grows during decoding.
 const maxPreallocated = 1024
 
-// List reads a list, and decodes each element with the given function. The argument size is the
+// List reads a list, and decodes each element with the callback `one`. The argument `size` is the
 // minimum encoded size of an element, in bytes. List returns nil for an empty list.
 func List[T any](r *Reader, size int, one func(*Reader, *T)) []T {
 	n := r.Count(size)

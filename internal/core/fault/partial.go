@@ -1,11 +1,11 @@
 package fault
 
-// Partial returns the error for a multi-step operation that failed with err after some steps may
-// have taken effect. The result has the kind UnknownOutcome, because most other kinds guarantee
-// that nothing was changed. The argument done describes what may have been changed.
+// Partial returns the error for a multi-step operation that failed midway with err. The result has
+// the kind UnknownOutcome, because most other kinds promise that nothing was changed. The argument
+// `done` describes the steps that might have taken effect.
 //
-// A NotFound error is returned unchanged: the object has been deleted, so no partial change
-// remains.
+// Partial returns a NotFound error unchanged. The object has then been deleted, so no partial
+// change remains.
 func Partial(err error, done, remedy string) error {
 	if err == nil || KindOf(err) == NotFound {
 		return err

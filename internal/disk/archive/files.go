@@ -28,14 +28,16 @@ type file struct {
 	modTime time.Time
 }
 
-// namePattern matches the results of Name.
+// namePattern matches the backup names that the function Name generates.
 const namePattern = `\d{8}-\d{6}-\d{3}-[0-9a-f]{4}`
 
 var (
-	// ownFile matches every file that an archive writes. A location may hold other files too.
+	// ownFile matches the name of every file that an archive writes. The backup location might also
+	// contain unrelated files.
 	ownFile = regexp.MustCompile(`^((` + manifests + `|` + drafts + `)` + namePattern + `\.json|` +
 		chunks + `(` + namePattern + `/[0-9a-f]{64}\.zst|\.new-\d+))$`)
-	// chunkFolder matches the folder that holds the chunks that one backup has uploaded.
+	// chunkFolder matches the name of a chunk folder. Each such folder holds the chunks that one
+	// backup has uploaded.
 	chunkFolder = regexp.MustCompile(`^` + chunks + namePattern + `$`)
 )
 

@@ -20,7 +20,7 @@ type Pruned struct {
 	Spared  []Spared
 }
 
-// Spared names an expired backup that Prune has kept because no later backup supersedes it.
+// Spared names an expired backup that Prune kept because no later backup supersedes it.
 type Spared struct{ Name, Reason string }
 
 // Prune deletes old backups. A backup is deleted if it was created before cutoff and a later backup
@@ -86,9 +86,9 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 			return nil, unreadable(manifests+e.Name+".json", e.Err)
 		}
 		m := e.Manifest
-		// A backup has two creation times: m.Made from the client's clock, and m.Revision from the
-		// cluster's clock. Both must be before the cutoff, so that one slow clock cannot make the
-		// backup expire early.
+		// A backup has two creation times: m.Made comes from the client's clock, and m.Revision
+		// from the cluster's clock. Require both to be before the cutoff. Otherwise one slow clock
+		// could make the backup expire early.
 		if m.Made.Before(cutoff) && base.Timestamp(m.Revision).Millis() <= cutoff.UnixMilli() {
 			reason, err := p.reasonToKeep(ctx, e, kept[m.Cluster])
 			if err != nil {
@@ -105,9 +105,9 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 	return obsolete, nil
 }
 
-// reasonToKeep explains why an expired backup must be kept. It returns the empty string if one of
-// the later backups supersedes the expired backup. It checks the later backups oldest first,
-// because the oldest shares the most chunks with the expired backup.
+// reasonToKeep explains why an expired backup must be kept. It returns "" if a later backup
+// supersedes the expired one. It tries the later backups from oldest to newest, because the oldest
+// shares the most chunks with the expired one.
 func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (reason string, err error) {
 	reason = "it is the latest backup of cluster " + old.Manifest.Cluster
 	for _, e := range slices.Backward(later) {
@@ -127,11 +127,12 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 	return reason, nil
 }
 
-// omittedOwner returns a keyspace or topic that is included in the old backup but excluded from the
-// later backup. It returns nil if there is none.
+// omittedOwner returns a keyspace or topic that the old backup contains but the later backup
+// excludes. It returns nil if there is none.
 //
-// Manifests from older releases do not list exclusions. If the later backup has such a manifest,
-// every keyspace or topic that it lacks counts as excluded, even one that was in fact deleted.
+// Manifests from older releases do not list their exclusions. With such a manifest, omittedOwner
+// treats everything that is missing from the later backup as excluded, even if it was in fact
+// deleted.
 func omittedOwner(later, old *Manifest) *Owner {
 	if old.Complete && len(later.Omitted) > 0 {
 		return &later.Omitted[0]
@@ -147,9 +148,9 @@ func omittedOwner(later, old *Manifest) *Owner {
 	return nil
 }
 
-// checkNewChunks verifies the chunks that the later backup uses and the old backup does not. Shared
-// chunks need no check. A corrupt shared chunk breaks both backups, so keeping the old backup would
-// not help.
+// checkNewChunks verifies the chunks that the newer of two backups does not share with the older
+// one. It skips shared chunks: if one of those is corrupt, both backups are broken, so keeping the
+// older backup would not help.
 func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
 	m, err := p.Read(ctx, old)
 	if fault.KindOf(err) == fault.NotFound { // A concurrent prune has deleted it.
@@ -181,14 +182,14 @@ func (p *pruning) checkNewChunks(ctx context.Context, later, old string) error {
 	return nil
 }
 
-// maxRenamedManifest limits the search for renamed manifests. Prune reads unrecognized JSON files
-// in the manifest folder, because a user may have renamed a manifest. It skips files larger than
-// this.
+// maxRenamedManifest is the size of the largest file that Prune considers as a renamed manifest.
+// Prune reads unrecognized JSON files in the manifest folder, because a user might have renamed a
+// manifest.
 const maxRenamedManifest = 256 << 20
 
-// markNeeded records in p.needed which chunks the remaining backups use. It includes backups that
-// were created during the prune, because those may reuse chunks of a backup that was just deleted.
-// See Saving.Finish.
+// markNeeded adds the chunks of all remaining backups to p.needed. This includes backups that were
+// created during the prune, because they might reuse chunks of a backup that was just deleted. See
+// Saving.Finish.
 func (p *pruning) markNeeded(ctx context.Context) error {
 	// Read the draft manifests before the final manifests. In the opposite order, a backup that
 	// finishes between the two listings would be missed.

@@ -37,7 +37,8 @@ const writeBufferBytes = 256 << 10
 
 var writeBuffers = sync.Pool{New: func() any { b := make([]byte, 0, writeBufferBytes); return &b }}
 
-// Write copies p into the buffer, because a vfs.File may modify the slice that it writes.
+// Write copies p into the buffer instead of passing it to the file, because vfs.File.Write is
+// allowed to modify its argument.
 func (o *fileObject) Write(p []byte) error {
 	for len(p) > 0 {
 		n := min(len(p), writeBufferBytes-len(o.buf))
@@ -154,8 +155,9 @@ func (p *Pebble) Unstage(names ...string) {
 	}
 }
 
-// Ingest implements Engine. The ingestion is durable when it returns: Pebble first flushes the
-// memtables that overlap the files, and then syncs the files' hard links and the manifest.
+// Ingest implements Engine. The ingested data is durable when the method returns. Pebble first
+// flushes the memtables that overlap the files, and then syncs the files' hard links and its
+// manifest.
 func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 	if err := p.acquire(); err != nil {
 		return err
@@ -193,7 +195,7 @@ type SSTOrder struct {
 	hasKey             bool
 }
 
-// Set records key. It fails if key is not greater than the previous key.
+// Set checks and records the next key. It fails if the key is not greater than the previous one.
 func (o *SSTOrder) Set(key []byte) error {
 	if o.hasKey && bytes.Compare(key, o.lastKey) <= 0 {
 		return fault.New(fault.Internal, "SSTable keys are out of order: %x must be greater than the previous key %x",
@@ -204,8 +206,8 @@ func (o *SSTOrder) Set(key []byte) error {
 	return nil
 }
 
-// DeleteRange records the range deletion [lower, upper). It fails if the span is empty or starts
-// before the end of the previous one.
+// DeleteRange checks and records a deletion of the keys in [lower, upper). It fails if that span is
+// empty, or starts before the previous deletion ends.
 func (o *SSTOrder) DeleteRange(lower, upper []byte) error {
 	if bytes.Compare(lower, upper) >= 0 || bytes.Compare(lower, o.lastUpper) < 0 {
 		return fault.New(fault.Internal, "SSTable range deletion [%x, %x) is empty or out of order", lower, upper)

@@ -12,11 +12,11 @@ import (
 // These tags identify the writes in a frame. They are stored on disk and must never change. A tag
 // is followed by its arguments, as length-prefixed byte strings.
 const (
-	writeBegin       = 1 // the only write in the first frame of a segment; see segmentStart
-	writeSet         = 2 // key, value
-	writeDelete      = 3 // key
-	writeDeleteRange = 4 // lower, upper
-	writeNothing     = 5 // no write; fills a frame whose only purpose is to store a new header
+	writeBegin       = 1 // starts a segment, and is alone in its frame; see segmentStart
+	writeSet         = 2 // arguments: key, value
+	writeDelete      = 3 // argument: key
+	writeDeleteRange = 4 // arguments: lower bound, upper bound
+	writeNothing     = 5 // changes nothing; used when a frame is written only for its header
 )
 
 // emptyFrame returns a frame that changes no keys.
@@ -28,7 +28,8 @@ type batch struct {
 	frame *[]byte // nil once the batch is committed or closed
 }
 
-// framePool recycles the buffers of batches, up to a capacity of maxPooledFrameBytes.
+// framePool recycles the buffers of batches. It does not keep buffers larger than
+// maxPooledFrameBytes.
 var framePool = sync.Pool{New: func() any { b := make([]byte, headerBytes, 4<<10); return &b }}
 
 const maxPooledFrameBytes = 4 << 20
@@ -123,8 +124,8 @@ func (j *Journal) write(frame []byte, sync bool) error {
 	return j.sync()
 }
 
-// apply updates the index with the writes of one frame. The parameter `at` is the offset of the
-// writes in segment p. mu must be held, except while the journal is being opened.
+// apply updates the index with the writes of one frame. The writes are stored in segment p, at the
+// offset `at`. The caller must hold mu, except while it opens the journal.
 func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 	r := codec.NewReader(writes)
 	for r.Len() > 0 && !r.Failed() {
@@ -154,8 +155,8 @@ func (j *Journal) apply(p *segment, at int64, writes []byte) error {
 	return r.End("a commit")
 }
 
-// markDead updates the live byte counts after the value at the given location was overwritten or
-// deleted.
+// markDead subtracts an overwritten or deleted value from the counts of live bytes. The argument is
+// the location of that value.
 func (j *Journal) markDead(at location) {
 	j.live -= at.weight()
 	j.segmentOf(at).live -= at.weight()

@@ -7,9 +7,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// CountLive measures the size of a range's live data by scanning all its keys. It returns the
-// command that initializes the range's counter of live bytes. The scan may take seconds. If the
-// callback `more` returns false, CountLive stops and fails with Unavailable.
+// CountLive measures the size of a range's live data by scanning all its keys. It returns a command
+// that stores this size in the range's state. The scan can take seconds. If the callback `more`
+// returns false, CountLive stops and fails with Unavailable.
 func (s *Store) CountLive(r base.RangeID, more func() bool) (h command.Header, c *command.CountLive, err error) {
 	snap := s.e.NewSnapshot() // read the keys and the range's state record from one snapshot
 	defer snap.Close()

@@ -29,8 +29,8 @@ import (
 type Options struct {
 	Version string
 	Logger  *slog.Logger // nil discards the log
-	// Address returns the client address that the node advertises. The address appears in the
-	// commands that error messages suggest.
+	// Address returns the address that the node advertises to clients. Error messages use it when
+	// they suggest a command to run.
 	Address func() string
 	// Failed returns the error that made the node fail, or nil if it has not failed.
 	Failed func() error
@@ -38,8 +38,8 @@ type Options struct {
 	Memory int64
 	// Parts returns how the memory budget is divided among the components of the node.
 	Parts func() []MemoryPart
-	// Disk returns the size and the free space of the file system with the data directory, in
-	// bytes.
+	// Disk returns the total size and the free space, in bytes, of the file system that holds the
+	// data directory.
 	Disk func() (size, free uint64)
 	// Pages serves the web dashboard at / and under /ui/. It is nil if there is no dashboard.
 	Pages http.Handler
@@ -129,14 +129,13 @@ func (s *Server) SetAuthorizer(g *auth.Authorizer) { s.authorizer.Store(g) }
 // is called. A node calls RequireAuthorizer at startup if its cluster has access control enabled.
 func (s *Server) RequireAuthorizer() { s.withheld.Store(true) }
 
-// AccessControlEnabled reports whether access control is enabled. If so, each request is authorized
-// individually.
+// AccessControlEnabled reports whether the server checks permissions on each request.
 func (s *Server) AccessControlEnabled() bool {
 	g := s.authorizer.Load()
 	return g != nil && !g.Open()
 }
 
-// requireGrant wraps next so that it serves only callers that have the given grant.
+// requireGrant wraps the handler `next`, so that it serves only callers with the given permission.
 func (s *Server) requireGrant(need rbac.Grant, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch g := s.authorizer.Load(); {
@@ -202,7 +201,8 @@ func (s *Server) routes() http.Handler {
 	return mux
 }
 
-// withAPI routes API requests to the handler set by SetAPI, and all other requests to next.
+// withAPI routes API requests to the handler set by SetAPI. It passes all other requests to the
+// handler `next`.
 func (s *Server) withAPI(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		api := s.api.Load()
@@ -225,10 +225,10 @@ func (s *Server) joined() Member {
 	return m
 }
 
-// oracleNow estimates the timestamp oracle's current time, as a duration since the Unix epoch. The
-// estimate is the last timestamp received from the oracle plus the monotonic time since its
-// receipt. Because the timestamp is rounded down, the estimate is never ahead of the oracle. If no
-// timestamp has been received yet, oracleNow uses the wall clock.
+// oracleNow estimates the timestamp oracle's current time, as a duration since the Unix epoch. It
+// takes the last timestamp from the oracle and adds the monotonic time that has passed since it
+// arrived. The timestamp is rounded down, so the estimate is never ahead of the oracle. If no
+// timestamp has arrived yet, oracleNow uses the wall clock.
 func oracleNow(m Member) time.Duration {
 	if ms, at, ok := m.OracleAnchor(); ok {
 		return time.Duration(ms)*time.Millisecond + m.Clock().Mono().Sub(at)

@@ -70,7 +70,7 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 	return err
 }
 
-// split splits "/service/method".
+// split splits a full gRPC method name, which has the form "/service/method".
 func split(full string) (service, method string) {
 	service, method, _ = strings.Cut(strings.TrimPrefix(full, "/"), "/")
 	return service, method

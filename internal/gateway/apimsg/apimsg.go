@@ -37,8 +37,7 @@ func AsFault(err error) *fault.Error {
 	return fault.As(err)
 }
 
-// First returns the first limit elements of list, or the whole list if it is shorter. A limit of 0
-// means no limit.
+// First truncates a list to at most `limit` elements. A limit of 0 means no limit.
 func First[T any](list []T, limit uint32) []T {
 	if limit == 0 {
 		return list

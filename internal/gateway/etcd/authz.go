@@ -60,8 +60,8 @@ func (s *Server) rules() map[string]auth.Rule {
 	return rules
 }
 
-// adminUnlessOwn is the authorization rule for UserGet and RoleGet. Users may read their own record
-// and their own roles. Anything else requires the admin permission.
+// adminUnlessOwn is the authorization rule for UserGet and RoleGet. Users are allowed to read their
+// own user record and their own roles. Anything else requires the admin permission.
 func (s *Server) adminUnlessOwn(ctx context.Context, request any) ([]rbac.Grant, error) {
 	c, err := s.authorizer.Authenticate(ctx)
 	if err != nil {
@@ -93,8 +93,8 @@ func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
 	return name, err
 }
 
-// keyAccessRule is the authorization rule for KV requests. It returns the grants that a request
-// requires on the keys of the selected keyspace.
+// keyAccessRule is the authorization rule for KV requests. It returns the permissions that the
+// request needs for its keys in the selected keyspace.
 func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, error) {
 	name, err := s.keyspaceToAuthorize(ctx)
 	if err != nil {
@@ -119,14 +119,14 @@ func (s *Server) keyAccessRule(ctx context.Context, request any) ([]rbac.Grant, 
 	return n.grants, err
 }
 
-// requiredGrants collects the grants that a request requires on the keys of a keyspace.
+// requiredGrants collects the permissions that a request needs for the keys of one keyspace.
 type requiredGrants struct {
 	keyspace string
 	grants   []rbac.Grant
 }
 
-// add records that the request needs permission for an action on the span given by etcd's key and
-// range_end.
+// add records that the request needs permission for action `a` on a span of keys. The span is given
+// in etcd's form, as key and range_end.
 func (n *requiredGrants) add(a rbac.Action, key, rangeEnd []byte) {
 	n.grants = append(n.grants, rbac.OnKeys(a, n.keyspace, userSpan(key, rangeEnd)))
 }
@@ -154,7 +154,7 @@ func (n *requiredGrants) delete(r *pb.DeleteRangeRequest) {
 	}
 }
 
-// txn adds the grants that a transaction requires for its compares and for both of its branches.
+// txn adds the permissions that a transaction needs for its compares and for both branches.
 func (n *requiredGrants) txn(r *pb.TxnRequest, depth int) error {
 	if depth > mvcc.MaxDepth {
 		return rpctypes.ErrGRPCTooManyOps

@@ -51,8 +51,8 @@ type spanRequest interface {
 // added.
 func (s space) span(r spanRequest) (base.Span, error) {
 	for _, bound := range [...][]byte{r.GetKey(), r.GetEnd()} {
-		// To end a span just after a key, a client appends a zero byte to that key. A bound that
-		// ends with a zero byte may therefore exceed the key size limit by one byte.
+		// To make a span end just after a key, a client appends a zero byte to that key. So allow
+		// one extra byte if the bound ends with a zero byte.
 		if len(bound) == s.limits.KeyBytes+1 && bound[len(bound)-1] == 0 {
 			continue
 		}
@@ -100,7 +100,8 @@ func requestSpan(r spanRequest) (base.Span, error) {
 	return base.PointSpan(key), nil
 }
 
-// These are the largest staleness bounds that a read may request, in time and in versions.
+// These constants limit how much staleness a read can ask for. One limit is a duration, and the
+// other is a number of versions.
 const (
 	maxStaleness      = time.Hour
 	maxVersionsBehind = 1000
@@ -168,8 +169,8 @@ func readRequest(r readOptions) (req wire.ReadRequest, err error) {
 	return req, nil
 }
 
-// readInfo describes how a read was served. It returns nil if the request did not set the field
-// "explain".
+// readInfo describes how a read was served. It returns nil unless the request set the field
+// `explain`.
 func readInfo(req *wire.ReadRequest, i *wire.ReadInfo) *almanacv1.ReadInfo {
 	if i == nil {
 		return nil

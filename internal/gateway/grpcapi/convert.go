@@ -28,9 +28,9 @@ func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 	return space{s, id}, err
 }
 
-// resolveAt is like resolve, but also checks that the name referred to the same keyspace at the
-// revision `snapshot`. If it did not, for example because the keyspace was deleted and recreated
-// since then, resolveAt fails with a conflict. A snapshot of 0 disables the check.
+// resolveAt is like resolve, but also checks that the keyspace already existed at the revision
+// `snapshot`. It fails with a conflict if the keyspace is newer, for example because it was deleted
+// and recreated. If `snapshot` is 0, resolveAt skips the check.
 func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {
@@ -40,9 +40,9 @@ func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint6
 	return space{s, id}, err
 }
 
-// snapshotOf returns the revision to pass to resolveAt, which checks that the keyspace already
-// existed at that revision. If the request does not set same_keyspace, snapshotOf returns 0, which
-// disables the check.
+// snapshotOf returns the snapshot revision to pass to resolveAt. If the request sets same_keyspace,
+// this is the request's revision. Otherwise it is 0, so resolveAt does not check when the keyspace
+// was created.
 func snapshotOf(r interface {
 	GetRevision() uint64
 	GetSameKeyspace() bool
@@ -118,14 +118,14 @@ func (s space) txnOf(r *almanacv1.TxnRequest, depth int) (*mvcc.Txn, error) {
 	return txn, err
 }
 
-// compareSpan adapts a compare to the spanRequest interface.
+// compareSpan wraps a Compare message so that it implements spanRequest.
 type compareSpan struct{ *almanacv1.Compare }
 
 func (compareSpan) GetPrefix() bool { return false }
 func (compareSpan) GetToEnd() bool  { return false }
 
-// compare converts a compare from the API. The Target and Relation enums have the same numeric
-// values in the API and in package mvcc.
+// compare converts an API Compare message to an mvcc.Compare. The Target and Relation enums have
+// the same numeric values in both.
 func (s space) compare(c *almanacv1.Compare) (mvcc.Compare, error) {
 	span, err := s.span(compareSpan{c})
 	if err != nil {

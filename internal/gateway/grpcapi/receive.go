@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// defaultReceiveWait is how long Receive waits for the first event by default, and
-	// maxReceiveWait is the longest wait that a client can request.
+	// defaultReceiveWait is how long Receive waits for the first event, unless the client sets a
+	// timeout. maxReceiveWait is the longest timeout that a client can set.
 	defaultReceiveWait = 20 * time.Second
 	maxReceiveWait     = time.Minute
 	// receiveLingerDelay is how long Receive waits for further events after some have arrived. The
@@ -30,10 +30,9 @@ const (
 // membership identifies a consumer group by its topic and name.
 type membership struct{ topic, group string }
 
-// receivers pools the subscriptions of clients that poll with Receive instead of keeping a stream
-// open. A subscription must stay open between calls, because closing it would return its unacked
-// deliveries to the group. An idle subscription is closed only after the ack deadline of its last
-// deliveries has passed.
+// receivers is a pool of subscriptions for clients that poll with Receive instead of streaming. A
+// subscription must stay open between calls, because closing it would return its unacked deliveries
+// to the group. The pool closes an idle subscription only after all its ack deadlines have passed.
 type receivers struct {
 	mu    sync.Mutex
 	idle  map[membership][]*receiver
@@ -71,8 +70,8 @@ func (x *receivers) remove(m membership, r *receiver) bool {
 	return true
 }
 
-// put returns a subscription to the pool. If no other call reuses the subscription, it is closed
-// shortly after the ack deadline of its deliveries.
+// put returns a subscription to the pool. Unless another call reuses it, the subscription is closed
+// shortly after its deliveries reach their ack deadline.
 func (x *receivers) put(m membership, r *receiver) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -160,8 +159,8 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 	}
 }
 
-// collect waits for deliveries to a group member, up to the given limit. It starts the ack
-// deadlines of the deliveries that it returns.
+// collect waits for at most `limit` deliveries to a group member. It returns them and starts their
+// ack deadlines.
 func (s *eventsServer) collect(
 	ctx context.Context, member *receiver, limit int, wait time.Duration,
 ) (batch []wire.Delivery, err error) {

@@ -14,12 +14,13 @@ import (
 )
 
 const (
-	// minPollInterval and maxPollInterval bound the pause between two polls for due events. Within
-	// these bounds, a slow poll is followed by a longer pause, to limit the cost of polling.
+	// minPollInterval and maxPollInterval are the limits of the pause between two polls for due
+	// events. The longer a poll takes, the longer the next pause is. This limits the cost of
+	// polling.
 	minPollInterval = 100 * time.Millisecond
 	maxPollInterval = time.Second
-	// keepaliveInterval is the longest time without a response to a client that follows a topic. If
-	// no events fall due in that time, the client receives an empty response.
+	// keepaliveInterval is the longest time that a client following a topic waits for a response.
+	// If no events fall due in that time, the server sends an empty response.
 	keepaliveInterval = 10 * time.Second
 )
 
@@ -30,17 +31,17 @@ type tails struct {
 	byTopic map[base.TopicID]*tail
 }
 
-// tail polls a topic for due events as long as any client follows the topic. It never waits for a
-// slow client, and keeps only the result of the last poll. If a client misses a result, the server
-// polls separately for that client, from the client's own position, until the client has caught up.
+// tail is the shared poller of a topic. It polls for due events as long as any client follows the
+// topic. It never waits for a slow client, and keeps only the most recent result. If a client
+// misses a result, the server polls separately for that client until it has caught up.
 type tail struct {
 	clients int // guarded by tails.mu
 	stop    context.CancelFunc
 	last    atomic.Pointer[pollResult]
 }
 
-// pollResult is the result of one poll. It has all events of the topic from pollResult.from up to
-// pollResult.next.
+// pollResult is the result of one poll. It holds all of the topic's events between the positions in
+// the fields `from` and `next`.
 type pollResult struct {
 	from, next events.Mark
 	due        []timeline.Listed
@@ -49,8 +50,8 @@ type pollResult struct {
 	superseded chan struct{} // closed when a newer result is available
 }
 
-// errCountReached ends a stream that follows a topic, once the client has received the number of
-// events that it requested.
+// errCountReached ends the stream of a client that follows a topic. It means that the client has
+// received as many events as it requested.
 var errCountReached = errors.New("the requested number of events has been sent")
 
 // follow streams events as they fall due, until ctx is cancelled or an error occurs. If the request
@@ -66,8 +67,8 @@ func (s *eventsServer) follow(
 	}
 	pass := func(found []timeline.Listed, next events.Mark) error {
 		for i := range found {
-			// Give each event its own resume token, so that a client that disconnects in the middle
-			// of a page still receives each event exactly once.
+			// Give each event its own resume token. A client that disconnects in the middle of a
+			// page can then resume without missing or repeating an event.
 			behind := next
 			if i+1 < len(found) {
 				behind.Place = found[i+1].Place()
@@ -101,8 +102,8 @@ func (s *eventsServer) follow(
 		case from.Place.Compare(last.next.Place) < 0:
 			err = s.forwardPoll(last, from, &what, pass)
 		}
-		// Send a keepalive if the stream has been idle. A new stream that has sent nothing yet also
-		// counts as idle, so the client gets a resume token even before any event falls due.
+		// Send a keepalive if the stream has been idle or has sent nothing yet. The client thus
+		// gets a resume token even before any event falls due.
 		if err == nil && time.Since(lastSent) >= keepaliveInterval {
 			err = sendEvents(nil, from)
 		}
@@ -118,7 +119,7 @@ func (s *eventsServer) follow(
 }
 
 // pollDue reads the due events of a topic, starting at the given position, and passes them to the
-// callback. It holds a memory reservation only until it returns.
+// callback. It reserves memory for the events, and releases that memory when it returns.
 func (s *eventsServer) pollDue(
 	ctx context.Context, topic string, from events.Mark, what events.Replay,
 	found func([]timeline.Listed, events.Mark) error,
@@ -132,9 +133,9 @@ func (s *eventsServer) pollDue(
 	return err
 }
 
-// forwardPoll passes the events of a shared poll result to one client's callback. It skips events
-// that precede the client's position or do not match the client's filter. It passes no more events
-// than the client still wants.
+// forwardPoll passes the events from a shared poll to one client's callback. It skips events that
+// precede the client's position or do not match its filter. It stops when the client has as many
+// events as it requested.
 func (s *eventsServer) forwardPoll(
 	l *pollResult, from events.Mark, what *events.Replay, found func([]timeline.Listed, events.Mark) error,
 ) error {
@@ -163,18 +164,17 @@ func (s *eventsServer) forwardPoll(
 	return found(wanted, next)
 }
 
-// joinTail subscribes a client to a topic's tail, which is the poller that all clients following
-// the topic share. If the topic has no tail yet, joinTail starts one at the client's position. The
-// client must call the returned function when it stops following the topic.
+// joinTail subscribes a client to the shared poller of a topic, which is called a tail. If the
+// topic has no tail yet, joinTail starts one at the client's position. The caller must call the
+// returned function when the client stops following the topic.
 func (s *eventsServer) joinTail(topic string, from events.Mark) (t *tail, leave func()) {
 	s.tails.mu.Lock()
 	defer s.tails.mu.Unlock()
 	if t = s.tails.byTopic[from.Topic]; t == nil {
 		ctx, stop := context.WithCancel(s.stopping)
 		t = &tail{stop: stop}
-		// A new tail (the topic's shared poller) starts at this client's position, which may be in
-		// the future. Other clients will use the same tail, so move its start back to the current
-		// time if necessary.
+		// Start the new poller at this client's position, but no later than the current time. Other
+		// clients will share the poller, so it must not start in the future.
 		if reached := (timeline.Place{DueMS: s.node.OracleTime()}); from.Place.Compare(reached) > 0 {
 			from.Place = reached
 		}

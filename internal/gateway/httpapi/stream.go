@@ -31,7 +31,7 @@ func acceptedStreamType(accept string) string {
 }
 
 // serveStream invokes a streaming method and flushes each message to the client as it arrives. The
-// callback encode converts a message to the bytes to send.
+// callback `encode` converts a message to the bytes to send.
 func (x *exchange) serveStream(
 	method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error),
 ) error {
@@ -71,9 +71,8 @@ func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
 	return x.frame("", line), err
 }
 
-// acquireStreamSlot reserves a slot for a request that holds its connection for a long time.
-// Options.Streams sets the number of slots. The caller must call the returned function when the
-// request ends.
+// acquireStreamSlot counts a long-running request against the limit Options.Streams. The caller
+// must call the returned function when the request ends.
 func (x *exchange) acquireStreamSlot() (release func(), err error) {
 	release = func() { x.openStreams.Add(-1) }
 	if x.openStreams.Add(1) > int64(x.opts.Streams) {
@@ -101,8 +100,8 @@ func (x *exchange) frame(event string, line []byte) []byte {
 // errLimitReached ends a stream once the client has received as many items as it requested.
 var errLimitReached = errors.New("the stream has sent the requested number of items")
 
-// stream invokes a server-streaming method. The callback fill populates the request, and the
-// callback send receives each response message.
+// stream invokes a server-streaming method. The callback `fill` populates the request. The callback
+// `send` is called with each response message.
 func (x *exchange) stream(method string, fill, send func(proto.Message) error) error {
 	s := x.streams[method]
 	to := &responseStream{exchange: x, fill: fill, send: send}
@@ -126,7 +125,7 @@ func (x *exchange) stream(method string, fill, send func(proto.Message) error) e
 // responseStream adapts an HTTP exchange to the grpc.ServerStream that a service handler expects.
 type responseStream struct {
 	*exchange
-	grpc.ServerStream // nil; handlers may call only the methods defined below
+	grpc.ServerStream // always nil, so handlers must call only the methods defined below
 	fill, send        func(proto.Message) error
 	clientDone        bool
 }
@@ -153,8 +152,8 @@ func (a *responseStream) SendMsg(m any) error {
 	return err
 }
 
-// decode encodes a message and decodes it again, so that all its fields are accessible. This is
-// necessary because a service may attach some fields as raw protobuf bytes.
+// decode returns a copy of m in which all fields are accessible. A service can attach some fields
+// as raw protobuf bytes, so decode marshals the message and unmarshals it again.
 func decode(m proto.Message) (proto.Message, error) {
 	b, err := proto.Marshal(m)
 	if err != nil {

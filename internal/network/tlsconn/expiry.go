@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// expiry returns the time at which the last of the verified certificate chains expires, or the zero
-// time if there is no chain.
+// expiry returns the time at which all of the verified certificate chains will have expired. It
+// returns the zero time if there is no chain.
 func expiry(chains [][]*x509.Certificate) (last time.Time) {
 	for _, chain := range chains {
 		first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
@@ -18,9 +18,9 @@ func expiry(chains [][]*x509.Certificate) (last time.Time) {
 	return last
 }
 
-// CloseExpired closes every connection whose other end presented a certificate that has now
-// expired. Closing the connection, instead of rejecting its calls, makes the client reconnect, so
-// that it can present a renewed certificate.
+// CloseExpired closes every connection whose peer certificate has expired. This makes the client
+// reconnect and present its renewed certificate. Merely rejecting the client's calls would not have
+// that effect.
 func (s *Layer) CloseExpired() {
 	now := s.dir.Now()
 	var expired []*Conn

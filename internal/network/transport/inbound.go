@@ -21,14 +21,14 @@ type inbound struct {
 	done           chan struct{} // closed once the handler will get no more messages from this stream
 	process        base.Incarnation
 	lastReceivedMS atomic.Int64 // when the last data arrived, in ms since 1970
-	// previous is the older stream that this stream replaces, from the same peer and of the same
-	// class. It is nil once the older stream has ended.
+	// previous is the stream that this one replaces. Both have the same peer and traffic class. The
+	// field is nil once the previous stream has ended.
 	previous *inbound
 }
 
-// Begins reports whether a connection should be passed to Serve, based on its first len(Preface)
-// bytes. If peers use gRPC as their transport, their connections go to a gRPC server instead; see
-// Register.
+// Begins reports whether Serve can handle a connection. The argument holds the first len(Preface)
+// bytes that the connection received. Peers that use gRPC as their transport are handled by a gRPC
+// server instead; see Register.
 func Begins(first []byte) bool { return string(first) == Preface || string(first) == httpPreface }
 
 // Serve handles a connection from a peer until it ends.
@@ -58,8 +58,9 @@ func noHandshakeError(err error) error {
 	return fault.Wrap(fault.Deadline, err, "the peer sent no handshake within %v", dialTimeout)
 }
 
-// serve passes the messages of a stream to the handler until the stream ends. shakeHands exchanges
-// the handshakes, and returns the peer's handshake and a reader of its frames.
+// serve passes the messages of a stream to the handler until the stream ends. It first runs the
+// callback shakeHands, which must exchange handshakes with the peer. That callback returns the
+// peer's handshake and a reader for the peer's frames.
 func (t *Links) serve(in *inbound, shakeHands func() (handshake, io.Reader, error)) error {
 	t.mu.Lock()
 	if t.closed {
@@ -102,9 +103,9 @@ func (in *inbound) ended(h *handshake, err error) observe.PeerConnection {
 // admit decides whether this node accepts a peer's stream. The caller sends the handshake response
 // even after a rejection, so that the peer can report the reason.
 //
-// An accepted stream replaces the peer's previous stream of the same class. An older stream cannot
-// displace a newer one that is already in use, because the peer sends no frames on a stream until
-// it has received the handshake response.
+// An accepted stream replaces the peer's previous stream of the same traffic class. This cannot
+// make an old stream replace a newer one that is already in use. The reason is that a peer sends no
+// frames on a stream before it has received the handshake response.
 func (t *Links) admit(h *handshake, in *inbound) (response handshake, rejection error) {
 	rejection = h.check(t.opts.Cluster)
 	if rejection == nil {
@@ -138,8 +139,8 @@ func (t *Links) ownHandshake(class Class) handshake {
 	return handshake{version: protocolVersion, cluster: t.opts.Cluster, class: class, node: t.opts.Self}
 }
 
-// otherProcessActive reports whether a different process with the peer's node ID is connected and
-// has sent data within activeWindow.
+// otherProcessActive reports whether another process is using the same node ID as the given peer.
+// It counts only processes that are connected and have sent data within activeWindow.
 func (t *Links) otherProcessActive(peer *base.NodeDescriptor) bool {
 	since := time.Now().Add(-activeWindow).UnixMilli()
 	t.mu.RLock()

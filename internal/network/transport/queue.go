@@ -6,14 +6,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// queue holds the messages for one peer and class that wait to be sent. It limits their total size
-// and their number. While it is closed, it rejects all messages.
+// queue holds outgoing messages for one peer and one traffic class. It limits their number and
+// their total size. A closed queue rejects all messages.
 type queue struct {
 	bounds Bounds
 	ready  chan struct{} // signals that there may be messages to take
 
 	mu     sync.Mutex
-	msgs   []wire.Message // the messages before index head have already been taken
+	msgs   []wire.Message // the messages before msgs[head] have already been dequeued
 	head   int
 	bytes  int // total size of the waiting messages
 	closed bool
@@ -21,8 +21,8 @@ type queue struct {
 
 func newQueue(b Bounds) *queue { return &queue{bounds: b, ready: make(chan struct{}, 1)} }
 
-// add queues all of msgs or none. size is the sum of their sizes. An empty queue accepts any
-// size.
+// add queues either all of the messages or none of them. The argument `size` is their total size.
+// An empty queue accepts the messages regardless of their size.
 func (q *queue) add(msgs []wire.Message, size int) bool {
 	q.mu.Lock()
 	waiting := len(q.msgs) - q.head
@@ -52,9 +52,9 @@ func (q *queue) wake() {
 	}
 }
 
-// take moves messages from the queue to batch, up to a total of limit bytes. It always takes the
-// first message, even if that message exceeds the limit. It also returns the total size of the
-// messages that it took. If messages remain, it signals q.ready again.
+// take dequeues messages and appends them to `batch`, up to a total size of `limit` bytes. It
+// always takes at least one message, even a larger one. It returns the batch and the total size
+// that it took. If messages remain, it signals q.ready again.
 func (q *queue) take(batch []wire.Message, limit int) (_ []wire.Message, total int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -23,7 +23,7 @@ type Body interface {
 type ReadIndex struct {
 	At     base.Timestamp // the read timestamp; 0 asks the leader for a fresh one
 	Newest bool           // the read has no timestamp, and returns the newest versions in this one range
-	Spans  []base.Span    // the spans to read; empty means all keys; older releases lack this field
+	Spans  []base.Span    // the spans to read; empty means all keys; older releases do not send this field
 }
 
 // Append implements Body.
@@ -50,8 +50,8 @@ func (x *ReadIndex) Decode(b []byte) error {
 }
 
 // ReadIndexReply allows a replica to serve a read at the timestamp At. The replica must first apply
-// the log up to Mark.Index. If it learns of a term above Mark.Term while it waits, it must request
-// a new read index.
+// its log up to Mark.Index. If it sees a term higher than Mark.Term in the meantime, it must
+// request a new read index.
 type ReadIndexReply struct {
 	At   base.Timestamp
 	Mark base.LogMark
@@ -86,7 +86,7 @@ func (x *Timestamps) Decode(b []byte) error {
 	return d.End("Timestamps")
 }
 
-// TimestampsReply issues N timestamps: First, First+1, and so on.
+// TimestampsReply is the oracle's response. It grants N consecutive timestamps, starting at First.
 type TimestampsReply struct {
 	First base.Timestamp
 	N     uint32
@@ -123,8 +123,8 @@ func (x *ClockSampleReply) Decode(b []byte) error {
 // ReplicaCreate asks a node to create a replica of a range.
 type ReplicaCreate struct {
 	Descriptor base.RangeDescriptor
-	Campaign   bool // start an election immediately, even if this is not the first replica in Descriptor
-	// AsOf is a timestamp at which the catalogue contained the range.
+	Campaign   bool // start an election at once, even if the replica is not listed first in Descriptor
+	// AsOf is a timestamp at which the range was listed in the catalogue.
 	AsOf base.Timestamp
 }
 

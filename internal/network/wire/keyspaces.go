@@ -17,7 +17,7 @@ type CreateKeyspace struct {
 	Protocol    base.Protocol
 	Replicas    int      // replication factor; 0 means the default
 	SplitBytes  *uint64  // nil means the default
-	Cuts        [][]byte // sorted keys at which the keyspace is initially split into ranges
+	Cuts        [][]byte // the keys at which to pre-split the keyspace, sorted
 	IfNotExists bool
 	catalogue.Domains
 	History *catalogue.History // nil means the default; setting it requires command.HistoryLevel
@@ -38,7 +38,7 @@ type DeleteKeyspace struct {
 	Name string
 }
 
-// Check validates the request, as far as that is possible without knowing the cluster.
+// Check runs the validations that need no knowledge of the cluster's state.
 func (x *CreateKeyspace) Check() error {
 	if err := catalogue.CheckName("keyspace", x.Name); err != nil {
 		return err

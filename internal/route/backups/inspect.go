@@ -14,21 +14,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// contents describes what an existing keyspace or topic contains. A restore uses it to decide
-// whether it may proceed or resume.
+// contents describes the data in an existing keyspace or topic. A restore uses it to decide whether
+// it is safe to start or resume.
 type contents struct {
 	origin    catalogue.Origin // the catalogue's record of the last restore; zero if there is none
 	loading   []base.Span      // spans of the ranges that are still being restored
-	hasKeys   bool             // whether any of the available ranges has keys
-	lastWrite base.Timestamp   // time of the latest write to an available range; 0 if there is none
+	hasKeys   bool             // whether any range has keys, ignoring the ranges that are still being restored
+	lastWrite base.Timestamp   // time of the most recent write, ignoring ranges being restored; 0 if none
 }
 
 // modified reports whether clients have written to the keyspace or topic since its last restore.
 func (c *contents) modified() bool { return c.lastWrite > c.origin.Opened }
 
-// partial reports whether the keyspace or topic o has an unfinished restore. That is the case if
-// one of its ranges is still being restored, or if o still has the temporary name that it uses
-// during a restore.
+// partial reports whether the restore of the keyspace or topic o is unfinished. It is unfinished if
+// a range is still loading, or if o still has the temporary name that a restore assigns.
 func (c *contents) partial(o *Owner) bool {
 	return len(c.loading) > 0 || c.origin.Name != "" && c.origin.Name != o.Name()
 }
@@ -41,13 +40,12 @@ func (o *Owner) ids() (base.KeyspaceID, base.TopicID) {
 	return o.Keyspace.ID, 0
 }
 
-// hasInterimName reports whether o's name looks like the temporary name that is used during a
-// restore. This does not prove that a restore is unfinished, because a user may have chosen such a
-// name.
+// hasInterimName reports whether o's name has the suffix that a restore adds temporarily. This does
+// not prove that a restore is unfinished, because a user might have chosen such a name.
 func (o *Owner) hasInterimName() bool { return strings.HasSuffix(o.Name(), catalogue.InterimSuffix) }
 
-// find returns the existing keyspace or topic with the given name, or nil. The parameter `like`
-// selects the kind: if it is a topic, find looks for a topic, and otherwise for a keyspace.
+// find returns the keyspace or topic with the given name, or nil if it does not exist. It looks for
+// a topic if the argument `like` is a topic, and for a keyspace otherwise.
 func (b *Backups) find(ctx context.Context, like *Owner, name string) (*Owner, error) {
 	if like.Topic != nil {
 		t, ok, err := router.Record(ctx, b.opts.Router, &catalogue.TopicTable, catalogue.TopicKey(name))
@@ -75,14 +73,14 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 	}
 	c := &contents{origin: origin}
 	for _, r := range ranges {
-		// Reason explains why a range is not ready. ledRanges does not pause any range, so the only
-		// possible reason here is that the range is being restored.
+		// A non-empty Reason means that the range is not ready. After a call to ledRanges, the only
+		// possible cause is that the range is being restored.
 		if r.Reason != "" {
 			c.loading = append(c.loading, r.Span)
 			continue
 		}
-		// Find the time of the range's last write. A read with Newest set returns that time in
-		// reply.At, provided that the read covers only one range.
+		// Find the time of the range's last write. If a read sets Newest and touches only one
+		// range, reply.At holds that time.
 		read := wire.Read{Span: r.Span, Options: mvcc.RangeOptions{Limit: 1, KeysOnly: true}}
 		reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{Newest: true, Reads: []wire.Read{read}})
 		if err != nil {
@@ -96,9 +94,9 @@ func (b *Backups) inspect(ctx context.Context, o *Owner) (*contents, error) {
 // leaderPollInterval is how long ledRanges waits before it retries when a range has no leader.
 const leaderPollInterval = 100 * time.Millisecond
 
-// ledRanges asks the leaders for the status of all ranges in a span. The status shows which ranges
-// are being restored. An ordinary read cannot show that: it blocks on a range that is being
-// restored, just as it does on a range without a quorum.
+// ledRanges asks the leader of each range in a span for the range's status. The status shows
+// whether the range is being restored. An ordinary read cannot show that, because it simply blocks,
+// just as it does when a range has no quorum.
 func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRange, error) {
 	ctx, cancel := b.opts.Router.WithTimeout(ctx)
 	defer cancel()
@@ -110,8 +108,7 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 		led := make(map[base.RangeID]wire.HeldRange)
 		leaderless := func(d base.RangeDescriptor) bool {
 			r, ok := led[d.Range]
-			// the leader's span is smaller if the range has split and the catalogue does not show
-			// that yet
+			// The leader reports a smaller span than the catalogue if the range has just split.
 			return !ok || !r.Span.Contains(d.Span)
 		}
 		collect := func(_ base.NodeID, body []byte) error {
@@ -148,8 +145,8 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 	}
 }
 
-// record stores origin records in the catalogue. An origin record states which backup a keyspace or
-// topic was restored from.
+// record writes Origin records to the catalogue. Each one says from which backup a keyspace or
+// topic was restored.
 func (b *Backups) record(ctx context.Context, origins ...catalogue.Origin) error {
 	txn := &mvcc.Txn{}
 	for i := range origins {

@@ -20,12 +20,12 @@ type DeadLetterSelection struct {
 	Topic, Group string
 	Partition    *base.Partition
 	Number       *uint64 // the dead letter's number within its partition
-	BeforeMS     int64   // dead-lettered before this Unix time; 0 matches any time
-	Error        *string // the exact error message of the last failure
+	BeforeMS     int64   // selects dead letters created before this time, in Unix ms; 0 means any time
+	Error        *string // matches dead letters whose last failure had exactly this error message
 }
 
-// DeadLetters calls found with successive batches of the selected dead letters, ordered by
-// partition and number. If limit is positive, it returns at most limit dead letters.
+// DeadLetters lists the selected dead letters, ordered by partition and number. It passes them in
+// batches to the callback `found`. If `limit` is positive, it stops after that many dead letters.
 func (g Groups) DeadLetters(
 	ctx context.Context, s *DeadLetterSelection, limit int, found func(base.Partition, []timeline.DeadLetter) error,
 ) error {
@@ -38,12 +38,12 @@ func (g Groups) DeadLetters(
 	})
 }
 
-// boundToPresent returns a copy of s that selects only the dead letters that already exist. This
-// lets an operation terminate however fast new dead letters arrive.
+// boundToPresent returns a copy of s with a cutoff time, so that it selects only dead letters that
+// already exist. An operation on the copy terminates even if new dead letters keep arriving.
 //
-// The cutoff time lies slightly in the future. A range timestamps its dead letters with its own
-// replicated clock, which may be ahead of the timestamp oracle. Once the returned duration has
-// passed, every new dead letter is certain to be later than the cutoff.
+// The cutoff lies slightly in the future. A dead letter gets its time from the range's replicated
+// clock, which can be ahead of the timestamp oracle. The second result is a duration. After it has
+// passed, all new dead letters are later than the cutoff.
 func (g Groups) boundToPresent(
 	ctx context.Context, s *DeadLetterSelection,
 ) (_ *DeadLetterSelection, after time.Duration, err error) {
@@ -83,8 +83,8 @@ func (g Groups) eachLetters(
 	})
 }
 
-// lettersOf calls the callback `found` with the dead letters of one partition that match s. It
-// returns the number of matching dead letters.
+// lettersOf finds the dead letters in one partition that match s, and passes them to the callback
+// `found`. It returns how many matched.
 func (g Groups) lettersOf(
 	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
@@ -123,15 +123,15 @@ func (g Groups) lettersOf(
 	}
 }
 
-// Redrive delivers the events of the selected dead letters to the group again. If rate is positive,
-// it is the limit in events per second. Redrive calls progress with the number of events redriven
-// so far. An event that is dead-lettered again during the call is not redriven a second time.
+// Redrive delivers the selected dead letters to the group again. If `rate` is positive, it limits
+// the events per second. The callback `progress` receives the number of events redriven so far. If
+// an event is dead-lettered again during the call, Redrive does not redrive it a second time.
 func (g Groups) Redrive(ctx context.Context, s *DeadLetterSelection, rate int, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, true, rate, progress)
 }
 
-// Purge deletes the selected dead letters that exist when it starts. It calls progress with the
-// number deleted so far.
+// Purge deletes the selected dead letters, except those that are created after the call starts. It
+// reports the number deleted so far to the callback `progress`.
 func (g Groups) Purge(ctx context.Context, s *DeadLetterSelection, progress func(done uint64) error) error {
 	return g.changeLetters(ctx, s, false, 0, progress)
 }

@@ -10,22 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// errNotYet stops a listing at an event that is due by the timestamp oracle's clock, but cannot be
-// returned yet. Either the range's own replicated clock has not reached the event's due time, or
-// the event's guard (its condition on keys) has not been evaluated.
+// errNotYet stops a listing at an event that cannot be returned yet, although the timestamp
+// oracle's clock says that it is due. There are two possible causes:
+//   - The range's replicated clock has not reached the event's due time.
+//   - The event's guard (its condition on keys) has not been evaluated.
 var errNotYet = errors.New(
 	"the next event cannot be returned yet: the range clock has not reached its due time, or its guard is undecided")
 
 // Follow tails a topic. It finds the matching events that have fallen due since the previous call,
-// and passes them to the callback `found` in the order of their due times. The parameter `from` is
-// the continuation token that the previous call returned; a zero token starts at the current time.
+// and passes them to the callback `found`, ordered by due time. The parameter `from` is the
+// continuation token that the previous call returned. A zero token starts at the current time.
 // Successive calls return each event exactly once.
 //
-// One token for the whole topic is enough, even though each range has its own clock and a publish
-// in flight may have a due time in the past. Follow reads at a fresh timestamp from the oracle.
-// Each range first raises its read watermark to that timestamp, which means that it writes nothing
-// more at or below the timestamp (K4). Any later publish gets a higher timestamp, and so cannot be
-// due earlier. The set of events that are due before the timestamp is therefore final.
+// A single token is enough for the whole topic, although each range has its own clock and publishes
+// may be in flight. The reason is that Follow reads at a fresh timestamp T from the oracle. Before
+// a range serves that read, it promises to commit no more writes at or below T (K4). Any later
+// publish therefore commits above T, and its events cannot be due before T. So the set of events
+// that are due before T is final.
 func (g *Gateway) Follow(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) (Mark, error) {

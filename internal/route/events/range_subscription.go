@@ -13,27 +13,27 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// rangeSubscription is the part of a Subscription that covers one range. It maintains a session
-// with the range's leader. Its goroutine opens, refreshes and closes the session, and the store
-// passes in deliveries through sessionSink.
+// rangeSubscription is the part of a Subscription that receives events from one range. It has a
+// goroutine that opens, refreshes and closes a session with the range's leader. Deliveries arrive
+// from the store through a sessionSink.
 type rangeSubscription struct {
 	sub        *Subscription
 	partitions []base.Partition // ascending
 	wake       chan struct{}
 
-	// at and leader are the range and the leader node of the current session. Only the goroutine
-	// that executes the method run uses them.
+	// at is the range of the current session, and leader is the node that leads it. Only the
+	// goroutine that executes rangeSubscription.run uses these two fields.
 	at     base.RangeID
 	leader base.NodeID
 
-	// Guarded by sub.mu.
+	// sub.mu guards the following fields.
 	unusedCredit int         // credits granted to the range and not used yet
 	held         int         // number of deliveries in sub.queue that came from this range
 	memory       memoryState // whether there is memory to buffer deliveries
 	sessionState
 }
 
-// memoryState tracks whether the shared delivery memory can hold more deliveries from a range. It
+// memoryState tracks whether the node has enough memory to buffer more deliveries from a range. It
 // works like a circuit breaker.
 type memoryState uint8
 
@@ -48,13 +48,13 @@ type sessionState struct {
 	id              uint64           // the session ID; 0 if there is no session
 	confirmed       bool             // the leader has responded at least once
 	over            bool             // the session must be closed
-	granted         uint64           // total credits since the session was opened
-	sentCredit      uint64           // the value of the field `granted` that was last sent to the leader
+	granted         uint64           // total credits granted since the session was opened
+	sentCredit      uint64           // the credit total that was last sent to the leader
 	received        uint64           // sequence number of the next delivery expected from the leader
 	passed          uint64           // deliveries numbered below this value have been sent to the client
 	taken           uint64           // the application has received all deliveries numbered below this value
 	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
-	returnsInFlight []wire.Numbers   // deliveries returned to the leader, awaiting its confirmation
+	returnsInFlight []wire.Numbers   // returned deliveries that the leader has not confirmed yet
 	extended        []wire.Extension // deadline extensions that have not been sent yet
 	pause           wire.Pause
 }
@@ -75,15 +75,16 @@ func (l *rangeSubscription) grant(n int) {
 	}
 }
 
-// giveBack returns the deliveries numbered [from, to) to the group, because the client did not
-// receive them. It also grants the leader one new credit for each. The caller holds sub.mu.
+// giveBack returns deliveries that the client never received to the group. Their sequence numbers
+// are at least `from` and less than `to`. It also grants the leader one new credit for each. The
+// caller must hold sub.mu.
 func (l *rangeSubscription) giveBack(from, to uint64) {
 	l.returnWithoutCredit(from, to)
 	l.granted += to - from
 }
 
-// returnWithoutCredit returns the deliveries [from, to) to the group without granting new credits
-// for them. The caller holds sub.mu.
+// returnWithoutCredit is like giveBack, but grants the leader no new credits for the returned
+// deliveries. The caller must hold sub.mu.
 func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 	if n := len(l.returned); n > 0 && l.returned[n-1].To == from {
 		l.returned[n-1].To = to
@@ -93,9 +94,8 @@ func (l *rangeSubscription) returnWithoutCredit(from, to uint64) {
 	l.poke()
 }
 
-// missed detects lost deliveries. The argument is the number of deliveries that the leader has sent
-// in this session. Any of them that have not arrived are returned to the group. The caller holds
-// sub.mu.
+// missed detects lost deliveries and returns them to the group. The argument `next` is the number
+// of deliveries that the leader has sent in this session. The caller must hold sub.mu.
 func (l *rangeSubscription) missed(next uint64) {
 	if next > l.received {
 		l.giveBack(l.received, next)
@@ -103,13 +103,12 @@ func (l *rangeSubscription) missed(next uint64) {
 	}
 }
 
-// allowed returns how many of the credits that the client has granted may be passed on to the
-// leader. The caller holds sub.mu.
+// allowed returns how many of the client's credits can be passed on to the leader. The caller must
+// hold sub.mu.
 //
-// For a slow client, some credits are withheld as backpressure, so that the buffered deliveries fit
-// into this range's share of the delivery memory. The size of future deliveries is estimated from
-// recent ones. At least one delivery is always allowed, unless a recent delivery did not fit into
-// memory.
+// If the client is slow, some credits are withheld, so that the buffered deliveries fit into this
+// range's memory budget. The method estimates the size of future deliveries from recent ones. It
+// always allows at least one delivery, unless a recent delivery did not fit into memory.
 func (l *rangeSubscription) allowed() uint64 {
 	share := l.sub.gateway.opts.Deliveries
 	if share == nil {
@@ -215,9 +214,9 @@ func (l *rangeSubscription) run(ctx context.Context) {
 			l.sub.fail(gone)
 			return
 		} else if fault.KindOf(err) == fault.NotFound && !restored {
-			// The group may lack a cursor in some partitions, so try to recreate its cursors. This
-			// cannot revive a deleted group, because such a group leaves tombstones in its
-			// partitions.
+			// The group's cursor may be missing in some partitions, so try to recreate it there.
+			// This cannot bring back a deleted group, because deleting a group leaves a tombstone
+			// in each partition.
 			restored = l.sub.gateway.restoreCursors(ctx, &l.sub.topic, l.sub.group) == nil
 		} else if fault.KindOf(err) == fault.NotFound {
 			l.sub.fail(groupDeleted(l.sub.group.Name))
@@ -250,8 +249,8 @@ func (l *rangeSubscription) key(i int) []byte {
 	return keys.Partition(base.PartitionID{Topic: l.sub.topic.ID, Partition: l.partitions[i]})
 }
 
-// splitOff handles a range split. The argument is the range's current span. Partitions outside that
-// span are moved to a new rangeSubscription.
+// splitOff handles a range split. The argument `own` is the range's span after the split. splitOff
+// moves the partitions outside that span to a new rangeSubscription.
 func (l *rangeSubscription) splitOff(own base.Span) {
 	for i := range l.partitions {
 		if own.ContainsKey(l.key(i)) {
@@ -307,17 +306,17 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	}
 }
 
-// shouldRetryRefresh reports whether to keep the session after a failed refresh. The leader may
-// just be slow or briefly disconnected, so the session is kept for up to refreshTimeout after the
-// last response. If another node is known to lead the range, the session is not kept.
+// shouldRetryRefresh reports whether to keep the session after a failed refresh. The leader might
+// just be slow or briefly disconnected, so the session is kept until the leader has been silent for
+// refreshTimeout. The session is dropped at once if the range is known to have a new leader.
 func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
 	r := l.sub.gateway.router
 	rt, ok := r.CachedRoute(l.key(0))
 	return fault.KindOf(err) == fault.Unavailable && sinceResponse < refreshTimeout && ok && r.Leader(rt) == l.leader
 }
 
-// newSession creates the local state of a session. The leader learns of the session when
-// sendRefresh sends its first message.
+// newSession creates a session locally. The leader learns of the session only from the first
+// message that sendRefresh sends.
 func (l *rangeSubscription) newSession(at base.RangeID, leader base.NodeID) {
 	sink := &sessionSink{owner: l}
 	l.at, l.leader = at, leader
@@ -369,7 +368,8 @@ func (l *rangeSubscription) end() wire.SessionClose {
 	return m
 }
 
-// probeMemory allows one delivery after memory ran out, to test whether memory is available again.
+// probeMemory is called after the node ran out of memory for deliveries. It allows a single
+// delivery, to test whether memory is available again.
 func (l *rangeSubscription) probeMemory() {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
@@ -384,9 +384,12 @@ func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0
 }
 
-// sendRefresh opens or refreshes the session. The message contains the total credits granted, the
-// number of deliveries that the application has taken, and the deliveries to return to the group.
-// The callback done receives the result, and must not block.
+// sendRefresh sends the leader a message that opens or refreshes the session. The message contains:
+//   - the total number of credits granted
+//   - the number of deliveries that the application has started to process
+//   - the deliveries to return to the group
+//
+// The callback `done` receives the result, and must not block.
 func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error)) {
 	l.sub.mu.Lock()
 	l.sentCredit = l.allowed()
@@ -419,8 +422,9 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	})
 }
 
-// handleOpened processes the leader's response to sendRefresh. The response confirms the session,
-// and contains the number of the next delivery and the reason for any pause.
+// handleOpened processes the leader's response to sendRefresh, which confirms the session. The
+// response holds the sequence number of the next delivery. If deliveries are paused, it also says
+// why.
 func (l *rangeSubscription) handleOpened(session uint64, m *wire.SessionOpened) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()

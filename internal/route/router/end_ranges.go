@@ -13,9 +13,9 @@ type shutdown struct {
 	at    atomic.Int64 // a clock.Mono; 0 unless the node is shutting down
 }
 
-// EndWithin announces that the node will stop after the duration d. Requests that start from now on
-// time out by then, and their clients retry on another node. Without this limit, a request to a
-// range that has lost its leader would delay the shutdown.
+// EndWithin announces that the node will stop after the duration d. New requests time out by then
+// at the latest, and their clients retry on another node. Without this limit, a request to a range
+// without a leader would delay the shutdown.
 func (e *shutdown) EndWithin(d time.Duration) { e.at.Store(int64(e.clock.Mono().Add(d))) }
 
 // stopping reports whether the node is shutting down.

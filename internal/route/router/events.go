@@ -10,9 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// ReadEvents executes a linearizable query on the events of one range. If this node has an
-// up-to-date replica of the range, that replica serves the query. Otherwise the leader serves it.
-// ReadEvents fails with WrongRange if the partitions are in several ranges.
+// ReadEvents runs a linearizable query on the events of one range. If this node has an up-to-date
+// replica of the range, that replica serves the query. Otherwise the leader serves it. ReadEvents
+// fails with WrongRange if the requested partitions are in several ranges.
 func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.EventReadReply, error) {
 	timeout, attempt := r.opts.Timeout, r.opts.Attempt
 	if req.Count != nil && req.Count.Exact {
@@ -87,9 +87,12 @@ func (r *Router) serveEvents(q *Request, req *wire.EventRead) (*wire.EventReadRe
 // exactCountTimeout is the timeout of an exact count, which scans every event.
 const exactCountTimeout = time.Minute
 
-// DeliveryStatuses asks the leader of one range about deliveries. Depending on req, the reply holds
-// the progress of a consumer group's members, or the members that are currently processing an
-// event. DeliveryStatuses fails with WrongRange if the partitions are in several ranges.
+// DeliveryStatuses asks the leader of one range for the state of its event deliveries. Depending on
+// req, the reply holds one of two things:
+//   - the progress of a consumer group's members
+//   - the members that are currently processing an event
+//
+// DeliveryStatuses fails with WrongRange if the requested partitions are in several ranges.
 func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
 	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()

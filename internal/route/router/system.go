@@ -21,9 +21,9 @@ func Record[T any](ctx context.Context, r *Router, table *catalogue.Table[T], ke
 	return list[0], true, nil
 }
 
-// Records executes a linearizable read of the records of a catalogue table in a span. If mustExist
-// is set, it retries until there is at least one record, because a new cluster may not have written
-// its catalogue yet.
+// Records returns the records of a catalogue table that lie in a span, using a linearizable read.
+// If mustExist is true, it retries until it finds at least one record. This is useful in a new
+// cluster, which might not have written its catalogue yet.
 func Records[T any](
 	ctx context.Context, r *Router, table *catalogue.Table[T], span base.Span, mustExist bool,
 ) ([]T, error) {
@@ -50,8 +50,8 @@ func (r *Router) encodedRecords(ctx context.Context, read wire.Read, mustExist b
 	return t.reply.Results[0].KVs, nil
 }
 
-// actionableCause returns the cause of a timeout if that cause has a remedy for the user, and err
-// otherwise.
+// actionableCause unwraps a timeout error if its underlying cause tells the user what to do. In all
+// other cases, it returns err unchanged.
 func actionableCause(err error) error {
 	if f := fault.As(err); f.Kind == fault.Deadline && f.Cause != nil {
 		if cause := fault.As(f.Cause); cause.Remedy != "" {
@@ -61,9 +61,9 @@ func actionableCause(err error) error {
 	return err
 }
 
-// Ranges returns the range descriptors that are stored in a span of the catalogue, such as a span
-// from catalogue.RangesOf. A nonzero limit caps the number of descriptors. If the span covers the
-// whole range table, Ranges waits until the table has been initialized.
+// Ranges reads range descriptors from the catalogue. The argument `in` is a span of catalogue keys,
+// such as the result of catalogue.RangesOf. A nonzero limit caps the number of descriptors. If the
+// span includes the whole range table, Ranges waits until the table has been initialized.
 func (r *Router) Ranges(ctx context.Context, in base.Span, limit int64) ([]base.RangeDescriptor, error) {
 	read := wire.Read{Span: in, Options: mvcc.RangeOptions{Limit: limit}}
 	return records(ctx, r, &catalogue.RangeTable, read, in.Contains(catalogue.RangesSpan()))
@@ -91,8 +91,8 @@ const placementTimeout = 15 * time.Second
 // CallPlacement sends a request to the placement service. After an unknown outcome, it retries only
 // if the request is idempotent.
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
-	// A node that has just started does not know the cluster's feature level yet. Such a node skips
-	// this check, and the placement service delays or rejects the request if necessary.
+	// Skip this check if the node has just started and does not know the cluster's feature level
+	// yet. The placement service then delays or rejects the request if necessary.
 	if what, level := req.RequiredLevel(); r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not all nodes have reported that they support %s", what).
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
@@ -136,9 +136,9 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 
 // callSystem calls a method on the leader of the system range. It takes two precautions in case the
 // leader's node hangs:
-//   - A heartbeat uses a short timeout, that of a single attempt.
-//   - A placement request is sent only after the node has confirmed its leadership with a read
-//     index. If the request were sent to a hung node, its outcome would be unknown.
+//   - For a heartbeat, it uses the short timeout of a single attempt.
+//   - Before it sends a placement request, it asks the node for a read index, which confirms that
+//     the node is a live leader. A request to a hung node would have an unknown outcome.
 func (r *Router) callSystem(
 	ctx context.Context, timeout time.Duration, m wire.Method, body []byte, q *Request,
 ) (reply []byte, err error) {

@@ -15,20 +15,21 @@ import (
 // Reservation is a transaction's request for priority on a set of keys. It keeps a transaction from
 // starving under contention: other writers of those keys wait until the transaction has finished.
 type Reservation struct {
-	// First is the request ID of the transaction's first attempt. It determines the transaction's
-	// age. In a conflict, the older transaction has priority (wound-wait). Request is the ID with
-	// which the current attempt will commit.
+	// First is the request ID of the transaction's first attempt, and determines the transaction's
+	// age. In a conflict, the older transaction has priority (wound-wait).
+	//
+	// Request is the request ID of the current attempt, which uses it to commit.
 	First, Request base.RequestID
-	Spans          []base.Span // the spans that only this transaction may write
-	// Snapshot and Reads are the read timestamp and the read set so far. Both are zero if the
-	// transaction has read nothing.
+	Spans          []base.Span // the spans to reserve; no other transaction can then write them
+	// Snapshot is the transaction's read timestamp, and Reads lists the spans that it has read so
+	// far. Both are zero if the transaction has read nothing.
 	Snapshot base.Timestamp
 	Reads    []base.Span
 }
 
 // ReserveAndValidate blocks until all spans are reserved, and then returns a fresh snapshot
-// timestamp. It fails with Conflict if the read set has changed since reservation.Snapshot. The
-// reservation expires after a few seconds.
+// timestamp. It fails with Conflict if any key that the transaction has read changed after
+// reservation.Snapshot. The reservation expires after a few seconds.
 func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Reservation) (base.Timestamp, error) {
 	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
@@ -87,14 +88,14 @@ func reservationError(ctx context.Context) error {
 		WithRemedy("retry the transaction")
 }
 
-// BeginReserve is the asynchronous form of Reserve. It calls the callback `done` exactly once. The
-// callback must not block.
+// BeginReserve is the asynchronous form of Reserve. It passes the result to the callback `done`,
+// exactly once. The callback must not block.
 func (t *Transactions) BeginReserve(timeout time.Duration, reservation *Reservation, done func(error)) {
 	t.beginReservation(context.Background(), timeout, reservation, false, done)
 }
 
-// beginReservation reserves or releases spans at the leaders of their ranges, one range after
-// another. All transactions visit the ranges in key order.
+// beginReservation reserves or releases spans by contacting the leader of each affected range. It
+// visits the ranges one at a time, always in key order.
 func (t *Transactions) beginReservation(
 	ctx context.Context, timeout time.Duration, reservation *Reservation, release bool, done func(error),
 ) {
@@ -117,7 +118,8 @@ func (t *Transactions) beginReservation(
 				done(err)
 				return
 			}
-			// this callback runs on a replica worker, which must not be delayed
+			// Continue in the background, because this callback must not delay the replica's worker
+			// goroutine.
 			t.run.Background(func() { next(q.rest) })
 		}
 		t.router.Begin(ctx, max(timeout, router.MinAsyncTimeout), &q.Request)
@@ -125,13 +127,13 @@ func (t *Transactions) beginReservation(
 	next(base.Union(reservation.Spans))
 }
 
-// reservationRequest is a router request that reserves or releases spans in one range: the range in
-// which the first span starts.
+// reservationRequest is a router request that reserves or releases spans in a single range. It goes
+// to the range that contains the start of the first span.
 type reservationRequest struct {
 	router.Request
 	router      *router.Router
 	reservation *Reservation
-	spans, rest []base.Span // spans to process; rest holds their parts beyond the current range
+	spans, rest []base.Span // spans: all spans left to process; rest: those after the current range
 	release     bool
 	done        func(error)
 }
@@ -148,8 +150,8 @@ func (r *reservationRequest) Send(q *router.Request) {
 // Done implements router.Task.
 func (r *reservationRequest) Done(err error) { r.done(err) }
 
-// splitSpans divides spans at the key `at`. The result below holds the parts before that key, and
-// the result from holds the rest. An empty `at` is treated as greater than all keys.
+// splitSpans cuts a list of spans in two at the key `at`. The first result holds the parts before
+// that key, and the second result holds the rest. An empty `at` counts as greater than all keys.
 func splitSpans(spans []base.Span, at []byte) (below, from []base.Span) {
 	for _, s := range spans {
 		switch {

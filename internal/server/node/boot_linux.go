@@ -12,7 +12,7 @@ import (
 // is unavailable, for example because a system call filter blocks it.
 //
 // The returned function uses a raw system call, which is safe because clock_gettime never blocks.
-// An ordinary system call notifies the Go scheduler, which would cost a busy node 10% of its read
+// An ordinary system call would notify the Go scheduler, and that costs a busy node 10% of its read
 // throughput.
 func sinceBoot() func() time.Duration {
 	read := func(now *unix.Timespec) unix.Errno {

@@ -51,14 +51,14 @@ type member struct {
 	authorizer *auth.Authorizer
 	stats      *statsServer
 	servers    *servers
-	// stopping is set during shutdown. Heartbeats then ask the placement service to remove this
-	// node from the chains of chain-replicated ranges.
+	// stopping is set during shutdown. The node's heartbeats then ask the placement service to
+	// remove the node from all replication chains.
 	stopping       atomic.Bool
 	stopHeartbeats func()
 }
 
-// newMember creates the components of a member in dependency order. Until start is called, no
-// messages arrive and the store runs no goroutines.
+// newMember creates the components of a member in dependency order. The components stay idle until
+// member.start is called: no messages arrive, and the store runs no goroutines.
 func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
 	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}}
@@ -97,10 +97,10 @@ func newMember(n *Node) (m *member, err error) {
 	m.router = router.New(router.Options{
 		Store: m.store, Peers: m.peers,
 		// Limit how many client requests this node has in flight for each range. Almanac's clients
-		// send all requests for a range to the leader's node, so the limit must allow the range's
-		// full load. This limit is enough to fill several group commits, or to sustain 7,500
-		// requests per second over a link with 100 ms of latency. A much higher limit would only
-		// add queueing delay.
+		// send all requests for a range to the leader's node, so one node must be able to carry the
+		// range's full load. The value below is enough to fill several batches of log writes. It
+		// also sustains 7,500 requests per second over a link with 100 ms of latency. A much higher
+		// limit would only add queueing delay.
 		RangeLimiter: &admission.RangeLimiter{
 			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
 			OnReject: func() { n.listener.Busy(observe.Range) },
@@ -169,9 +169,9 @@ func (m *member) start(ctx context.Context) error {
 	return nil
 }
 
-// stop shuts the member down. It first transfers range leadership to other nodes. The node keeps
-// serving clients during the transfer, and routes their requests to the new leaders. It then stops
-// the components in the reverse of their start order: the client servers, the store, the transport
+// stop shuts the member down. It first transfers the leadership of its ranges to other nodes.
+// Meanwhile the node keeps serving clients, and routes their requests to the new leaders. Then stop
+// shuts down the components in reverse start order: the client servers, the store, the transport
 // and the peer server.
 func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
@@ -206,14 +206,14 @@ const (
 	// transferTimeout is how long a stopping node tries to transfer leadership. The transfer cannot
 	// succeed if all nodes are stopping.
 	transferTimeout = 2 * time.Second
-	// requestGrace is the extra time, after transferTimeout, that a stopping node gives requests in
+	// requestGrace is how long after transferTimeout a stopping node still waits for requests in
 	// flight to finish.
 	requestGrace = 500 * time.Millisecond
 )
 
-// transferLeaderships moves the leadership of this node's ranges to other nodes. It also removes
-// this node from the chains of chain-replicated ranges. It stops trying after transferTimeout. The
-// returned channel fires once the peers have had time to learn the new leaders.
+// transferLeaderships moves the leadership of this node's ranges to other nodes, and removes this
+// node from all replication chains. It stops trying after transferTimeout. The returned channel
+// fires once the peers have had time to learn the new leaders.
 func (m *member) transferLeaderships(ctx context.Context) (lingered <-chan time.Time) {
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
@@ -238,9 +238,12 @@ type receiver struct{ m *member }
 // Receive implements transport.Handler.
 func (r receiver) Receive(from base.NodeID, msgs []wire.Message) { r.m.peers.Receive(from, msgs) }
 
-// transportListener returns the transport's callbacks. They update the metrics, fail RPCs whose
-// connection was lost, notify the store of peers that are down, and stop this node if its peers
-// reject its data directory.
+// transportListener returns the callbacks through which the transport reports events. The callbacks
+// do the following:
+//   - They update the metrics.
+//   - They fail RPCs whose connection was lost.
+//   - They tell the store which peers are down.
+//   - They stop this node if its peers reject its data directory.
 func (m *member) transportListener() transport.Listener {
 	l := m.node.admin.TransportListener()
 	count := l.Disconnected
@@ -266,12 +269,12 @@ func (m *member) transportListener() transport.Listener {
 	return l
 }
 
-// duplicateDetector detects that a second process is running with this node's ID. It requires peers
-// to report the duplicate continuously for some time. Brief reports are normal after a restart,
-// until the peers notice that the previous process has exited.
+// duplicateDetector detects that a second process is running with this node's ID. It acts only
+// after peers have kept reporting a duplicate for some time. A few reports are normal after a
+// restart, until the peers notice that the old process has exited.
 type duplicateDetector struct {
 	mu          sync.Mutex
-	first, last time.Time // times of the first and the latest report since the last 5 s pause in reports
+	first, last time.Time // when the current series of reports began and was last extended; a 5 s gap ends a series
 }
 
 func (t *duplicateDetector) persists(now time.Time) bool {
@@ -345,7 +348,7 @@ func (m *member) systemRange() base.RangeDescriptor {
 	return d
 }
 
-// systemNodes returns the nodes of the system range's replicas.
+// systemNodes returns the nodes that hold a replica of the system range, according to d.
 func systemNodes(d base.RangeDescriptor) []base.NodeID {
 	nodes := make([]base.NodeID, 0, len(d.Replicas))
 	for _, r := range d.Replicas {
@@ -364,9 +367,9 @@ func (m *member) createInitialReplicas() error {
 	}
 	for _, d := range id.Bootstrap.Ranges() {
 		if own, ok := d.ReplicaOn(id.Node); !ok || own.Instance != id.Instance {
-			// Skip a range that has no replica on this incarnation of the node. If one of the
-			// cluster's initial nodes was down during bootstrap, it gets its replicas from the
-			// placement service later.
+			// Skip the range unless it has a replica on this incarnation of the node. An initial
+			// node that was down during bootstrap gets its replicas from the placement service
+			// later.
 			continue
 		}
 		if err := m.store.CreateReplica(d, base.MaxTimestamp); err != nil {

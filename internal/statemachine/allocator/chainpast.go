@@ -9,24 +9,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChainPast is what the current leader of the placement service remembers about one chain. It is
-// kept only in memory, and serves only to avoid repeating steps of a reconfiguration. Losing it can
-// slow a reconfiguration down, but cannot make it unsafe.
+// ChainPast is what the current placement leader remembers about one chain. It exists only in
+// memory, and its only purpose is to avoid repeating reconfiguration steps. Losing it can slow a
+// reconfiguration down, but cannot make it unsafe.
 type ChainPast struct {
 	Reason    string // why the last reconfiguration step was taken, or why the next one has to wait
 	fences    map[base.ReplicaID]fence
-	evictions map[base.ReplicaID][]clock.Mono // when each replica was recently removed from the write path
-	// followedWriter is the node that was chosen as head because most writes arrived through it. It
-	// is 0 if no node was chosen for that reason.
+	evictions map[base.ReplicaID][]clock.Mono // when each replica was recently evicted from the chain
+	// followedWriter is the node that was made head of the chain because most writes entered the
+	// cluster there. It is 0 if the head was not chosen for that reason.
 	followedWriter base.NodeID
-	lastReorder    clock.Mono // when the write path was last reordered; 0 if never
-	// missingSince records when each expected replica was first found missing from its node's
-	// reports.
+	lastReorder    clock.Mono // when the chain's members were last reordered; 0 if never
+	// missingSince records, for each replica that a node should have but does not report, when it
+	// was first found missing.
 	missingSince map[base.ReplicaID]clock.Mono
 }
 
-// ChainPasts holds the history of each chain that the current leader of the placement service has
-// examined.
+// ChainPasts holds the history of each chain, by range ID. It includes only chains that the current
+// placement leader has examined.
 type ChainPasts map[base.RangeID]*ChainPast
 
 // Of returns the history of a chain, creating it if necessary.
@@ -37,31 +37,31 @@ func (p ChainPasts) Of(id base.RangeID) *ChainPast {
 	return p[id]
 }
 
-// fence records a request that tells a replica to stop participating in one configuration epoch of
-// its chain.
+// fence records a request that a replica stop taking part in one configuration of its chain. The
+// field `epoch` identifies that configuration.
 type fence struct {
 	epoch  uint64
 	reason string
-	done   bool // the replica has confirmed that it is fenced
+	done   bool // the replica has confirmed that it stopped taking part in the epoch
 }
 
 const (
-	// A replica that was evicted flapEvictions times within flapWindow waits rejoinDelay before it
-	// rejoins the write path.
+	// A flapping replica must wait for rejoinDelay before it rejoins the chain. A replica is
+	// flapping if it was evicted flapEvictions times within flapWindow.
 	flapEvictions = 3
 	flapWindow    = 10 * time.Minute
 	rejoinDelay   = time.Minute
 	// reorderInterval is the minimum time between two optional reorderings of a chain.
 	reorderInterval = time.Minute
 	// missingReplicaTimeout is how long the placement service waits for a node to report a replica
-	// that the catalogue assigns to it. If the replica comes from a split, the node needs this time
-	// to apply the split.
+	// that it should have. If a split creates the replica, the node needs this time to apply the
+	// split.
 	missingReplicaTimeout = 3 * time.Second
 )
 
-// missingTooLong tracks how long a node has failed to report a replica that the catalogue assigns
-// to it. It returns true once the replica has been missing for missingReplicaTimeout. The placement
-// service then assumes that the node will not create the replica on its own.
+// missingTooLong tracks a replica that a node should have but does not report. It returns true once
+// the replica has been missing for missingReplicaTimeout. The placement service then assumes that
+// the node will not create the replica on its own.
 func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mono) bool {
 	if !missing {
 		delete(p.missingSince, id)
@@ -76,9 +76,10 @@ func (p *ChainPast) missingTooLong(id base.ReplicaID, missing bool, now clock.Mo
 	return now.Sub(p.missingSince[id]) >= missingReplicaTimeout
 }
 
-// Recall fills in the fields of c that depend on the chain's history. These fields say whether the
-// chain was reordered recently, which replicas were asked to stop participating (fenced), and which
-// replicas must wait before they rejoin.
+// Recall copies what is known from the chain's history into c:
+//   - whether the chain was reordered recently
+//   - which replicas were asked to stop participating (fenced)
+//   - which replicas must wait before they rejoin
 func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	c.RecentlyReordered = p.lastReorder != 0 && now.Sub(p.lastReorder) < reorderInterval
 	for i := range c.Members {
@@ -95,8 +96,8 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	}
 }
 
-// Decided adds a decision to the chain's history. If the decision contains a new configuration
-// record, Decided assumes that the record will be written successfully.
+// Decided adds a reconfiguration decision to the chain's history. If the decision includes a new
+// configuration, Decided assumes that the write of that configuration will succeed.
 func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	if p.fences == nil {
 		p.fences, p.evictions = make(map[base.ReplicaID]fence), make(map[base.ReplicaID][]clock.Mono)
@@ -124,8 +125,8 @@ func (p *ChainPast) Decided(c *Chain, d Decision, now clock.Mono) {
 	}
 }
 
-// Fenced records that a replica has confirmed a request to stop participating in the chain (a fence
-// request). The replica is therefore inactive in the given configuration epoch.
+// Fenced records that a replica has confirmed a fence request. The replica has thereby stopped
+// taking part in the chain configuration with the given epoch.
 func (p *ChainPast) Fenced(id base.ReplicaID, epoch uint64) {
 	if f, requested := p.fences[id]; requested && f.epoch == epoch {
 		f.done = true

@@ -14,12 +14,12 @@ import (
 )
 
 // A range switches between Raft and chain replication in two steps (C7). First, once all replicas
-// have caught up, the leader appends a final log entry, called the seal. Then the placement service
-// writes a record that lists the replicas that have reached the seal. Those replicas continue under
-// the new protocol.
+// have caught up, the leader appends a final log entry, called the seal. Second, the placement
+// service records in the catalogue which replicas have the seal. Those replicas continue under the
+// new protocol.
 
-// Ending asks the leader of a range to end its log with a final entry (the seal), so that the range
-// can change its replication protocol.
+// Ending asks a range's leader to append a final entry to its log, so that the range can change its
+// replication protocol. That entry is called the seal.
 type Ending struct {
 	Range base.RangeID
 	To    base.NodeID // the leader's node
@@ -35,17 +35,17 @@ type ProtocolChange struct {
 const (
 	// maxProtocolChanges is the maximum number of ranges that change their protocol concurrently.
 	maxProtocolChanges = 2
-	// sealTimeout is how long a protocol switch waits for lagging replicas to reach the last entry
-	// of the old protocol's log (the seal). After the timeout, the lagging replicas are dropped and
-	// replaced.
+	// sealTimeout is how long a protocol switch waits for lagging replicas to get the old
+	// protocol's final log entry (the seal). Replicas that still lag after the timeout are dropped
+	// and replaced.
 	sealTimeout = 3 * time.Second
-	// majoritySealTimeout replaces sealTimeout until a majority of the replicas has reached the end
-	// of the old protocol's log.
+	// majoritySealTimeout is the longer timeout that applies while fewer than a majority of the
+	// replicas have the old protocol's complete log.
 	majoritySealTimeout = time.Minute
 )
 
-// next returns the protocol that a range is switching to. It returns 0 until one of the range's
-// replicas reports that it has reached the end of the old protocol's log.
+// next returns the protocol that a range is switching to. It returns 0 until a replica reports that
+// it has the old protocol's final log entry.
 func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	for _, r := range r.of(d.Range) {
 		if own, _ := d.ReplicaOn(r.node); r.Next != 0 && r.Next != d.Protocol && own.Replica == r.Replica.Replica &&
@@ -56,9 +56,9 @@ func (r reports) next(d *base.RangeDescriptor) base.Protocol {
 	return 0
 }
 
-// Endings returns the ranges that should now begin to switch their replication protocol. Each of
-// them must first end its current log with a final entry. Endings also records these ranges in
-// p.Switching.
+// Endings returns the ranges that should now start to switch their replication protocol, and
+// records them in p.Switching. As the first step, each of these ranges must append a final entry to
+// its log.
 func (p *Pass) Endings() (list []Ending) {
 	if !p.Complete(p.now) {
 		return nil
@@ -105,8 +105,8 @@ func (p *Pass) switchBlocker(d *base.RangeDescriptor) string {
 	return p.absentReplica(d)
 }
 
-// absentReplica describes a replica that would be left behind if the range changed its protocol
-// now. It returns "" if there is none.
+// absentReplica checks whether the range would lose a replica if it changed its protocol now. It
+// returns a description of that replica, or "" if there is none.
 func (p *Pass) absentReplica(d *base.RangeDescriptor) string {
 	for _, r := range d.Replicas {
 		switch reason := p.leaveReason(d, r); {
@@ -123,10 +123,10 @@ func (p *Pass) absentReplica(d *base.RangeDescriptor) string {
 	return ""
 }
 
-// MayChangeProtocol returns an error if a set of ranges should not change their replication
-// protocol now. The argument `records` is the span of their catalogue records, and `from` is the
-// protocol in their current policy. MayChangeProtocol returns nil if a switch is already in
-// progress, so that a user can always reverse that switch.
+// MayChangeProtocol returns an error if a set of ranges is not ready to change its replication
+// protocol. The argument `records` is the span of the ranges' catalogue records. The argument
+// `from` is the protocol that their policy currently specifies. If a switch is already in progress,
+// the result is nil, so that a user can always reverse it.
 func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err error) {
 	for d := range p.Catalogue.Ranges.In(records) {
 		if d.Protocol != from || p.reports.next(d) != 0 {
@@ -141,8 +141,8 @@ func (p *Pass) MayChangeProtocol(records base.Span, from base.Protocol) (err err
 	return err
 }
 
-// ProtocolChanges returns the next step for each range that is switching its replication protocol
-// and has already ended its old log.
+// ProtocolChanges returns the next step for each range that is switching its replication protocol.
+// It includes only ranges that have already appended the final entry under the old protocol.
 func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 	if !p.Complete(p.now) {
 		return nil
@@ -167,13 +167,14 @@ func (p *Pass) ProtocolChanges() (steps []ChainStep) {
 }
 
 // protocolSwitch computes the catalogue record that a range will have under its new protocol. The
-// record lists only replicas that have reached the last entry of the old protocol's log, so they
-// have all data. The record's configuration epoch is higher than every epoch and term that the
-// replicas report. If a reachable replica lags behind, protocolSwitch decides to wait for it, until
-// sealTimeout (or majoritySealTimeout) expires.
+// record lists only replicas that have the complete log of the old protocol. Its configuration
+// epoch is higher than every epoch and term that the replicas report.
+//
+// If a reachable replica is lagging, protocolSwitch returns a decision to wait. sealTimeout and
+// majoritySealTimeout limit that wait.
 func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d Decision) {
 	patient := waited < sealTimeout || waited < majoritySealTimeout && c.reached(to) <= len(c.Members)/2
-	if len(c.Orphans) > 0 { // Raft has no role for orphans (former chain members that kept their data)
+	if len(c.Orphans) > 0 { // orphans are former chain members that kept their data; Raft has no such role
 		return Decision{
 			Waits: c.Orphans[0].Node,
 			Reason: fmt.Sprintf(
@@ -192,9 +193,9 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 			case m.reporting() && patient:
 				if from == base.ProtocolChain {
 					if d := repairs.first(c); d.Reason != "" {
-						// Repair the chain before waiting for the lagging replica. Only a working
-						// chain can tell that replica that the last entry of the old protocol's log
-						// is committed.
+						// Repair the chain before waiting for the lagging replica. That replica
+						// must learn that the old protocol's last log entry is committed, and only
+						// a working chain can tell it.
 						return d
 					}
 				}
@@ -249,8 +250,7 @@ func (c *Chain) protocolSwitch(from, to base.Protocol, waited time.Duration) (d 
 	return d
 }
 
-// reached returns the number of reporting replicas that have reached the end of the old protocol's
-// log.
+// reached counts the replicas that report having the old protocol's final log entry.
 func (c *Chain) reached(to base.Protocol) (n int) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.reporting() && m.Report.Next == to {
@@ -260,13 +260,13 @@ func (c *Chain) reached(to base.Protocol) (n int) {
 	return n
 }
 
-// nextMembers returns the members of a range under its new protocol. The argument `there` lists the
-// reachable replicas, and `away` lists the unreachable replicas. All of them have the complete log
-// of the old protocol.
+// nextMembers returns the replicas that a range will have under its new protocol. The argument
+// `there` lists the reachable replicas, and `away` lists the unreachable ones. All of them have the
+// complete log of the old protocol.
 //
-// If the new protocol is a chain, the unreachable replicas get the role RoleOut, so that they can
-// rejoin later. If it is Raft, they stay as voters if they are a minority, and are dropped
-// otherwise.
+// What happens to the unreachable replicas depends on the new protocol:
+//   - In a chain, they get the role RoleOut, so that they can rejoin later.
+//   - In Raft, they remain voters if they are a minority. Otherwise they are dropped.
 func nextMembers(to base.Protocol, there, away []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	here, others := base.RoleVoter, base.RoleVoter
 	if to == base.ProtocolChain {

@@ -17,14 +17,15 @@ const (
 	HistoryForever History = 0
 	// HistoryAuto retains old versions for a day, or for a shorter time if they take much space.
 	HistoryAuto History = -1
-	// MinHistory is the shortest allowed history, in ms. Long-running reads must finish within it.
+	// MinHistory is the shortest allowed retention period, in ms. A long-running read must finish
+	// within this time.
 	MinHistory History = 10 * 60 * 1000
-	// maxHistory is the longest allowed history, in ms: about 1000 years.
+	// maxHistory is the longest allowed retention period, in ms. It is about 1000 years.
 	maxHistory History = 1 << 45
 )
 
-// startMS returns the start of the period in which the policy guarantees that all versions are
-// retained. The result is in ms since 1970.
+// startMS returns the time, in ms since 1970, from which the policy guarantees to retain all
+// versions.
 func (h History) startMS(nowMS int64) int64 {
 	switch h {
 	case HistoryForever:
@@ -35,11 +36,11 @@ func (h History) startMS(nowMS int64) int64 {
 	return nowMS - int64(h)
 }
 
-// Alter changes the history policy of a keyspace, which says how long old versions are retained.
+// Alter changes how long a keyspace retains old versions.
 //
-// A longer retention period does not protect versions that the previous policy already allowed to
-// be deleted. Even if those versions still exist, a range may delete them at any later time. Alter
-// therefore records in SinceMS the time from which all versions are retained.
+// A longer retention period does not protect versions that had already expired under the old
+// policy. They might still exist, but a range can delete them at any time. Alter therefore sets
+// SinceMS to the time from which the history is complete.
 func (k *Keyspace) Alter(h History, nowMS int64) {
 	since := max(k.SinceMS, k.History.startMS(nowMS))
 	if k.History, k.SinceMS = h, since; since <= h.startMS(nowMS) {

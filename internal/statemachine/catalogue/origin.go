@@ -9,22 +9,22 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// tableOrigin is keyed by topic ID, then keyspace ID. A keyspace's record has topic ID 0, so the
-// records of all keyspaces are adjacent.
+// tableOrigin is keyed by topic ID, then keyspace ID. Keyspaces use topic ID 0, so their records
+// are adjacent.
 const tableOrigin = "origin/"
 
-// Origin is a catalogue record that identifies the restore from which a keyspace or topic got its
-// data. Gateways write these records during a restore.
+// Origin is a catalogue record that says which restore supplied the data of a keyspace or topic.
+// Gateways write these records during a restore.
 //
-// The placement service never reads these records, but it writes one when it deletes a keyspace.
-// That record holds only the keyspace's ID and name. It is needed because event guards (conditions
-// on keys) may still refer to the deleted keyspace by ID.
+// The placement service never reads Origin records, but it writes one when it deletes a keyspace.
+// That record holds only the keyspace's ID and name. It is needed because an event's guard (a
+// condition on keys) might still refer to the deleted keyspace by ID.
 type Origin struct {
 	Keyspace base.KeyspaceID // 0 for a topic
 	Topic    base.TopicID    // 0 for a keyspace
 	Name     string          // the name of the keyspace or topic once the restore is complete
 	Source   Source
-	Guards   uint64         // hash of the keyspace IDs that the restore writes into event guards
+	Guards   uint64         // hash of the keyspace IDs that the restore puts into the events' guard conditions
 	Opened   base.Timestamp // when the restored ranges were opened to clients; 0 while they are loading
 }
 
@@ -65,13 +65,13 @@ func KeyspaceOriginsSpan() base.Span {
 	return base.Span{Start: start, End: base.PrefixEnd(start)}
 }
 
-// nameRefBit is set in every ID that NameRef returns. A real keyspace ID never has this bit,
-// because it is a range ID, and range IDs never get this large.
+// nameRefBit is set in every ID that NameRef returns. Real keyspace IDs never have this bit,
+// because they are taken from range IDs, which never get this large.
 const nameRefBit = 1 << 62
 
-// NameRef returns a placeholder ID that refers to a keyspace by name. A restore writes this ID into
-// an event's guard (its condition on keys) if the keyspace that the guard reads does not exist in
-// the cluster yet. The result is stored on disk, so this function must never change.
+// NameRef returns a placeholder keyspace ID that is derived from the keyspace's name. A restore
+// needs it when an event's guard (a condition on keys) reads a keyspace that does not exist yet.
+// The result is stored on disk, so this function must never change.
 func NameRef(name string) base.KeyspaceID {
 	sum := sha256.Sum256([]byte(name))
 	return base.KeyspaceID(nameRefBit | binary.BigEndian.Uint64(sum[:])>>2)
@@ -80,14 +80,14 @@ func NameRef(name string) base.KeyspaceID {
 // IsNameRef reports whether id is a placeholder that refers to a keyspace by name; see NameRef.
 func IsNameRef(id base.KeyspaceID) bool { return id&nameRefBit != 0 }
 
-// Successors maps the ID of each deleted keyspace to the ID of its successor. The successor is the
+// Successors maps the ID of each deleted keyspace to the ID of its successor. A successor is an
 // existing keyspace that was restored, or is being restored, under the same name. The caller must
-// sort origins by ID.
+// sort `origins` by ID.
 //
-// A special case arises if a keyspace was deleted before its restore had finished, and is the most
-// recently deleted keyspace with its name. Event guards that refer to that keyspace keep waiting
-// for a replacement. Any keyspace with that name then counts as the successor, even one that was
-// not restored. Until such a keyspace exists, the successor is the placeholder NameRef(name).
+// There is one special case: the most recently deleted keyspace of some name was deleted before its
+// restore had finished. Events whose guard conditions refer to that keyspace are still waiting for
+// a replacement. Any keyspace with that name then counts as the successor, even if it was not
+// restored. Until such a keyspace exists, the successor is the placeholder NameRef(name).
 func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.KeyspaceID {
 	names := make(map[base.KeyspaceID]string, len(existing))
 	for i := range existing {
@@ -95,8 +95,8 @@ func Successors(existing []Keyspace, origins []Origin) map[base.KeyspaceID]base.
 	}
 	restored := make(map[string]base.KeyspaceID)
 	for i := range origins {
-		// If two restores have the same name, prefer the complete one. An unfinished restore is
-		// recognizable because its keyspace still has a temporary name.
+		// If two keyspaces were restored under the same name, prefer the one whose restore has
+		// finished. The other one still has a temporary name.
 		o := &origins[i]
 		if name, exists := names[o.Keyspace]; exists && (name == o.Name || restored[o.Name] == 0) {
 			restored[o.Name] = o.Keyspace

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Records are stored under ordinary keys of the system keyspace. A key consists of the table's
-// name, a slash and the record's own key. Table encodes the values.
+// Catalogue records are stored as ordinary keys in the system keyspace. Each key has the form
+// "<table name>/<record key>". The type Table encodes the values.
 const (
 	tableCluster     = "cluster"   // the only Cluster record
 	tableCounters    = "counters"  // the only Counters record
@@ -20,7 +20,7 @@ const (
 	tableGCThreshold = "horizon/"  // keyed by keyspace ID
 	tableTopic       = "topic/"    // keyed by name
 	tableGroup       = "group/"    // keyed by topic ID, then name
-	tableRange       = "range/"    // keyed by the range's end key, so that a seek finds a key's range
+	tableRange       = "range/"    // keyed by end key, so that one seek finds the range that contains a key
 	tableDropped     = "dropped/"  // keyed by range ID; kept until the range's replicas are destroyed
 	tableMove        = "move/"     // keyed by range ID; kept until the move is done or impossible
 	tableSetting     = "setting/"  // keyed by name
@@ -44,7 +44,7 @@ type Cluster struct {
 type Node struct {
 	base.NodeDescriptor
 	Locality base.Locality
-	Level    uint32 // the highest feature level that the node supports (K12); 0 if not reported yet
+	Level    uint32 // the highest feature level that the node supports (K12); 0 until the node reports it
 }
 
 // Counters allocates IDs. Each field holds the next unused ID of its kind.
@@ -55,8 +55,8 @@ type Counters struct {
 	Group base.GroupID
 }
 
-// Keyspace is the record of a keyspace and its policy. A keyspace takes the ID of its first range.
-// Range IDs are never reused, so neither are keyspace IDs.
+// Keyspace is the catalogue record of a keyspace and its policy. A keyspace has the same ID as its
+// first range. Range IDs are never reused, so keyspace IDs are not reused either.
 type Keyspace struct {
 	ID       base.KeyspaceID
 	Name     string
@@ -66,21 +66,21 @@ type Keyspace struct {
 	SplitBytes uint64
 	Domains
 	History History
-	// SinceMS is the time, in ms since 1970, before which old versions may be missing even though
-	// History says to keep them. It is set if the keyspace used to have a shorter History, and is 0
-	// otherwise.
+	// SinceMS is the time from which the keyspace's history is complete, in ms since 1970. Older
+	// versions might be missing, even if History says to keep them. SinceMS is 0 unless the
+	// keyspace previously had a shorter History.
 	SinceMS int64
 }
 
-// Domains holds the placement constraints of a policy, as locality labels. An empty label means no
-// constraint.
+// Domains holds the constraints on where replicas are placed. Each constraint is a locality label,
+// and an empty label means no constraint.
 type Domains struct {
 	In        string // all replicas must be on nodes with this label
 	LeadersIn string // replicas on nodes with this label are preferred as leaders
 }
 
-// GCThreshold records that the GC threshold of every range of a keyspace has reached the timestamp
-// At (K8). Routers write this record.
+// GCThreshold records that all ranges of a keyspace have raised their garbage collection threshold
+// to at least the timestamp At (K8). Routers write this record.
 type GCThreshold struct{ At base.Timestamp }
 
 // Topic is the record of a topic and its policy.
@@ -95,11 +95,11 @@ type Topic struct {
 	Known  Knowledge        // whether all ranges have received the current Limits
 }
 
-// Knowledge tracks whether all ranges of a topic have received its current limits. The values are
-// stored on disk; never renumber them.
+// Knowledge says whether a topic's current limits have reached all of the topic's ranges. The
+// values are stored on disk; never renumber them.
 type Knowledge uint8
 
-// These are the states of the propagation of a topic's limits.
+// These states track whether a topic's limits have reached its ranges.
 const (
 	LimitsKnown    Knowledge = 0
 	LimitsUnknown  Knowledge = 1 // the topic is new, and some ranges may have no limits yet
@@ -113,8 +113,8 @@ type Group struct {
 	Name    string
 	Start   timeline.Start
 	Policy  timeline.Policy // every field is set; defaults are already filled in
-	Ready   bool            // every partition has the group's cursor and policy
-	Deleted bool            // the group is being deleted; this record stays until no partition has the group
+	Ready   bool            // the group's cursor and policy have been written to every partition
+	Deleted bool            // the group is being deleted; the record stays until all partitions have removed it
 }
 
 // Drain records a user's request to move replicas or leadership off a node.
@@ -135,9 +135,9 @@ type Move struct {
 	Range base.RangeID
 	From  base.NodeID // the node that loses its replica; 0 if none does
 	To    base.NodeID
-	// Position is the new replica's place in the chain, which the replica takes once it has caught
-	// up. Position 1 is the head. Position 0 means that the user requested no place: this is an
-	// ordinary move of a replica or of the leadership.
+	// Position is the place in the chain that the new replica takes once it has caught up. Position
+	// 1 is the head. Position is 0 if the user requested no particular place, as in an ordinary
+	// move of a replica or of leadership.
 	Position uint8
 }
 
@@ -206,9 +206,8 @@ func RangeKey(s base.Span) []byte { return append(systemKey(tableRange), s.End..
 // RangesSpan returns the span of all range records.
 func RangesSpan() base.Span { return tableSpan(tableRange) }
 
-// RangesAfter returns the span of catalogue keys under which certain range records are stored:
-// those of all ranges that end after the given key. If any range contains the given key, it is the
-// first of these.
+// RangesAfter returns a span of catalogue keys. The span holds the records of all ranges that end
+// after the given key. If a range contains that key, its record comes first.
 func RangesAfter(key []byte) base.Span {
 	s := tableSpan(tableRange)
 	s.Start = append(append(s.Start, key...), 0)
@@ -218,8 +217,8 @@ func RangesAfter(key []byte) base.Span {
 // Span returns the logical span of a topic's partitions.
 func (t *Topic) Span() base.Span { return keys.PartitionSpan(t.ID, 0, base.Partition(t.Partitions)) }
 
-// Limit sets the limits of a topic. If the new limits differ, Limit increases their version and
-// records that the topic's ranges do not have them yet.
+// Limit sets the limits of a topic. If they differ from the current limits, it increments their
+// version number and marks them as not yet sent to the topic's ranges.
 func (t *Topic) Limit(p base.TopicPolicy) {
 	if p.Version = t.Limits.Version; p != t.Limits {
 		p.Version++
@@ -230,16 +229,16 @@ func (t *Topic) Limit(p base.TopicPolicy) {
 	}
 }
 
-// Enforced returns the topic's limits as the topic's ranges store them: t.Limits, with the number
-// of partitions filled in.
+// Enforced returns the topic's limits in the form that its ranges store. The result is t.Limits
+// with the number of partitions filled in.
 func (t *Topic) Enforced() base.TopicPolicy {
 	p := t.Limits
 	p.Partitions = t.Partitions
 	return p
 }
 
-// RangesOf returns the span of catalogue keys that holds the records of all ranges within `whole`.
-// The caller must pass a span that begins and ends at range boundaries.
+// RangesOf returns the span of catalogue keys that holds the range records for the span `whole`.
+// That span must begin and end at range boundaries.
 func RangesOf(whole base.Span) base.Span {
 	return base.Span{Start: RangesAfter(whole.Start).Start, End: append(RangeKey(whole), 0)}
 }

@@ -21,7 +21,7 @@ type entries struct {
 	broken   func(kind fault.Kind, format string, v ...any)
 }
 
-// sizes adds up the sizes of entries.
+// sizes holds the number of log entries and their total size.
 type sizes struct{ count, bytes uint64 }
 
 // mean returns the average entry size in bytes, or 0 if there were no entries.
@@ -69,8 +69,9 @@ func (l *entries) has(mark base.LogMark) bool {
 	return ok && t == mark.Term
 }
 
-// read returns a prefix of the entries in (after, upTo], with a total size of at most maxBytes. The
-// first entry is returned even if it is larger. The caller must not modify the entries.
+// read returns the entries whose index is greater than `after` and at most `upTo`. It stops before
+// their total size exceeds maxBytes, but always returns the first entry. The caller must not modify
+// the entries.
 func (l *entries) read(after, upTo uint64, maxBytes int) []base.Entry {
 	if after+1 < l.first {
 		list, err := l.stored.Entries(after+1, min(upTo+1, l.first), maxBytes)
@@ -130,8 +131,8 @@ func (l *entries) release(i uint64) {
 	}
 }
 
-// reset discards the log after a snapshot. The new log starts after the snapshot's last entry,
-// which is given by mark.
+// reset discards the log after a snapshot has been installed. The argument `mark` is the snapshot's
+// last entry, and the new log starts after it.
 func (l *entries) reset(mark base.LogMark) {
 	l.list, l.first, l.bytes, l.last, l.start = nil, mark.Index+1, 0, mark, mark
 }

@@ -12,9 +12,10 @@ import (
 type kind byte
 
 const (
-	// Sent toward the tail, and from the tail to syncing replicas:
-	kindAppend   kind = 1 // the entries that follow Prev, and the sender's progress
-	kindInvite   kind = 2 // the sender has entered the epoch and asks the receiver to send kindHello
+	// These messages travel toward the tail. The tail also sends them to replicas that are catching
+	// up.
+	kindAppend   kind = 1 // carries the entries that follow Prev, and the sender's progress
+	kindInvite   kind = 2 // the sender has installed a new configuration, and asks for a kindHello
 	kindSnapshot kind = 3 // describes a snapshot whose files were transferred separately
 	// Sent toward the head:
 	kindHello kind = 4 // requests entries; Prev is the last entry of the sender's log
@@ -32,17 +33,16 @@ type body struct {
 	rounds
 }
 
-// rounds carries the state of the confirmation rounds. In a round, the head or the tail confirms
-// that it still has its role. It sends the round's start time to the other end of the chain, which
-// echoes it back. The start time identifies the round.
+// rounds lets the head and the tail of a chain confirm that they still have their roles. To do so,
+// one end sends its current time to the other end, which echoes it back. This exchange is called a
+// round, and the time identifies it.
 //
-// In a message toward the tail, the field `round` identifies the head's latest round, and `echo`
-// repeats the tail's round. In a message toward the head, `round` identifies the tail's latest
-// round, and `echo` repeats the head's round.
+// The field `round` holds the most recent round of the end from which the message comes. The field
+// `echo` repeats the round of the end to which the message travels.
 type rounds struct{ round, echo clock.Mono }
 
-// merge sets each of r.round and r.echo to the maximum of its own value and the argument's value.
-// It reports whether r changed.
+// merge raises r.round and r.echo to the argument's values, if those are higher. It reports whether
+// r changed.
 func (r *rounds) merge(by rounds) bool {
 	was := *r
 	r.round, r.echo = max(r.round, by.round), max(r.echo, by.echo)
@@ -57,7 +57,7 @@ func (b *body) append(to []byte) []byte {
 	return codec.AppendNumbers(to, b.saved, b.commit, uint64(b.round), uint64(b.echo))
 }
 
-// decode parses the output of append. It returns false if the input is malformed.
+// decode parses a body that body.append has encoded. It returns false if the input is malformed.
 func (b *body) decode(from []byte) bool {
 	r := codec.NewReader(from)
 	b.kind, b.reply = kind(r.Byte()), r.Bool()
@@ -66,7 +66,7 @@ func (b *body) decode(from []byte) bool {
 	return r.End("a chain message") == nil
 }
 
-// received is a message whose body is decoded.
+// received is an incoming message together with its decoded body.
 type received struct {
 	*replication.Message
 	body

@@ -11,17 +11,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// application holds the arguments for applying one command. The apply function of every command
-// kind receives it.
+// application holds the arguments for applying one command. Each command kind has an apply function
+// that takes this struct.
 type application struct {
-	Header // the header of the command
+	Header
 	Local
 	view  storage.View
 	state *State      // the range's state; its Clock has already been advanced for this command
 	spans []base.Span // the spans that the command may touch; nil if the range has no locks
 }
 
-// commit returns the MVCC parameters for the command's writes.
+// commit returns the parameters that package mvcc needs to commit the command's writes.
 func (a *application) commit() mvcc.Commit {
 	st := a.state
 	return mvcc.Commit{
@@ -44,23 +44,24 @@ type Local struct {
 	Effects    *Effects             // if not nil, Apply adds the command's effects to it
 	RequestLog mvcc.RangeRequestLog // recently applied request IDs, which speed up deduplication
 	TxnTable   *twophase.TxnTable   // if not nil, Apply keeps it up to date
-	Loader     Loader               // stores the records of a backup; if nil, Apply writes them to its storage view
+	Loader     Loader               // writes restored records; if nil, Apply writes them to its storage batch
 }
 
-// Loader stores the records of a backup directly in the engine, bypassing the storage batch that
-// commands normally write to. The caller must pass the records sorted by key.
+// Loader writes the records of a backup directly to the storage engine, instead of to the command's
+// write batch. The caller must sort the records by key.
 type Loader interface{ Load([]Record) error }
 
-// Apply applies one command to a range. It changes the range's keys and events through v, and the
-// rest of its state in st. The caller sets st.Applied. If l.Respond is false, Apply skips the reads
-// that only a client needs, and omits their results. Skipping those reads does not affect the
-// stored state.
+// Apply applies one command to a range. It writes keys and events to the storage batch v, and
+// updates the rest of the range's state in st. The caller must set st.Applied. If l.Respond is
+// false, Apply skips the reads whose results only a client needs. This does not affect the stored
+// state.
 //
-// A rejected command sets Result.Rejection. A command changes nothing if it is for the wrong range,
-// lacks a timestamp, or has a timestamp at or below st.LastTimestamp. If only its body is rejected,
-// the command still advances st.Clock and st.LastTimestamp.
+// If the command is rejected, Apply sets Result.Rejection. There are two kinds of rejection:
+//   - The command is for the wrong range, lacks a timestamp, or has a timestamp at or below
+//     st.LastTimestamp. Nothing changes.
+//   - Only the command's body is rejected. st.Clock and st.LastTimestamp still advance.
 //
-// An error means that storage has failed, that the command is corrupt, or that a newer version of
+// Apply returns an error if storage fails, if the command is corrupt, or if a newer version of
 // Almanac wrote it (kind Unimplemented). The caller must then discard v and st, and stop the
 // replica. Skipping the command would make the replicas diverge (K12).
 func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
@@ -104,9 +105,9 @@ func reject(st *State, f *fault.Error) Result {
 	return Result{Rejection: own.OnRange(st.Descriptor.Range), Clock: st.Clock}
 }
 
-// fence runs the checks that must pass before a command may change any state, even the range clock
-// (the range's replicated current time). It returns the rejection, or nil if the command may be
-// applied.
+// fence runs the checks that must pass before a command changes any state, including the range's
+// replicated clock. It returns nil if the command passes, and otherwise the reason for rejecting
+// it.
 func fence(st *State, c *Command) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's timestamp (%d) or leader time (%d) exceeds the maximum timestamp",
@@ -123,8 +124,8 @@ func fence(st *State, c *Command) *fault.Error {
 		if c.Timestamp != 0 {
 			return fault.New(fault.Invalid, "a command of kind %v must not have a timestamp", c.Kind)
 		}
-		// A command that cancels events has no commit timestamp. Measure the age of its request
-		// against the range clock (the range's replicated current time) instead.
+		// A command that cancels events has no commit timestamp, so use the range's replicated
+		// clock to compute the age of the request.
 		if c.Kind == KindCancel {
 			return expired(c.Request, st.Clock)
 		}
@@ -137,9 +138,8 @@ func fence(st *State, c *Command) *fault.Error {
 	return checkRequestTime(c.Request, c.Timestamp)
 }
 
-// checkSpan returns a WrongRange error if a command touches keys outside the range. It returns the
-// same error if the command's span epoch shows that the command was built for different range
-// boundaries.
+// checkSpan returns a WrongRange error if a command touches keys outside the range. It also does so
+// if the command was built for other range boundaries, that is, for another span epoch.
 func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
 		return fault.New(fault.WrongRange,
@@ -156,9 +156,9 @@ func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	return nil
 }
 
-// isRejection reports whether an error of kind k is a rejection of a command. In a rejection, the
-// command's body has no effect, and all replicas get the same error. Any other kind of error is a
-// failure of this replica alone.
+// isRejection reports whether an error of kind k means that a command was rejected. All replicas
+// reject the command in the same way, and its body has no effect. Any other kind of error means
+// that only this replica has failed.
 func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,

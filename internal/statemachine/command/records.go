@@ -19,11 +19,12 @@ func AppendRecord(b, key, value []byte) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, key), value)
 }
 
-// Record is a key-value pair in its on-disk encoding. Key is the physical storage key. Logical is
-// the logical key that Key encodes, and determines which range owns the record.
+// Record is a key-value pair in its on-disk encoding. Key is the physical key in the storage
+// engine. Logical is the decoded form of Key, which determines the range that owns the record.
 type Record struct{ Key, Logical, Value []byte }
 
-// Check returns an error unless the record is one that a range could have written.
+// Check validates a record from a backup. It returns an error if no range could have written the
+// record.
 func (r *Record) Check() error {
 	f, logical, suffix, err := keys.Decode(r.Key)
 	if err != nil {
@@ -43,8 +44,8 @@ func (r *Record) Check() error {
 	return timeline.CheckRecord(p, f, suffix, r.Value)
 }
 
-// Records decodes the records that AppendRecord has appended to b. Each record's Key and Value
-// alias b.
+// Records decodes a sequence of records that AppendRecord encoded. The Key and Value of each record
+// share memory with b.
 func Records(b []byte) ([]Record, error) {
 	var list []Record
 	for d := codec.NewReader(b); d.Len() > 0; {
@@ -62,7 +63,8 @@ func Records(b []byte) ([]Record, error) {
 	return list, nil
 }
 
-// Pack compresses the output of AppendRecord for a Load. The records must be sorted by key.
+// Pack compresses records for a Load command. The caller must encode them with AppendRecord, in key
+// order.
 func Pack(records []byte) []byte { return s2.Encode(nil, records) }
 
 // maxUnpacked limits the decompressed size of the records in a Load, in bytes, so that a corrupt

@@ -7,20 +7,22 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// RequestWindow is how long a request may be retried, measured from its first attempt. HistoryKept
-// is the minimum time for which all versions of keys are kept. HistoryKept is longer than
-// RequestWindow, so that a retry always finds the version that an earlier attempt wrote. Only the
-// simulator changes these values.
+// RequestWindow is how long a client can retry a request, measured from its first attempt.
+//
+// HistoryKept is how long every version of a key is kept at least. It is longer than RequestWindow,
+// so that a retry always finds the version that an earlier attempt wrote.
+//
+// Only the simulator changes these values.
 var (
 	RequestWindow = 5 * time.Minute
 	HistoryKept   = 6 * time.Minute
 )
 
-// checkRequestTime returns an error if the creation time in a request ID is too old, or is later
-// than the commit timestamp ts.
+// checkRequestTime checks the creation time in a request ID. It returns an error if that time is
+// too old, or is later than the commit timestamp ts.
 //
-// A request must not commit before its creation time, or deduplication would fail. A retry looks
-// for an earlier commit only among the versions written since the creation time.
+// A request that committed before its creation time could not be deduplicated. A retry searches
+// only the versions written since that time, and would miss the commit.
 func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
 	if first := id.Since(); first > ts {
 		return fault.New(fault.Unavailable,
@@ -31,8 +33,8 @@ func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
 	return expired(id, ts)
 }
 
-// expired returns an error if a request is too old to be deduplicated, because the records of its
-// earlier attempts may have been deleted. The parameter now is the current time.
+// expired returns an error if a request is too old to be deduplicated. The records of such a
+// request's earlier attempts might already be deleted. The parameter `now` is the current time.
 func expired(id base.RequestID, now base.Timestamp) *fault.Error {
 	if id == (base.RequestID{}) || now.Millis()-id.Since().Millis() <= RequestWindow.Milliseconds() {
 		return nil

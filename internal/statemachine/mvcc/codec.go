@@ -10,9 +10,9 @@ import (
 
 // Log commands and messages between nodes use the same encoding for read options and results.
 
-// Read options are encoded as one byte of these flags, followed by the values of the options that
-// are set. Unset options are omitted, because most reads use few options. The flags are stored on
-// disk and must never be renumbered.
+// Read options are encoded as one byte that holds these flags, followed by the value of each option
+// that is set. Most reads set few options, so this saves space. The flags are stored on disk and
+// must never be renumbered.
 const (
 	optionCountOnly = 1 << iota
 	optionKeysOnly
@@ -96,7 +96,7 @@ func ReadRangeResult(r *codec.Reader, res *RangeResult) {
 	res.Count, res.More, res.KVs = r.Varint(), r.Bool(), ReadKeyValues(r)
 }
 
-// AppendKeyValues appends versions of keys.
+// AppendKeyValues appends the encoding of a list of key versions to b.
 func AppendKeyValues(b []byte, kvs []KeyValue) []byte {
 	size := 0
 	for i := range kvs {
@@ -110,8 +110,8 @@ func AppendKeyValues(b []byte, kvs []KeyValue) []byte {
 	})
 }
 
-// ReadKeyValues decodes versions of keys, or returns nil if there are none. Keys and values alias
-// the Reader's input.
+// ReadKeyValues decodes a list of key versions. It returns nil for an empty list. The keys and
+// values share memory with the Reader's input.
 func ReadKeyValues(r *codec.Reader) []KeyValue {
 	return codec.List(r, 6, func(r *codec.Reader, kv *KeyValue) {
 		kv.Key, kv.Value = r.Bytes(), r.Bytes()

@@ -1,12 +1,13 @@
 // Package mvcc implements multi-version concurrency control (MVCC) for the keys of a range. It
 // provides versioned keys, snapshot reads at a timestamp, transaction locks, and compare/then/else
-// transactions. The package is deterministic: it accesses data only through the storage view (a
-// batch) that the caller passes in, and takes the time from the command. All keys in its API are
-// logical keys, as defined in package keys.
+// transactions. All keys in its API are logical keys, as defined in package keys.
 //
-// The package also finds the versions that garbage collection can delete, given a threshold
-// timestamp. A replica may delete those versions at any time. The deletion affects neither reads at
-// or above the threshold, nor the result of any future command.
+// The package is deterministic. It accesses data only through the storage batch that the caller
+// passes in, and it takes the current time from the command.
+//
+// Given a threshold timestamp, the package also finds the versions that garbage collection can
+// delete. A replica is free to delete them at any time. Doing so changes neither reads at or above
+// the threshold, nor the result of any future command.
 package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
@@ -21,7 +22,7 @@ type KeyValue struct {
 	Lease          int64          // 0 means none
 }
 
-// size returns the bytes of key and value.
+// size returns the combined length of the key and the value, in bytes.
 func (kv *KeyValue) size() int { return len(kv.Key) + len(kv.Value) }
 
 // DecodeValues decodes the value of each key, in order.
@@ -41,7 +42,7 @@ func DecodeValues[T any](kvs []KeyValue, decode func(value []byte) (T, error)) (
 // never be renumbered.
 type Target uint8
 
-// Targets, as in the etcd API.
+// These are the properties that a Compare can test, as in the etcd API.
 const (
 	TargetVersion Target = iota
 	TargetCreate
@@ -54,7 +55,7 @@ const (
 // renumbered.
 type Relation uint8
 
-// Relations, as in the etcd API.
+// These are the comparison operators, as in the etcd API.
 const (
 	Equal Relation = iota
 	Greater
@@ -62,21 +63,23 @@ const (
 	NotEqual
 )
 
-// Compare is a condition that holds if every key in Span satisfies the relation with the operand.
-// As in etcd, a span without keys is treated as one key whose version, revisions and lease are 0. A
-// compare of the value always fails for a span without keys.
+// Compare is a condition on the keys in Span. It is true if Relation holds between the Target of
+// each key and the operand (Number or Value).
+//
+// As in etcd, a span without keys counts as one key whose version, revisions and lease are 0. If
+// Target is TargetValue, the condition is always false for such a span.
 type Compare struct {
 	Span     base.Span
 	Target   Target
 	Relation Relation
-	Number   int64  // operand, unless Target is TargetValue
-	Value    []byte // operand of TargetValue
+	Number   int64  // the number to compare with, unless Target is TargetValue
+	Value    []byte // the value to compare with, if Target is TargetValue
 }
 
 // OpKind is the kind of an Op. The values are stored on disk and must never be renumbered.
 type OpKind uint8
 
-// Operations.
+// These are the kinds of operation.
 const (
 	OpRange OpKind = iota + 1
 	OpPut
@@ -91,9 +94,9 @@ type Op struct {
 	Range       RangeOptions // used by OpRange
 	Value       []byte       // used by OpPut
 	Lease       int64        // used by OpPut
-	IgnoreValue bool         // OpPut: keep the current value; the key must exist
-	IgnoreLease bool         // OpPut: keep the current lease; the key must exist
-	PrevKV      bool         // OpPut, OpDelete: return the previous versions
+	IgnoreValue bool         // for OpPut: keep the current value; the key must exist
+	IgnoreLease bool         // for OpPut: keep the current lease; the key must exist
+	PrevKV      bool         // for OpPut and OpDelete: also return the previous versions of the keys
 	Txn         *Txn         // used by OpTxn
 }
 
@@ -130,7 +133,7 @@ func (t *Txn) Any(match func(*Op) bool) bool {
 // never be renumbered.
 type SortTarget uint8
 
-// Sort targets, as in the etcd API.
+// These are the properties by which a read can sort, as in the etcd API.
 const (
 	SortKey SortTarget = iota
 	SortVersion
@@ -142,7 +145,7 @@ const (
 // SortOrder is the direction of a sort. The values are stored on disk and must never be renumbered.
 type SortOrder uint8
 
-// Sort orders, as in the etcd API. SortNone is key order.
+// These are the sort orders, as in the etcd API. SortNone leaves the results in key order.
 const (
 	SortNone SortOrder = iota
 	SortAscend
@@ -151,33 +154,32 @@ const (
 
 // RangeOptions are the options of a range read.
 type RangeOptions struct {
-	// At is the read timestamp. If it is 0, a read that is part of a replicated command uses the
-	// command's timestamp. Any other read then returns the newest versions.
+	// At is the read timestamp. If it is 0, a read inside a replicated command uses the command's
+	// timestamp, and any other read returns the newest versions.
 	At        base.Timestamp
 	Limit     int64 // maximum number of keys; 0 means no limit
 	CountOnly bool
 	KeysOnly  bool
 	Sort      SortTarget
 	Order     SortOrder
-	// Bytes, if not 0, limits the result to about that size in bytes, so that a span can be scanned
-	// in chunks. RangeResult.Count then counts only the keys up to the end of the chunk, and
-	// RangeResult.More reports whether keys remain.
+	// Bytes, if not 0, is the approximate maximum size of the result. It lets the caller scan a
+	// span in chunks. RangeResult.Count then counts only the keys up to the end of the chunk.
+	// RangeResult.More reports whether more keys follow.
 	Bytes   int64
 	Reverse bool // scan from the last key to the first
-	// History makes the read return the versions of a single key. It is never set in a command that
-	// goes through the replicated log.
+	// History makes the read return the versions of a single key. Commands in the replicated log
+	// never set this field.
 	History bool
-	// Writer, if set, makes the read search the span for a key that was written with this request
-	// ID. The result holds that key and the revision of the write, or is empty if there is no such
-	// key. Writer is never set in a command that goes through the replicated log.
+	// Writer, if set, turns the read into a search for a key that the request with this ID wrote.
+	// The result holds that key and the revision of the write, or is empty if the span has no such
+	// key. Commands in the replicated log never set this field.
 	Writer base.RequestID
-	// Changed makes the read search for the first key in the span that was written or deleted
-	// between MinMod and At. The result holds that key and the timestamp of the change, or is empty
-	// if there is no such key. Changed is never set in a command that goes through the replicated
-	// log.
+	// Changed turns the read into a search for the first key that was written or deleted between
+	// the timestamps MinMod and At. The result holds that key and the timestamp of the change, or
+	// is empty if no key in the span changed. Commands in the replicated log never set this field.
 	Changed bool
-	// Revision filters; 0 means no bound. They apply before Limit and do not change
-	// Count, as in etcd.
+	// These fields filter keys by revision; 0 means no bound. As in etcd, the filters apply before
+	// Limit and do not change Count.
 	MinMod, MaxMod, MinCreate, MaxCreate base.Timestamp
 }
 
@@ -199,6 +201,6 @@ type OpResult struct {
 
 // TxnResult is the result of a Txn.
 type TxnResult struct {
-	Succeeded bool // the compares held, so Then was executed
+	Succeeded bool // all compares were true, so the Then branch ran
 	Ops       []OpResult
 }

@@ -23,12 +23,12 @@ const (
 	flagTombstone = 1 << iota
 	flagLease
 	flagRequest // a 16-byte request ID follows: the client's ID and the request number
-	flagKept    // this version repeats the previous value, only to record a request ID; see applier.trace
+	flagKept    // the value is unchanged; the version only records a request ID (see applier.trace)
 )
 
-// appendVersion appends the stored value of a version that is not a tombstone. The parameter at is
-// the commit timestamp, and by is the ID of the writing request, or zero. The timestamps must
-// satisfy kv.CreateRevision <= kv.ModRevision <= at.
+// appendVersion appends the stored value of a key version that is not a tombstone. The parameter
+// `at` is the commit timestamp. The parameter `by` is the ID of the writing request, or zero. The
+// caller must ensure that kv.CreateRevision <= kv.ModRevision <= at.
 func appendVersion(b []byte, kv *KeyValue, at base.Timestamp, by base.RequestID) []byte {
 	b = slices.Grow(b, 1+16+4*binary.MaxVarintLen64+len(kv.Value))
 	kept := at - kv.ModRevision
@@ -54,7 +54,8 @@ func appendWriter(b []byte, flags byte, by base.RequestID) []byte {
 	return codec.AppendRequest(append(b, flags|flagRequest), by)
 }
 
-// writerOf returns the request ID in the stored value of a version, or zero if it has none.
+// writerOf returns the ID of the request that wrote a stored version. It returns the zero ID if the
+// version does not record one.
 func writerOf(b []byte) (by base.RequestID) {
 	r := codec.NewReader(b)
 	if r.Byte()&flagRequest != 0 {
@@ -63,8 +64,9 @@ func writerOf(b []byte) (by base.RequestID) {
 	return by
 }
 
-// decodeVersion decodes the stored value of a version that was committed at ts. It sets all fields
-// of kv except Key, and kv.Value aliases b. live is false for a tombstone.
+// decodeVersion decodes the stored value of a key version whose commit timestamp is ts. It sets all
+// fields of kv except Key. kv.Value shares memory with b. The result `live` is false for a
+// tombstone.
 func decodeVersion(b []byte, ts base.Timestamp, kv *KeyValue) (live bool, err error) {
 	r := codec.NewReader(b)
 	flags := r.Byte()
@@ -93,8 +95,8 @@ func decodeVersion(b []byte, ts base.Timestamp, kv *KeyValue) (live bool, err er
 	return true, nil
 }
 
-// CheckVersion returns an error unless value is a valid encoding of a version committed at the
-// given timestamp.
+// CheckVersion returns an error if `value` is not a valid stored version of a key. The argument
+// `at` is the version's commit timestamp.
 func CheckVersion(value []byte, at base.Timestamp) error {
 	_, err := decodeVersion(value, at, new(KeyValue))
 	return err

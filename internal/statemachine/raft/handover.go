@@ -17,12 +17,12 @@ type handover struct {
 }
 
 const (
-	// handoverTimeoutTicks is how long the target of a leadership transfer has to become leader.
-	// The timeout is much longer than a normal election.
+	// handoverTimeoutTicks is the timeout of a leadership transfer, in ticks. It is much longer
+	// than an election normally takes.
 	handoverTimeoutTicks = 3
-	// maxSuccessorLag is how many entries a replica may be behind the leader and still be chosen as
-	// the target of a leadership transfer. The leader blocks proposals during the transfer, which
-	// lets the target catch up.
+	// maxSuccessorLag is the maximum number of entries by which the target of a leadership transfer
+	// can lag behind the leader. The leader blocks proposals during the transfer, which lets the
+	// target catch up.
 	maxSuccessorLag = 1000
 )
 
@@ -39,12 +39,12 @@ func (m *Machine) handOver(wanted base.ReplicaID) {
 }
 
 // successor returns the voter that can take over leadership soonest, or 0 if no voter can take over
-// now. If the argument wanted is not 0, only that replica is considered. The target of the last
-// failed transfer is chosen only if there is no other candidate.
+// now. If `wanted` is not 0, successor considers only that replica. If the last transfer to a
+// replica failed, successor picks that replica only as a last resort.
 func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	match := uint64(0)
-	// The Raft library clears RecentActive at every quorum check. A follower therefore also counts
-	// as active if it has recently acknowledged an append or heartbeat.
+	// RecentActive alone is not enough, because the Raft library clears it at every quorum check.
+	// So also count a follower as active if it has recently acknowledged an append or heartbeat.
 	activeSince := max(0, m.now.Add(-m.voteLease.length))
 	m.node.WithProgress(func(n uint64, typ etcdraft.ProgressType, pr tracker.Progress) {
 		id := base.ReplicaID(n)
@@ -63,9 +63,8 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 // transfer asks another voter to take over leadership. Passing this replica's own ID aborts the
 // transfer in progress.
 //
-// After requesting a transfer, this leader does not use its leader lease for the rest of its term.
-// It does not resume using the lease if the transfer fails, because the target may still start an
-// election.
+// Once a transfer has been requested, this leader stops using its lease for the rest of its term.
+// This holds even if the transfer fails, because the target might still start an election.
 func (m *Machine) transfer(to base.ReplicaID) {
 	_, voter := m.rounds.voters.IDs()[uint64(to)]
 	if !m.status.IsLeader || !voter || to == m.opts.Replica && m.status.Successor == 0 {

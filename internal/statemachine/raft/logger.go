@@ -12,8 +12,8 @@ import (
 )
 
 // logger forwards the Raft library's log messages to slog. A panic or fatal message means that an
-// invariant is violated, so the logger panics with an error that names the range and replica. The
-// error's kind is Corrupt if the library failed on a corrupt log.
+// invariant is violated. The logger then panics with an error that names the range and replica. If
+// the cause is a corrupt Raft log, the error has the kind Corrupt.
 type logger struct {
 	to      *slog.Logger // may be nil
 	rangeID base.RangeID

@@ -2,12 +2,13 @@ package replication
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Notice is an input to a replication state machine from its host, the code that performs the I/O.
-// Messages from other replicas are not notices. A state machine ignores notices that do not apply
-// to its protocol.
+// Notice is an input that a replication state machine receives from its host. The host is the code
+// that performs the I/O. Messages from other replicas are not notices. A state machine ignores
+// notices that do not apply to its protocol.
 type Notice interface{ notice() }
 
-// Tick signals that one tick interval has passed. The host does not make up for missed ticks.
+// Tick signals that one tick interval has passed. If the node misses a tick, it does not deliver
+// that tick later.
 type Tick struct{}
 
 // Campaign asks the replica to campaign for leadership if the range has no leader.
@@ -31,16 +32,17 @@ type SnapshotSent struct {
 	OK bool
 }
 
-// Awaited signals that a request is waiting for the followers to apply the log up to Index. The
-// leader should therefore notify the followers as soon as that index is committed.
+// Awaited tells the leader that a request is waiting for the followers to apply the log up to
+// Index. The leader should notify the followers as soon as that index is committed.
 type Awaited struct{ Index uint64 }
 
-// Configure gives a replica a new chain configuration that the placement service has written to the
-// catalogue. The replica installs the configuration if its epoch (version number) is higher than
-// that of the replica's current configuration.
+// Configure gives a replica a new chain configuration, which the placement service has written to
+// the catalogue. The replica installs it only if it is newer than the current one, that is, if it
+// has a higher epoch.
 type Configure struct{ Configuration }
 
-// Fence asks a chain replica to stop participating in Epoch and all earlier epochs.
+// Fence asks a chain replica to stop taking part in every chain configuration whose epoch (version
+// number) is at most Epoch.
 type Fence struct{ Epoch uint64 }
 
 func (Tick) notice()         {}

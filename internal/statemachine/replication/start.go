@@ -21,26 +21,25 @@ type Start struct {
 	Applied   uint64 // index of the last entry applied to the range's state
 	Log       Log
 
-	// Tick is the interval between Tick notices. After ElectionTicks ticks without a message from
-	// the leader, another replica may replace it. Both values must be the same on all replicas.
+	// Tick is the interval between Tick notices. If the leader is silent for ElectionTicks ticks,
+	// another replica can replace it. Tick and ElectionTicks must be the same on all replicas.
 	Tick          time.Duration
 	ElectionTicks int
 
-	// Lease returns the times of the read lease that the placement service has granted to this
-	// node. The result `sent` is when the node sent the heartbeat that obtained the lease, and
-	// `until` is when the lease expires. Both are 0 if the node has no lease that covers this
-	// range.
+	// Lease describes the read lease that the placement service has granted to this node. The
+	// result `sent` is when the node requested the lease in a heartbeat. The result `until` is when
+	// the lease expires. Both are 0 if the node has no lease for this range.
 	Lease func() (sent, until clock.Mono)
 	// Steady detects whether the monotonic clock has paused. A pause invalidates a Raft leader
 	// lease, which is measured on that clock.
 	Steady clock.Steady
 
-	// Restarted is true unless the replica was just created. Before a restart, a replica may have
-	// granted a vote lease (a promise not to help elect another leader) that it no longer
-	// remembers.
+	// Restarted is false only for a newly created replica. A restarted replica might have forgotten
+	// a vote lease that it granted earlier. A vote lease is a promise not to help elect another
+	// leader.
 	Restarted bool
-	// Started is the start time of the process. If the replica granted a vote lease and forgot it
-	// in a restart, it granted that lease before this time.
+	// Started is the start time of the process. Any vote lease that the replica forgot in a restart
+	// was granted before this time.
 	Started clock.Mono
 }
 
@@ -48,10 +47,12 @@ type Start struct {
 // arithmetic on them never overflows.
 const Limit = uint64(1) << 62
 
-// CheckLog verifies that the persisted state is consistent with the log, which crash recovery
-// should guarantee (S4). If no hard state has been saved yet, CheckLog derives it from the start of
-// the log. An inconsistency is returned as an error of kind Corrupt, whose message names the
-// protocol p. An error from reading the log is returned unchanged.
+// CheckLog verifies that the persisted state is consistent with the log. Crash recovery should
+// already guarantee this (S4). If no hard state has been saved yet, CheckLog derives it from the
+// start of the log.
+//
+// CheckLog reports an inconsistency as an error of kind Corrupt that names the protocol p. If it
+// cannot read the log, it returns that error unchanged.
 func (s *Start) CheckLog(p base.Protocol) error {
 	first, last := s.Log.First(), s.Log.Last()
 	if first == 0 || last+1 < first || last >= Limit || s.HardState.Term >= Limit {
@@ -89,17 +90,17 @@ func (s *Start) Corrupt(p base.Protocol, format string, args ...any) error {
 	return fault.New(fault.Corrupt, "saved "+p.String()+" state: "+format, args...).OnRange(s.Range)
 }
 
-// Log is the durable log, which the host maintains. A replication state machine reads the log only
-// during calls to the state machine's own methods.
+// Log is the durable log. The host (the code that performs the I/O) maintains it. A replication
+// state machine reads the log only while one of its own methods is running.
 //
 // A failure to read the log is fatal (S6). The state machine panics if Entries returns an error, or
-// if Term returns an error for an index that is in bounds.
+// if Term returns an error for a valid index.
 type Log interface {
 	First() uint64 // the index of the first entry, which follows the last truncated entry
 	Last() uint64  // the last index in the log; First − 1 if the log is empty
 	// Term returns the term of entry i, which lies in [First − 1, Last].
 	Term(i uint64) (uint64, error)
-	// Entries returns a prefix of the entries in [lo, hi), with a total size of at most maxBytes.
-	// The first entry is returned even if it is larger. The caller owns the slice.
+	// Entries returns the entries in [lo, hi). It stops before their total size exceeds maxBytes,
+	// but always returns the first entry. The caller owns the slice.
 	Entries(lo, hi uint64, maxBytes int) ([]base.Entry, error)
 }

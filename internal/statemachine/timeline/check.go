@@ -5,19 +5,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Limits of a published event. They bound the length of storage keys and the memory that a reader
-// allocates for one event. Payloads are bounded by the maximum size of a command.
+// These are the limits on a published event. They restrict the length of storage keys, and the
+// memory that a reader allocates for one event. The payload is limited only by the maximum size of
+// a command.
 const (
 	MaxMessageID   = 1024 // bytes
 	MaxOrderingKey = 1024 // bytes
 	MaxHeaders     = 1024 // headers per event
 )
 
-// MaxDueMS is the latest due time that a range clock can reach, in Unix milliseconds.
+// MaxDueMS is the maximum due time, in Unix milliseconds. A range's replicated clock cannot advance
+// beyond it.
 var MaxDueMS = base.MaxTimestamp.Millis()
 
 // check validates an event against the topic's policy, without reading the partition. It returns
-// the reason to reject the event, or nil if the event is valid.
+// nil for a valid event, and otherwise the reason for rejecting it.
 func (a *publisher) check(e *NewEvent, expects bool) *fault.Error {
 	if f := e.Check(); f != nil {
 		return f
@@ -47,8 +49,8 @@ func (a *publisher) check(e *NewEvent, expects bool) *fault.Error {
 	return nil
 }
 
-// Check validates the event against the limits that apply to every topic. It returns the reason to
-// reject the event, or nil if the event is valid. It does not check the due time.
+// Check validates the event against the limits that apply to every topic. It returns nil for a
+// valid event, and otherwise the reason for rejecting it. It does not check the due time.
 func (e *NewEvent) Check() *fault.Error {
 	above := func(what string, n, limit int) *fault.Error {
 		return fault.New(fault.TooLarge, "%s of %d bytes exceeds the limit of %d",
@@ -96,10 +98,10 @@ func conflict(expected, last int64) Published {
 	}
 }
 
-// dueMS returns the due time of a new event. This is the requested time, but never earlier than
-// clockMS, the range's replicated current time. No event may be inserted in the past (E3). The
-// result is at least 1, because due time 0 is reserved for the zero position, which sorts before
-// every event.
+// dueMS returns the due time of a new event. It raises a requested time in the past to clockMS, the
+// range's replicated current time, because events must never be inserted in the past (E3). The
+// result is at least 1. Due time 0 is reserved for the zero position, which sorts before every
+// event.
 func dueMS(clockMS int64, e *NewEvent) int64 {
 	switch {
 	case e.DueMS != 0:

@@ -8,8 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Format versions of a partition's records. They are stored on disk and only increase. A range
-// writes a higher version only once its feature level shows that all nodes can read that version.
+// These are the format versions of a partition's records. They are stored on disk and only
+// increase. A range starts to write a new version only when all nodes can read it, as shown by the
+// range's feature level.
 const (
 	eventFormat = 1
 	metaFormat  = 1
@@ -22,7 +23,7 @@ const (
 	deadFormat  = 1
 
 	copiesFormat       = 1
-	retryFormatUntaken = 2 // also stores how many deliveries no application started to process
+	retryFormatUntaken = 2 // adds the number of deliveries that were prefetched but never processed
 
 	checkpointFormat = 1
 
@@ -34,9 +35,9 @@ const (
 	changesFormat = 1
 )
 
-// appendEvent appends the encoded value of an event: format version, flags, handle (the event's
-// original position), revision, message ID, ordering key, headers, payload, and the guard if there
-// is one. The current position is part of the key, not of the value.
+// appendEvent appends the stored value of an event. The fields are: format version, flags, original
+// position (Handle), revision, message ID, ordering key, headers, payload, and the guard if there
+// is one. The event's current position is stored in its key instead.
 func appendEvent(b []byte, e *Event) []byte {
 	b = AppendHandle(append(b, eventFormat, byte(e.Flags)), e.Handle, e.Position)
 	b = binary.AppendUvarint(b, uint64(e.Revision))
@@ -47,8 +48,8 @@ func appendEvent(b []byte, e *Event) []byte {
 }
 
 // AppendHandle appends an event's handle, which is the position at which the event was first
-// published. The parameter at is the event's current position. If the two are equal, the handle
-// takes only one byte.
+// published. The parameter `at` is the event's current position. If the two positions are equal,
+// the handle takes only one byte.
 func AppendHandle(b []byte, handle, at base.Position) []byte {
 	if b = codec.AppendBool(b, handle != at); handle == at {
 		return b
@@ -97,8 +98,8 @@ func ReadHeaders(r *codec.Reader) []Header {
 	return headers
 }
 
-// decodeEvent decodes the value of the event at pos. The byte slices of the result alias value, and
-// empty ones are nil.
+// decodeEvent decodes the stored value of the event at pos. The byte slices in the result share
+// memory with the argument `value`. Empty slices are returned as nil.
 func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	r := codec.NewReader(value)
 	r.Format(eventFormat, "an event")
@@ -116,15 +117,14 @@ func decodeEvent(pos base.Position, value []byte) (Event, error) {
 	return e, nil
 }
 
-// corruptRecord wraps a record's decoding error as fault.Corrupt. An unknown format version also
-// counts as corruption, because no node writes a new format until the feature level shows that all
-// nodes can read it (K12).
+// corruptRecord wraps a decoding error as fault.Corrupt. Even an unknown format version counts as
+// corruption, because nodes write a new format only after all nodes can read it (K12).
 func corruptRecord(err error, format string, args ...any) error {
 	return fault.Wrap(fault.Corrupt, err, format, args...)
 }
 
-// indexed reports whether an event may have an entry in a secondary index: the index by ordering
-// key or the index of moved events. value is the encoded event.
+// indexed reports whether an encoded event might have an entry in a secondary index. There are two
+// such indexes: one by ordering key, and one for rescheduled events.
 func indexed(policy *base.TopicPolicy, pos base.Position, value []byte) (bool, error) {
 	if _, err := eventFlags(pos, value); err != nil || len(value) < 3 {
 		return false, corruptRecord(err,
@@ -171,8 +171,8 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 	return m, nil
 }
 
-// AppendPublished appends the result of publishing one event. Request deduplication records and
-// command results both use this encoding.
+// AppendPublished appends the result of publishing one event. The same encoding is used in command
+// results and in the records that deduplicate requests.
 func AppendPublished(b []byte, p *Published) []byte {
 	b = append(b, byte(p.Outcome))
 	if p.Outcome < OutcomeConflict {
@@ -197,8 +197,8 @@ func ReadPublished(r *codec.Reader, p *Published) {
 	}
 }
 
-// appendPublishResults appends the deduplication record of one Part of a request. The record holds
-// the result for each event in the Part.
+// appendPublishResults appends the deduplication record for a Part (the events that one request
+// adds to a batch). The record holds the result of each event.
 func appendPublishResults(b []byte, results []Published) []byte {
 	b = append(b, partFormat)
 	for i := range results {
@@ -207,8 +207,8 @@ func appendPublishResults(b []byte, results []Published) []byte {
 	return b
 }
 
-// decodePublishResults decodes a record with n results, as written by appendPublishResults, and
-// appends them to results.
+// decodePublishResults decodes a record that appendPublishResults wrote. The record holds n
+// results, which it appends to the slice `results`.
 func decodePublishResults(p base.PartitionID, results []Published, n int, value []byte) ([]Published, error) {
 	r := codec.NewReader(value)
 	r.Format(partFormat, "a request's record")
@@ -223,7 +223,8 @@ func decodePublishResults(p base.PartitionID, results []Published, n int, value 
 	return results, nil
 }
 
-// readPosition decodes an event's position, and fails r if the due time is negative.
+// readPosition decodes an event's position. If the due time is negative, it records a decoding
+// error in r.
 func readPosition(r *codec.Reader) base.Position {
 	pos := r.Position()
 	if pos.DueMS < 0 {
@@ -232,9 +233,8 @@ func readPosition(r *codec.Reader) base.Position {
 	return pos
 }
 
-// appendGroup appends a consumer group's record. The group ID is omitted because it is part of the
-// key. A deleted group is encoded as a tombstone: its Start field is 0, and no further fields
-// follow.
+// appendGroup appends the record of a consumer group. It omits the group ID, which is part of the
+// key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
 	b = append(b, groupFormat, byte(g.Start))
 	if g.Deleted() {

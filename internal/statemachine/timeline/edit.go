@@ -8,15 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// editor adds and removes events of one partition, and keeps their index entries and the
-// partition's meta record consistent.
+// editor adds and removes events in one partition. It also updates the partition's indexes and meta
+// record to match.
 type editor struct {
 	v       storage.View
 	policy  *base.TopicPolicy
 	clockMS int64
 	p       *partition
 	meta    Stats
-	before  Stats  // the meta record as stored, to detect changes
+	before  Stats  // a copy of the stored meta record, used to detect changes
 	value   []byte // scratch buffer for encoding values
 }
 
@@ -28,8 +28,8 @@ func (e *editor) open(id base.PartitionID) (err error) {
 	return err
 }
 
-// close writes the partition's meta record if it has changed. If enough events have been added,
-// close also writes a count checkpoint, which stores the partition's running totals.
+// close writes the partition's meta record if it has changed. After every checkpointEvery events,
+// it also writes a checkpoint with the partition's running totals.
 func (e *editor) close() error {
 	if e.meta == e.before {
 		return nil
@@ -43,9 +43,9 @@ func (e *editor) close() error {
 	return e.v.Set(e.p.metaKey(), e.value)
 }
 
-// add writes ev with the next sequence number and sets ev.Position. For a new event, add also sets
-// ev.Handle, the event's permanent reference, to that position. dueMS must not be below e.clockMS.
-// The caller must record the event's message ID for deduplication.
+// add writes ev with the next sequence number, and sets ev.Position. If the event is new, add also
+// copies that position to ev.Handle, which identifies the event permanently. The caller must ensure
+// that dueMS >= e.clockMS, and must record the event's message ID for deduplication.
 func (e *editor) add(dueMS int64, ev *Event) error {
 	ev.Position = base.Position{DueMS: dueMS, Seq: e.meta.NextSeq}
 	if ev.Handle == (base.Position{}) {
@@ -75,8 +75,8 @@ func (e *editor) add(dueMS int64, ev *Event) error {
 	return nil
 }
 
-// remove deletes an event and its index entries. The deduplication entry of its message ID remains.
-// size is the length of the encoded event.
+// remove deletes an event and its index entries, but keeps the deduplication entry for its message
+// ID. The argument `size` is the length of the encoded event.
 func (e *editor) remove(ev *Event, size int) error {
 	if err := e.v.Delete(e.p.eventKey(ev.Position)); err != nil {
 		return err
@@ -90,7 +90,8 @@ func (e *editor) remove(ev *Event, size int) error {
 	return e.unindex(ev)
 }
 
-// sum returns the Sum of a single event. size is the length of its encoded value.
+// sum returns what one event contributes to the partition's totals. The argument `size` is the
+// length of the encoded event.
 func (e *editor) sum(ev *Event, size int) Sum {
 	s := Sum{Events: 1, Bytes: uint64(size)}
 	if e.policy.KeyIndex || ev.Handle != ev.Position {
@@ -123,8 +124,8 @@ func (e *editor) read(pos base.Position) (ev Event, size int, ok bool, err error
 	return ev, len(value), err == nil, err
 }
 
-// movedKey returns the key of the index entry that maps a moved event's original sequence number to
-// its current position.
+// movedKey returns the key of a rescheduled event's index entry. The entry maps the event's
+// original sequence number to its current position.
 func (p *partition) movedKey(first uint64) []byte {
 	p.buf = keys.AppendOrdered(p.prefix(keys.FamilyMoved), first)
 	return p.buf
@@ -149,8 +150,8 @@ func appendKeyed(b []byte, dueMS int64) []byte {
 	return codec.AppendNumbers(append(b, keyedFormat), uint64(dueMS))
 }
 
-// lastOf looks up the sequence number of an ordering key's last event in the key index. It returns
-// -1 if the key has no event.
+// lastOf returns the sequence number of the last event that has the given ordering key, or -1 if
+// there is no such event. It uses the index by ordering key.
 func (p *partition) lastOf(r storage.Reader, key []byte) (seq int64, err error) {
 	lower := append([]byte(nil), p.keyedPrefix(key)...)
 	it, err := r.NewIter(lower, base.PrefixEnd(lower))

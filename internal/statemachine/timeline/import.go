@@ -2,8 +2,8 @@ package timeline
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// Import writes a partition during the conversion of a data directory from an earlier format. It
-// assumes that none of the partition's events has ever been moved, cancelled or deleted.
+// Import writes one partition while a data directory is converted from an earlier format. It
+// assumes that no event in the partition has ever been rescheduled, cancelled or deleted.
 type Import struct {
 	p       *partition
 	clockMS int64
@@ -11,16 +11,16 @@ type Import struct {
 	set     func(key, value []byte) error
 }
 
-// NewImport starts the import of a partition.
-//   - next is the sequence number for the partition's next event.
-//   - clock is the range clock.
-//   - set is the function that writes one record.
+// NewImport starts the import of a partition. It takes these arguments:
+//   - `next` is the sequence number for the partition's next event.
+//   - `clock` is the range's replicated current time.
+//   - `set` is a function that writes one record.
 func NewImport(id base.PartitionID, next uint64, clock base.Timestamp, set func(key, value []byte) error) *Import {
 	return &Import{p: newPartition(id), clockMS: clock.Millis(), meta: Stats{NextSeq: next}, set: set}
 }
 
-// Event writes an event at its position in the partition. If the event has a message ID and is not
-// due yet, Event also writes a deduplication entry for the ID. That entry expires at the event's
+// Event imports one event, at the position e.Position. If the event has a message ID and is not due
+// yet, the method also writes a deduplication entry for the ID. That entry expires at the event's
 // due time.
 func (i *Import) Event(e *Event) error {
 	value := appendEvent(nil, e)
@@ -37,5 +37,5 @@ func (i *Import) Event(e *Event) error {
 // Close writes the partition's meta record.
 func (i *Import) Close() error { return i.set(i.p.metaKey(), appendMeta(nil, &i.meta)) }
 
-// EncodeGroup returns the record of an imported group.
+// EncodeGroup encodes an imported consumer group as a stored record.
 func EncodeGroup(g *Group) []byte { return appendGroup(nil, g) }

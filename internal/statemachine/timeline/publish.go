@@ -7,11 +7,11 @@ import (
 )
 
 // ApplyPublish publishes the events of p and returns one result for each, in order. An invalid
-// event is rejected without affecting the others, except that the events of an atomic request are
-// rejected together.
+// event is rejected without affecting the others. The exception is an atomic request, whose events
+// are all rejected together. Any returned error is fatal.
 //
-// The parameter clock is the range's replicated current time, after this command has advanced it.
-// The parameter revision is the revision to store with the events. Every error is fatal.
+// The parameter `clock` is the range's replicated current time, already advanced for this command.
+// The parameter `revision` is stored with each event.
 func ApplyPublish(
 	v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, p *Publish,
 ) ([]Published, error) {
@@ -38,14 +38,14 @@ func ApplyPublish(
 // or apply transactions use it too.
 type publisher struct {
 	editor
-	old          bool // the range's feature level requires the older behaviour; see Publish.Old
+	old          bool // behave like older releases, as the range's feature level requires; see Publish.Old
 	mayHaveLocks bool // transactions may hold locks in the range; see Publish.Marked
 	revision     base.Timestamp
 	results      []Published
 	ids          []string           // sorted message IDs of the events
 	taken        map[string]takenID // deduplication entries by message ID, including those from this command
 	quota        quota
-	freed        []base.Position // due events that were replaced, and may still hold back group cursors
+	freed        []base.Position // positions of replaced events that were due; a group's cursor may still wait for them
 }
 
 func (a *publisher) batch(b *Batch) error {
@@ -84,9 +84,9 @@ func (a *publisher) batch(b *Batch) error {
 	return a.close()
 }
 
-// publishOnce publishes the events that one request contributes to a batch (a Part), and stores
-// their results under the request ID. If an earlier attempt has already stored results, publishOnce
-// reports those results and publishes nothing.
+// publishOnce publishes one Part: the events that one request adds to a batch. It stores the
+// results under the request ID. On a retry of the request, it reports the stored results and
+// publishes nothing.
 func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	if part.Request == (base.RequestID{}) {
 		_, err := a.unlessLocked(part.Atomic, events)
@@ -110,10 +110,10 @@ func (a *publisher) publishOnce(part *Part, events []NewEvent) error {
 	return a.v.Set(a.p.requestKey(part), a.value)
 }
 
-// unlessLocked publishes the events that one request contributes to a batch (a Part). If a
-// transaction has locked the message ID or ordering key of any of them, unlessLocked rejects all of
-// them and returns false. It cannot publish only some, because a Part has a single deduplication
-// record and so can be retried only as a whole.
+// unlessLocked publishes one Part: the events that one request adds to a batch. It first checks
+// whether a transaction has locked the message ID or ordering key of any event. If so, it rejects
+// all of the events and returns false. It cannot publish only some, because a Part has a single
+// deduplication record and must be retried as a whole.
 func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err error) {
 	if a.mayHaveLocks {
 		items := make([]Item, len(events))
@@ -132,9 +132,9 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 	return true, a.part(atomic, events)
 }
 
-// part publishes the events of one Part, which is the share of a batch that belongs to one request.
-// If atomic is set, it publishes all of the events or none. In that case, it checks all expect_last
-// conditions before it writes the first event.
+// part publishes one Part: the events that one request adds to a batch. If `atomic` is true, it
+// publishes all of the events or none. It then checks the expect_last condition of every event
+// before it writes the first one.
 func (a *publisher) part(atomic bool, events []NewEvent) error {
 	if atomic {
 		for i := range events {
@@ -158,8 +158,8 @@ func (a *publisher) part(atomic bool, events []NewEvent) error {
 	return nil
 }
 
-// rejectAll appends n rejections, one for each event of an atomic Part. The parameter bad is the
-// index of the event that failed validation, and cause is that event's result.
+// rejectAll appends a rejection for each of the n events of an atomic request. The parameter `bad`
+// is the index of the event that failed validation, and `cause` is that event's result.
 func (a *publisher) rejectAll(n, bad int, cause Published) {
 	for i := range n {
 		result := cause
@@ -173,14 +173,15 @@ func (a *publisher) rejectAll(n, bad int, cause Published) {
 
 // evaluation is the result of validating one event, before anything is written.
 type evaluation struct {
-	result Published // the final result of a rejected or duplicate event; Outcome is 0 otherwise
+	result Published // set only if the event is rejected or a duplicate; otherwise Outcome is 0
 	dueMS  int64
-	taken  takenID // deduplication entry of the event's message ID; zero if none
+	taken  takenID // the deduplication entry for the event's message ID; zero if there is none
 	growth int64   // bytes that the event adds to the partition; set only if there is a quota
 }
 
-// evaluate determines whether an event will be published, rejected or treated as a duplicate. It
-// writes nothing. If expects is false, it skips the checks of the quota and of expect_last.
+// evaluate decides whether an event will be published, rejected or treated as a duplicate. It
+// writes nothing. If the argument `expects` is false, it checks neither the quota nor the event's
+// expect_last condition.
 func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error) {
 	if e.RetryAfterMS > 0 {
 		j.result = Published{Outcome: OutcomeRejected, Rejection: RateLimited(e.RetryAfterMS)}
@@ -198,7 +199,7 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 			return j, nil
 		}
 	}
-	if !expects { // the events of an atomic Part have already passed the checks below
+	if !expects { // for an atomic request, the checks below have already run
 		return j, nil
 	}
 	if a.quota.share > 0 {
@@ -220,7 +221,8 @@ func (a *publisher) evaluate(e *NewEvent, expects bool) (j evaluation, err error
 	return j, nil
 }
 
-// event publishes one event, unless it is rejected or a duplicate, and appends its result.
+// event publishes one event and appends the result to a.results. For a rejected or duplicate event,
+// it only appends the result.
 func (a *publisher) event(e *NewEvent, expects bool) error {
 	j, err := a.evaluate(e, expects)
 	if err != nil {
@@ -260,9 +262,9 @@ func (a *publisher) event(e *NewEvent, expects bool) error {
 	return nil
 }
 
-// removeReplaced deletes the deduplication entry of a message ID, so that a replacement event can
-// use the ID. If the old event can still be replaced, removeReplaced also removes it and returns
-// its handle (its original position). Otherwise the returned handle is zero.
+// removeReplaced frees a message ID for a replacement event, by deleting the ID's deduplication
+// entry. If the old event can still be replaced, removeReplaced also removes that event and returns
+// its original position (its handle). Otherwise it returns the zero position.
 func (a *publisher) removeReplaced(id string, taken *takenID) (handle base.Position, err error) {
 	if err := a.free(id); err != nil {
 		return handle, err

@@ -14,11 +14,11 @@ type GroupStatus struct {
 	OldestMS  int64  // due time of the oldest event not yet acked or dead-lettered; 0 if there is none
 }
 
-// maxLag is the maximum number of events after the cursor that Status scans.
+// maxLag limits how many events Status scans when it computes a group's lag.
 const maxLag = 100_000
 
-// Status returns the progress of a group in a partition; ok is false if the group does not exist
-// there. clockMS is the range clock (the range's replicated current time).
+// Status returns the progress of a group in a partition. The result `ok` is false if the group does
+// not exist in that partition. clockMS is the range's replicated current time.
 func Status(r storage.Reader, id base.PartitionID, g base.GroupID, clockMS int64) (s GroupStatus, ok bool, err error) {
 	p := newPartition(id)
 	s.Partition = id.Partition
@@ -49,8 +49,8 @@ type DeadLetterPage struct {
 	Next        uint64 // number of the first dead letter of the next page; 0 if this is the last page
 }
 
-// ReadDeadLetters returns one page of a group's dead letters. Dead letters are numbered, and the
-// page starts at the number `from`. If limit is positive, it caps the number of entries.
+// ReadDeadLetters returns one page of a group's dead letters, starting with the dead letter
+// numbered `from`. If `limit` is positive, the page holds at most that many.
 func ReadDeadLetters(
 	r storage.Reader, id base.PartitionID, g base.GroupID, from uint64, limit int,
 ) (page DeadLetterPage, err error) {

@@ -14,9 +14,8 @@ import (
 // carries that range's ID.
 func Gone(err error) bool { return fault.KindOf(err) == fault.NotFound && fault.As(err).Range == 0 }
 
-// ResponseOf extracts the single response from the result of a two-phase commit command. If the
-// range has been deleted, ResponseOf returns a response that says that the transaction attempt is
-// aborted.
+// ResponseOf returns the single response of a two-phase commit command. If the range has been
+// deleted, ResponseOf reports the transaction attempt as aborted.
 func ResponseOf(responses []Response, err error) (Response, error) {
 	switch {
 	case Gone(err):
@@ -30,8 +29,8 @@ func ResponseOf(responses []Response, err error) (Response, error) {
 	return responses[0], nil
 }
 
-// First returns the key that determines which range receives the outcome next. That key is Anchor
-// if it is set, and otherwise the start of the first span.
+// First returns a key in the next range to which the outcome must be sent. The key is o.Anchor if
+// that is set, and otherwise the start of the first span.
 func (o *Outcome) First() []byte {
 	if o.Anchor != nil {
 		return o.Anchor
@@ -39,9 +38,9 @@ func (o *Outcome) First() []byte {
 	return o.Spans[0].Start
 }
 
-// Within splits the outcome's spans into those inside one range and those after it. The argument
-// `in` must be the span of the range that holds o.First(). own is the outcome to send to that
-// range. rest holds the spans that lie in later ranges.
+// Within splits the outcome at the end of one range. The argument `in` must be the span of the
+// range that holds o.First(). The first result is the outcome to send to that range. The second
+// result lists the spans that lie in later ranges.
 func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	own = *o
 	own.Spans = nil
@@ -55,11 +54,11 @@ func (o *Outcome) Within(in base.Span) (own Outcome, rest []base.Span) {
 	return own, rest
 }
 
-// Next is called after one range has responded to the transaction outcome o. It returns the outcome
-// to send to the remaining spans. It returns false in two cases:
+// Next returns the transaction outcome to send to the remaining spans, after one range has
+// responded to the outcome o. It returns false in two cases:
 //   - No span remains.
-//   - The outcome o was only a proposal, and the transaction record in the primary range holds the
-//     opposite outcome.
+//   - The outcome o was only a proposal, and the primary range had already recorded the opposite
+//     outcome for the transaction.
 func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, bool) {
 	next := *o
 	next.Anchor, next.Spans = nil, rest
@@ -67,9 +66,9 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, boo
 	return next, len(rest) > 0 && !overruled
 }
 
-// EndsRequest reports whether the failure of a transaction attempt is final for the whole request.
-// If it is, the client may be told that nothing was written. The caller sets ambiguous if any
-// attempt of the request may have committed.
+// EndsRequest reports whether a failed transaction attempt also fails the whole request. If so, the
+// caller can safely tell the client that nothing was written. The argument `ambiguous` must be true
+// if any attempt of the request might have committed.
 func (v *Verdict) EndsRequest(ambiguous bool) bool {
 	kind := fault.KindOf(v.Cause)
 	return v.Final || !ambiguous && (kind == fault.NotFound || kind == fault.TooLarge)
