@@ -21,14 +21,14 @@ func (b *Backups) Begin(ctx context.Context, without ...string) (*almanacv1.Back
 	return response, nil
 }
 
-// Chunk returns the next records of a range from the snapshot. A busy node throttles the call to
-// protect client traffic.
+// Chunk returns a range's next records from the snapshot that [Backups.Begin] took. A busy node
+// throttles the call, so that other clients are not slowed down.
 func (b *Backups) Chunk(
 	ctx context.Context, r *almanacv1.BackupsChunkRequest,
 ) (*almanacv1.BackupsChunkResponse, error) {
 	response := new(almanacv1.BackupsChunkResponse)
 	b.c.followSoon()
-	// Send the call to the node that has the records. It is not hedged like other reads, because a
+	// Send the call to the node that has the records. Unlike other reads, do not hedge this call: a
 	// second request would make that node read the records twice.
 	a := attempts{c: b.c, kind: unhedged, to: Node(r.GetNodeId()), key: []byte{}}
 	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
@@ -37,7 +37,7 @@ func (b *Backups) Chunk(
 	return response, nil
 }
 
-// End releases the snapshot.
+// End releases the snapshot that [Backups.Begin] took.
 func (b *Backups) End(ctx context.Context, r *almanacv1.BackupsEndRequest) error {
 	return b.c.unary(ctx, idempotent, almanacv1.Backups_End_FullMethodName, r, new(almanacv1.BackupsEndResponse))
 }

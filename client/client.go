@@ -53,38 +53,39 @@ const (
 	defaultTimeout   = 30 * time.Second
 	defaultRetryFor  = 10 * time.Second
 	maxReceiveBytes  = 64 << 20
-	maxHintedServers = 256 // limit on addresses learned from leader hints, besides the endpoints
+	maxHintedServers = 256 // how many leader addresses the client learns from errors, at most
 )
 
 // Options configures how a client connects to a cluster.
 type Options struct {
-	// Endpoints are the client addresses of one or more nodes, in any order: host:port, or just
-	// host for port 7400. A leading http:// and a trailing slash are ignored. Without endpoints the
-	// client uses DefaultEndpoint. The client connects directly, and ignores environment variables
-	// such as HTTPS_PROXY. To use a proxy, set grpc.WithContextDialer in DialOptions.
+	// Endpoints lists the client addresses of one or more nodes, in any order. Each address has the
+	// form host:port, and the port defaults to 7400. A leading http:// and a trailing slash are
+	// ignored. If the list is empty, the client uses DefaultEndpoint.
+	//
+	// The client connects directly, and ignores environment variables such as HTTPS_PROXY. To use a
+	// proxy, set grpc.WithContextDialer in DialOptions.
 	Endpoints []string
 	// Timeout limits a call whose context has no deadline. 0 means 30 s, and a negative value
 	// means no limit. It does not apply to subscriptions.
 	Timeout time.Duration
-	// RetryFor limits how long the client retries a call. A negative value disables retries. 0
-	// means 10 s, except within [Client.Update], whose calls are then retried until the context
-	// ends.
+	// RetryFor limits how long the client retries a call. A negative value disables retries. If it
+	// is 0, the limit is 10 s, but calls inside [Client.Update] are retried until the context ends.
 	RetryFor time.Duration
-	// ConnectFor limits how long a call tries to connect to a node. 0 means the same as RetryFor,
-	// or 10 s if retries are disabled.
+	// ConnectFor limits how long a call tries to connect to a node. If it is 0, the limit is
+	// RetryFor, or 10 s if retries are disabled.
 	ConnectFor time.Duration
-	// Trying, if set, is called when a call has been unable to connect to any node for half a
-	// second. It receives the addresses that the client is trying. It is called once per outage,
-	// and must not block.
+	// Trying is an optional callback that reports connection trouble. The client calls it when it
+	// has been unable to connect to any node for half a second, at most once per outage. It
+	// receives the addresses that the client is dialing, and must not block.
 	Trying func(addresses []string)
-	// Certs is a directory with the certificates for TLS. It contains ca.crt, the cluster's CA, and
-	// optionally tls.crt and tls.key, which authenticate the client (mutual TLS). The command
-	// "almanac cert user" creates them.
+	// Certs is a directory with the certificates for TLS. It must contain the cluster's CA
+	// certificate, ca.crt. For mutual TLS, it must also contain the client's certificate and key,
+	// tls.crt and tls.key. The command "almanac cert user" creates these files.
 	Certs string
 	// Token is an API token that authenticates the calls: see [Access.CreateToken]. The client
 	// sends the token only over TLS or to nodes on this machine. Insecure lifts that restriction.
 	Token string
-	// User and Password authenticate the calls instead of Token. The client logs in, and renews the
+	// User and Password are an alternative to Token. The client logs in with them, and renews the
 	// login before it expires.
 	User, Password string
 	// Insecure allows the client to send Token or Password over unencrypted connections.
@@ -122,7 +123,7 @@ type Client struct {
 	mu        sync.Mutex
 	endpoints []*server          // the servers in Options.Endpoints
 	nodes     []*server          // all nodes of the cluster, once the client has the routing table
-	servers   map[string]*server // by address, including addresses learned from hints
+	servers   map[string]*server // all servers by address, including leaders that were named in errors
 	closed    bool
 }
 
@@ -181,8 +182,8 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	return c, nil
 }
 
-// Close closes all connections. Calls in flight fail, and the outcome of any writes among them is
-// unknown. Close subscriptions first.
+// Close closes all connections. Calls in flight fail, and writes in flight have an unknown outcome.
+// The caller should close its subscriptions first.
 func (c *Client) Close() error {
 	c.end()
 	c.mu.Lock()
@@ -197,7 +198,8 @@ func (c *Client) Close() error {
 	return errors.Join(errs...)
 }
 
-// server returns the server at an address, and creates it if it is new.
+// server returns the client's entry for the server at an address. It creates the entry if
+// necessary.
 func (c *Client) server(address string) (*server, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -237,12 +239,12 @@ func (c *Client) hinted(e *Error) *server {
 	return s
 }
 
-// current returns the default server, which receives the calls that have no route to another
+// current returns the default server. The client sends a call there unless routing selects another
 // server.
 func (c *Client) current() *server { return c.used.Load() }
 
-// failOver makes later calls avoid s. If s is still the default server, the next candidate becomes
-// the default.
+// failOver makes later calls avoid the server s. If s is still the default server, the next server
+// in round-robin order becomes the default.
 func (c *Client) failOver(s *server) {
 	s.avoid()
 	if next := c.candidates(s); len(next) > 1 {
@@ -250,8 +252,8 @@ func (c *Client) failOver(s *server) {
 	}
 }
 
-// candidates returns first, followed by all other known servers (the endpoints and the discovered
-// nodes) in round-robin order after first.
+// candidates returns all known servers in round-robin order, starting with the server `first`. The
+// known servers are the configured endpoints and the discovered nodes.
 func (c *Client) candidates(first *server) []*server {
 	c.mu.Lock()
 	all := append(c.endpoints[:len(c.endpoints):len(c.endpoints)], c.nodes...)
@@ -273,14 +275,14 @@ type server struct {
 	// lastDial is the result of the last connection attempt. It is nil before the first attempt. It
 	// also stays nil if DialOptions replace the client's dialer.
 	lastDial atomic.Pointer[dialResult]
-	// http is the HTTP status that the address returned for an HTTP/1 probe, or 0 if no response
-	// has arrived. The status helps to explain why the client cannot connect.
+	// http helps to explain why the client cannot connect. It is the status code that the server
+	// returned for an HTTP/1 probe, or 0 if no response has arrived.
 	http  atomic.Int32
-	certs string // Options.Certs
+	certs string // certificate directory, copied from Options.Certs
 	auth  *authenticator
 
 	load       readLoad
-	avoidUntil atomic.Int64 // Unix nanoseconds until which routing skips this server
+	avoidUntil atomic.Int64 // routing skips this server until this time, in Unix nanoseconds
 
 	opening sync.Mutex // held while mux is replaced
 	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.

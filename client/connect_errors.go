@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// connectPause is how long the client waits for a connection to one endpoint before it starts
-	// connecting to the next endpoint in parallel.
+	// connectPause is how long the client waits for one endpoint to connect before it also dials
+	// the next endpoint.
 	connectPause = 200 * time.Millisecond
 	// quietFor is how long all nodes must be unreachable before the client calls Options.Trying.
 	quietFor = 500 * time.Millisecond
@@ -22,10 +22,9 @@ type reached struct {
 	err    *Error
 }
 
-// reach returns a server to which the client is connected. It starts with the server in the
-// argument `first`. If that connection fails or is slow, reach also tries the other servers,
-// starting them one after another with a short delay. The server that connects soonest becomes the
-// default server.
+// reach connects to a server and returns it. It tries the server `first` before any other. If that
+// connection fails or is slow, reach also dials the other servers, with a short delay between
+// dials. The server that connects soonest becomes the default server.
 func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
 		return first, nil
@@ -39,7 +38,7 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	}
 	within, cancel := context.WithDeadline(ctx, a.unreachableSince.Add(a.c.connectFor(ctx)))
 	defer cancel()
-	next := time.NewTimer(0) // fires when the next candidate may start
+	next := time.NewTimer(0) // fires when it is time to dial the next candidate
 	defer next.Stop()
 	quiet := time.NewTimer(time.Until(a.unreachableSince.Add(quietFor)))
 	defer quiet.Stop()
@@ -78,7 +77,8 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	return first, e
 }
 
-// notifyTrying calls Options.Trying with the addresses of the candidates, once per outage.
+// notifyTrying passes the candidates' addresses to the callback Options.Trying. It does so only
+// once per outage.
 func (a *attempts) notifyTrying(candidates []*server) {
 	if a.notified || a.c.opts.Trying == nil {
 		return
@@ -92,8 +92,8 @@ func (a *attempts) notifyTrying(candidates []*server) {
 }
 
 // joinDialErrors combines the connection errors of several servers into one error. The combined
-// error is retryable if at least one failure is temporary. An example of a permanent failure is an
-// address at which another program listens.
+// error is retryable unless all failures are permanent. A failure is permanent if, for example, a
+// program other than Almanac listens at the address.
 func joinDialErrors(failures []reached) *Error {
 	e := *failures[0].err
 	messages := make([]string, len(failures))

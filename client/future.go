@@ -18,7 +18,7 @@ type EventRef struct {
 	MessageID   string
 	OrderingKey []byte
 	Partition   uint32
-	Handle      Position // the event's current position, or its position when it was published
+	Handle      Position // the event's current position, or the one it was published at
 }
 
 func (r *EventRef) proto() *almanacv1.EventRef {
@@ -32,12 +32,12 @@ func (r *EventRef) proto() *almanacv1.EventRef {
 // EventState is the scheduling state of an event.
 type EventState string
 
-// States of events.
+// These are the possible values of EventState.
 const (
 	EventPending   EventState = "pending"
 	EventDue       EventState = "due"
 	EventCancelled EventState = "cancelled" // cancelled after it fell due
-	EventSkipped   EventState = "skipped"   // its OnlyIf condition was false, so it is not delivered
+	EventSkipped   EventState = "skipped"   // not delivered, because its OnlyIf condition was false
 )
 
 // StoredEvent is an event as it is stored in a topic.
@@ -53,13 +53,13 @@ type StoredEvent struct {
 	Headers     []Header
 	Payload     []byte
 	Size        uint64 // stored size, in bytes
-	// OnlyIf is the event's guard, a condition on keys that must hold for the event to be
-	// delivered: see [NewEvent]. If the guard's keyspace was deleted, OnlyIf.Keyspace contains the
-	// keyspace's ID instead of its name.
+	// OnlyIf is the event's guard: the event is delivered only if this condition on keys holds. See
+	// [NewEvent]. If the guard's keyspace was deleted, OnlyIf.Keyspace contains the keyspace's ID
+	// instead of its name.
 	OnlyIf  Guard
-	Decided uint64 // the revision at which OnlyIf was evaluated; 0 if it has not been yet
-	// OnlyIfHidden is set if the event has a guard on keys that the caller may not read. OnlyIf is
-	// then empty.
+	Decided uint64 // the revision at which OnlyIf was evaluated; 0 until then
+	// OnlyIfHidden is true if the event's guard refers to keys that the caller has no permission to
+	// read. OnlyIf is then empty.
 	OnlyIfHidden bool
 }
 
@@ -95,10 +95,11 @@ func storedEvent(e *almanacv1.StoredEvent) StoredEvent {
 type EventGroup struct {
 	Group string
 	State string // unsettled, in_flight, acked, retrying or dead
-	// Since is when the event was delivered to the group member that is processing it. Until is the
-	// event's ack deadline. Until is zero while the event waits in that member's prefetch buffer.
+	// Since and Until describe the event's current delivery to a group member. Since is the time of
+	// the delivery, and Until is its ack deadline. Until is zero while the event waits in the
+	// member's prefetch buffer.
 	Since, Until time.Time
-	Failures     uint32    // nacks and missed ack deadlines so far, if a retry is planned
+	Failures     uint32    // nacks plus missed ack deadlines; set only if a retry is planned
 	Next         time.Time // earliest time of the next retry; zero if the event is not waiting for one
 }
 
@@ -128,7 +129,7 @@ type EventFilter struct {
 	Due         bool      // select due events instead of pending ones
 	All         bool      // select both due and pending events
 	From, To    time.Time // select due times in the interval [From, To)
-	IDPrefix    string    // a prefix that the message ID must have
+	IDPrefix    string    // the message ID must start with this prefix
 	OrderingKey []byte
 	Headers     []Header // the event must have all of these headers
 }
@@ -155,7 +156,7 @@ func (f *EventFilter) proto() *almanacv1.EventFilter {
 // fails, List resumes on another node. If the iteration fails, it yields the error and stops.
 // Options.Timeout does not apply: only ctx limits the duration.
 func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit int) iter.Seq2[StoredEvent, error] {
-	filter := proto.CloneOf(f.proto()) // the caller may reuse its buffers while the list is read
+	filter := proto.CloneOf(f.proto()) // copy, because the caller may reuse f's slices during the iteration
 	return func(yield func(StoredEvent, error) bool) {
 		r := &almanacv1.EventsListRequest{Topic: topic, Filter: filter, Limit: uint32(max(limit, 0))}
 		if e := checkText(r); e != nil {
@@ -168,7 +169,8 @@ func (e *Events) List(ctx context.Context, topic string, f EventFilter, limit in
 	}
 }
 
-// list makes one attempt, and updates r so that the next attempt resumes where this one stopped.
+// list makes one attempt to list events from this server. It updates r, so that a retry resumes
+// where this attempt stopped.
 func (s *server) list(
 	ctx context.Context, r *almanacv1.EventsListRequest, yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
@@ -178,8 +180,9 @@ func (s *server) list(
 	})
 }
 
-// yieldEvents passes each event to yield, and reports whether more events are wanted. *limit is the
-// number of events still wanted, and yieldEvents decreases it. A limit of 0 means no limit.
+// yieldEvents passes each event to the callback `yield`, and reports whether the caller wants more
+// events. It decrements *limit, which is the number of events still wanted. An initial limit of 0
+// means no limit.
 func yieldEvents(events []*almanacv1.StoredEvent, limit *uint32, yield func(StoredEvent, error) bool) bool {
 	for _, e := range events {
 		if !yield(storedEvent(e), nil) {
@@ -214,7 +217,7 @@ const (
 type EventChange struct {
 	Answer    EventAnswer
 	Partition uint32
-	// Position is the event's position, which is the new position after a reschedule. It is zero if
+	// Position is the event's position. After a reschedule, it is the new position. It is zero if
 	// the event was not found.
 	Position Position
 }
@@ -225,8 +228,8 @@ func eventChange(c *almanacv1.EventChange) EventChange {
 }
 
 // Cancel cancels events of a topic, by default at most 10,000 per call. It returns one result for
-// each event, in the same order. Retries are idempotent, so the cancel takes effect at most once.
-// After ReasonUnknownOutcome, some of the events may have been cancelled.
+// each event, in the order of refs. Even if the client retries the call, it takes effect at most
+// once. If the call fails with ReasonUnknownOutcome, some of the events may have been cancelled.
 func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]EventChange, error) {
 	request := &almanacv1.EventsCancelRequest{
 		Topic: topic, Events: make([]*almanacv1.EventRef, len(refs)), RequestId: &almanacv1.RequestId{},
@@ -246,8 +249,8 @@ func (e *Events) Cancel(ctx context.Context, topic string, refs ...EventRef) ([]
 	return changes, nil
 }
 
-// Reschedule changes the due time of a pending event. It uses only these fields of its last
-// argument:
+// Reschedule changes the due time of a pending event. It uses only these fields of the argument
+// `to`:
 //   - Due or Delay sets the new due time. If neither is set, the event is due immediately.
 //   - Payload, if not nil, replaces the event's payload.
 func (e *Events) Reschedule(ctx context.Context, topic string, ref EventRef, to NewEvent) (EventChange, error) {
@@ -320,8 +323,8 @@ type Cancels struct {
 
 // CancelOptions are the settings of [Events.CancelWhere].
 type CancelOptions struct {
-	// All confirms that every pending event should be cancelled. It is required if the filter does
-	// not narrow the selection.
+	// All confirms that the caller wants to cancel every pending event. It must be set if the
+	// filter does not restrict the events at all.
 	All    bool
 	DryRun bool // only count the matching events
 	// Progress, if set, is called periodically with the totals so far.
@@ -353,8 +356,8 @@ func (e *Events) CancelWhere(
 	return total, nil
 }
 
-// cancelWhere makes one attempt and adds its counts to total. It updates r so that the next attempt
-// resumes where this one stopped.
+// cancelWhere makes one attempt of the call on this server, and adds the resulting counts to
+// *total. It updates r, so that a retry resumes where this attempt stopped.
 func (s *server) cancelWhere(
 	ctx context.Context, r *almanacv1.EventsCancelWhereRequest, total *Cancels, progress func(Cancels),
 ) *Error {

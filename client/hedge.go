@@ -11,12 +11,11 @@ import (
 
 // These constants determine how long a call waits for its reply before the client reacts.
 const (
-	hedgeDelay        = 250 * time.Millisecond // wait before a read is also sent to a second server
-	writeStallTimeout = time.Second            // wait before a write checks if its server is unresponsive
-	// writeStallIntervals limits how long a write waits for an unresponsive server. The first
-	// attempt waits for writeStallIntervals * writeStallTimeout, and then the client retries the
-	// write on another server. The wait doubles with each attempt, so that a slow cluster does not
-	// receive many duplicate writes.
+	hedgeDelay        = 250 * time.Millisecond // after this delay, a read is also sent to a second server
+	writeStallTimeout = time.Second            // after this delay, a write checks whether its server still responds
+	// writeStallIntervals limits how long a write waits for an unresponsive server, as a multiple
+	// of writeStallTimeout. The client then retries the write on another server. The wait doubles
+	// with each attempt, so that a slow cluster does not receive many duplicate writes.
 	writeStallIntervals = 2
 )
 
@@ -24,15 +23,15 @@ const (
 // client may hedge the read to yet another server.
 const hedgeTimeout = time.Second
 
-// streamAttempt makes one attempt of a call on the shared stream to server s. If s stops
-// responding, for example because its machine is frozen, later calls avoid s. The current call is
-// handled as follows:
-//   - A read is hedged: it is also sent to another server while the request to s is still in
-//     flight. The request to s is abandoned once other calls have also found s unresponsive.
-//   - A write is never hedged, because the client must act on only one response. Instead, the
-//     attempt is abandoned after a while, so that the caller can retry the write on another server.
+// streamAttempt makes one attempt of a call, on the shared stream to server s. The server may stop
+// responding, for example because its machine is frozen. Later calls then avoid s, and the current
+// call continues as follows:
+//   - A read is hedged: the client also sends it to another server. The client abandons the request
+//     to s once other calls have found s unresponsive too.
+//   - A write is never hedged, because the client must act on only one response. The client
+//     abandons the attempt after a while, so that the caller can retry on another server.
 //
-// If no retries remain, the attempt is never abandoned.
+// If no retries remain, the client never abandons the attempt.
 func (a *attempts) streamAttempt(
 	ctx context.Context, s *server, m *mux, deadline time.Time, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, *Error) {
@@ -112,8 +111,8 @@ func (c *Client) hedge(
 			return nil, nil, false
 		}
 		unresponsive := m.unresponsive(f)
-		// Cancel the call to the first server. If that server has responded in the meantime, ignore
-		// its response.
+		// Cancel the call to the first server, and discard any response that it has sent in the
+		// meantime.
 		_ = m.abandon(f, context.Canceled)
 		m.release(f)
 		if unresponsive {
@@ -124,7 +123,7 @@ func (c *Client) hedge(
 	}
 }
 
-// call connects if necessary and makes one call.
+// call makes one call to the server. It opens a connection first if there is none.
 func (s *server) call(
 	ctx context.Context, deadline time.Time, call *almanacv1.StreamCall,
 ) (*almanacv1.StreamReply, *Error) {
@@ -147,8 +146,9 @@ func (s *server) call(
 	return reply, e
 }
 
-// unaryReadAttempt makes one attempt of a unary read. The server may be frozen, so if another
-// server is available, the first three attempts have short timeouts: 250 ms, 1 s and 4 s.
+// unaryReadAttempt makes one attempt of a unary read. If another server is available, the first
+// three attempts time out after 250 ms, 1 s and 4 s. These short timeouts keep a frozen server from
+// blocking the read.
 func (a *attempts) unaryReadAttempt(
 	ctx context.Context, s *server, method string, request, response proto.Message,
 ) *Error {

@@ -11,14 +11,14 @@ import (
 type ReadOption struct {
 	consistency almanacv1.Consistency
 	revision    uint64
-	snapshot    bool  // the field revision is a transaction's snapshot
+	snapshot    bool  // true if `revision` is a transaction's snapshot
 	staleness   int64 // in milliseconds
 	behind      uint32
 	from        ReadSource
 	info        *ReadInfo
 }
 
-// At reads the exact state at a revision.
+// At makes a read return the exact state at the given revision.
 func At(revision uint64) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_AT, revision: revision}
 }
@@ -31,9 +31,9 @@ func atSnapshot(revision uint64) ReadOption {
 	return o
 }
 
-// Bounded reads with bounded staleness: the result is at most d out of date when the read arrives.
-// d must be between 1 ms and 1 h. If reads are frequent, bounded reads are cheaper than
-// linearizable reads.
+// Bounded allows a read to return stale data. The data is at most d out of date, measured from when
+// the server receives the read. The duration d must be between 1 ms and 1 h. If reads are frequent,
+// bounded reads are cheaper than linearizable reads.
 func Bounded(d time.Duration) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_BOUNDED, staleness: d.Milliseconds()}
 }
@@ -45,7 +45,7 @@ func Versions(n uint32) ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_VERSIONS, behind: n}
 }
 
-// Local reads the state that the nearest replica has applied, which may be stale.
+// Local makes a read use the state of the nearest replica. That state may be stale.
 func Local() ReadOption {
 	return ReadOption{consistency: almanacv1.Consistency_CONSISTENCY_LOCAL}
 }
@@ -80,20 +80,21 @@ func (s ReadSource) node() uint64 {
 // ReadInfo describes how a read was served.
 type ReadInfo struct {
 	Node uint64 // the node that served the read; 0 if the keys span several ranges
-	// Path identifies the other replica, if any, that the serving replica consulted:
-	//   - `clean`: none, because the replica knew of all writes.
-	//   - `local`: none, because a stale state was allowed.
-	//   - `tail`: the tail of its chain.
-	//   - `orderer`: the Raft leader, or the head of its chain.
+	// Path tells which other replica, if any, the serving replica consulted. Its values are:
+	//   - "clean": none, because the serving replica already knew of all writes.
+	//   - "local": none, because the read allowed stale data.
+	//   - "tail": the tail of the chain.
+	//   - "orderer": the Raft leader, or the head of the chain.
 	Path string
 	// Staleness is an upper bound on the staleness of the result, with a resolution of 1 ms. It is
 	// negative if the node cannot determine it.
 	Staleness time.Duration
-	Behind    uint32 // number of writes to the keys that the node knew of but the result does not reflect
+	Behind    uint32 // writes to the keys that the node knew of, but that the result omits
 	Epoch     uint64 // version of the range's replica configuration; 0 if the keys span several ranges
 }
 
-// Explain requests details of how a read was served. They are stored in info if the read succeeds.
+// Explain asks the server for details of how it served a read. If the read succeeds, the client
+// stores the details in *info.
 func Explain(info *ReadInfo) ReadOption { return ReadOption{info: info} }
 
 // mergeReadOptions combines options. If several set the same property, the last one wins.

@@ -72,14 +72,14 @@ func (s *Subscription) joinedBefore() bool {
 	}
 }
 
-// resume decides whether to reconnect after a stream failed with e. To reconnect, it waits for the
-// backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
+// resume decides whether to reconnect after a stream failed with the error e. If so, it waits for
+// the backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
-	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC's own error for a lost stream
+	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC itself reports a lost stream as Internal
 	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
-	a.unreachableSince = time.Time{} // each stream gets the full connect timeout
+	a.unreachableSince = time.Time{} // restart the connect timeout for the next stream
 	a.next = s.c.hinted(e)
 	if a.next == nil && (shouldFailOver(e) || broken) {
 		s.c.failOver(from)
@@ -87,8 +87,8 @@ func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e 
 	return sleep(ctx, s.c.opts.pause(n), e)
 }
 
-// transient reports whether a server's error may be temporary. That includes an expired deadline,
-// because a server without a quorum eventually times out a join or an ack.
+// transient reports whether a server's error may be temporary. An expired deadline counts as
+// temporary. A server returns that error for a subscribe or ack request while it has no quorum.
 func transient(e *Error) bool { return idempotent.mayRetry(e) || e.Reason == ReasonDeadline }
 
 func (s *Subscription) fail(e *Error) {
@@ -123,7 +123,8 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	}
 	s.mu.Lock()
 	s.groupID = cmp.Or(s.groupID, opened.GetGroupId())
-	// The group was deleted and recreated. The new group must not receive the old group's acks.
+	// If the group ID has changed, the group was deleted and recreated. The new group must not
+	// receive the old group's acks.
 	if id := opened.GetGroupId(); id != 0 && id != s.groupID {
 		s.mu.Unlock()
 		return &Error{
@@ -152,9 +153,9 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	return e
 }
 
-// restart prepares the next stream and returns the first message to send on it. It requeues
-// unconfirmed acks. It also drops the prefetched deliveries, because the server will redeliver
-// those events.
+// restart resets the subscription's state for a new stream, and returns the first message to send
+// on that stream. It queues unconfirmed acks for resending. It also drops the prefetched events,
+// because the server will redeliver them.
 func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -173,8 +174,8 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 		open.Start = almanacv1.StartRule_START_RULE_LATEST
 	}
 	if s.closing || !s.started {
-		// Request no deliveries: either the stream is needed only to finish the acks, or the
-		// application has not called Next yet.
+		// Request no deliveries. Either the application has not called Next yet, or the stream is
+		// needed only to send the remaining acks.
 		open.Credits = 0
 	}
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
@@ -182,12 +183,12 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 
 type subscribeStream = almanacv1.Events_SubscribeClient
 
-// reportInterval is how often an otherwise idle client tells the server how many of the buffered
-// deliveries the application has started to process.
+// reportInterval is how often an otherwise idle client reports its progress to the server. A report
+// says how many deliveries the application has started to process.
 const reportInterval = time.Second
 
-// send sends acks and credits until the stream ends. Once the caller has closed the
-// subscription and everything is sent, it half-closes the stream.
+// send sends acks and flow-control credits until the stream ends. After the application closes the
+// subscription, send finishes sending and then half-closes the stream.
 func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 	ticker := time.NewTicker(reportInterval)
 	defer ticker.Stop()
@@ -200,24 +201,27 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 		case <-ctx.Done():
 			return
 		}
-		runtime.Gosched() // lets runnable goroutines add their acks to this batch
+		runtime.Gosched() // yield, so that other goroutines can add their acks to this batch
 		requests, last := s.outgoing(ticked)
 		for _, request := range requests {
 			if stream.Send(request) != nil {
-				return // the receiving goroutine gets the stream's error
+				return // the goroutine that runs Subscription.receive reports the stream's error
 			}
 		}
 		if last {
-			_ = stream.CloseSend() // it always succeeds
+			_ = stream.CloseSend() // CloseSend never returns an error
 			return
 		}
 	}
 }
 
 // outgoing returns the messages to send now, and whether they are the stream's final messages.
-// While an ack of a partition is in flight, later acks of that partition are queued, so the batches
-// grow when commits are slow. The parameter `report` is true once per reportInterval. The messages
-// then tell the server how many deliveries the application has started to process.
+//
+// Each partition has at most one batch of acks in flight. Later acks wait in a queue, so the
+// batches grow when commits are slow.
+//
+// The caller sets `report` once per reportInterval. The messages then tell the server how many
+// deliveries the application has started to process.
 func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -254,14 +258,14 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 		}
 	}
 	requests = append(requests, s.outgoingNacks()...)
-	// When closing, send a final report, so that the server does not count prefetched events as
-	// delivered to the application.
+	// When the subscription closes, tell the server one last time how many events the application
+	// has received. Otherwise the server would count prefetched events as received too.
 	if b := &s.inbox; s.closing {
 		b.credit = 0
 		return append(requests, b.creditMessage()), true
 	} else if b.credit > 0 || (report || len(s.extended) > 0) && b.taken > b.reported {
-		// Send the report before the deadline extensions. The server extends an event's deadline
-		// only if it knows that the application has taken the event.
+		// Send the progress report before the deadline extensions. The server extends an event's
+		// ack deadline only after it has learned that the application has received the event.
 		requests = append(requests, b.creditMessage())
 	}
 	return append(requests, s.outgoingExtensions()...), false
@@ -300,7 +304,7 @@ func (s *Subscription) note(e *Error) {
 	s.notice = e
 }
 
-// deliver puts events into the inbox.
+// deliver adds received events to the inbox, where they wait until the application calls Next.
 func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	now := time.Now()
 	s.mu.Lock()
@@ -315,9 +319,11 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	s.signal()
 }
 
-// alreadySettled reports whether the application has already acked or nacked an arriving event. If
-// the server has not confirmed an earlier ack of the event, alreadySettled changes that ack's
-// attempt number to that of the new delivery. The caller must hold s.mu.
+// alreadySettled reports whether the application has already acked or nacked an event that has just
+// arrived. The caller must hold s.mu.
+//
+// The server may redeliver an event before it has confirmed the event's ack. alreadySettled then
+// updates the ack's attempt number, so that the ack applies to the new delivery.
 func (s *Subscription) alreadySettled(e *Event) bool {
 	was, ok := s.unsettled[e.id()]
 	if ok && !was.nack && e.Attempt > was.attempt {
@@ -340,8 +346,8 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 	return e
 }
 
-// settle handles the result of an ack or a nack. After a transient failure, the ack or nack is
-// resent with backoff. settle returns only permanent errors.
+// settle handles the server's response to an ack or a nack. After a transient failure, it arranges
+// for a resend with backoff. It returns only permanent errors.
 func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -381,13 +387,13 @@ func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	return nil
 }
 
-// confirm processes the server's outcomes for a batch of acks, and returns the events whose acks
+// confirm processes the server's response to a batch of acks, and returns the events whose acks
 // must be resent. The caller must hold s.mu. An ack must be resent in two cases:
-//   - The group's ack window was full.
-//   - The group delivers events in order, and has redelivered the event in the meantime.
+//   - The server had no room to record the ack, because the group's ack window was full.
+//   - The group delivers events in order, and has redelivered the event since the ack was sent.
 func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) (again []Position) {
-	// The slice `done` reuses the array of batch.positions. This is safe, because the positions to
-	// resend are copied to a separate slice.
+	// The new batch `done` overwrites the array behind batch.positions. This is safe, because the
+	// positions to resend are copied to a separate slice.
 	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}
 	for i, p := range batch.positions {
 		id, sent := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
@@ -401,7 +407,7 @@ func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) 
 			if now := s.unsettled[id]; !sent.nack && !now.nack && now.attempt > sent.attempt {
 				again = append(again, p)
 				continue
-			} // otherwise the event will be redelivered
+			} // in all other cases, the server will redeliver the event
 		case almanacv1.AckOutcome_ACK_OUTCOME_RETRYING: // the event will be redelivered
 		default:
 			if batch.nack == nil {
@@ -427,7 +433,7 @@ func (s *Subscription) sendAgain(batch ackBatch, positions []Position) {
 	s.waiting[batch.ackKey] = append(positions, s.waiting[batch.ackKey]...)
 }
 
-// holdAcks pauses the sending of acks for one backoff delay. The caller must hold s.mu.
+// holdAcks stops sending acks until the next backoff delay has passed. The caller must hold s.mu.
 func (s *Subscription) holdAcks() {
 	if s.ackPause {
 		return

@@ -22,7 +22,7 @@ type eventsServer struct {
 	unimplemented
 }
 
-// unimplemented supplies stubs for the Events methods that the fake server does not implement.
+// unimplemented supplies stubs for those methods of the Events service that the fake server lacks.
 type unimplemented struct {
 	almanacv1.UnimplementedEventsServer
 }
@@ -47,7 +47,8 @@ func (s eventsServer) Get(_ context.Context, r *almanacv1.EventsGetRequest) (*al
 	return out, nil
 }
 
-// message returns the event's delivery state in the named group as an API message.
+// message converts p to an API message. The message describes the event's delivery state in the
+// given group.
 func (p *progress) message(group string) *almanacv1.EventGroup {
 	out := &almanacv1.EventGroup{
 		Group: group, Standing: max(p.standing, almanacv1.EventStanding_EVENT_STANDING_UNSETTLED),
@@ -117,7 +118,8 @@ func (s eventsServer) List(r *almanacv1.EventsListRequest, stream almanacv1.Even
 	return nil
 }
 
-// sendListed sends one event of a list with its continuation token, and then calls Faults.Listed.
+// sendListed sends one event of a listing, together with the token for resuming after that event.
+// It then calls the test hook Faults.Listed.
 func (s *Server) sendListed(e *almanacv1.StoredEvent, last bool, send func(token []byte) error) error {
 	var token []byte
 	if !last {

@@ -15,13 +15,13 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// topic is a model of a topic with all its events and groups.
+// topic is the fake server's model of a topic, including its events and groups.
 type topic struct {
 	info    *almanacv1.Topic // copy-on-write, because responses share it
 	events  []*event         // sorted by position
 	ids     map[messageID]*event
 	open    []*event // events whose guards (conditions on keys) have not been evaluated yet
-	next    uint64   // sequence of the next event
+	next    uint64   // sequence number of the next event
 	groups  map[string]*group
 	changed chan struct{} // closed and replaced when there may be an event to deliver
 
@@ -48,7 +48,7 @@ func checkName(name string) error {
 	return nil
 }
 
-// with returns a copy of t in which every field that the request sets is overwritten.
+// with returns a copy of the topic t, updated with every field that is set in the request.
 func with(t *almanacv1.Topic, request proto.Message) (*almanacv1.Topic, error) {
 	t = proto.CloneOf(t)
 	to := t.ProtoReflect()
@@ -98,7 +98,7 @@ func (s *Server) CreateTopic(
 	return &almanacv1.CreateTopicResponse{Topic: info, Created: true}, nil
 }
 
-// newID returns an ID for a topic or a group. mu is held.
+// newID returns a new ID for a topic or a group. The caller must hold s.mu.
 func (s *Server) newID() uint64 {
 	s.lastID++
 	return s.lastID
@@ -116,7 +116,7 @@ func (s *Server) ListTopics(context.Context, *almanacv1.ListTopicsRequest) (*alm
 	return out, nil
 }
 
-// topic returns a topic. s.mu is held.
+// topic looks up a topic by name. The caller must hold s.mu.
 func (s *Server) topic(name string) (*topic, error) {
 	s.evaluateGuards()
 	if t := s.topics[name]; t != nil {

@@ -8,9 +8,9 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// eventOp is one operation of a transaction on one event. Its check function returns "" if the
-// operation can be applied. Otherwise check returns the outcome that the operation would have
-// outside a transaction.
+// eventOp is an operation on one event within a transaction. The function `check` returns "" if the
+// operation can be applied. Otherwise it returns the outcome that the operation would have outside
+// a transaction.
 type eventOp struct {
 	check func() string
 	do    func()
@@ -69,8 +69,8 @@ func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
 	return list, nil
 }
 
-// pending checks whether a transaction can cancel or reschedule the event. It returns "" if so.
-// Otherwise it returns the name of the EventAnswer that explains why not.
+// pending returns "" if a transaction can cancel or reschedule the event. Otherwise it returns the
+// reason, as the name of an EventAnswer.
 func (t *topic) pending(ref *almanacv1.EventRef) string {
 	e := t.find(ref)
 	switch {

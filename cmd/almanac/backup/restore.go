@@ -96,9 +96,9 @@ almanac restore --abort`,
 	return cmd
 }
 
-// checkArgs validates the arguments. It rejects --abort in combination with the argument FROM or a
-// restore flag. The reason is that --abort always discards all unfinished restores, while a flag
-// such as --keyspace or --dry-run would suggest a smaller effect.
+// checkArgs validates the arguments. It rejects --abort if the argument FROM or any other restore
+// flag is also given. A flag such as --keyspace or --dry-run would suggest a limited effect, but
+// --abort always discards all unfinished restores.
 func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
@@ -113,7 +113,7 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
-// run restores from the backups at a location.
+// run performs the restore. The argument `location` names the archive that holds the backups.
 func (r *restoreFlags) run(ctx context.Context, a *cli.App, location string) error {
 	from, err := archive.Open(location)
 	if err != nil {
@@ -163,7 +163,8 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, location string) err
 	})
 }
 
-// target is a keyspace or topic to restore, with its ranges in the backup.
+// target is a keyspace or topic to restore. It also refers to the backup's ranges for that keyspace
+// or topic.
 type target struct {
 	*almanacv1.BackupTarget
 	owner *archive.Owner
@@ -177,8 +178,8 @@ func (t *target) kind() string {
 	return "keyspace"
 }
 
-// setRestoreRevision sets the point in time to which the keyspaces in targets are restored. The
-// argument when is a time or a revision.
+// setRestoreRevision sets the point in time to which the given keyspaces are restored. The argument
+// `when` is a time or a revision.
 func setRestoreRevision(targets []target, when string) error {
 	at, err := cli.ParseRevision(when)
 	if err != nil {
@@ -197,7 +198,8 @@ func setRestoreRevision(targets []target, when string) error {
 	return nil
 }
 
-// targets returns the keyspaces and topics of m that the flags select, with their new names.
+// targets returns the keyspaces and topics that the flags select from the backup m. Each has the
+// name under which it will be restored.
 func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 	add := func(o *archive.Owner, name string) {
 		t := &almanacv1.BackupTarget{Name: name, Revision: m.Revision, HasGroups: true, Owner: &almanacv1.BackupOwner{
@@ -230,7 +232,7 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 			has, found := []string{}, false
 			for i := range m.Owners {
 				switch o := &m.Owners[i]; name(o) {
-				case "": // o is a topic while a keyspace is wanted, or the reverse
+				case "": // skip topics when looking for a keyspace, and vice versa
 				case old:
 					found = true
 					add(o, renamed)
@@ -251,8 +253,8 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 	return list, pick(r.topics, "topic", func(o *archive.Owner) string { return o.Topic })
 }
 
-// rename parses OLD or OLD=NEW. Names may themselves contain "=", so OLD is the longest prefix that
-// is a known name.
+// rename parses an argument of the form OLD or OLD=NEW. A name may itself contain "=", so OLD is
+// the longest prefix that the callback `known` accepts.
 func rename(spec string, known func(string) bool) (old, renamed string) {
 	if known(spec) || !strings.Contains(spec, "=") {
 		return spec, spec
@@ -264,8 +266,8 @@ func rename(spec string, known func(string) bool) (old, renamed string) {
 	return spec[:at], spec[at+1:]
 }
 
-// results returns one output record for each restored target. In a dry run, the records describe
-// the targets that would be restored.
+// results returns one line of output for each keyspace or topic that was restored. In a dry run,
+// the lines describe what would be restored.
 func results(m *archive.Manifest, targets []target) []*cli.Record {
 	list := make([]*cli.Record, len(targets))
 	for i := range targets {

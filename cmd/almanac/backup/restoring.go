@@ -28,30 +28,29 @@ type restoreRun struct {
 	users      bool
 	resume     bool
 	noThrottle bool
-	// confirmed is set by --yes.
+	// confirmed is true if the user passed --yes.
 	confirmed bool
 
-	keyspaces map[uint64]*guardedKeyspace // the keyspaces that event guards refer to, by their IDs in the backup
+	keyspaces map[uint64]*guardedKeyspace // keyspaces named in event guards, indexed by their ID in the backup
 
 	mu    sync.Mutex
 	meter interface {
 		Show(n uint64, what string)
 		Clear()
 	}
-	made  uint64 // number of targets created so far
+	made  uint64 // number of keyspaces and topics created so far
 	bytes uint64 // size of the records loaded so far
 }
 
 const (
-	// maxConcurrency limits both the number of keyspaces or topics that are created concurrently
-	// and the number of chunks in flight.
+	// maxConcurrency is the maximum number of chunks in flight. It also limits how many keyspaces
+	// or topics are created at the same time.
 	maxConcurrency = 8
 	// throttledConcurrency is how many chunks a throttled restore sends to the cluster at a time.
-	// It is low because a node's workers store chunks one at a time, and the requests of other
-	// clients queue behind the chunks.
+	// The value is low because each worker on a node stores one chunk at a time. Other clients'
+	// requests have to wait behind the queued chunks.
 	throttledConcurrency = 2
-	// perRangeTimeout is added to the request timeout of a restore step for each range that the
-	// step involves.
+	// perRangeTimeout is the extra time that a restore step gets for each range that it involves.
 	perRangeTimeout = 200 * time.Millisecond
 )
 
@@ -61,8 +60,8 @@ func (w *restoreRun) step(targets ...*almanacv1.BackupTarget) *almanacv1.Backups
 	}
 }
 
-// do sends one step of the restore to the cluster. It extends the timeout, because a step may
-// create or open thousands of ranges.
+// do sends one step of the restore to the cluster. It uses a longer timeout than other calls,
+// because a step may create or open thousands of ranges.
 func (w *restoreRun) do(ctx context.Context, step *almanacv1.BackupsLoadRequest) ([]*almanacv1.BackupTarget, error) {
 	ranges := 0
 	for _, t := range step.Targets {
@@ -81,7 +80,7 @@ func (w *restoreRun) all() (list []*almanacv1.BackupTarget) {
 	return list
 }
 
-// run restores the targets.
+// run restores the selected keyspaces and topics.
 func (w *restoreRun) run(ctx context.Context) error {
 	if err := w.makeAll(ctx, "keyspace"); err != nil {
 		return err
@@ -94,8 +93,8 @@ func (w *restoreRun) run(ctx context.Context) error {
 	if err := w.load(ctx); err != nil {
 		return err
 	}
-	// Restore users before the keyspaces and topics get their final names. After that renaming, an
-	// interrupted restore can no longer be resumed.
+	// Restore the users first. The next step gives the keyspaces and topics their final names, and
+	// an interrupted restore cannot be resumed after that step.
 	if w.users {
 		usersStep := w.step()
 		usersStep.Users, usersStep.Roles = w.backup.Users, w.backup.Roles
@@ -109,7 +108,8 @@ func (w *restoreRun) run(ctx context.Context) error {
 	return err
 }
 
-// makeAll creates all restore targets of one kind: "keyspace" or "topic".
+// makeAll creates either all keyspaces or all topics of the restore. The argument `kind` is
+// "keyspace" or "topic".
 func (w *restoreRun) makeAll(ctx context.Context, kind string) error {
 	making, ctx := errgroup.WithContext(ctx)
 	making.SetLimit(maxConcurrency)
@@ -121,7 +121,7 @@ func (w *restoreRun) makeAll(ctx context.Context, kind string) error {
 	return making.Wait()
 }
 
-// make creates an empty keyspace or topic for a target.
+// make creates the empty keyspace or topic into which t is restored.
 func (w *restoreRun) make(ctx context.Context, t *target) error {
 	made, err := w.do(ctx, w.step(t.BackupTarget))
 	if err != nil {
@@ -136,7 +136,8 @@ func (w *restoreRun) make(ctx context.Context, t *target) error {
 	return nil
 }
 
-// load sends the records of all targets to the cluster, several chunks at a time.
+// load sends the backed-up records of all selected keyspaces and topics to the cluster, several
+// chunks at a time.
 func (w *restoreRun) load(caller context.Context) error {
 	work, ctx := errgroup.WithContext(caller)
 	work.SetLimit(maxConcurrency)
@@ -158,10 +159,10 @@ func (w *restoreRun) load(caller context.Context) error {
 			}
 		}
 	}
-	return cmp.Or(work.Wait(), caller.Err()) // the loop above also stops if the caller cancels
+	return cmp.Or(work.Wait(), caller.Err()) // also report a cancellation, which ends the loop early without an error
 }
 
-// chunk reads one chunk from the backup and sends it to the cluster. The channel slots is a
+// chunk reads one chunk from the backup and sends it to the cluster. The channel `slots` is a
 // semaphore that limits how many chunks the cluster processes at once.
 func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slots chan struct{}) error {
 	records, err := w.from.Get(ctx, c)
@@ -180,7 +181,8 @@ func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slo
 	return nil
 }
 
-// send loads records. If they are too large for one request to the node, it splits them.
+// send sends records to the cluster to be restored. If the node rejects the request as too large,
+// send splits the records into smaller requests.
 func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error {
 	request := w.step(&almanacv1.BackupTarget{
 		Name: t.Name, Id: t.Id, Restore: t.Restore, Revision: t.Revision,
@@ -200,8 +202,9 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 			t.kind(), t.Name, cli.ByteCount(uint64(len(records))), tooLarge).
 			WithRemedy("restart the nodes with more --memory")
 	}
-	// Send the halves in order. A resumed restore assumes that a request was fully loaded if its
-	// last record is present, so earlier records must never be loaded after later ones.
+	// Send the two halves one after the other, so that records are loaded in order. A resumed
+	// restore relies on that order. If it finds the last record of a request, it assumes that all
+	// earlier records are present.
 	for half := range slices.Chunk(list, (len(list)+1)/2) {
 		var part []byte
 		for _, r := range half {
@@ -243,7 +246,7 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 			return err
 		}
 		for _, g := range groups {
-			if !g.GetPolicy().GetPaused() { // the user has resumed the group since an earlier run of the restore
+			if !g.GetPolicy().GetPaused() { // an earlier run restored the group, and the user has resumed it
 				continue
 			}
 			known, err := w.client.Groups.Describe(ctx, t.Name, g.GetName())

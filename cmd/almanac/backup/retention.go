@@ -14,7 +14,7 @@ import (
 // retention is the value of --keep. It is a duration that also accepts months and years as units.
 type retention struct {
 	duration      time.Duration
-	mayMeanMonths bool // set for a value such as 6m, which other backup tools read as months
+	mayMeanMonths bool // true for a value such as 6m, whose unit means months in other backup tools
 }
 
 // calendarDays maps each calendar unit to its maximum length in days. Using the maximum ensures

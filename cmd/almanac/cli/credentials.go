@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// credentials holds either a token or a user name and password for authenticating the client.
-// Client certificates are configured separately, in App.Certs.
+// credentials holds what the client authenticates with: either a token, or a user name and
+// password. Client certificates are configured separately, in App.Certs.
 type credentials struct {
 	tokenFile, passwordFile string
 
@@ -40,8 +40,8 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 	p := &a.credentials
 	switch {
 	case cmd.CommandPath() == "almanac login" && p.user == "":
-		// Do not read the token file, because `almanac login` needs no token. The file may be empty
-		// if the shell has just redirected the command's output to it.
+		// Do not read the token file, because `almanac login` needs no token. The file may even be
+		// empty, if the shell is redirecting this command's output into it.
 		return nil
 	case p.user != "" && cmd.Flags().Changed("token-file"):
 		return Usage(errors.New("--user and --token-file cannot be combined"),
@@ -75,7 +75,7 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 }
 
 // ReadPassword reads a password from the named file, or from stdin if the name is "-". If the name
-// is empty, it prompts on the terminal. The last argument is the text of the prompt.
+// is empty, it prompts on the terminal, with the text in the argument `what`.
 func (a *App) ReadPassword(ctx context.Context, file, what string) (string, error) {
 	if file == "" {
 		in := terminal(a.In)
@@ -98,8 +98,8 @@ func (a *App) ReadPassword(ctx context.Context, file, what string) (string, erro
 	return strings.TrimRight(text, "\r\n"), nil // Editors end a file with a newline.
 }
 
-// readHiddenLine reads a line from the terminal without echo. If ctx is cancelled first, it
-// restores the terminal's previous mode.
+// readHiddenLine reads a line from the terminal with echo turned off. If ctx is cancelled during
+// the read, readHiddenLine restores the terminal's previous mode.
 func readHiddenLine(ctx context.Context, in *os.File) (string, error) {
 	before, err := term.GetState(in.Fd())
 	if err != nil {

@@ -32,7 +32,8 @@ func SpanText(d time.Duration) string {
 	return text
 }
 
-// span is the value of a duration flag. The help shows its default in the format of SpanText.
+// span implements a command-line flag that holds a duration. The help text formats the flag's
+// default with SpanText.
 type span time.Duration
 
 // SpanVar adds a flag for a duration.

@@ -86,8 +86,9 @@ empty data directory, and pass only its own peer address to "almanac start --joi
 	}
 }
 
-// waitForNodeState prints the progress of a drain until the node reaches the given state, and then
-// prints the result. n describes the node at the start, and the poll function fetches updates.
+// waitForNodeState prints the progress of a drain until the node reaches the state `until`, and
+// then prints the result. The argument n is the node's initial status. The callback `poll` fetches
+// its current status.
 func waitForNodeState(
 	ctx context.Context, a *cli.App, w cli.WaitFlags, n *almanacv1.Node, until allocator.State,
 	poll func(context.Context) (*almanacv1.Node, error),
@@ -116,8 +117,8 @@ func waitForNodeState(
 
 func replicasLeft(n *almanacv1.Node) uint32 { return max(n.GetRanges(), n.GetReplicas()) }
 
-// newNodeCommand sets up cmd as a command whose only argument is a node ID. The command calls the
-// given function with that ID.
+// newNodeCommand configures cmd to take a node ID as its only argument. When the command runs, it
+// passes that ID to the callback `do`.
 func newNodeCommand(
 	a *cli.App, cmd *cobra.Command, do func(context.Context, *client.Client, uint64) error,
 ) *cobra.Command {

@@ -7,8 +7,8 @@ import (
 
 func shellCommand(command string) *exec.Cmd {
 	cmd := exec.Command("cmd")
-	// Pass the command line verbatim, because cmd.exe does not understand the quoting of package
-	// exec.
+	// Pass the command line verbatim, because cmd.exe does not understand how os/exec quotes
+	// arguments.
 	cmd.SysProcAttr = &syscall.SysProcAttr{CmdLine: `cmd /d /s /c "` + command + `"`}
 	return cmd
 }
@@ -16,7 +16,8 @@ func shellCommand(command string) *exec.Cmd {
 // syntaxCheck returns nil, because cmd.exe cannot parse a command without running it.
 func syntaxCheck(string) *exec.Cmd { return nil }
 
-// missingProgram returns "", because cmd.exe cannot look up its builtins without running them.
+// missingProgram always returns "" on Windows. cmd.exe offers no way to check whether a built-in
+// command exists without running it.
 func missingProgram(string) string { return "" }
 
 // cannotRun reports whether an exit status means that a program was not found.

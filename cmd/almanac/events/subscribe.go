@@ -147,8 +147,8 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 // committed. If those acks are lost, the cluster redelivers the events.
 const finalAckTimeout = 5 * time.Second
 
-// subscribe receives and handles events until it has handled --count of them, --timeout expires, or
-// the command is interrupted.
+// subscribe receives and handles events. It stops after --count events, when --timeout expires, or
+// when the command is interrupted.
 func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Client, topic string) error {
 	timed := ctx
 	if f.timeout > 0 {
@@ -184,9 +184,9 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	case ctx.Err() != nil && f.count > received:
 		return fmt.Errorf("stopped after %d of %d events: %w", received, f.count, context.Cause(ctx))
 	case ctx.Err() != nil || received > 0 && received >= f.count:
-		return nil // either finished, or interrupted while no events were outstanding under --count
+		return nil // success: enough events were received, or no count was requested
 	case f.count == 0 && a.JSON():
-		return nil // no count was requested, and a program that reads the JSON needs no timeout message
+		return nil // without --count, a timeout is normal, and JSON output omits the message
 	}
 	e := &client.Error{Reason: client.ReasonDeadline, Remedy: "allow more time with --timeout"}
 	if e.Message = fmt.Sprintf("received only %d of %d events in %s",
@@ -199,16 +199,16 @@ func (f *subscribeFlags) subscribe(ctx context.Context, a *cli.App, c *client.Cl
 	} else {
 		e.Message += nextDue(closing, c, topic)
 	}
-	if f.count == 0 { // no count was given
+	if f.count == 0 { // without --count, a timeout is not an error
 		_, err := fmt.Fprintln(a.Err, e.Message)
 		return err
 	}
 	return e
 }
 
-// join subscribes as a member of the group. The client's Subscribe creates a missing group, but
-// such a group can start only at the earliest or the latest event. For any other start position,
-// join creates the group explicitly before it subscribes.
+// join subscribes as a member of the group. If the group does not exist, Subscribe creates it, but
+// can start it only at the beginning or the end of the topic. For any other start position, join
+// creates the group itself before it subscribes.
 func (f *subscribeFlags) join(
 	ctx context.Context, c *client.Client, topic string, warn io.Writer,
 ) (*client.Subscription, error) {
@@ -216,7 +216,7 @@ func (f *subscribeFlags) join(
 		Topic: topic, Group: f.group, Prefetch: min(f.count, maxPublishEvents), Policy: f.policy,
 	}
 	if f.exec != "" {
-		o.Prefetch = 1 // leave other events to other members while a slow command runs
+		o.Prefetch = 1 // the --exec command may be slow, so leave other events to other members
 	}
 	switch f.start.GetRule() {
 	case almanacv1.StartRule_START_RULE_LATEST:
@@ -231,8 +231,8 @@ func (f *subscribeFlags) join(
 	return c.Events.Subscribe(ctx, o)
 }
 
-// nextDue returns a suffix for the timeout message that reports when the topic's next event is due.
-// It returns "" if that cannot be determined.
+// nextDue returns text that says when the topic's next event is due, or "" if that is unknown. The
+// caller appends the text to its timeout message.
 func nextDue(ctx context.Context, c *client.Client, topic string) string {
 	ranges, err := c.Cluster.Ranges(ctx, "", topic)
 	if err != nil {
@@ -244,7 +244,7 @@ func nextDue(ctx context.Context, c *client.Client, topic string) string {
 			next = due
 		}
 		if r.GetLeader() == 0 {
-			return "" // the range has no leader to report its next due event
+			return "" // without a leader, the range's next due time is unknown
 		}
 	}
 	if next == 0 {
@@ -253,8 +253,8 @@ func nextDue(ctx context.Context, c *client.Client, topic string) string {
 	return "; the next event is due at " + cli.ClockText(next, time.Local)
 }
 
-// drain prints events and then acks or nacks them. It returns after f.count events, or runs until
-// an error if f.count is 0.
+// drain prints events and then acks or nacks them. It returns after f.count events. If f.count is
+// 0, it returns only on an error.
 func (f *subscribeFlags) drain(ctx context.Context, a *cli.App, s *client.Subscription) (received int, _ error) {
 	out, count := bufio.NewWriter(a.Out), f.count
 	for count == 0 || received < count {

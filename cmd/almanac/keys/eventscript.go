@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/server/config"
 )
 
-// publish parses `TOPIC PAYLOAD`, the event's options, and an optional guard after "only if".
+// publish parses the rest of a publish statement: a topic, a payload and the event's options. The
+// statement may end with "only if" and a condition.
 func (p *parser) publish() error {
 	topic, err := p.next("the topic")
 	if err != nil {
@@ -39,7 +40,8 @@ func (p *parser) publish() error {
 	return p.checkEventUnchanged(topic.text, o)
 }
 
-// cancel parses `TOPIC`, the options that identify an event, and an optional "if pending".
+// cancel parses the rest of a cancel statement. That is a topic, the options that identify an
+// event, and optionally the words "if pending".
 func (p *parser) cancel() error {
 	topic, err := p.next("the topic")
 	if err != nil {
@@ -65,7 +67,8 @@ func (p *parser) cancel() error {
 	return p.checkEventUnchanged(topic.text, o)
 }
 
-// move parses `TOPIC` and the options that identify an event and set its new due time.
+// move parses the rest of a move statement. That is a topic, followed by options that identify an
+// event and give its new due time.
 func (p *parser) move() error {
 	topic, err := p.next("the topic")
 	if err != nil {
@@ -113,11 +116,12 @@ func (p *parser) addEvent(do func(*client.Tx) error) {
 	})
 }
 
-// options holds the name-value pairs of a statement, such as `id r-17`.
+// options holds the name-value pairs of one statement in a script. An example of a pair is `id
+// r-17`.
 type options map[string]word
 
-// options parses name-value pairs up to the end of the line. The arguments are the allowed names.
-// If "only if" is among them, parsing stops after those two words.
+// options parses name-value pairs up to the end of the line. It accepts only the given names. If
+// one of those names is "only if", parsing stops after the words "only if".
 func (p *parser) options(names ...string) (options, error) {
 	o := options{}
 	for len(p.words) > 0 {
@@ -177,8 +181,8 @@ func (p *parser) ref(o options) (client.EventRef, error) {
 	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
 }
 
-// annotateRejection adds a script line number to err if the transaction failed because an event
-// operation was rejected. The line is that of the rejected statement.
+// annotateRejection checks whether err reports a rejected event operation. If so, it adds the line
+// number of the script statement that was rejected.
 func (s *script) annotateRejection(held bool, err error) error {
 	var e *client.Error
 	if !errors.As(err, &e) || e.Refused == nil {

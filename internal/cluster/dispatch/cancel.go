@@ -24,9 +24,9 @@ func (l *partitionDispatcher) mayHaveDelivered(pos base.Position) bool {
 	return pos.Compare(l.last) <= 0 && (it == nil || it.delivered)
 }
 
-// saveDeliveredBound must be called before l discards its in-memory records of events. It records
-// in the Dispatcher that every event up to l.last may have been delivered. MayHaveDelivered
-// therefore never wrongly returns false for those events.
+// saveDeliveredBound records in the parent Dispatcher that every event up to l.last may have been
+// delivered. Call it before l discards its in-memory state of those events. Otherwise
+// MayHaveDelivered could wrongly return false for them.
 func (l *partitionDispatcher) saveDeliveredBound() {
 	if l.last.Compare(l.parent.deliveredUpTo[l.partition]) > 0 {
 		l.parent.deliveredUpTo[l.partition] = l.last
@@ -34,8 +34,8 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 	l.last = base.Position{}
 }
 
-// Cancelled is called after a command has cancelled events that were already due. It stops tracking
-// those events for all groups.
+// Cancelled tells the Dispatcher that a command has cancelled events that were already due. The
+// Dispatcher stops tracking those events for all groups.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil

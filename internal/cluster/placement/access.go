@@ -14,10 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// changeAccess writes a change to users, roles or permissions. It responds once the change is
-// enforced everywhere, meaning that each node has either confirmed the change or let its cached
-// permissions expire. If the caller's deadline comes first, the response lists the nodes that lag
-// behind.
+// changeAccess writes a change to users, roles or permissions. It responds once every node has
+// either confirmed the change or let its cached permissions expire. If the caller's deadline comes
+// first, the response lists the nodes that may not enforce the change yet.
 func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 	if ready, err := t.levelReached(command.AccessLevel, "users and permissions", r); !ready {
 		return err
@@ -52,31 +51,32 @@ func (t *owners) changeAccess(r *request, req *wire.ChangeAccess) error {
 	return nil
 }
 
-// responseMargin is how long before the caller's deadline a request stops waiting and sends its
-// response.
+// responseMargin is the time reserved for sending a response. A request stops waiting this long
+// before the caller's deadline.
 const responseMargin = 500 * time.Millisecond
 
-// never is a time that is never reached. While access control is disabled, the permissions that
-// nodes cache do not expire, so their expiry time is set to this value.
+// never is a time in the infinite future. It is the expiry time of the nodes' cached permissions
+// while access control is disabled.
 const never = clock.Mono(1<<63 - 1)
 
-// permissionsReport records the number of the latest permission change that a node enforces, and
-// when the node reported it.
+// permissionsReport records which version of the permissions a node enforces, and when the node
+// reported that version.
 type permissionsReport struct {
 	change     uint64
 	reportedAt clock.Mono
 }
 
-// awaitPermissions responds to r once every node enforces the given permission change. A node
-// enforces the change once it has confirmed the change or its cached permissions have expired. The
-// argument `ends` is the latest time at which any node's outdated permissions expire. They expire
-// earlier on a node that had already stopped sending heartbeats before the change.
+// awaitPermissions responds to r once every node enforces the given permission change. That is true
+// of a node once it has confirmed the change, or once its cached permissions have expired.
+//
+// All outdated permissions expire by the time `ends`. A node's permissions expire sooner if the
+// node stopped sending heartbeats before the change.
 func (t *owners) awaitPermissions(r *request, change uint64, ends clock.Mono) {
 	var lagging []base.NodeID
 	last := t.now // when the old permissions will have expired on every node
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		known, until := t.permissions[n.Node], ends
-		if ends != never { // count from the term's start at the earliest: the old leader may have renewed them
+		if ends != never { // the previous leader may have renewed the node's permissions until this term began
 			until = min(ends, max(known.reportedAt, t.view.Since).Add(wire.PermissionsValidity))
 		}
 		if known.change < change && until > t.now {

@@ -11,9 +11,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// heartbeat handles a node's heartbeat and keeps the node's catalogue record up to date. If the
-// record has to change, the heartbeat queues behind earlier catalogue writes. All other heartbeats
-// are handled immediately, so slow catalogue writes do not make nodes appear dead.
+// heartbeat handles a node's heartbeat, and keeps the node's catalogue record up to date. A
+// heartbeat waits for earlier catalogue writes only if it has to change that record. All other
+// heartbeats are handled immediately, so that slow catalogue writes do not make nodes appear dead.
 func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	report := &wire.Heartbeat{}
 	if err := report.Decode(body); err != nil {
@@ -64,8 +64,8 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil {
 		reply.Level = v.Level
 	}
-	// unlike the rest of a delta heartbeat, descriptors are usable even if earlier heartbeats were
-	// lost
+	// Process the descriptors even if earlier heartbeats were lost. Unlike the rest of a delta
+	// heartbeat, they do not depend on earlier heartbeats.
 	if len(report.Described) > 0 {
 		t.noteDescriptors(report.Described...)
 		t.later(func(t *term) { t.follow(func(error) {}) })
@@ -82,8 +82,8 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	node.LastHeard, node.CatalogueAsOf, node.Capacity = t.now, report.NodesAsOf, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
-		// run the planner now: a range is switching protocols, and blocks requests until its new
-		// descriptor is written
+		// A range is switching its replication protocol, and blocks requests until the placement
+		// service has written its new descriptor. Run the planner now to keep that pause short.
 		t.planner.scheduleAt(t.now)
 	}
 	reply.Transfer = t.transfers[from]
@@ -105,8 +105,8 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	return reply
 }
 
-// reports returns the status of each node, including the node's replicas of selected ranges. The
-// argument is a span of catalogue keys, and selects the ranges whose records lie in that span.
+// reports returns the status of each node. Each status includes the node's replicas, but only for
+// selected ranges. A range is selected if the key of its catalogue record lies in the span `of`.
 func (t *term) reports(of base.Span) []wire.NodeReport {
 	var list []wire.NodeReport
 	replicas := t.view.Replicas(t.view.Catalogue.Ranges.In(of))

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// supported returns the highest feature level that all nodes support, but at most `level`. It
-// ignores nodes that have not reported their own level yet. Those nodes learn the cluster's level
-// when they report, and exit if they do not support it.
+// supported returns the highest feature level that all nodes support, capped at the argument
+// `level`. It ignores nodes that have not reported their own level yet. Such a node learns the
+// cluster's level with its first report, and exits if it does not support that level.
 func supported(nodes []*catalogue.Node, level uint32) uint32 {
 	for _, n := range nodes {
 		if n.Level > 0 {
@@ -43,12 +43,12 @@ func (t *term) raiseLevel() {
 // splitDefault enables automatic splitting for the `default` keyspace of a new cluster, and then
 // resumes raising the feature level. It returns false if there is nothing to do.
 //
-// The keyspace starts with splitting disabled, because a transaction from an etcd client may touch
-// any of its keys. Such a transaction could not cross a range boundary until all nodes support
+// The keyspace starts with splitting disabled for the sake of etcd clients, whose transactions can
+// touch any of its keys. After a split, such transactions would fail unless all nodes support
 // multi-range transactions.
 //
-// In a cluster created by an earlier version, splitting stays disabled. Its existing clients may
-// rely on deleting more keys at once than a multi-range transaction allows.
+// In a cluster created by an earlier version, splitting stays disabled. Its existing clients might
+// delete more keys at once than a multi-range transaction allows.
 func (t *term) splitDefault() bool {
 	never := func(t *term) *catalogue.Keyspace {
 		if k := t.view.Catalogue.Keyspace(base.DefaultKeyspace); k != nil && k.SplitBytes == 0 && t.view.Split != 0 {
@@ -77,8 +77,8 @@ func (t *term) splitDefault() bool {
 }
 
 // supportsProtocol reports whether the cluster's feature level allows the replication protocol p.
-// If a node's version is too old, it also returns an error. If the level is about to be raised, it
-// returns false and resubmits the request after a short delay.
+// It returns an error if some node's version is too old for p. If the cluster is about to reach the
+// required level, supportsProtocol returns false and resubmits the request r after a short delay.
 func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	if p != base.ProtocolChain {
 		return true, nil
@@ -86,12 +86,12 @@ func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 	return t.levelReached(command.ChainLevel, "chains", r)
 }
 
-// levelReached reports whether the cluster has reached a feature level. Once the cluster has
-// reached a level, nodes that join later must support that level too.
+// levelReached reports whether the cluster has reached a feature level. Once it has, all nodes that
+// join later must support that level too.
 //
-// If a node's version is too old, levelReached returns an error. The argument `what` names the
-// feature in that error. If the level is about to be raised, levelReached returns false and
-// resubmits the request after a short delay.
+// If some node is too old for the level, levelReached returns an error that names the feature
+// `what`. If the cluster is about to reach the level, levelReached returns false and resubmits the
+// request r after a short delay.
 func (t *owners) levelReached(level uint32, what string, r *request) (bool, error) {
 	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= level {
 		return true, nil

@@ -8,15 +8,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// defaultArrivals is the default number of new replicas that a node receives concurrently.
+// defaultArrivals is the default limit on how many new replicas a node receives at the same time.
 const defaultArrivals = 2
 
 // defaultSnapshotRate is the default limit on a node's snapshot traffic in each direction, in bytes
 // per second.
 const defaultSnapshotRate = 64 << 20
 
-// settings returns the cluster's settings. It starts from this process's defaults, and applies the
-// given settings that users have changed.
+// settings returns the cluster's effective settings. It starts with this process's defaults, and
+// overrides them with the user-defined values in `changed`.
 func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
 	s := allocator.Settings{
 		DownAfter: p.opts.DownAfter,

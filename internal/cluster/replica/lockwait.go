@@ -16,29 +16,29 @@ import (
 // busy, and their routers retry after a delay.
 const maxLockWaiters = 128
 
-// queueFullRetryDelay is the minimum time that a router waits before retrying a command that found
-// the lock wait queue full.
+// queueFullRetryDelay is the minimum time before a router retries a command that was rejected
+// because the lock wait queue was full.
 const queueFullRetryDelay = 2 * time.Millisecond
 
-// lockWaiter is an entry in the lock wait queue: a command that conflicted with a transaction's
-// lock or key reservation. When that transaction finishes, the leader proposes the waiting commands
-// again, oldest first. They pass through all checks again, so safety does not depend on the queue.
+// lockWaiter is an entry in the lock wait queue. It holds a command that conflicted with a
+// transaction's lock or key reservation. When that transaction finishes, the leader proposes the
+// waiting commands again, oldest first. They pass through all checks again, so safety does not
+// depend on the queue.
 //
-// The wait-die rule prevents deadlocks. A waiting command holds no locks itself, but the
-// transaction of a prewrite may hold locks in other ranges. A prewrite may therefore wait only for
-// a younger transaction. No other kind of command belongs to a transaction that holds locks
-// elsewhere.
+// The wait-die rule prevents deadlocks: a prewrite is allowed to wait only for a younger
+// transaction. Prewrites need this rule because their transaction may already hold locks in other
+// ranges. Other commands hold no locks anywhere while they wait, so they cannot cause a deadlock.
 type lockWaiter struct {
 	*Proposal
 	request  base.RequestID
 	writes   []base.Span
 	since    clock.Mono
-	conflict *fault.Error // the rejection; its Holder field is the lock's owner, or nil if the key is only reserved
+	conflict *fault.Error // why the command was rejected; its Holder is nil if the key is reserved, not locked
 }
 
-// enqueueLockWaiter adds a rejected command, which had no effect, to the lock wait queue. It
-// returns nil on success. If the command is not allowed to wait or the queue is full, it returns
-// the error to send to the proposer.
+// enqueueLockWaiter puts a command into the lock wait queue after the range has rejected it without
+// effect. It returns nil if the command was queued. If the command is not allowed to wait or the
+// queue is full, it returns the error to send to the proposer.
 func (l *leaderState) enqueueLockWaiter(now clock.Mono, p *Proposal, cause *fault.Error) *fault.Error {
 	h, err := command.DecodeHeader(p.Envelope)
 	if err != nil || !mayWaitForLock(&h, cause) {
@@ -80,8 +80,8 @@ func mayWaitForLock(h *command.Header, cause *fault.Error) bool {
 	return false
 }
 
-// resumeLockWaiters requeues the waiting commands whose conflicting lock or reservation has been
-// released.
+// resumeLockWaiters retries each waiting command that is no longer blocked by a lock or a key
+// reservation.
 func (l *leaderState) resumeLockWaiters(now clock.Mono) {
 	if len(l.lockWaiters) == 0 {
 		return

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// ChangeMembers asks a range's leader to change the range's membership. Done receives nil once the
-// change has been applied. The change fails if a competing change is applied first.
+// ChangeMembers asks a range's leader to change the range's membership. The callback Done receives
+// nil once the change has been applied. The change fails if a competing change is applied first.
 type ChangeMembers struct {
 	Change replication.Change
 	Until  clock.Mono  // deadline; 0 means none
@@ -48,9 +48,9 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 	}})
 }
 
-// leaveJointConfig proposes the transition out of a joint configuration, even if an earlier leader
-// entered that configuration. If this replica is being removed, it transfers leadership instead,
-// and its successor proposes the transition.
+// leaveJointConfig proposes that the range leave its joint configuration. It does so even if an
+// earlier leader entered that configuration. If this replica is being removed, it transfers
+// leadership instead, and the new leader makes the proposal.
 func (l *leaderState) leaveJointConfig(now clock.Mono) {
 	d := &l.r.state.Descriptor
 	c := replication.ConfigurationOf(d)
@@ -67,8 +67,8 @@ func (l *leaderState) leaveJointConfig(now clock.Mono) {
 	_, _ = l.r.machine.Propose(base.EntryConfiguration, change.Append(nil))
 }
 
-// changeMembers applies a membership change, or rejects it if the configuration has changed since
-// it was proposed.
+// changeMembers applies a membership change. It rejects the change if the range's configuration is
+// no longer the one on which the change was based.
 func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 	next, ok, err := replication.Next(&a.r.state.Descriptor, e.Data)
 	if err != nil {
@@ -86,11 +86,13 @@ func (a *applier) changeMembers(e *base.Entry) (command.Result, error) {
 	return command.Result{}, nil
 }
 
-// commitIndexDurable reports whether the log store durably records that the next queued membership
-// change is committed. The change must not be applied before then. Once the remaining replicas have
-// applied the change, the placement service destroys the removed replica. If the remaining replicas
-// then crashed and forgot that the change was committed, they would return to the old membership.
-// They would then wait for a vote from the destroyed replica.
+// commitIndexDurable reports whether it is safe to apply the next queued membership change. It is
+// safe once the commit index on disk includes the change.
+//
+// The placement service destroys a removed replica once the remaining replicas have applied its
+// removal. Without this check, those replicas could crash and forget that the removal was
+// committed. They would return to the old membership, and wait for a vote from the destroyed
+// replica.
 func (a *applier) commitIndexDurable() bool {
 	if a.savesBegun == 0 {
 		a.savesBegun = a.r.savesBegun

@@ -1,10 +1,11 @@
 // Package replica implements one replica of one range. It connects the replication protocol (Raft
 // or chain replication) to the state machine that applies the log. The leader replica also assigns
-// timestamps to writes, serves read index requests, and fires and delivers events. The leader of
-// the system range runs the timestamp oracle.
+// timestamps to writes, serves read index requests, and delivers events when they fall due. The
+// leader of the system range runs the timestamp oracle.
 //
-// One scheduler worker owns each replica and drives it; the replica has no goroutine of its own. In
-// this package, a save is one asynchronous write of a worker iteration's data to the log store.
+// A replica has no goroutine of its own. One scheduler worker owns the replica and calls it in a
+// loop. Each iteration of that loop writes its data to the log store in one asynchronous batch.
+// This package calls such a batch a save.
 package replica
 
 import (
@@ -38,11 +39,12 @@ type Machine interface {
 	// Either the message belongs to another configuration epoch, or no correct replica could have
 	// sent it.
 	Step(now clock.Mono, m replication.Message) error
-	// Notice handles a local event from the host, such as a tick or a request to transfer
+	// Notice passes a local event to the Machine, such as a tick or a request to transfer
 	// leadership.
 	Notice(now clock.Mono, n replication.Notice)
-	// Propose appends an entry on the leader and returns its index and term. On error (NotLeader or
-	// Busy), nothing was appended. The caller must not modify data afterwards.
+	// Propose appends an entry to the leader's log, and returns the entry's index and term. If it
+	// fails with NotLeader or Busy, it has appended nothing. The caller must not modify `data`
+	// afterwards.
 	Propose(t base.EntryType, data []byte) (base.LogMark, error)
 	// Ready returns the work that has accumulated since the last call: entries to save, messages to
 	// send and entries to apply. It returns false if there is no work. The host may call Ready
@@ -50,65 +52,72 @@ type Machine interface {
 	Ready(now clock.Mono) (replication.Ready, bool)
 	// Saved reports that the oldest in-flight log write is durable.
 	Saved(now clock.Mono)
-	// Applied tells the Machine that the host has applied all entries up to the given log position.
-	// The host may spread the entries from one Ready call over several Applied calls. It may also
-	// call Ready again before it has reported all of those entries.
+	// Applied tells the Machine that the caller has applied all entries up to the given log
+	// position. The caller may report the entries of one Ready in several steps. It may also call
+	// Ready again before it has reported all of them.
 	Applied(mark base.LogMark)
-	// Confirm reports whether this replica is known to have been the leader at the time `since`, or
-	// at any later time. The evidence is either the leader lease, or a round of messages that began
-	// no earlier than `since` and that a quorum acknowledged. If byRound is set, the lease does not
-	// count. If Confirm returns false, such a round is in progress, and the caller should call
-	// Confirm again after the next Step.
+	// Confirm checks that this replica was still the leader at or after the time `since`. It
+	// accepts two kinds of evidence:
+	//   - The leader lease, unless byRound is true.
+	//   - A round of messages that began at or after `since`, and that a quorum has acknowledged.
+	//
+	// If Confirm returns false, such a round is in progress. The caller should call Confirm again
+	// after the next Step.
 	Confirm(now, since clock.Mono, byRound bool) bool
-	// Reads returns how this replica must serve a read of the newest versions. The argument since
-	// is the time at which the read arrived.
+	// Reads returns the procedure that this replica must follow to read the newest versions of
+	// keys. The argument `since` is the time at which the read arrived.
 	Reads(now, since clock.Mono) replication.Reads
 	Status() replication.Status
-	// Stop returns the machine's memory to the node's pools. No other call may follow it.
+	// Stop releases the Machine's memory to the node's memory pools. The caller must not use the
+	// Machine afterwards.
 	Stop()
 }
 
 // Env gives a replica access to the services of its node. Its methods do not block; results arrive
 // later as mailbox items.
 type Env interface {
-	// Timestamps requests n timestamps from the oracle. The result arrives as a TimestampGrant with
-	// the same token.
+	// Timestamps requests n timestamps from the oracle. The replica later receives a TimestampGrant
+	// item that carries the given token.
 	Timestamps(r base.RangeID, n int, token uint64)
-	// OracleAnchor returns the last time that this node has received from the timestamp oracle, and
-	// the local time at which it arrived.
+	// OracleAnchor returns the most recent clock reading that this node has received from the
+	// timestamp oracle. It also returns the local time at which that reading arrived.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
-	// Samples requests the wall clocks of the given nodes. The results arrive as ClockSample items.
+	// Samples asks the given nodes for their wall-clock time. The replica receives the responses in
+	// its mailbox, as ClockSample items.
 	Samples(r base.RangeID, nodes []base.NodeID)
 	// SendSession sends deliveries to a gateway.
 	SendSession(r base.RangeID, out dispatch.Batch)
 	// SendSnapshot streams a snapshot of the range's current state to another replica, and then
-	// sends the message in the parameter `out`. The result arrives later as a SnapshotSent item. If
-	// the node has no memory for another snapshot, SendSnapshot returns false and no SnapshotSent
-	// follows. In each iteration of the worker loop, the replica calls SendSnapshot before it
-	// applies any entries.
+	// sends the message `out`. The result arrives later in the mailbox, as a SnapshotSent item. If
+	// the node has no memory for another snapshot, SendSnapshot returns false and no such item
+	// follows.
+	//
+	// Within an iteration of the worker loop, the replica calls SendSnapshot before it applies any
+	// entries.
 	SendSnapshot(out replication.Outgoing) bool
 	// DurableApplied returns the highest applied index that would survive a crash.
 	DurableApplied(r base.RangeID) (uint64, error)
-	// ClaimSplit reserves the ID and the keys of the new range that a split of range r creates. The
-	// reservation is local to this node and lasts until EndSplit.
+	// ClaimSplit prepares this node for a split of range r. It reserves the new range's ID and
+	// keys. The reservation is local to this node and lasts until EndSplit.
 	//
-	// If ok is false, another operation has reserved the new range or its keys, and the caller must
-	// retry in a later iteration of the worker loop. If removed is true, this node's replica of the
-	// new range was removed before the split could create it.
+	// The result `ok` is false if another operation has already reserved the ID or the keys. The
+	// caller must then retry in a later iteration of the worker loop. The result `removed` is true
+	// if this node's replica of the new range was removed before the split could create it.
 	ClaimSplit(r base.RangeID, s *command.Split) (removed, ok bool)
 	// EndSplit releases the reservation made by ClaimSplit, and starts the new range's replica. The
-	// parameter `first` is the replica's initial state, which the caller must already have written
-	// to the engine. If it is nil, no replica is started. If `lead` is true, the replica campaigns
-	// for leadership immediately.
+	// argument `first` is that replica's initial state, which the caller must already have written
+	// to the engine. If `first` is nil, EndSplit starts no replica. If `lead` is true, the replica
+	// campaigns for leadership immediately.
 	EndSplit(right base.RangeID, first *command.State, lead bool)
 	// Recover starts recovery of a transaction that has held a lock in this range for too long.
 	Recover(*base.Holder)
 	// Decide starts evaluating the guards (conditions on keys) of the range's due events.
 	Decide(base.RangeID)
-	// Changed reports that the replica has published a new Visible. The argument serving is true if
-	// the placement service must learn of the change promptly. That is the case when the replica
-	// starts or stops serving as leader. It is also the case when the replica progresses in a chain
-	// reconfiguration or a protocol switch.
+	// Changed tells the node that the replica has published a new status (a Visible). The flag
+	// `serving` is true if the placement service must learn of the new status promptly. The replica
+	// sets the flag in these cases:
+	//   - It has started or stopped serving as leader.
+	//   - It has made progress in reconfiguring a chain or in switching the replication protocol.
 	Changed(r base.RangeID, serving bool)
 	// Fatal stops the node, because its state can no longer be trusted.
 	Fatal(err error)
@@ -116,7 +125,8 @@ type Env interface {
 
 // Installer is a received snapshot whose files have been staged and verified.
 type Installer interface {
-	// Install makes the snapshot and the state record visible and durable, atomically.
+	// Install atomically installs the snapshot together with stateRecord, the range's encoded
+	// state. Both become visible and durable.
 	Install(stateRecord []byte) error
 	// Abort drops the staged files.
 	Abort()
@@ -143,8 +153,8 @@ type Options struct {
 	Observe    *observe.Listener
 	// KeepEntries is how many applied entries stay in the log for slow followers.
 	KeepEntries uint64
-	// Unsaved is the node's memory pool for entries that have not been written to a log yet. Nil
-	// means no limit.
+	// Unsaved limits the memory for log entries that have not been written to disk yet. All
+	// replicas of the node share it. Nil means no limit.
 	Unsaved *admission.Pool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds
 	// the requests that wait for a timestamp.
@@ -162,14 +172,14 @@ type Replica struct {
 
 	status replication.Status
 	leader *leaderState // nil unless this replica leads and has applied its term's first entry
-	held   []Item       // requests that wait until the leader can serve them; see Replica.hold
+	held   []Item       // requests that wait until the leader is ready; see Replica.hold
 
 	applier  applier
 	txnTable twophase.TxnTable // the transactions that hold locks in this range
 	appended appendedWrites    // writes that are in the log but whose outcome is not known yet
-	newest   []*ReadIndex      // reads of the newest versions that cannot be served yet
+	newest   []*ReadIndex      // reads that are waiting to be served, and that need the newest versions
 	waits    []*Wait           // requests that wait for entries to be applied
-	token    uint64            // identifies the most recent timestamp fetch
+	token    uint64            // ID of the most recent request to the timestamp oracle
 	// savesBegun counts the log writes that this replica has started, and savesEnded counts those
 	// that have completed. The difference is the number in flight.
 	savesBegun, savesEnded uint64
@@ -189,12 +199,12 @@ type Replica struct {
 
 var _ scheduler.Replica = (*Replica)(nil)
 
-// New returns a replica. It does nothing until a worker owns it.
+// New returns a replica. The replica stays inactive until it is added to a worker.
 func New(o Options) *Replica {
 	o.KeepEntries = cmp.Or(o.KeepEntries, 4096)
 	o.MaxQueued = cmp.Or(o.MaxQueued, 16384)
 	r := &Replica{opts: o, id: o.State.Descriptor.Range, state: o.State, machine: o.Machine, env: o.Env}
-	r.opts.Machine = nil // allow garbage collection of the machine after a protocol switch
+	r.opts.Machine = nil // drop this reference, so that the machine can be freed after a protocol switch
 	r.partitions = partitionsOf(&o.State.Descriptor)
 	r.applier.r, r.unsaved.share, r.clean.lease, r.clean.steady = r, o.Unsaved, o.Lease, o.Steady
 	r.applier.requestLog = o.RequestLog.Above(r.state.LastTimestamp)
@@ -215,8 +225,8 @@ func (r *Replica) leaderNode() base.NodeID {
 	return r.state.Descriptor.NodeOf(r.status.Leader)
 }
 
-// notLeader returns a NotLeader error that names the leader's node. If the leader is unknown
-// because a leadership transfer is in progress, the error names the node that is taking over.
+// notLeader returns a NotLeader error that names the leader's node. During a leadership transfer,
+// the leader may be unknown. The error then names the node that is taking over.
 func (r *Replica) notLeader() *fault.Error {
 	node := r.leaderNode()
 	if node == 0 {
@@ -225,7 +235,8 @@ func (r *Replica) notLeader() *fault.Error {
 	return fault.NotLeaderOf(r.id, node)
 }
 
-// fatal marks this replica as broken immediately and stops the node (S6).
+// fatal stops the node (S6). It first marks this replica as broken, so that the replica serves no
+// more requests.
 func (r *Replica) fatal(err error) {
 	r.broken = true
 	r.env.Fatal(err)
@@ -239,7 +250,7 @@ func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 		return false
 	}
 	item.(Item).deliver(r, now)
-	_, message := item.(*Message) // most messages are heartbeats or their responses, and create no work
+	_, message := item.(*Message) // most messages are heartbeats or heartbeat responses, which create no work
 	return !message || r.hasWork()
 }
 
@@ -258,8 +269,8 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	}
 	r.ticks++
 	r.machine.Notice(now, replication.Tick{})
-	// The worker loop does not visit an idle chain replica except to tick it. The tick is therefore
-	// the replica's only chance to learn that it may serve reads locally.
+	// Check here whether the replica has become eligible to serve reads locally. An idle chain
+	// replica has no other chance to find out, because the worker calls it only for ticks.
 	if r.status.Active {
 		r.status.LeaseAfter = r.switching.status().LeaseAfter
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)

@@ -10,8 +10,8 @@ import (
 type mail struct {
 	rng   base.RangeID
 	item  Item
-	run   func(*Worker) // set if the mail is for the worker
-	saved *save         // set if the mail is the Committer's notice about a log write
+	run   func(*Worker) // set if the mail is a function for the worker to run
+	saved *save         // set if the Committer is reporting that this log write has completed
 	// isResponse is set if the item is the response to one of the replica's own requests.
 	isResponse bool
 }
@@ -23,7 +23,7 @@ type mailbox struct {
 	spare  []mail
 	limit  int
 	closed bool
-	signal chan struct{} // capacity 1
+	signal chan struct{} // wakes the worker; has a buffer of 1
 }
 
 func newMailbox(limit int) *mailbox {

@@ -30,12 +30,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Item is a mailbox item for the replica of a range. If the item cannot be delivered, Reject
-// notifies its sender that it had no effect.
+// Item is a mailbox item for the replica of a range. If the worker cannot deliver the item, it
+// calls Reject. Reject must tell the sender that the item had no effect.
 type Item interface{ Reject(cause error) }
 
-// Replica is the interface through which a worker drives the replica of a range. Only the owning
-// worker calls its methods, in the order given in the package comment.
+// Replica is the interface through which a worker runs the replica of a range. Only the worker that
+// owns the replica calls these methods. The package comment describes the order of the calls.
 type Replica interface {
 	Range() base.RangeID
 	// Deliver handles an item from the worker's mailbox. It reports whether the replica has work to
@@ -45,26 +45,25 @@ type Replica interface {
 	// ticks are skipped. Tick reports whether the replica has work to do in the current iteration
 	// of the worker loop.
 	Tick(now clock.Mono) bool
-	// Quiescent is called after a tick. It reports whether the replica is idle and can do without
-	// ticks for a long time. Normal ticks resume as soon as the replica receives anything.
+	// Quiescent reports whether the replica is idle and needs no ticks for a long time. The worker
+	// calls it after a tick. Normal ticks resume as soon as the replica receives anything.
 	Quiescent() bool
 	// Notify is called at the time that Wake returned, or later.
 	Notify(now clock.Mono)
-	// Collect adds the replica's log writes and outgoing messages to t, the current iteration of
-	// the worker loop.
+	// Collect adds the replica's log writes and outgoing messages to t. The worker passes the same
+	// t to all replicas in one iteration of its loop.
 	Collect(now clock.Mono, t *Iteration)
 	// Finish applies committed entries. It returns true if another iteration should follow
 	// immediately.
 	Finish(now clock.Mono) bool
 	// Wake returns the time at which the worker should call Notify, or 0 for never. The worker
-	// calls Wake after Finish. The result stays in effect until the replica next takes part in an
-	// iteration of the worker loop.
+	// calls Wake after each call of Finish, and the result replaces the previous wake-up time.
 	Wake(now clock.Mono) clock.Mono
-	// Saved tells the replica that its log writes from an earlier iteration of the worker loop are
-	// durable. The worker calls it once for each iteration in which the replica called NotifySaved,
-	// in the order of those iterations.
+	// Saved tells the replica that a batch of its log writes is durable. The worker calls Saved
+	// once for each iteration in which the replica called NotifySaved. The calls arrive in the
+	// order of those iterations.
 	Saved(now clock.Mono)
-	// Stop fails all waiting requests. No other call follows it.
+	// Stop makes all waiting requests fail. It is the worker's last call to the replica.
 	Stop()
 }
 
@@ -76,17 +75,17 @@ type Iteration struct {
 	save  save
 }
 
-// MustSync requests an fsync for the log writes of this worker iteration.
+// MustSync makes the committer fsync the log writes in t.
 func (t *Iteration) MustSync() { t.save.sync = true }
 
-// NotifySaved asks the worker to call r.Saved once this iteration's batch of log writes is durable.
-// If the batch needs no fsync, the worker calls r.Saved once all earlier batches are durable.
+// NotifySaved asks the worker to call r.Saved once the log writes in t are durable. If those writes
+// need no fsync, the worker waits only until all earlier writes are durable.
 func (t *Iteration) NotifySaved(r Replica) { t.save.notify = append(t.save.notify, r) }
 
-// SendEarly queues a message that need not wait for this worker iteration's log writes.
+// SendEarly queues a message that the worker can send without waiting for the log writes in t.
 func (t *Iteration) SendEarly(to base.NodeID, m *replication.Message) { t.early.add(to, m) }
 
-// SendLate queues a message to be sent once this worker iteration's log writes have completed.
+// SendLate queues a message that the worker must not send until the log writes in t have completed.
 func (t *Iteration) SendLate(to base.NodeID, m *replication.Message) { t.save.late.add(to, m) }
 
 // outbox groups messages by destination node. Nodes are listed in the order of their first message.
@@ -151,7 +150,8 @@ type Worker struct {
 	done        chan struct{}
 }
 
-// NewWorker returns a worker without replicas. Drive it with Run or Iterate.
+// NewWorker returns a worker that has no replicas yet. To run it, call Run once or Iterate
+// repeatedly.
 func NewWorker(o Options) *Worker {
 	return &Worker{
 		opts:    o,
@@ -173,15 +173,15 @@ func (w *Worker) Post(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item})
 }
 
-// Respond posts the response to a request that a replica has sent. The response goes into the
-// mailbox even if the mailbox is full, because the replica would wait indefinitely for a dropped
-// response. The replica limits its own outstanding requests, so responses cannot pile up.
+// Respond posts a response to a replica that has sent a request. It does so even if the mailbox is
+// full, because the replica would wait indefinitely for a dropped response. Responses cannot pile
+// up, because each replica limits its own outstanding requests.
 func (w *Worker) Respond(r base.RangeID, item Item) bool {
 	return w.box.post(mail{rng: r, item: item, isResponse: true})
 }
 
-// Do runs f in the next iteration of the worker loop, before any items that are posted later. It
-// returns false if the worker is closed.
+// Do runs f in the next iteration of the worker loop. The worker runs f before it handles any item
+// that is posted after this call. Do returns false if the worker is closed.
 func (w *Worker) Do(f func(*Worker)) bool { return w.box.post(mail{run: f}) }
 
 // Add gives the worker a replica. It must run on the worker's goroutine, so call it through
@@ -211,13 +211,13 @@ func (w *Worker) Remove(id base.RangeID) {
 
 // saveWaiter is a callback registered by AfterSaves.
 type saveWaiter struct {
-	after uint64 // call f once Worker.ended reaches this value
+	after uint64 // f runs once the counter Worker.ended reaches this value
 	f     func(error)
 }
 
-// AfterSaves calls f once, on the worker, when all log writes submitted so far have completed and
-// are visible to readers. If one of the writes fails, f receives an error. Call AfterSaves through
-// Worker.Do.
+// AfterSaves schedules f to run once all log writes submitted so far have completed and are visible
+// to readers. The worker calls f once, on its own goroutine, and passes an error if one of the
+// writes failed. Call AfterSaves through Worker.Do.
 func (w *Worker) AfterSaves(f func(error)) {
 	w.saveWaiters = append(w.saveWaiters, saveWaiter{w.begun, f})
 	w.runSaveWaiters()
@@ -247,9 +247,9 @@ func (w *Worker) Iterate() bool {
 		return false
 	}
 	mails := w.box.drain()
-	// Read the clock after draining the mailbox, so that all drained requests arrived before the
-	// time `now`. If a lease is valid at `now`, it was then valid at a moment after each request
-	// arrived (T1, K4).
+	// Read the clock only after draining the mailbox, so that all drained requests arrived before
+	// the time `now`. A lease that is valid at `now` then proves that the lease still held after
+	// each request arrived (T1, K4).
 	now := w.opts.Clock.Mono()
 	for _, m := range mails {
 		if w.failed {
@@ -287,7 +287,7 @@ func (w *Worker) Iterate() bool {
 	return w.finish(now)
 }
 
-// submit passes the iteration's log writes to the committer.
+// submit passes the log writes of the worker's current iteration to the committer.
 func (w *Worker) submit() {
 	t := &w.iteration
 	s := t.save
@@ -302,8 +302,8 @@ func (w *Worker) submit() {
 	w.opts.Committer.submit(&s)
 }
 
-// saved handles the completion of an earlier iteration's log writes. It notifies the replicas that
-// were waiting for those writes to become durable.
+// saved handles a batch of log writes that the committer has completed. It notifies the replicas
+// that were waiting for those writes to become durable.
 func (w *Worker) saved(now clock.Mono, s *save) {
 	if s.err != nil {
 		w.failed = true // the committer has already reported the error
@@ -373,7 +373,8 @@ func (w *Worker) finish(now clock.Mono) bool {
 	return len(w.active) > 0 || w.box.pending()
 }
 
-// NextWake returns when the next iteration is due if no mail arrives.
+// NextWake returns the time at which the worker must run its next iteration, unless mail arrives
+// sooner.
 func (w *Worker) NextWake() clock.Mono {
 	if at, ok := w.timers.NextDeadline(); ok {
 		return at
@@ -427,8 +428,8 @@ func (w *Worker) stopAll() {
 	}
 }
 
-// drainMail handles mail that arrives after the worker has failed or closed: it runs functions
-// passed to Do, and rejects items.
+// drainMail handles mail that arrives after the worker has failed or closed. It still runs
+// functions that were passed to Do, but rejects items for replicas.
 func (w *Worker) drainMail(m mail) {
 	if m.run != nil {
 		m.run(w)
@@ -449,7 +450,7 @@ func (w *Worker) stop(id base.RangeID) {
 	w.Remove(id)
 }
 
-// Close makes Run return after the current iteration, and waits for that.
+// Close stops the worker after its current iteration, and waits until Run has returned.
 func (w *Worker) Close() {
 	w.box.close()
 	<-w.done

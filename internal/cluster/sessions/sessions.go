@@ -1,7 +1,7 @@
-// Package sessions carries event deliveries from the leaders of ranges to the gateways. A session
-// connects one subscription on a gateway to one range leader. On the gateway's node, this package
-// routes each session's deliveries to the subscription. Package dispatch decides which events a
-// session gets.
+// Package sessions carries event deliveries from range leaders to gateways. A session is the
+// connection between one range leader and one subscription on a gateway. On the gateway's node,
+// this package passes each delivery to the right subscription. Package dispatch decides which
+// events a session gets.
 package sessions
 
 import (
@@ -26,7 +26,8 @@ type Sink interface {
 	End(why *fault.Error)
 }
 
-// Sessions holds the delivery sessions of a node's gateways. It is safe for concurrent use.
+// Sessions tracks the delivery sessions whose gateway is on this node. It is safe for concurrent
+// use.
 type Sessions struct {
 	node      base.NodeID
 	peers     *rpc.Peers
@@ -45,8 +46,8 @@ func New(node base.NodeID, p *rpc.Peers, t transport.Transport) *Sessions {
 	return s
 }
 
-// Open registers a sink and returns a new session ID for wire.SessionOpen. The sink receives the
-// session's deliveries until Close. IDs are never reused.
+// Open registers a sink for a new session, and returns the session ID to send in wire.SessionOpen.
+// The sink receives the session's deliveries until the caller calls Close. IDs are never reused.
 func (s *Sessions) Open(sink Sink) uint64 {
 	id := s.peers.Number()
 	s.mu.Lock()
@@ -82,17 +83,16 @@ func (s *Sessions) end(_ base.NodeID, c *wire.Call, _ rpc.Done) {
 	}
 }
 
-// Send sends a leader's batch of deliveries to the session's gateway, and returns nil on success.
-// If the batch cannot be sent, Send returns a mailbox item. The caller should post that item to the
-// range's replica, so that the events can be delivered again.
+// Send sends a batch of deliveries from a range's leader to the session's gateway. It returns nil
+// on success. On failure, it returns an item that the caller should post to the replica's mailbox.
+// That item makes the replica deliver the events again.
 func (s *Sessions) Send(r base.RangeID, out dispatch.Batch) replica.Item {
 	if out.Session.Gateway == s.node {
 		sink := s.sink(out.Session.ID)
 		switch {
 		case sink == nil:
 			// The gateway no longer has this session, so tell the leader to close it. The gateway
-			// already sent a close request before it unregistered the sink, but that request may
-			// have been lost.
+			// has already asked the leader to do so, but that request may have been lost.
 			return replica.SessionClose{Session: out.Session, Returned: []wire.Numbers{numbers(&out)}}
 		case out.Deliveries == nil:
 			sink.End(out.End)

@@ -91,8 +91,8 @@ func (h handlers) readIndex(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		Done: func(reply wire.ReadIndexReply, err error) { done(reply.Append(nil), h.store.redirect(err, c.Range)) }})
 }
 
-// read serves a complete read, including the read index step, for a node that has no replica of the
-// range.
+// read serves a read on behalf of a node that has no replica of the range. It performs every step,
+// including obtaining the read index.
 func (h handlers) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.ReadRequest
 	if err := m.Decode(c.Body); err != nil {
@@ -169,8 +169,8 @@ func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	})
 }
 
-// fence makes a replica stop participating in its chain, and responds once the replica has durably
-// recorded that it has stopped. Writes to the chain are stalled until then.
+// fence makes a replica stop participating in its chain. It responds once the replica has durably
+// recorded that it has stopped. The chain cannot accept writes until this step is complete.
 func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Fence
 	err := m.Decode(c.Body)

@@ -9,20 +9,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// countTimeout is the timeout for proposing the command that stores the result of counting a
-// range's live bytes.
+// countTimeout limits how long the node waits to commit a range's new count of live bytes.
 const countTimeout = 5 * time.Second
 
-// liveCounter counts the live bytes (keys and their newest values) of the ranges that this node
-// leads. It works in the background, on one range at a time. A count is needed for a new range and
-// after a split.
+// liveCounter counts the live bytes of the ranges that this node leads. Live bytes are the size of
+// the keys and their newest values. A range must be counted when it is new and after a split. The
+// counter works in the background, on one range at a time.
 type liveCounter struct {
-	busy   sync.Mutex // held during a count
+	busy   sync.Mutex // locked while a range is being counted
 	closed atomic.Bool
 }
 
-// begin starts counting the live bytes of a range, unless another count is in progress. If the
-// count fails, the next call starts over.
+// begin starts counting the live bytes of a range, unless another count is in progress. A count
+// that fails keeps no progress, so the next call starts from the beginning.
 func (c *liveCounter) begin(s *Store, r base.RangeID) {
 	if !c.busy.TryLock() {
 		return
@@ -42,7 +41,7 @@ func (c *liveCounter) begin(s *Store, r base.RangeID) {
 	})
 }
 
-// close aborts the count in progress and prevents further ones.
+// close aborts any count that is in progress, and prevents new counts from starting.
 func (c *liveCounter) close() {
 	c.closed.Store(true)
 	c.busy.Lock()

@@ -24,11 +24,11 @@ const (
 	NotLeader                      // this replica is not the range's leader; see Error.Leader
 	RangeNotFound                  // this node has no replica of the range
 	WrongRange                     // the range does not own the key, or its span has changed
-	Restamp                        // the command needs a new timestamp, above that of the range's last write
+	Restamp                        // the command needs a new timestamp, later than the range's last write
 	Locked                         // another transaction holds a lock
 	UnknownOutcome                 // the write may or may not have taken effect
 	Unavailable                    // there is no quorum, no oracle or no connection; retry later
-	Deadline                       // the caller's deadline expired; the text states what the node was waiting for
+	Deadline                       // the caller's deadline expired; Error.Text says what the node was waiting for
 	Busy                           // a bounded queue is full; back off before retrying
 	Compacted                      // the read timestamp is below the GC threshold
 	FutureRevision                 // the read timestamp is above every timestamp that the oracle has issued
@@ -46,7 +46,7 @@ const (
 	QuotaExceeded    // a topic has reached its storage quota
 	RateLimited      // a topic's rate limit was exceeded; see Error.RetryAfterMS
 	Unauthenticated  // the caller's credentials are missing or invalid
-	PermissionDenied // the caller lacks a grant that the call requires
+	PermissionDenied // the caller lacks a permission that the call requires
 	ItemRefused      // an event operation in a transaction was rejected; see Error.Item
 )
 
@@ -65,7 +65,8 @@ var reasons = [...]string{
 	ItemRefused: "item_refused",
 }
 
-// String returns the reason code of the kind, as in JSON errors, for example "compare_failed".
+// String returns the kind's reason code, for example "compare_failed". Errors in JSON use the same
+// codes.
 func (k Kind) String() string {
 	if int(k) < len(reasons) && reasons[k] != "" {
 		return reasons[k]
@@ -80,15 +81,16 @@ type Error struct {
 	Remedy string       // the suggested action; may be empty
 	Leader base.NodeID  // the node that leads the range, if known
 	Range  base.RangeID // the range that the error is about, if any
-	// Routes holds range descriptors as the responding node knows them. An error that redirects the
-	// caller includes them, so that the caller can correct its route cache.
+	// Routes holds range descriptors from the node that returned the error. It is set in errors
+	// that redirect the caller, so that the caller can correct its route cache.
 	Routes []base.RangeDescriptor
 	// RetryAfterMS is how long the caller should wait before it retries, in milliseconds; 0 if that
 	// is unknown.
 	RetryAfterMS int64
-	// Holder is set in a Locked error if the lock belongs to a transaction over several ranges.
+	// Holder identifies the transaction that holds a lock. It is set only in a Locked error, and
+	// only if that transaction spans several ranges.
 	Holder *base.Holder
-	Item   *Item // the rejected item, in an ItemRefused error
+	Item   *Item // set if Kind is ItemRefused; identifies the rejected operation
 	Cause  error // may be nil; it is not sent to other nodes
 }
 
@@ -102,8 +104,9 @@ type Item struct {
 	//   - ack: timeline.Outcome
 	Result uint8
 	Reason Kind // why the topic rejected a publish or a move; otherwise 0
-	// LastSeq is set if a conditional publish expected the wrong sequence number. It is the
-	// sequence number of the last event with the same ordering key, or -1 if that key has no event.
+	// LastSeq is set if a conditional publish failed because it expected a different sequence
+	// number. It holds the actual sequence number of the last event with the same ordering key. It
+	// is -1 if that key has no event.
 	LastSeq int64
 }
 
@@ -133,7 +136,7 @@ func New(k Kind, format string, args ...any) *Error {
 	return &Error{Kind: k, Text: fmt.Sprintf(format, args...)}
 }
 
-// Wrap returns an error of kind k with a cause.
+// Wrap returns an error of kind k that wraps the error `cause`.
 func Wrap(k Kind, cause error, format string, args ...any) *Error {
 	return &Error{Kind: k, Text: fmt.Sprintf(format, args...), Cause: cause}
 }
@@ -150,8 +153,8 @@ func (e *Error) OnRange(r base.RangeID) *Error {
 	return e
 }
 
-// NotLeaderOf returns the error of a replica that is not the leader of its range. leader is the
-// leader's node, or 0 if it is unknown.
+// NotLeaderOf returns the error with which a replica rejects a request because it does not lead
+// range r. The argument `leader` is the node that does, or 0 if that is unknown.
 func NotLeaderOf(r base.RangeID, leader base.NodeID) *Error {
 	e := New(NotLeader, "this node does not lead range %d", r)
 	e.Range, e.Leader = r, leader

@@ -10,9 +10,9 @@ import (
 )
 
 // JSON makes encoded JSON safe to display. JSON encoders escape only the C0 control characters.
-// This function also replaces DEL, the C1 controls, the bidirectional controls, and the line and
-// paragraph separators with \u escapes. These characters can occur only inside strings, so the
-// result decodes to the same value. If there is nothing to escape, the argument is returned.
+// This function also escapes DEL, the C1 controls, the bidirectional controls, and the line and
+// paragraph separators. These characters can occur only inside strings, so the result decodes to
+// the same value. If there is nothing to escape, JSON returns its argument.
 func JSON(encoded []byte) []byte {
 	var escaped []byte
 	copied := 0
@@ -34,8 +34,8 @@ func JSON(encoded []byte) []byte {
 	return append(escaped, encoded[copied:]...)
 }
 
-// JSONWriter escapes each write with the function JSON. A write must not end in the middle of a
-// character.
+// JSONWriter is a writer that escapes its data with [JSON] before passing it on. The caller must
+// not split a UTF-8 character across two writes.
 type JSONWriter struct{ To io.Writer }
 
 // Write implements io.Writer.

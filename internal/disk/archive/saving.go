@@ -13,21 +13,21 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Saving is a backup in progress. The backup is incremental: it reuses the chunks of its base
-// backup, which is the latest backup in the archive. A Saving is safe for concurrent use until
-// Finish is called.
+// Saving is a backup in progress. The backup is incremental: it reuses chunks from the most recent
+// backup in the archive, called the base backup. A Saving is safe for concurrent use until Finish
+// is called.
 type Saving struct {
 	*Archive
 	name        string
 	began       time.Time
-	base        string           // name of the base backup; empty if there is none or it was deleted
+	base        string           // name of the base backup; empty if there is none, or if it has been deleted
 	baseCluster string           // ID of the cluster that the base backup was taken from
-	baseRanges  map[uint64]Range // by range ID; omits ranges of the base backup that have a missing chunk
+	baseRanges  map[uint64]Range // the base backup's ranges, by ID, except those with a missing chunk
 
-	clusters []string // the clusters that had backups in the archive at the start
+	clusters []string // IDs of the clusters that had backups in the archive when this one began
 
 	mu    sync.Mutex       // guards the following fields
-	known map[string]Chunk // chunks that are already stored, by chunkKey
+	known map[string]Chunk // chunks that are already in the archive; see chunkKey for the map's keys
 	sent  uint64
 }
 
@@ -35,7 +35,8 @@ type Saving struct {
 // backup in progress, because a backup writes its manifest last.
 const gracePeriod = 7 * 24 * time.Hour
 
-// Begin starts a backup with the given name, based on the latest backup in the archive, if any.
+// Begin starts a backup with the given name. If the archive already has backups, the new one is
+// incremental to the most recent.
 func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Saving, error) {
 	s := &Saving{Archive: a, name: name, began: now, baseRanges: make(map[uint64]Range), known: make(map[string]Chunk)}
 	entries, err := a.Entries(ctx)
@@ -74,7 +75,8 @@ func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Savin
 	return s, nil
 }
 
-// OtherClusters returns the IDs of all other clusters that have backups in the archive.
+// OtherClusters returns the IDs of the clusters that have backups in the archive, except for the
+// given cluster.
 func (s *Saving) OtherClusters(cluster string) []string {
 	return slices.DeleteFunc(slices.Clone(s.clusters), func(c string) bool { return c == cluster })
 }
@@ -87,9 +89,9 @@ func sizes(files []file) map[string]int64 {
 	return all
 }
 
-// chunkKey returns the string under which a chunk is indexed in Saving.known. The first chunk of a
-// range is indexed by the range ID. Any other chunk is indexed only by the key of its first record.
-// This lets a range that a split has created reuse the chunks of the original range.
+// chunkKey returns a chunk's key in the map Saving.known. For the first chunk of a range, that is
+// the range ID. For any other chunk, it is the key of the chunk's first record. Omitting the range
+// ID lets the new range after a split reuse the chunks of the original range.
 func chunkKey(r uint64, from []byte) string {
 	if len(from) == 0 {
 		return strconv.FormatUint(r, 10)
@@ -97,16 +99,16 @@ func chunkKey(r uint64, from []byte) string {
 	return string(from)
 }
 
-// UnchangedRange returns the base backup's manifest entry for a range. ok is true only if the range
-// has had no writes since the base backup. The new backup can then reuse the entry.
+// UnchangedRange returns the base backup's manifest entry for a range, so that the new backup can
+// reuse the entry. It returns true only if the range has had no writes since the base backup.
 func (s *Saving) UnchangedRange(cluster string, now Range) (r Range, ok bool) {
 	r, ok = s.baseRanges[now.ID]
 	return r, ok && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
-// KnownChunk looks up an already stored chunk of range r, by the key of the chunk's first record.
-// The chunk may come from the base backup or from an earlier attempt of this backup. sum is the
-// chunk's SHA-256, or empty if there is no such chunk.
+// KnownChunk looks for a chunk of range r that is already in the archive and starts at the key
+// `from`. Either the base backup or an earlier attempt of this backup stored the chunk. The second
+// result is the chunk's SHA-256, or empty if no chunk was found.
 func (s *Saving) KnownChunk(r uint64, from []byte) (c Chunk, sum []byte) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -142,9 +144,10 @@ func (s *Saving) Sent() uint64 {
 
 // Finish completes the backup by storing its manifest, and returns true.
 //
-// If the base backup has been deleted in the meantime, its chunks may be gone too. Finish then
-// returns false without storing the manifest, and the caller must save all ranges again. That
-// second pass uploads only the chunks that had been reused from the base backup.
+// The backup reuses chunks of an earlier backup, its base. If the base has been deleted in the
+// meantime, those chunks may be gone. Finish then stores no manifest and returns false, and the
+// caller must save all ranges again. That second pass uploads only the chunks that the first pass
+// had reused.
 func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, error) {
 	if now.Sub(s.began) > gracePeriod {
 		return false, fault.New(fault.Deadline,
@@ -154,10 +157,10 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	m.Format, m.Name, m.Complete = Format, s.name, len(m.Omitted) == 0
 	text := encode(m)
 	file := m.Name + ".json"
-	// Write the draft manifest before checking that the base backup still exists. Prune works in
-	// the opposite order: it deletes backups first, and then reads drafts and manifests to find the
-	// chunks in use. So either Prune sees this draft, or the check below sees that the base backup
-	// is gone (S8).
+	// Write the draft manifest before checking that the base backup still exists. This order makes
+	// a concurrent Prune safe (S8). Prune first deletes backups, and then reads drafts and
+	// manifests to find the chunks in use. Either Prune sees this draft and keeps its chunks, or
+	// Finish sees that the base backup is gone.
 	if err := s.files.write(ctx, drafts+file, text); err != nil {
 		return false, err
 	}
@@ -176,6 +179,6 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	if err := s.files.write(ctx, manifests+file, text); err != nil {
 		return false, err
 	}
-	_ = s.files.remove(ctx, drafts+file) // if this fails, Prune removes the draft later
+	_ = s.files.remove(ctx, drafts+file) // if this fails, Prune removes the draft manifest later
 	return true, nil
 }

@@ -1,6 +1,6 @@
-// Package audit writes the audit log, which records denied calls, logins and changes to the cluster
-// as one JSON object per line. The package does not interpret calls and makes no authorization
-// decisions.
+// Package audit writes the audit log, with one JSON object per line. The log records logins,
+// changes to the cluster, and calls that were denied. The package does not interpret calls and
+// makes no authorization decisions.
 package audit
 
 import (
@@ -26,12 +26,12 @@ type Entry struct {
 	Proof   string `json:"proof,omitempty"`   // the caller's credential, such as a certificate, login or token
 	Address string `json:"address,omitempty"` // the caller's address, without the port
 	Method  string `json:"method,omitempty"`
-	Needs   string `json:"needs,omitempty"` // the grant that the caller lacks
+	Needs   string `json:"needs,omitempty"` // the permission that the caller lacks
 	Request string `json:"-"`               // the request, encoded as JSON
 	Outcome string `json:"outcome,omitempty"`
 }
 
-// size returns the total length of the entry's fields whose content a client can choose.
+// size returns the total length of those fields of e that a client controls.
 func (e *Entry) size() int { return len(e.User) + len(e.Method) + len(e.Needs) + len(e.Request) }
 
 // line is the JSON encoding of one line of the audit log.
@@ -50,8 +50,8 @@ const (
 	// maxFieldBytes limits the length of the fields User, Method and Needs, which a client
 	// controls.
 	maxFieldBytes = 4 << 10
-	// maxFailureBytes limits the memory for counting repeated failures. It applies to the total
-	// size of the failed calls' entries that Log remembers.
+	// maxFailureBytes limits the memory that a Log uses to detect repeated failures. It is the
+	// maximum total size of the entries that the Log remembers.
 	maxFailureBytes = 8 << 20
 )
 
@@ -62,7 +62,7 @@ type Log struct {
 
 	mu     sync.Mutex
 	failed map[Entry]int // how often each failure has recurred since the last FlushRepeats
-	bytes  int           // total size of the entries that are keys of the map `failed`
+	bytes  int           // total size of the keys in the map `failed`
 }
 
 // New returns an audit log that writes its lines to out.
@@ -74,7 +74,7 @@ func New(out io.Writer, now func() time.Time) *Log {
 // next FlushRepeats writes the count.
 func (l *Log) Add(e Entry) {
 	for _, text := range [...]*string{&e.User, &e.Method, &e.Needs} {
-		// clone, because a substring would keep the whole text in memory
+		// Copy the truncated text, because a substring would keep the whole text in memory.
 		*text = strings.Clone((*text)[:min(len(*text), maxFieldBytes)])
 	}
 	if e.Outcome == Done || l.isFirstFailure(e) {
@@ -82,8 +82,8 @@ func (l *Log) Add(e Entry) {
 	}
 }
 
-// isFirstFailure reports whether e is a new kind of failure, which gets its own line in the audit
-// log. Otherwise it increments a repetition count and returns false.
+// isFirstFailure reports whether the failure e needs its own line in the audit log. If not,
+// isFirstFailure counts e as a repetition.
 func (l *Log) isFirstFailure(e Entry) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -93,8 +93,8 @@ func (l *Log) isFirstFailure(e Entry) bool {
 		l.bytes += e.size()
 		return true
 	}
-	// Too many distinct failures are being tracked. Drop the details of this failure, and count it
-	// together with all others that have the same outcome.
+	// If this failure is new, there is no room to track it separately. Keep only its outcome, so
+	// that all such failures with the same outcome share one counter.
 	if !seen {
 		e = Entry{Outcome: e.Outcome}
 	}
@@ -102,8 +102,8 @@ func (l *Log) isFirstFailure(e Entry) bool {
 	return false
 }
 
-// FlushRepeats writes one line for each failure that has recurred since the previous call, with the
-// number of repetitions. Call it once a minute.
+// FlushRepeats logs the failures that have recurred since the previous call. It writes one line per
+// failure, with the number of repetitions. Call it once a minute.
 func (l *Log) FlushRepeats() {
 	l.mu.Lock()
 	repeated := make(map[Entry]int)
@@ -133,5 +133,5 @@ func (l *Log) write(x line) {
 	if err != nil {
 		return // unreachable: Request is valid JSON, and the other fields always encode
 	}
-	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // l.out itself counts the lines that it cannot write
+	_, _ = l.out.Write(append(printable.JSON(b), '\n')) // if the write fails, l.out counts the lost line
 }

@@ -13,9 +13,9 @@ import (
 // rootFile holds the saved credentials of the user root, followed by their CRC32C.
 const rootFile = "ROOT"
 
-// SaveRoot durably stores the record that the node uses to authenticate the user root after a
-// restart. If the write fails, SaveRoot removes the previous record, because that record might
-// contain revoked credentials.
+// SaveRoot durably stores the credentials of the user root. The node uses them to authenticate root
+// after a restart. If the write fails, SaveRoot removes the previously stored credentials, because
+// they may have been revoked.
 func (d *Dir) SaveRoot(record []byte) error {
 	path := filepath.Join(d.path, rootFile)
 	sum := binary.BigEndian.AppendUint32(nil, crc32.Checksum(record, castagnoli))
@@ -28,7 +28,8 @@ func (d *Dir) SaveRoot(record []byte) error {
 	return err
 }
 
-// Root returns the record that SaveRoot stored. ok is false if there is none.
+// Root returns the credentials of the user root, as SaveRoot stored them. It returns false if none
+// are stored.
 func (d *Dir) Root() (record []byte, ok bool, err error) {
 	text, ok, err := d.readFile(rootFile)
 	if err != nil || !ok {

@@ -12,29 +12,31 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// KV is the set of operations that every engine supports. A log store needs only these operations,
-// and requires that a synced commit is durable when it returns. The methods are safe for concurrent
-// use unless their comments state otherwise.
+// KV is the set of operations that every engine supports. A log store needs only these operations.
+// It relies on a synced commit being durable as soon as Commit returns. The methods are safe for
+// concurrent use unless their comments state otherwise.
 type KV interface {
-	// Get returns the value of key, which the caller owns. ok is false if the key does not exist.
+	// Get returns the value of a key, or false if the key does not exist. The caller owns the
+	// returned slice.
 	Get(key []byte) (value []byte, ok bool, err error)
 
-	// Scan calls visit for each key in [lower, upper), in order, on a consistent snapshot. It stops
-	// at the first error that visit returns, and returns that error. A nil bound means unbounded.
-	// Keys and values are valid only during the call to visit.
+	// Scan passes each key in [lower, upper) and its value to the callback `visit`, in key order.
+	// It reads from a consistent snapshot, and a nil bound means unbounded. If the callback returns
+	// an error, Scan stops and returns that error. The key and the value are valid only until the
+	// callback returns.
 	Scan(lower, upper []byte, visit func(key, value []byte) error) error
 
-	// NewBatch returns an empty batch. An indexed batch also supports reads, which see the batch's
-	// own writes on top of the engine's contents. A batch that is not indexed supports only writes
-	// and Commit.
+	// NewBatch returns an empty batch. If `indexed` is true, the batch also supports reads, which
+	// see the engine's contents plus the batch's own writes. Otherwise the batch supports only
+	// writes and Commit.
 	NewBatch(indexed bool) Batch
 
 	// Close closes the engine. It does not flush.
 	Close() error
 }
 
-// Engine is the storage engine of a state store. A state store has no write-ahead log, so a commit
-// becomes durable only with a later flush or ingestion.
+// Engine is the storage engine of the state store, which holds the replicas' applied state. It has
+// no write-ahead log, so a commit becomes durable only with a later Flush or Ingest.
 type Engine interface {
 	KV
 	storage.Reader
@@ -51,15 +53,15 @@ type Engine interface {
 	// NewSST returns a writer that builds one SSTable in memory. Pass the finished file to Stage.
 	NewSST() SSTWriter
 
-	// Stage durably stores a finished SSTable under the given name, for a later Ingest. Its
-	// contents are not visible until then. Opening an engine removes the files that an earlier
-	// process staged.
+	// Stage durably stores a finished SSTable under the given name. The contents stay invisible
+	// until Ingest is called with that name. When an engine is opened, it removes any files that an
+	// earlier process staged.
 	Stage(name string, sst []byte) error
 
 	// StageSST is like Stage, but builds the SSTable by calling the function `write`.
 	StageSST(name string, write func(SSTWriter) error) error
 
-	// Unstage removes staged files. It ignores unknown names.
+	// Unstage deletes files that Stage has stored. It ignores unknown names.
 	Unstage(names ...string)
 
 	// Ingest makes the named staged files visible, atomically and durably, and removes them from
@@ -107,9 +109,9 @@ type Batch interface {
 	storage.View
 	// Empty reports whether the batch has no writes.
 	Empty() bool
-	// Commit applies the batch atomically. If sync is set, Commit waits until the batch is durable.
-	// Setting sync is an error on an engine without a write-ahead log. The batch must not be used
-	// afterwards.
+	// Commit applies the batch atomically. If `sync` is true, Commit waits until the batch is
+	// durable. An engine that has no write-ahead log returns an error if `sync` is true. The caller
+	// must not use the batch afterwards.
 	Commit(sync bool) error
 	// Close discards an uncommitted batch. After Commit, it does nothing.
 	Close() error

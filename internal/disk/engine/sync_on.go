@@ -2,6 +2,6 @@
 
 package engine
 
-// Syncs reports whether synced commits really call fsync. The build tag nosync turns it off, to
-// verify that the power-loss tests detect a missing fsync.
+// Syncs is true if synced commits really call fsync. The build tag `nosync` makes it false, in
+// order to verify that the power-loss tests detect a missing fsync.
 const Syncs = true

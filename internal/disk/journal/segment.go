@@ -41,7 +41,8 @@ const (
 	unsaltedFormat = 1
 
 	defaultSegmentBytes = 4 << 20
-	// spareName is the name under which the file of an obsolete segment waits to be reused.
+	// spareName is the name given to the file of an obsolete segment. A later segment reuses that
+	// file.
 	spareName     = "spare"
 	segmentSuffix = ".log"
 )
@@ -57,8 +58,8 @@ func (h header) encode(frame []byte, salt uint32) {
 	binary.BigEndian.PutUint32(frame, crc32.Update(salt, castagnoli, frame[4:]))
 }
 
-// frameAt parses the frame at offset at of a segment's file. ok is false if there is no valid frame
-// at that offset.
+// frameAt parses the frame that starts at the given offset in a segment's file. It returns false if
+// no valid frame starts there.
 func frameAt(file []byte, number, salt uint32, at int) (h header, writes []byte, ok bool) {
 	if len(file)-at < headerBytes {
 		return h, nil, false
@@ -104,7 +105,7 @@ func readSegmentStart(writes []byte) (s segmentStart, err error) {
 type segmentContent struct {
 	segmentStart
 	size  int64  // total size of the frames; 0 if the first one is missing or invalid
-	first uint32 // number of the oldest segment that recovery needs, from the last frame's header
+	first uint32 // oldest segment that recovery needs, according to the last valid frame
 }
 
 // readFrames reads a segment up to its first invalid frame. It passes the writes of each frame to
@@ -129,9 +130,9 @@ func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) 
 	}
 }
 
-// checkTail decides whether a segment's first invalid frame is corrupt or merely torn by a crash.
-// It searches the rest of the file for valid frames. If a later frame shows that the invalid frame
-// had been synced, checkTail returns a Corrupt error.
+// checkTail decides whether a segment's first invalid frame is corruption, or only a write that a
+// crash interrupted. It searches the rest of the file for valid frames. If one of them shows that
+// the invalid frame had been synced, checkTail returns a Corrupt error.
 func checkTail(file []byte, number uint32, c segmentContent) error {
 	for at := int(c.size) + 1; at < len(file)-headerBytes; at++ {
 		if binary.BigEndian.Uint32(file[at+8:]) != number { // a cheap test that rules out almost every offset
@@ -191,10 +192,9 @@ func (j *Journal) readFile(path string) ([]byte, error) {
 	return readAll(f)
 }
 
-// openForWrite renames a file and opens it for writing without truncating it. The parameters `old`
-// and `path` are the old and the new name, and may be equal. If the file does not exist,
-// openForWrite creates it under the new name. It avoids vfs.FS.OpenReadWrite, because Pebble does
-// not monitor files opened that way for slow operations.
+// openForWrite renames the file `old` to `path`, and opens it for writing without truncating it.
+// The two names may be equal. If the file does not exist, openForWrite creates it at `path`. It
+// avoids vfs.FS.OpenReadWrite, because Pebble would then not monitor the file for slow operations.
 func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
 	f, err := j.fs.ReuseForWrite(old, path, vfs.WriteCategoryUnspecified)
 	if errors.Is(err, os.ErrNotExist) {
@@ -203,8 +203,8 @@ func (j *Journal) openForWrite(old, path string) (vfs.File, error) {
 	return f, err
 }
 
-// startSegment starts the next segment. It first syncs the previous one, including any data that an
-// earlier process left in the page cache.
+// startSegment starts a new segment. It first syncs the previous segment, which may include data
+// that an earlier process wrote but never synced.
 func (j *Journal) startSegment() error {
 	p, start := &segment{number: 1}, segmentStart{}
 	if j.active == nil {
@@ -262,9 +262,9 @@ func (j *Journal) syncDir(path string) error {
 	return d.Sync()
 }
 
-// preallocate extends the active segment's file by writing zeros at the given offset. This makes
-// later fsyncs twice as fast, because the file system need not record a new file size and new
-// blocks each time. One call at most doubles the file's size, so that small segments stay small.
+// preallocate extends the active segment's file by writing zeros at the offset `from`. Later fsyncs
+// are then twice as fast, because they need not record a new file size or new blocks. The file
+// grows to at most twice its size in one call, so that small segments stay small.
 func (j *Journal) preallocate(from int64) {
 	if j.zeros == nil {
 		j.zeros = make([]byte, zeroBytes)

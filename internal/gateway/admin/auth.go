@@ -23,9 +23,9 @@ type encrypted interface {
 	CommonName() string // the common name in the client's certificate
 }
 
-// requireUserCertificate restricts TLS clients that have no user certificate to /healthz and
-// /readyz. The restriction applies only while access control is disabled. With access control
-// enabled, each request is authorized individually and may carry other credentials.
+// requireUserCertificate requires TLS clients to present a user certificate, except on the paths
+// /healthz and /readyz. It does so only while access control is disabled. With access control
+// enabled, each request is authorized individually, and can use other credentials.
 func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if p, ok := peer.FromContext(r.Context()); ok && !s.AccessControlEnabled() && r.URL.Path != "/healthz" &&

@@ -16,9 +16,9 @@ type traffic struct {
 	connections                                                 prometheus.Gauge
 }
 
-// TransportListener returns callbacks that update the transport metrics. The callbacks neither
-// block nor allocate. If the caller gives the transport a different listener, that listener must
-// invoke these callbacks.
+// TransportListener returns a listener that updates the transport metrics. Its callbacks neither
+// block nor allocate. A caller that gives the transport its own listener must forward each call to
+// this one.
 func (s *Server) TransportListener() transport.Listener {
 	var counts []traffic // indexed by message class
 	m := s.metrics

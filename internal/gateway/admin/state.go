@@ -15,7 +15,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// state is the Prometheus collector for the metrics that are read at scrape time.
+// state is a Prometheus collector. It reads the node's current state at each scrape, and reports it
+// as metrics.
 type state struct{ *Server }
 
 // Describe implements prometheus.Collector.
@@ -155,8 +156,8 @@ type summary struct {
 	oracle                         *oracle.Status // nil if the oracle runs on another node
 }
 
-// openEvents counts the events that are waiting for their guard (a condition on keys) to be
-// evaluated. It covers the ranges that this node leads.
+// openEvents counts the events whose guard is waiting to be evaluated. A guard is a condition on
+// keys. Only ranges that this node leads are counted.
 func openEvents(m Member, replicas []*replica.Visible) (n int) {
 	const maxPerRange = 1000 // count at most this many events in each range
 	for _, v := range replicas {

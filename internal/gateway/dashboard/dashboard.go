@@ -1,6 +1,6 @@
 // Package dashboard serves the web dashboard. The pages are static files that contain no cluster
-// data. Each page is an ordinary client of the almanac.v1 API and fetches its data over HTTP, so
-// the API's access control also protects everything that the dashboard shows.
+// data. Each page fetches its data from the almanac.v1 API over HTTP, like any other client. The
+// API's access control therefore protects everything that the dashboard shows.
 package dashboard
 
 import (
@@ -20,19 +20,20 @@ import (
 var files embed.FS
 
 // contentSecurityPolicy allows a page to load resources only from the node that served the page. It
-// also forbids scripts to turn strings into HTML, by requiring Trusted Types while allowing no
-// Trusted Types policy. Names, keys and payloads therefore cannot inject markup.
+// also prevents scripts from turning strings into HTML: it requires Trusted Types, but allows no
+// policy that could create them. Names, keys and payloads therefore cannot inject markup.
 const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; " +
 	"connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'; " +
 	"require-trusted-types-for 'script'; trusted-types 'none'"
 
-// mediaTypes maps the extensions of the files that may be served to their media types.
+// mediaTypes maps file extensions to media types. The dashboard serves only files with these
+// extensions.
 var mediaTypes = map[string]string{
 	".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml",
 }
 
-// New returns the handler that serves the overview page at /, and all other pages and assets under
-// /ui/.
+// New returns the dashboard's HTTP handler. It serves the home page at /, and all other pages and
+// assets under /ui/.
 func New() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /{$}", page("now"))
@@ -74,8 +75,8 @@ func file(w http.ResponseWriter, r *http.Request) {
 	send(w, r, t, b)
 }
 
-// send writes a response that a browser may cache, but must revalidate by its ETag before each use.
-// After an upgrade, a page therefore does not load stale files.
+// send writes a response with an ETag. A browser is allowed to cache the response, but must
+// revalidate it before each use. This keeps a page from loading stale files after an upgrade.
 func send(w http.ResponseWriter, r *http.Request, contentType string, b []byte) {
 	h := w.Header()
 	h.Set("Content-Type", contentType)

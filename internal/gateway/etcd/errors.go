@@ -13,13 +13,13 @@ import (
 )
 
 // StatusOf converts an error into a form that etcd clients recognize. Those clients compare error
-// texts, so StatusOf returns etcd's equivalent error if there is one, and drops Almanac's message.
-// Other errors keep their message and remedy. If ctx is done because the caller's deadline expired
-// or the caller disconnected, StatusOf returns the corresponding gRPC error.
+// texts, so StatusOf replaces an error with its etcd equivalent if there is one. Other errors keep
+// their message and remedy. If the caller's deadline has expired or the caller has disconnected,
+// StatusOf returns the corresponding gRPC error.
 //
-// A client must not conclude that a write failed when the write may have been applied.
-// UnknownOutcome and Deadline therefore map to etcd's "request timed out" errors, which also mean
-// an unknown outcome in etcd.
+// A client must not conclude that a write failed when the write may have been applied. The kinds
+// UnknownOutcome and Deadline therefore map to etcd's "request timed out" errors. etcd also uses
+// those errors for an unknown outcome.
 func StatusOf(ctx context.Context, err error) error {
 	if cause := ctx.Err(); cause != nil {
 		return status.FromContextError(cause).Err()
@@ -31,8 +31,8 @@ func StatusOf(ctx context.Context, err error) error {
 		return rpctypes.ErrGRPCTimeout
 	}
 	f := fault.As(err)
-	// An etcd client that has a password reacts to either of the following two errors by logging in
-	// and retrying.
+	// Use etcd's own errors here. An etcd client that has a password recognizes them, logs in and
+	// retries.
 	if f.Kind == fault.Unauthenticated {
 		if auth.Token(ctx) == "" {
 			return rpctypes.ErrGRPCUserEmpty
@@ -49,9 +49,9 @@ func StatusOf(ctx context.Context, err error) error {
 	return status.Error(code, messageWithRemedy(f))
 }
 
-// readStatus is like StatusOf, but for the error of a read. For a read, fault.TooLarge means that
-// the response is too large, so etcd's "request is too large" would be misleading. In that case,
-// readStatus keeps Almanac's message, which names the limit.
+// readStatus is like StatusOf, but for reads. The two differ only for fault.TooLarge, which for a
+// read means that the response is too large. etcd's error "request is too large" would be
+// misleading, so readStatus keeps Almanac's message, which names the limit.
 func readStatus(ctx context.Context, err error) error {
 	if f := fault.As(err); f.Kind == fault.TooLarge && ctx.Err() == nil {
 		return status.Error(codes.ResourceExhausted, messageWithRemedy(f))

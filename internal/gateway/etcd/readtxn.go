@@ -10,7 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// writes reports whether any branch of txn may write.
+// writes reports whether txn contains a put or a delete in any branch.
 func writes(txn *mvcc.Txn) bool {
 	return txn.Any(func(op *mvcc.Op) bool { return op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete })
 }

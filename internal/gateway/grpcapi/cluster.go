@@ -101,7 +101,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 			records = catalogue.RangesSpan()
 		}
 	}
-	var owned []byte // if set, return only the range that contains this logical key
+	var owned []byte // if set, return only the range that contains this key
 	if r.Key != nil {
 		owned = keys.User(keyspace, r.Key)
 		records.Start, limit = catalogue.RangesAfter(owned).Start, 1
@@ -170,7 +170,8 @@ func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest)
 }
 
 const (
-	// maxSortedRanges is the maximum number of ranges in a response that is sorted by size.
+	// maxSortedRanges is the maximum number of ranges returned when a request asks for the largest
+	// ranges.
 	maxSortedRanges = 1000
 	// maxRangesPerPage is the maximum number of ranges in one response. A cluster may have a
 	// million ranges, which would not fit into one message.
@@ -204,8 +205,8 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	}, nil
 }
 
-// splitKey returns the key at which the new range of a split starts, including the keyspace or
-// topic prefix.
+// splitKey returns the key at which to split a range. The new range starts at this key. The key
+// includes the keyspace or topic prefix.
 func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest) ([]byte, error) {
 	if r.Topic != "" {
 		if len(r.Key) > 0 || r.Keyspace != "" {
@@ -234,7 +235,7 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 // catalogue and from the placement service's reports about the nodes.
 type view struct {
 	ranges  []base.RangeDescriptor // sorted by start key
-	next    []byte                 // end key of the last range if more ranges may follow, otherwise nil
+	next    []byte                 // where the next page of ranges starts; nil on the last page
 	reports []wire.NodeReport
 	leaders map[base.RangeID]leaderReport
 	owners
@@ -256,8 +257,9 @@ type leaderReport struct {
 	nextDueMS int64
 }
 
-// view loads the ranges whose catalogue records are in the given span. It also loads their leaders,
-// and all topics and keyspaces. The last argument limits the number of ranges; 0 means no limit.
+// view loads a snapshot of the cluster. It includes the ranges whose catalogue records lie in the
+// span `records`, their leaders, and all topics and keyspaces. The argument `limit` is the maximum
+// number of ranges; 0 means no limit.
 func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
 	v := &view{leaders: make(map[base.RangeID]leaderReport)}
 	var err error
@@ -366,7 +368,7 @@ func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 			info.Replicas = append(info.Replicas, uint64(r.Node))
 		}
 	}
-	if d.Protocol != base.ProtocolChain { // keep the order of a chain's replicas, which is significant
+	if d.Protocol != base.ProtocolChain { // the order of replicas matters only in a chain
 		slices.Sort(info.Replicas)
 	}
 	slices.Sort(info.Learners)
@@ -389,8 +391,8 @@ func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 	return info
 }
 
-// partitionBound formats a boundary of a topic's range as a decimal partition number. It returns
-// nil for a boundary outside the topic.
+// partitionBound converts the start or end key of a range to a partition number, formatted in
+// decimal. It returns nil if the key lies outside the topic t.
 func partitionBound(bound []byte, t *catalogue.Topic, id base.TopicID) []byte {
 	p, err := keys.DecodePartition(bound)
 	if err != nil || p.Topic != id || (t.Partitions > 0 && uint32(p.Partition) >= t.Partitions) {
@@ -399,8 +401,8 @@ func partitionBound(bound []byte, t *catalogue.Topic, id base.TopicID) []byte {
 	return strconv.AppendUint(nil, uint64(p.Partition), 10)
 }
 
-// keyBound decodes a boundary of a keyspace's range into a user key. It returns nil for a boundary
-// outside the keyspace.
+// keyBound converts the start or end key of a range to a user key. It returns nil if the key lies
+// outside the keyspace ks.
 func keyBound(bound []byte, ks base.KeyspaceID) []byte {
 	in, key, err := keys.DecodeUser(bound)
 	if err != nil || in != ks {

@@ -105,8 +105,8 @@ func (s *deadLettersServer) countLetters(
 	})
 }
 
-// withSelection validates a selection of dead letters and passes it to the callback. The callback's
-// context is cancelled when the server stops.
+// withSelection validates the selection of dead letters in m, and passes it to the callback `do`.
+// The callback's context is cancelled when the server stops.
 func (s *deadLettersServer) withSelection(
 	ctx context.Context, m *almanacv1.DeadLetterSelection, do func(context.Context, *events.DeadLetterSelection) error,
 ) error {

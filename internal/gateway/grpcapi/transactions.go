@@ -78,16 +78,16 @@ func (s *transactionsServer) commitTxn(
 	return resp, explainRejection(eventItems, err)
 }
 
-// errOutcomeUnknown returns the error for a retried commit that refers to a deleted keyspace, topic
-// or group. An earlier attempt may have committed before the deletion. The client must therefore
-// neither run the transaction again nor conclude that nothing was written.
+// errOutcomeUnknown returns the error for a retried commit whose keyspace, topic or group has been
+// deleted. An earlier attempt may have committed before the deletion. The client therefore must not
+// rerun the transaction, and must not assume that nothing was written.
 func errOutcomeUnknown(cause error) error {
 	return fault.Wrap(fault.UnknownOutcome, cause, "an earlier attempt of the transaction may have committed").
 		WithRemedy("read the data to check whether the transaction took effect")
 }
 
-// updateOf validates a commit request, and converts it to an update of keys and a list of event
-// operations.
+// updateOf validates a commit request, and splits it into two results: the changes to keys, and the
+// operations on events.
 func (s *transactionsServer) updateOf(
 	ctx context.Context, r *almanacv1.CommitRequest,
 ) (*mvcc.Update, []eventItem, error) {

@@ -187,8 +187,8 @@ func copyRequest(q proto.Message) func(proto.Message) error {
 	}
 }
 
-// parameters parses the URL's query parameters. Its argument maps the name of each allowed
-// parameter to the function that parses the value.
+// parameters parses the URL's query parameters. The argument `read` has one entry per allowed
+// parameter: the key is the parameter's name, and the value is its parser.
 func (x *exchange) parameters(read map[string]func(string) error) error {
 	given, err := url.ParseQuery(x.r.URL.RawQuery)
 	if err != nil {
@@ -218,9 +218,8 @@ func (x *exchange) parameters(read map[string]func(string) error) error {
 	return nil
 }
 
-// invalidValueError returns the error for a parameter or header value that cannot be parsed. The
-// argument `what` names the parameter or header in the error message. The argument `parameter`
-// selects the advice from the remedies map.
+// invalidValueError returns the error for a query parameter or header whose value cannot be parsed.
+// The error message refers to it as `what`. The suggested fix comes from remedies[parameter].
 func invalidValueError(what, value, parameter string) error {
 	return fault.New(fault.Invalid, "the %s has the invalid value %q", what, value).WithRemedy("%s",
 		remedies[parameter])
@@ -253,7 +252,7 @@ func (x *exchange) failJSON(err error) {
 	x.respond("application/json", status, line)
 }
 
-// errorLine returns an error as a line of JSON, together with its HTTP status.
+// errorLine encodes an error as one line of JSON. It also returns the HTTP status for the error.
 func (x *exchange) errorLine(err error) (line []byte, status int) {
 	s, code := x.statusOf(err)
 	f := struct {

@@ -13,7 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
 
-// list responds with the keys of a keyspace as of one revision, one JSON object per line.
+// list responds with the keys of a keyspace, one JSON object per line. It reads all keys at the
+// same revision.
 func (x *exchange) list(keyspace string) error {
 	q, limit, sent := &almanacv1.ScanRequest{Keyspace: keyspace}, uint64(0), uint64(0)
 	err := x.parameters(map[string]func(string) error{
@@ -52,9 +53,9 @@ func (x *exchange) list(keyspace string) error {
 	})
 }
 
-// key is the JSON form of a key and its value, in the format that the command-line tool also uses.
-// Bytes that are not valid UTF-8 are encoded in base64. Revisions also appear as strings, because
-// many JSON parsers round large integers.
+// key is the JSON form of a key and its value. The command-line tool uses the same format. Bytes
+// that are not valid UTF-8 are encoded in base64. Each revision appears both as a number and as a
+// string, because many JSON parsers round large integers.
 type key struct {
 	Key               string  `json:"key,omitempty"`
 	KeyBase64         []byte  `json:"key_base64,omitempty"`

@@ -59,7 +59,8 @@ func overTLS(r *http.Request) bool {
 			return true
 		}
 	}
-	// Each proxy appends an element to these headers, so the first element describes the browser.
+	// Each proxy appends its own element to a forwarding header. The first element therefore
+	// describes the browser's connection.
 	first := func(header string) string {
 		element, _, _ := strings.Cut(r.Header.Get(header), ",")
 		return strings.ToLower(strings.Trim(strings.ReplaceAll(element, `"`, ""), " "))

@@ -17,8 +17,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SizeLimit tracks the largest message that a subscriber's client accepts. An event cannot be split
-// into several messages, and a gRPC client closes the stream when a message exceeds its limit.
+// SizeLimit tracks the largest message that a subscriber's client accepts. The limit matters
+// because an event must fit into one message, and a gRPC client closes the stream if a message is
+// too large.
 //
 // If the client has not declared its limit, the server sends the first large event as a probe. The
 // server delivers nothing else during the probe, so that no other event is lost if the stream
@@ -26,17 +27,17 @@ import (
 // connection.
 type SizeLimit struct {
 	bytes    int  // message size that the client is known to accept
-	declared bool // the client declared its limit, and the field bytes holds that limit
-	// rejectsLarge is set once the client has closed a stream on this connection after receiving a
-	// message above gRPC's default limit.
+	declared bool // true if the client declared the limit in the field `bytes`
+	// rejectsLarge is set once the client has closed a stream because a message exceeded gRPC's
+	// default size limit. All streams of a connection share the flag.
 	rejectsLarge *atomic.Bool
 }
 
 // DefaultLargeEventDelay is the default of Options.LargeEventDelay.
 const DefaultLargeEventDelay = time.Second
 
-// limitedAddr is a peer address that carries a flag for its connection. The flag records that the
-// client has closed a stream because a message was too large.
+// limitedAddr is a client's network address with an added per-connection flag. The flag is set once
+// the client has closed a stream because a message was too large.
 type limitedAddr interface{ Limited() *atomic.Bool }
 
 // SizeLimitOf returns the initial SizeLimit of the stream with context ctx. It uses the limit that
@@ -96,13 +97,13 @@ func (c *subscriber) rejectDelivery(ctx context.Context, d *wire.Delivery, cause
 	})
 }
 
-// nackDelivery records a failed delivery, as a nack from the client would. Other group members may
-// then receive the event. If no member accepts the event, it moves to the dead-letter queue, which
-// records the given error.
+// nackDelivery records a failed delivery, as if the client had nacked it. Other group members may
+// then receive the event. If no member accepts the event, it moves to the dead-letter queue, with
+// `cause` as its error.
 func (c *subscriber) nackDelivery(ctx context.Context, d *wire.Delivery, cause *fault.Error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 	defer cancel()
-	// If the nack fails, the delivery counts as lost and the event is redelivered.
+	// If the nack fails, the event is still redelivered, like any delivery that is never acked.
 	_, _ = c.Events.Settle(ctx, []timeline.SettleBatch{{
 		Partition: d.Partition, Group: c.sub.Group().ID, Generation: d.Generation,
 		Failures: []timeline.Failure{{

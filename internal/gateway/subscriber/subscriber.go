@@ -1,6 +1,6 @@
-// Package subscriber runs one Subscribe stream of the almanac.v1 API. It implements credit-based
-// flow control of deliveries, batches the client's acks and nacks by range, and handles events that
-// exceed the client's receive limit. It does not know how a group's events are dispatched.
+// Package subscriber runs one Subscribe stream of the almanac.v1 API. It applies credit-based flow
+// control to deliveries, and batches the client's acks and nacks by range. It also handles events
+// that exceed the client's receive limit. It does not decide which group member gets an event.
 package subscriber
 
 import (
@@ -29,7 +29,7 @@ type Events interface {
 // Options are the dependencies and limits that all streams of a node share.
 type Options struct {
 	Events Events
-	// Message converts an error to the protobuf message that represents it inside a response.
+	// Message converts an error to a protobuf message, for use inside a response.
 	Message func(error) *almanacv1.Error
 	// Stopping is cancelled when the node shuts down. Streams then end with the error
 	// context.Cause(Stopping).
@@ -37,11 +37,12 @@ type Options struct {
 	// MaxCredits limits the deliveries in flight on a stream. If a client grants more credits, the
 	// server keeps the excess for later.
 	MaxCredits int
-	// MaxPendingAcks limits the number of events on a stream whose acks are waiting for a response.
+	// MaxPendingAcks is the maximum number of acked events per stream that the server has not
+	// confirmed yet.
 	MaxPendingAcks int
-	// LargeEventDelay is how long the server waits after it sends a stream's first event above
-	// gRPC's default size limit. If the stream is then still open, the server assumes that the
-	// client accepts large events.
+	// LargeEventDelay is how long the server pauses a stream after it first sends a large event on
+	// it. An event is large if it exceeds gRPC's default size limit. If the stream is still open
+	// after the pause, the server assumes that the client accepts large events.
 	LargeEventDelay time.Duration
 }
 
@@ -67,20 +68,22 @@ type Subscription interface {
 	Group() catalogue.Group
 	// Grant allows Next to return n more deliveries.
 	Grant(n int)
-	// SetDemand allows Next to return at most n more deliveries in total, replacing the previous
-	// allowance. Clients that poll for each batch use it instead of Grant.
+	// SetDemand sets the number of further deliveries that Next may return. Unlike Grant, it
+	// replaces the previous allowance. It is meant for clients that poll for each batch.
 	SetDemand(n int)
 	// Next waits for at least one delivery, and returns as many deliveries as the credits allow. It
 	// returns an empty batch to signal that the result of the Pause method has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
-	// Pause reports whether a partition has stopped delivering new events to the group, and why.
+	// Pause returns the reason why a partition has stopped delivering new events to the group, if
+	// one has.
 	Pause() wire.Pause
-	// Taken reports that the client library has passed n more deliveries to the application. These
-	// are the next n deliveries in the order in which Next returned them. Their ack deadlines start
-	// now.
+	// Taken tells the subscription that the client has passed n more deliveries to its application.
+	// Deliveries count in the order in which Next returned them. The ack deadlines of these n
+	// deliveries start now.
 	Taken(n int)
-	// AssumeTaken declares that the client does not report when it passes deliveries to the
-	// application. The ack deadline of a delivery then starts as soon as Next returns the delivery.
+	// AssumeTaken tells the subscription not to expect calls of Taken, because the client does not
+	// report its progress. The ack deadline of a delivery then starts as soon as Next returns the
+	// delivery.
 	AssumeTaken()
 	// Extend extends the ack deadlines of deliveries in one partition.
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
@@ -89,9 +92,12 @@ type Subscription interface {
 	Close()
 }
 
-// subscriber is the state of one Subscribe stream. Several goroutines use it. The gRPC handler's
-// goroutine delivers events, and a second goroutine receives messages. Each range with acks in
-// flight has one more goroutine. A goroutine must lock subscriber.sending to send a message.
+// subscriber is the state of one Subscribe stream. These goroutines share it:
+//   - The gRPC handler's goroutine, which delivers events.
+//   - A goroutine that receives the client's messages.
+//   - One goroutine for each range that has acks in flight.
+//
+// A goroutine must hold the mutex `sending` while it sends a message.
 type subscriber struct {
 	Options
 	stream    almanacv1.Events_SubscribeServer
@@ -104,14 +110,14 @@ type subscriber struct {
 	ended   bool // the handler is about to return; guarded by the mutex c.sending
 
 	mu           sync.Mutex
-	surplus      uint64 // credits from the client that exceed MaxCredits and are kept for later
-	granted      int    // unused credits that have been forwarded to the subscription
+	surplus      uint64 // credits beyond MaxCredits that the client has granted; kept for later
+	granted      int    // credits that the subscription has received but not yet used
 	reportsTaken bool   // the client reports when it passes deliveries to the application
 	sent         uint64 // number of deliveries sent
 	taken        uint64 // number of deliveries that the client has passed to the application
-	// skips tracks the deliveries that were not sent because they were too large for the client.
-	// For each of them, it holds the value of c.sent at the time of the skip. advanceTaken removes
-	// the entry when it reports the skipped delivery to Subscription.Taken.
+	// skips has one entry for each delivery that was skipped because it was too large for the
+	// client. The entry is the value that c.sent had at that moment. advanceTaken removes the entry
+	// once it has reported the delivery to Subscription.Taken.
 	skips []uint64
 }
 
@@ -159,8 +165,8 @@ func (c *subscriber) run(credits uint32) error {
 	return err
 }
 
-// receive handles the client's credits, acks, nacks and deadline extensions until the stream ends,
-// and returns the reason why it ended.
+// receive reads the client's messages until the stream ends, and returns the reason why it ended.
+// The messages carry credits, acks, nacks and extensions of ack deadlines.
 func (c *subscriber) receive() error {
 	for {
 		m, err := c.stream.Recv()
@@ -210,8 +216,8 @@ func (c *subscriber) extend(m *almanacv1.SubscribeExtend) error {
 	return nil
 }
 
-// grant adds n credits from the client. It forwards credits to the subscription up to the limit
-// MaxCredits, and keeps the rest for later.
+// grant records that the client has granted n more credits. The subscription holds at most
+// MaxCredits at a time, so grant keeps any excess for later.
 func (c *subscriber) grant(n uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -224,10 +230,10 @@ func (c *subscriber) consumeCredits(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sent += uint64(n)
-	// The subscription keeps state for each delivery until Subscription.Taken reports that the
-	// application has it. If the client never sends such reports, this state would grow without
-	// bound. For such a client, assume that the application has received all but the last
-	// MaxCredits deliveries.
+	// The subscription keeps state for each delivery until it learns that the application has
+	// received the delivery. If the client never reports that, the state would grow without bound.
+	// For such a client, assume that the application has received all but the last MaxCredits
+	// deliveries.
 	if known := uint64(c.MaxCredits); !c.reportsTaken && c.sent > known {
 		c.advanceTaken(c.sent - known)
 	}
@@ -235,8 +241,8 @@ func (c *subscriber) consumeCredits(n int) {
 	c.forwardCredits()
 }
 
-// reportTaken handles the client's report that it has passed a total of n deliveries to the
-// application.
+// reportTaken handles a progress report from the client. The client has passed n deliveries to its
+// application so far.
 func (c *subscriber) reportTaken(n uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -245,10 +251,11 @@ func (c *subscriber) reportTaken(n uint64) {
 	}
 }
 
-// advanceTaken raises the count of deliveries that have reached the client's application, and
-// reports the increase to the subscription. Deliveries that were too large for the client are never
-// sent, but the subscription counts them too. advanceTaken reports each of those as soon as all
-// deliveries before it have been reported. The caller must hold mu.
+// advanceTaken records that the client's application has received `taken` deliveries in total. It
+// reports the increase to the subscription. The caller must hold c.mu.
+//
+// The subscription also counts deliveries that were skipped because they were too large for the
+// client. advanceTaken reports a skipped delivery as soon as it has reported all earlier ones.
 func (c *subscriber) advanceTaken(taken uint64) {
 	more := 0
 	if taken > c.taken {
@@ -264,7 +271,8 @@ func (c *subscriber) advanceTaken(taken uint64) {
 	}
 }
 
-// refundCredit returns the credit of a delivery that was rejected as too large for the client.
+// refundCredit gives the client one credit back, after a delivery was rejected as too large for the
+// client.
 func (c *subscriber) refundCredit() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -286,8 +294,8 @@ func (c *subscriber) markFirstUnackedTaken() {
 	}
 }
 
-// forwardCredits forwards held-back credits to the subscription, up to MaxCredits. The caller must
-// hold mu.
+// forwardCredits passes surplus credits to the subscription, until the subscription has MaxCredits.
+// The caller must hold c.mu.
 func (c *subscriber) forwardCredits() {
 	room := max(0, c.MaxCredits-c.granted)
 	n := int(min(c.surplus, uint64(room)))
@@ -314,7 +322,7 @@ func (c *subscriber) deliver(ctx context.Context) error {
 		}
 		for len(batch) > 0 {
 			if ctx.Err() != nil {
-				return ctx.Err() // the client half-closed the stream; the unsent events return to the group
+				return ctx.Err() // the client half-closed the stream; the group gets the unsent events back
 			}
 			n := deliveriesIn(batch)
 			if err := c.sendDeliveries(ctx, batch[:n]); err != nil {
@@ -334,8 +342,8 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 	return c.send(apimsg.Deliveries(batch))
 }
 
-// pauseNotices maps each reason why a group receives no new events to the notice that the client is
-// sent.
+// pauseNotices holds the notices that tell a client why its group receives no new events. There is
+// one notice for each reason.
 var pauseNotices = map[wire.Pause]*fault.Error{
 	wire.Paused: fault.New(fault.Unavailable, "the group is paused").
 		WithRemedy("resume it with `almanac group resume`"),
@@ -349,8 +357,8 @@ var pauseNotices = map[wire.Pause]*fault.Error{
 		WithRemedy("ack events sooner, prefetch fewer, or give the nodes more --memory"),
 }
 
-// deliveriesIn returns how many deliveries from the start of a batch fit into one message. The
-// batch must not be empty, and the result is at least 1.
+// deliveriesIn returns how many of the batch's leading deliveries fit into one message. The result
+// is at least 1. The caller must not pass an empty batch.
 func deliveriesIn(batch []wire.Delivery) int {
 	n, size := 0, 0
 	for n < len(batch) && n < apimsg.MaxDeliveries {
@@ -362,7 +370,7 @@ func deliveriesIn(batch []wire.Delivery) int {
 	return n
 }
 
-// send sends one message. It blocks while the client does not read.
+// send sends one message to the client. It blocks if the client is not reading.
 func (c *subscriber) send(m *almanacv1.SubscribeResponse) error {
 	c.sending.Lock()
 	defer c.sending.Unlock()
@@ -372,8 +380,8 @@ func (c *subscriber) send(m *almanacv1.SubscribeResponse) error {
 	return c.stream.Send(m)
 }
 
-// end prevents further sends. The receiving goroutine outlives the handler slightly, and must not
-// send after the handler has returned.
+// end prevents further sends on the stream. gRPC forbids sending after the handler has returned,
+// but the goroutine that receives the client's messages runs slightly longer than the handler.
 func (c *subscriber) end() {
 	c.sending.Lock()
 	defer c.sending.Unlock()

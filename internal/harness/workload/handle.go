@@ -12,15 +12,14 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Handle measures transactional event processing. It first publishes events. The clients of the
-// load l then join one consumer group, and process l.Count events in batches, with one transaction
-// per batch. For every event, the transaction writes a key, publishes a follow-up event and acks
-// the original event. The reported latency is the time to receive one batch and commit its
-// transaction.
+// Handle benchmarks the processing of events in transactions. It first publishes events. The
+// benchmark clients then join one consumer group and process l.Count events, with one transaction
+// per batch. For each event, the transaction writes a key, publishes a follow-up event and acks the
+// original event. The reported latency is the time to receive one batch and commit its transaction.
 func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Writer) (Tally, error) {
 	fmt.Fprintln(w, "publishing the events")
-	// Publish more events than needed. A group member that has finished still holds the events that
-	// it prefetched, and the other members cannot receive those events.
+	// Publish more events than the benchmark processes. A client that has finished still holds its
+	// prefetched events, so the other clients need extra events to finish.
 	first := Load{
 		Clients: 16, Batch: 1000, Count: l.Count + int64(3*l.Clients*l.Batch), Seed: l.Seed, Request: e.Publish(AtOnce),
 	}

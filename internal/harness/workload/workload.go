@@ -22,8 +22,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 )
 
-// Request sends one request with n operations, and returns the number of operations that the server
-// completed.
+// Request is a function that sends one request with n operations. It returns the number of
+// operations that the server completed.
 type Request func(ctx context.Context, random *rand.Rand, n int) (ops int, err error)
 
 // Load specifies the requests to send. A run ends after Count operations or after Duration,
@@ -32,11 +32,11 @@ type Load struct {
 	Clients, Batch int           // concurrent clients, and operations per request
 	Count          int64         // total operations; 0 means no limit
 	Duration       time.Duration // 0 means no limit
-	// Warmup is how long the load runs before the measured period, Duration, begins. If Warmup is
-	// set, only responses that arrive during the measured period count. The results then exclude
-	// ramp-up and ramp-down.
+	// Warmup is how long the benchmark runs before measurement begins. Measurement then lasts for
+	// Duration. If Warmup is set, only responses that arrive during measurement count, so the
+	// results exclude ramp-up and ramp-down.
 	Warmup            time.Duration
-	OnMeasureBoundary func() // if set, Run calls it at the start and at the end of Duration
+	OnMeasureBoundary func() // optional; Run calls it when the measured period starts and ends
 	// Rate is the target number of operations per second across all clients. If Rate is set,
 	// requests are sent on a fixed schedule, without waiting for responses. The field Clients then
 	// limits the number of requests in flight. Latency is measured from the scheduled time, which
@@ -46,7 +46,7 @@ type Load struct {
 	Request func(client int) Request
 }
 
-// Tally is the result of a load.
+// Tally holds the results of a benchmark run.
 type Tally struct {
 	Ops         int64 // completed operations
 	Rejected    int64 // operations that the server rejected because it was busy
@@ -65,7 +65,7 @@ func (t Tally) PerSecond() float64 {
 	return float64(t.Ops) / t.Elapsed.Seconds()
 }
 
-// Quantile returns the latency that the given percentage of requests did not exceed.
+// Quantile returns the request latency at the given percentile.
 func (t Tally) Quantile(percent float64) time.Duration {
 	return time.Duration(t.Latencies.ValueAtQuantile(percent)) * time.Microsecond
 }
@@ -114,7 +114,7 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 	return total, ctx.Err()
 }
 
-// run is the state of a load in progress, which all its clients share.
+// run is the state of a benchmark run. All benchmark clients share it.
 type run struct {
 	Load
 	start                 time.Time
@@ -123,10 +123,10 @@ type run struct {
 	scheduled             atomic.Int64 // number of requests that have been assigned a send time
 
 	mu    sync.Mutex
-	total Tally // each client merges its own results into it when it exits
+	total Tally // combined results; each client adds its own when it exits
 }
 
-// client sends one request after another until the load ends.
+// client runs benchmark client number i. It sends one request after another until the run ends.
 func (r *run) client(ctx context.Context, i int) {
 	random := rand.New(rand.NewPCG(r.Seed, uint64(i)))
 	send, latencies := r.Request(i), newHistogram()
@@ -173,8 +173,8 @@ func (r *run) over(ctx context.Context) bool {
 	return ctx.Err() != nil || r.Duration > 0 && time.Since(r.start) >= r.Warmup+r.Duration
 }
 
-// take claims a share of Load.Count for the next request, and returns the number of operations
-// claimed. The result is 0 or negative once all operations have been claimed.
+// take reserves operations for the next request, out of the total of Load.Count. It returns how
+// many it reserved. The result is 0 or negative if none remain.
 func (r *run) take() int {
 	if r.Count == 0 {
 		return r.Batch
@@ -185,15 +185,15 @@ func (r *run) take() int {
 
 func (l Load) hasWarmup() bool { return l.Warmup > 0 && l.Duration > 0 }
 
-// inMeasuredPeriod reports whether a response is included in the results. Its argument is the time
-// from the start of the run to the arrival of the response.
+// inMeasuredPeriod reports whether a response counts toward the results. The argument `after` is
+// the response's arrival time, relative to the start of the run.
 func (l Load) inMeasuredPeriod(after time.Duration) bool {
 	return !l.hasWarmup() || after >= l.Warmup && after < l.Warmup+l.Duration
 }
 
-// schedule waits until the nth request is due, and returns the due time. If Load.Rate is not set,
-// every request is due immediately. schedule returns false if the load ends before the request is
-// due.
+// schedule waits until request number `nth` is due, and returns the due time. If Load.Rate is not
+// set, every request is due immediately. The second result is false if the run ends before the
+// request is due.
 func (l Load) schedule(ctx context.Context, start time.Time, nth int64) (time.Time, bool) {
 	if l.Rate <= 0 {
 		return time.Now(), true
@@ -224,7 +224,8 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// progress prints one line per second until the caller calls stop.
+// progress prints one line per second to w, until the caller calls the returned function. The
+// callback `line` supplies the text.
 func progress(w io.Writer, line func(since time.Duration) string) (stop func()) {
 	start, end, ended := time.Now(), make(chan struct{}), make(chan struct{})
 	go func() {
@@ -246,7 +247,7 @@ func progress(w io.Writer, line func(since time.Duration) string) (stop func()) 
 	}
 }
 
-// Filler supplies random values. Neither a single value nor a sequence of values can be compressed.
+// Filler supplies random values. They are incompressible, both individually and in sequence.
 type Filler struct {
 	size int
 	pool []byte // the values, concatenated
@@ -255,7 +256,7 @@ type Filler struct {
 // fillerPool is the approximate number of bytes that a Filler returns before its values repeat.
 const fillerPool = 1 << 20
 
-// NewFiller returns a Filler for values of size bytes.
+// NewFiller returns a Filler whose values are each `size` bytes long.
 func NewFiller(seed uint64, size int) Filler {
 	random := rand.New(rand.NewPCG(seed, ^seed))
 	f := Filler{size, make([]byte, size*max(1, fillerPool/max(size, 1)))}
@@ -265,7 +266,8 @@ func NewFiller(seed uint64, size int) Filler {
 	return f
 }
 
-// Value returns the nth value, which the caller must not modify. n must not be negative.
+// Value returns value number n, where n must not be negative. The caller must not modify the
+// result.
 func (f Filler) Value(n int64) []byte {
 	if f.size == 0 {
 		return nil

@@ -8,26 +8,27 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// callBytes is the approximate memory that a call needs besides its message: a goroutine, its
-// stack, and the buffers of its stream.
+// callBytes is the approximate memory that a call needs in addition to its message. It accounts for
+// a goroutine with its stack, and for the stream's buffers.
 const callBytes = 8 << 10
 
-// MemoryLimiter limits the memory that client calls use. It counts each call's request, and the
-// call's response until the response has been sent. It is safe for concurrent use.
+// MemoryLimiter limits the memory that client calls use. It counts both requests and responses. A
+// response counts until it has been sent. A MemoryLimiter is safe for concurrent use.
 type MemoryLimiter struct {
 	// Bytes is the memory budget for calls. nil means no limit.
 	Bytes *Pool
 	// Streams is the memory budget for open streams. nil means no limit.
 	Streams *Pool
-	// OnReject, if set, is called for each call that is rejected because Bytes is exhausted.
+	// OnReject is an optional callback. It runs whenever a call is rejected because the pool Bytes
+	// is exhausted.
 	OnReject func()
 
-	part *Pool // the share of Bytes that this limiter's calls may use together; nil means no cap
+	part *Pool // optional cap on how much of Bytes this limiter's calls use together
 }
 
-// Part returns a MemoryLimiter for the calls that are multiplexed on one stream. Together, those
-// calls may use only as much memory as a single call may. Without this cap, a client that does not
-// read its responses could exhaust the node's memory budget.
+// Part returns a MemoryLimiter for the calls that are multiplexed on one stream. It limits their
+// combined memory to the maximum for a single call. Otherwise a client that does not read its
+// responses could exhaust the node's memory budget.
 func (in *MemoryLimiter) Part() *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
@@ -37,9 +38,9 @@ func (in *MemoryLimiter) Part() *MemoryLimiter {
 	}
 }
 
-// maxCallBytes returns the most memory that one call may take from a pool. The same limit applies
-// to all calls of one stream together. A limit of three quarters allows large responses and still
-// leaves memory for other calls.
+// maxCallBytes returns the most memory that one call may take from a pool. Calls that are
+// multiplexed on one stream share this limit. The limit is three quarters of the pool, which allows
+// large responses and still leaves memory for other calls.
 func maxCallBytes(p *Pool) int64 { return p.Limit() / 4 * 3 }
 
 // Call tracks the memory that one call has reserved. It is safe for concurrent use until Leave.
@@ -48,8 +49,8 @@ type Call struct {
 	held atomic.Int64
 }
 
-// Enter admits a call before its request is received. It returns a Busy error if there is not
-// enough memory.
+// Enter admits a new call, before the server has received the call's request message. It returns a
+// Busy error if there is not enough memory.
 func (in *MemoryLimiter) Enter() (*Call, error) {
 	c := &Call{in: in}
 	if err := c.Hold(callBytes); err != nil {
@@ -58,8 +59,8 @@ func (in *MemoryLimiter) Enter() (*Call, error) {
 	return c, nil
 }
 
-// maxWaitingCalls returns how many calls of one connection may be waiting for their request
-// message. The limit keeps those calls within a quarter of the memory budget.
+// maxWaitingCalls returns the per-connection limit on calls whose request message has not arrived
+// yet. The limit ensures that such calls use at most a quarter of the memory budget.
 func (in *MemoryLimiter) maxWaitingCalls() int {
 	if in.Bytes == nil {
 		return math.MaxInt
@@ -67,8 +68,8 @@ func (in *MemoryLimiter) maxWaitingCalls() int {
 	return max(1, int(in.Bytes.Limit())/callBytes/4)
 }
 
-// Begin is like Enter for a call that has already been admitted: it reserves no memory and cannot
-// fail.
+// Begin starts tracking a call that has already been admitted. Unlike Enter, it reserves no memory
+// and cannot fail.
 func (in *MemoryLimiter) Begin() *Call { return &Call{in: in} }
 
 // Hold reserves n more bytes for the call. It returns a Busy error if the memory is not available,
@@ -117,12 +118,12 @@ func (c *Call) Leave() {
 
 type callKey struct{}
 
-// With returns a context that contains the call.
+// With returns a copy of ctx that carries the Call c.
 func With(ctx context.Context, c *Call) context.Context { return context.WithValue(ctx, callKey{}, c) }
 
-// Hold reserves memory for a response of n bytes, on behalf of the call in ctx. It reserves 2n
-// bytes: n for the data, and n for sending the data to the client. It does nothing if ctx has no
-// call.
+// Hold reserves memory for a response of n bytes, on behalf of the Call that ctx carries. It
+// reserves 2n bytes: n for the data, and n for sending the data to the client. It does nothing if
+// ctx carries no Call.
 func Hold(ctx context.Context, n int) error {
 	if hold := HoldFunc(ctx); hold != nil {
 		return hold(n)
@@ -130,8 +131,8 @@ func Hold(ctx context.Context, n int) error {
 	return nil
 }
 
-// HoldFunc returns a function that reserves memory as Hold does, for data that is read in pieces.
-// It returns nil if ctx has no call.
+// HoldFunc returns a function that reserves memory in the same way as Hold. Use it for data that is
+// read in pieces. It returns nil if ctx carries no Call.
 func HoldFunc(ctx context.Context) func(n int) error {
 	c, ok := ctx.Value(callKey{}).(*Call)
 	if !ok {

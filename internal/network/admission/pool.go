@@ -13,15 +13,14 @@ type Pool struct {
 	used  atomic.Int64
 }
 
-// NewPool returns a Pool of limit bytes.
+// NewPool returns a Pool with a capacity of `limit` bytes.
 func NewPool(limit int64) *Pool { return &Pool{limit: limit} }
 
 // Take reserves n bytes, and returns false if they are not available.
 //
 // As an exception, Take accepts any n while at most a quarter of the pool is in use. This lets a
-// request run even if it is larger than the pool. If such a request had to wait for a completely
-// empty pool, it would starve, because the node's own background work always uses a little of the
-// pool.
+// request run even if it is larger than the pool. Requiring an empty pool would starve such a
+// request, because the node's background work always uses a little of the pool.
 func (p *Pool) Take(n int) bool {
 	if p == nil {
 		return true
@@ -44,7 +43,7 @@ func (p *Pool) Put(n int) {
 // already been allocated.
 func (p *Pool) Hold(n int) { p.Put(-n) }
 
-// Full reports whether all bytes are reserved.
+// Full reports whether the pool has no free capacity.
 func (p *Pool) Full() bool { return p != nil && p.used.Load() >= p.limit }
 
 // Limit returns the size of the pool in bytes.

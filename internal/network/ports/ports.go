@@ -17,31 +17,31 @@ import (
 
 // Options specifies where a node listens and which addresses it advertises.
 type Options struct {
-	Listen, Peer, HTTP string // HOST:PORT to bind, for clients, other nodes, and health checks
+	Listen, Peer, HTTP string // HOST:PORT to bind for clients, peers and health checks, respectively
 
-	// Advertise and AdvertisePeer are the addresses that are advertised to clients and to other
-	// nodes. If empty, the bound addresses are used.
+	// Advertise is the address that the node advertises to clients, and AdvertisePeer is the one
+	// for other nodes. Each defaults to the address that the node has bound.
 	Advertise, AdvertisePeer string
 
 	Joins bool // the node is part of a multi-node cluster, so other nodes must reach it
-	// Connections is the maximum number of client connections; 0 means 10,000. Open lowers it if
-	// the process's limit of open files requires that.
+	// Connections is the maximum number of client connections; 0 means 10,000. Open uses a lower
+	// maximum if the process is not allowed to open enough files.
 	Connections int
-	Observe     *observe.Listener // must come from observe.Join, so that none of its callbacks is nil
+	Observe     *observe.Listener // create it with observe.Join, which ensures that no callback is nil
 }
 
 // Ports holds the three ports of a node.
 type Ports struct{ Client, Peer, HTTP *Port }
 
-// These are the connection limits of the ports. On the peer port, every other node opens three
-// connections, one per message class.
+// These constants limit the number of connections on each port. Every other node opens three
+// connections to the peer port, one for each class of messages.
 const (
 	defaultConnections = 10_000 // the default for the client port
 	peerConnections    = 1_000
 	httpConnections    = 1_000
 )
 
-// Open binds all three ports or none.
+// Open binds all three ports. If one of them fails, it releases the others.
 func Open(o Options) (*Ports, error) {
 	requested, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles(2)
 	clients, peers, web := divideFiles(spare, requested)
@@ -96,8 +96,8 @@ func Open(o Options) (*Ports, error) {
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
 
 // divideFiles divides the available file descriptors among the three ports, and returns their
-// connection limits. The argument spare is the number of file descriptors that the stores do not
-// need. A tenth of those is reserved for outgoing connections to other nodes.
+// connection limits. The argument `spare` is the number of descriptors that the stores do not need.
+// The function keeps a tenth of them for outgoing connections to other nodes.
 func divideFiles(spare, requested int) (clients, peers, web int) {
 	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
 	return min(requested, spare-spare/10-peers-web), peers, web
@@ -106,8 +106,8 @@ func divideFiles(spare, requested int) (clients, peers, web int) {
 // Close closes all three ports.
 func (p *Ports) Close() error { return errors.Join(p.HTTP.Close(), p.Peer.Close(), p.Client.Close()) }
 
-// goAway returns the bytes that reject a gRPC client: an HTTP/2 server preface, followed by a
-// GOAWAY frame with text as its debug data.
+// goAway returns the bytes to send to a gRPC client in order to reject it. They consist of an
+// HTTP/2 server preface and a GOAWAY frame. The frame carries the given text as its debug data.
 func goAway(text string) []byte {
 	const settings, goaway, enhanceYourCalm = 4, 7, 11
 	b := []byte{0, 0, 0, settings, 0, 0, 0, 0, 0}

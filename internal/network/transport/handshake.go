@@ -10,22 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Preface is the first bytes on a connection of the TCP carrier. It distinguishes the connection
-// from other protocols on the same port, such as gRPC.
+// Preface is what a node sends first on a connection of the TCP transport. It lets the receiver
+// tell this protocol from others on the same port, such as gRPC.
 const Preface = "ALMP"
 
-// protocolVersion is the version of everything after the preface. It must never decrease.
+// protocolVersion is the version of the wire protocol, which governs all bytes after the preface.
+// It must never decrease.
 const protocolVersion = 7
 
-// handshake is the first message in each direction. Its header has the same layout in every
-// protocol version, and contains the version and the cluster ID.
+// handshake is the first message that each side sends on a connection. Its header contains the
+// protocol version and the cluster ID, and has the same layout in every version.
 type handshake struct {
 	version   byte
 	cluster   base.ClusterID
 	class     Class
 	node      base.NodeDescriptor // describes the sender
 	rejection fault.Kind          // in a response, the kind of error that rejects the dialing node; 0 if accepted
-	reason    string              // the text of the error that rejects the dialing node
+	reason    string              // in a response, why the dialing node is rejected
 }
 
 const (
@@ -35,8 +36,9 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// append appends the header, the body and a checksum of both. The body consists of the node
-// descriptor, the rejection kind and the reason, which is truncated to fit.
+// append encodes the handshake and appends it to b. It writes a header, a body, and a checksum of
+// both. The body holds the fields node, rejection and reason. A reason that is too long is
+// truncated.
 func (h *handshake) append(b []byte) []byte {
 	start := len(b)
 	body := append(codec.AppendNode(nil, &h.node), byte(h.rejection))
@@ -49,8 +51,9 @@ func (h *handshake) append(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b[start:], castagnoli))
 }
 
-// readHandshake reads a handshake. If the protocol version differs from this node's, it reads only
-// the header. An error either has the kind Corrupt or comes from r.
+// readHandshake reads a handshake. If the sender's protocol version differs from this node's, it
+// reads only the header. It returns errors from r unchanged, and all other errors have kind
+// Corrupt.
 func readHandshake(r io.Reader) (handshake, error) {
 	var head [handshakeHead]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -83,8 +86,8 @@ func (h *handshake) decodeBody(body []byte) error {
 	return r.End("a peer's handshake")
 }
 
-// check returns an error if the node that sent h must be rejected. The argument is this node's
-// cluster ID.
+// check returns an error if this node must reject the peer that sent h. The argument `ours` is this
+// node's cluster ID.
 func (h *handshake) check(ours base.ClusterID) error {
 	switch {
 	case h.cluster != ours:

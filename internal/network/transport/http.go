@@ -16,21 +16,20 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// With the HTTP carrier, the dialing node sends a single request whose body never ends:
+// When nodes communicate over HTTP, the dialing node sends a single request whose body never ends.
+// The request is a POST to /almanac.peer.v1/messages/CLASS. Its Almanac-Peer header holds the
+// node's handshake, in base64. The chunks of the request body carry the frames.
 //
-//	POST /almanac.peer.v1/messages/CLASS HTTP/1.1
-//	Almanac-Peer: its handshake in base64
-//
-// The other node responds with its own handshake in the same header, while the request is still
-// being sent. The chunks of the request body carry the frames. The response body stays empty.
+// The other node responds without waiting for the request to end. It puts its own handshake into
+// the same header, and sends no body.
 const (
 	httpPreface = "POST" // the first bytes that the dialing node sends
 	httpPath    = "/almanac.peer.v1/messages/"
 	httpPeer    = "Almanac-Peer"
-	maxHead     = 16 << 10 // maximum size of the header of a request or a response, in bytes
+	maxHead     = 16 << 10 // maximum size in bytes of an HTTP request or response header
 )
 
-// httpStream carries frames to a peer as chunks.
+// httpStream sends frames to a peer in the chunked body of an HTTP request.
 type httpStream struct {
 	net.Conn
 	buffer   *bufio.Writer // collects the parts of a chunk
@@ -82,7 +81,7 @@ func notANode(addr string, response *http.Response) error {
 		WithRemedy("check any proxies in front of the peer, and that the peer runs the same release")
 }
 
-// readHeader returns the handshake in the header of a request or a response.
+// readHeader decodes the handshake from the HTTP header of a request or a response.
 func readHeader(header http.Header) (handshake, error) {
 	b, err := base64.StdEncoding.DecodeString(header.Get(httpPeer))
 	if err != nil || len(b) == 0 {
@@ -91,7 +90,8 @@ func readHeader(header http.Header) (handshake, error) {
 	return readHandshake(bytes.NewReader(b))
 }
 
-// acceptHTTP reads the request of a peer that sends its messages over HTTP, and responds to it.
+// acceptHTTP handles a new connection from a peer that uses the HTTP transport. It reads the peer's
+// request and responds to it.
 func (t *Links) acceptHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, error) {
 	head := &io.LimitedReader{R: io.MultiReader(strings.NewReader(httpPreface), conn), N: maxHead}
 	request, err := http.ReadRequest(bufio.NewReader(head))
@@ -114,8 +114,8 @@ func (t *Links) acceptHTTP(conn net.Conn, in *inbound) (handshake, io.Reader, er
 	return h, request.Body, respondHTTP(conn, http.StatusOK, &response, "")
 }
 
-// respondHTTP writes the response to a peer's request. If text is empty, the response is chunked
-// and stays open.
+// respondHTTP writes the response to a peer's request. If the argument `text` is empty, the
+// response has a chunked body that stays open.
 func respondHTTP(conn net.Conn, status int, ours *handshake, text string) error {
 	var b bytes.Buffer
 	fmt.Fprintf(&b, "HTTP/1.1 %d %s\r\n", status, http.StatusText(status))

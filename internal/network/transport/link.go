@@ -23,7 +23,7 @@ type link struct {
 	kick  chan struct{} // signals the link to end its backoff
 	batch []wire.Message
 	buf   []byte      // reused for each frame
-	stall *time.Timer // closes the connection when it fires; runs only while a frame is being written
+	stall *time.Timer // write timeout for the current frame; closes the connection when it fires
 }
 
 func newLink(t *Links, key linkKey) *link {
@@ -43,7 +43,8 @@ func (l *link) wake() {
 	}
 }
 
-// run keeps the link connected until the transport closes or the node becomes unknown.
+// run keeps the link connected. It returns when the transport closes, or when the peer's address is
+// no longer known.
 func (l *link) run() {
 	defer l.drop()
 	for failures := 0; ; {
@@ -106,7 +107,8 @@ func (l *link) backoff(failures int, err error) time.Duration {
 	return d/2 + time.Duration(l.t.opts.Rand()*float64(d/2))
 }
 
-// wait waits for d or until Kick is called. ok is false if the transport has closed.
+// wait blocks until d has elapsed or Kick is called. The result `ok` is false if the transport has
+// closed.
 func (l *link) wait(d time.Duration) (kicked, ok bool) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -120,8 +122,8 @@ func (l *link) wait(d time.Duration) (kicked, ok bool) {
 	}
 }
 
-// session dials and sends until the connection breaks. It returns how long the connection
-// lasted, or 0 if there was none.
+// session dials the peer, and sends messages until the connection breaks. It returns how long the
+// connection lasted, or 0 if no connection was established.
 func (l *link) session(addr string) (uptime time.Duration, err error) {
 	ctx, cancel := context.WithTimeout(l.t.ctx, dialTimeout)
 	defer cancel()
@@ -141,7 +143,7 @@ func (l *link) session(addr string) (uptime time.Duration, err error) {
 	l.log.Info("connected to peer", "address", addr, "over", l.t.opts.Carrier)
 	l.t.opts.Listener.Connected(l.key.node, l.key.class)
 	l.stall = time.AfterFunc(time.Hour, func() { conn.Close() })
-	l.stall.Stop() // the timer stays stopped until the method send writes a frame
+	l.stall.Stop() // link.send restarts the timer for each frame that it writes
 	err = l.pump(stream)
 	l.t.opts.Listener.Disconnected(l.key.node, l.key.class, err)
 	return max(time.Since(start), 1), err
@@ -150,7 +152,7 @@ func (l *link) session(addr string) (uptime time.Duration, err error) {
 // shakeHands exchanges handshakes on a new connection. If both nodes accept each other, it returns
 // the stream that carries frames to the peer.
 func (l *link) shakeHands(conn net.Conn, addr string) (io.ReadWriteCloser, error) {
-	_ = conn.SetDeadline(time.Now().Add(dialTimeout)) // if this fails, so does the next write
+	_ = conn.SetDeadline(time.Now().Add(dialTimeout)) // if this fails, the next write fails too
 	stream, theirs, err := handshakers[l.t.opts.Carrier](conn, addr, l.t.ownHandshake(l.key.class))
 	if err != nil && fault.KindOf(err) == fault.Internal {
 		return nil, fault.Wrap(fault.Unavailable, err, "node %d did not respond to the handshake", l.key.node)
@@ -231,7 +233,7 @@ func (l *link) send(stream io.Writer) error {
 	l.buf = appendFrame(l.buf[:0], l.batch)
 	l.stall.Reset(l.t.opts.Stall)
 	_, err := stream.Write(l.buf)
-	if !l.stall.Stop() { // the stall timer has already fired and closed the connection, even if the write succeeded
+	if !l.stall.Stop() { // the timer has fired and closed the connection, even if the write succeeded
 		err = fault.New(fault.Unavailable, "node %d did not accept any data for %v", l.key.node, l.t.opts.Stall)
 	}
 	if err != nil {

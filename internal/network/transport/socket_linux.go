@@ -6,9 +6,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// breakStalled makes the kernel drop the connection once it has been stalled for the given time. A
-// connection is stalled while sent data is unacknowledged, or while the peer's receive window is
-// zero.
+// breakStalled makes the kernel drop the connection once it has been stalled for the duration
+// `after`. A connection is stalled while sent data is unacknowledged, or while the peer's receive
+// window is zero.
 func breakStalled(fd uintptr, after time.Duration) {
 	_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(after.Milliseconds()))
 }

@@ -5,11 +5,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// EndRanges is part of deleting a topic or keyspace, which owns Span. It applies to the ranges in
-// Span that the receiving node leads, and is sent in two steps:
-//  1. With Close set, the ranges start to reject new writes. The response lists the closed ranges
-//     that no transaction needs any more.
-//  2. Without Close, the ranges end their logs permanently.
+// EndRanges asks a node to shut down the ranges of a topic or keyspace that is being deleted. It
+// applies to the ranges within Span that the receiving node leads. The sender sends it twice:
+//   - First with Close set to true. The ranges start to reject new writes. The response lists the
+//     closed ranges that no transaction needs any more.
+//   - Then with Close set to false. The ranges end their logs permanently.
 type EndRanges struct {
 	Span  base.Span
 	Close bool
@@ -28,7 +28,7 @@ func (x *EndRanges) Decode(b []byte) error {
 }
 
 // RangesEnded is the response to EndRanges. It lists the spans of the ranges that have completed
-// the requested step, as far as the responding node's replicas know.
+// the requested step. The list reflects only what the replicas on the responding node know.
 type RangesEnded struct{ Spans []base.Span }
 
 // Append implements Body.

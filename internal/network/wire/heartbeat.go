@@ -13,28 +13,30 @@ import (
 type Heartbeat struct {
 	Node     catalogue.Node
 	Capacity allocator.Capacity
-	// NodesAsOf shows the placement service how recent the sender's list of cluster nodes is. It is
-	// the AsOf timestamp of the last HeartbeatReply that the sender received, or 0 if the sender
-	// has no list.
+	// NodesAsOf tells the placement service whether the sender's list of cluster nodes is up to
+	// date. The sender copies the value from the AsOf field of the last HeartbeatReply. It is 0 if
+	// the sender has no list.
 	NodesAsOf base.Timestamp
-	// Number is a sequence number that increases by one with each heartbeat of the process.
+	// Number is the heartbeat's sequence number. The sending process increments it for each
+	// heartbeat.
 	Number uint64
-	// Full is set if Replicas lists every replica on the node. Otherwise the heartbeat is a delta.
-	// Replicas then lists only the replicas that have changed since the last heartbeat. Gone lists
-	// the ranges whose replicas have left the node.
+	// Full is true if the field Replicas lists every replica on the node. Otherwise the heartbeat
+	// is a delta, and Replicas lists only those that have changed since the last heartbeat. In a
+	// delta, the field Gone lists the ranges whose replicas have left the node.
 	Full     bool
 	Replicas []allocator.Replica
 	Gone     []base.RangeID
-	// Described holds the range descriptors that the placement service requested in
-	// HeartbeatReply.Describe. It also holds the descriptor of each range that this node leads, if
-	// that descriptor has changed.
+	// Described holds range descriptors for the placement service. It includes those that the
+	// service requested in HeartbeatReply.Describe. It also includes any changed descriptors of
+	// ranges that this node leads.
 	Described []base.RangeDescriptor
 	// Removed lists replicas that were destroyed on this node. The list may be incomplete.
 	Removed []ReplicaRemove
-	// Stopping is set if the process is about to exit, so that its replicas should leave their
-	// chains.
+	// Stopping is true if the node's process is about to exit. The placement service should then
+	// remove the node's replicas from their chains.
 	Stopping bool
-	// Permissions is the version (rbac.Rules.Changes) of the permissions that the node enforces.
+	// Permissions is the version number of the access control rules that the node enforces. See
+	// rbac.Rules.Changes.
 	Permissions uint64
 }
 
@@ -44,31 +46,33 @@ const MaxRemoved = 64
 // HeartbeatReply is the placement service's response to a Heartbeat. It holds the addresses of all
 // nodes, and the changes that the receiving node should make.
 type HeartbeatReply struct {
-	Nodes  []base.NodeDescriptor // empty if the node's list is up to date
-	System base.RangeDescriptor  // the descriptor of the system range in the catalogue
-	// Create lists the ranges for which the node should create a replica. For a chain replica that
-	// already exists, an entry carries a newer configuration to install.
+	Nodes  []base.NodeDescriptor // all nodes of the cluster; empty if the receiver's copy is up to date
+	System base.RangeDescriptor  // the system range's descriptor, as stored in the catalogue
+	// Create lists the ranges for which the node should create a replica. If the node already has a
+	// replica of a listed chain, it installs the newer configuration from the descriptor instead.
 	Create   []base.RangeDescriptor
 	Remove   []ReplicaRemove
 	Transfer []allocator.Transfer
 	Describe []base.RangeID // ranges whose current descriptors the placement service needs
 	Resend   bool           // an earlier heartbeat was lost, so the next one must list all replicas
-	AsOf     base.Timestamp // the timestamp of the catalogue state on which this response is based
-	// Forget lists the entries of Heartbeat.Removed whose tombstones the node may delete. The
-	// placement service will never ask the node to create those replicas again.
+	AsOf     base.Timestamp // when the placement service's view of the catalogue was current
+	// Forget lists destroyed replicas whose tombstones the node is allowed to delete. The node
+	// reported them in Heartbeat.Removed, and the placement service will never ask it to create
+	// them again.
 	Forget       []ReplicaRemove
 	Expelled     bool   // the node has been removed from the cluster
 	Level        uint32 // the feature level that all nodes of the cluster support
-	SnapshotRate uint64 // bytes per second at which the node may send, and receive, snapshots
+	SnapshotRate uint64 // limit in bytes per second on the node's snapshot traffic, in each direction
 	// Lease allows the node's chain replicas to serve reads locally. The lease lasts for 0.9 ×
-	// allocator.LeaseLength, counted from when the node sent the heartbeat. It does not cover the
-	// ranges in Except. Nor does it cover a chain configuration that the node installed after
-	// sending the heartbeat.
+	// allocator.LeaseLength, counted from when the node sent the heartbeat. It does not apply to
+	// the ranges listed in the field Except. It also does not apply to a chain whose configuration
+	// the node installed after sending the heartbeat.
 	Lease  bool
 	Except []base.RangeID
-	// Permissions is the version of the access control records (rbac.Rules.Changes) that was
-	// current when the heartbeat arrived. It is 0 if the records have never changed, or if the
-	// placement service could not confirm the version.
+	// Permissions is the version number of the cluster's access control rules (rbac.Rules.Changes).
+	// The placement service reports the version that was current when it received the heartbeat.
+	// The field is 0 if the rules have never changed, or if the service could not confirm their
+	// version.
 	Permissions uint64
 }
 
@@ -80,7 +84,8 @@ func (x *Heartbeat) Append(b []byte) []byte {
 	return b
 }
 
-// append appends all fields except Permissions. A NodeReport embeds the same encoding.
+// append encodes all fields except Permissions, and appends them to b. NodeReport uses this
+// encoding too.
 func (x *Heartbeat) append(b []byte) []byte {
 	b = catalogue.AppendNode(b, &x.Node)
 	b = codec.AppendNumbers(b, x.Capacity.DiskTotal, x.Capacity.DiskFree, x.Capacity.MemoryLimit,
@@ -126,8 +131,8 @@ func (x *Heartbeat) read(d *codec.Reader) {
 	x.Removed, x.Stopping = codec.List(d, 2, decodeRemove), d.Bool()
 }
 
-// These are the flags of a replica in a heartbeat. The chain-specific fields are encoded after the
-// common fields, and only if flagChain is set, so Raft replicas do not send them.
+// These are the flags of a replica in a heartbeat. If flagChain is set, extra fields for chain
+// replication follow the common fields. Raft replicas omit those fields.
 const (
 	flagLeader = 1 << iota
 	flagActive
@@ -215,7 +220,8 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(x.AsOf))
 	b = codec.AppendBool(codec.AppendList(b, x.Forget, appendRemove), x.Expelled)
 	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Level), x.SnapshotRate), x.Lease)
-	// nodes below feature level command.ExceptLevel cannot decode these fields
+	// Omit the field unless it is needed, because nodes below feature level command.ExceptLevel
+	// cannot decode it. It is needed if it has entries, or if Permissions follows it.
 	if len(x.Except) > 0 || x.Permissions != 0 {
 		b = codec.AppendList(b, x.Except, appendRangeID)
 	}

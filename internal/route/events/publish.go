@@ -15,7 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Published is the outcome of one event.
+// Published is the result of publishing one event.
 type Published struct {
 	Partition base.Partition
 	timeline.Published
@@ -25,20 +25,20 @@ type Published struct {
 // Batch is a client's request to publish events.
 type Batch struct {
 	Topic string
-	// The caller must not modify Events. The events stay in use until the command that publishes
-	// them completes, even if the publish call has already returned.
+	// Events holds the events to publish. The caller must not modify them, because the command that
+	// publishes them may still be in flight after Publish returns.
 	Events []timeline.NewEvent
 	// Request is the request ID, which makes the client's retries idempotent. It may be zero.
 	Request base.RequestID
 	// Rejected lets the caller exclude events that it has already found invalid. If Rejected[i] is
-	// not nil, Events[i] is not published and gets that error as its result. The slice may be
-	// empty.
+	// not nil, Events[i] is not published, and its result is Rejected[i]. The slice may be empty.
 	Rejected []*fault.Error
-	// Atomic publishes all of the events or none. They must all belong to the same partition.
+	// Atomic requires that either all events are published or none. The events must then all belong
+	// to the same partition.
 	Atomic bool
 	// Partition selects the partition for events that have neither an ordering key nor a message
-	// ID. The value is reduced modulo the number of partitions. If Partition is nil, this node
-	// chooses.
+	// ID. The value is taken modulo the number of partitions. If it is nil, this node chooses a
+	// partition.
 	Partition *uint32
 }
 
@@ -65,8 +65,8 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 }
 
 // BeginPublish is the asynchronous fast path of Publish. If it returns false, nothing was started
-// and the caller should use Publish. Otherwise, the callback done is called once, before the
-// timeout expires. The callback runs on a goroutine that also completes other publishes.
+// and the caller should use Publish. Otherwise it calls the callback `done` once, before the
+// timeout expires. The callback runs on a goroutine that other publishes share.
 func (g *Gateway) BeginPublish(
 	ctx context.Context, timeout time.Duration, b Batch, done func([]Published, error),
 ) bool {
@@ -94,7 +94,7 @@ func (g *Gateway) BeginPublish(
 			done(p.results, nil)
 			return
 		}
-		go func() { // republish may block while it checks whether the topic was deleted or the range was split
+		go func() { // use a goroutine, because republish may block on topic and range lookups
 			ctx, cancel := context.WithTimeout(ctx, until.Sub(g.store.Clock().Mono()))
 			defer cancel()
 			ctx, release := g.router.WithTimeout(ctx)
@@ -108,14 +108,15 @@ func (g *Gateway) BeginPublish(
 
 var errNotKnown = fault.New(fault.Unavailable, "the route to the partition's range is not cached yet")
 
-// publication is the state of one publish request. In every attempt, each event goes to the same
-// partition and belongs to the same timeline.Part, so that it is published only once (K10).
+// publication is the state of one publish request. Every attempt of the request assigns a given
+// event to the same partition and the same timeline.Part. This lets deduplication ensure that the
+// event is published only once (K10).
 type publication struct {
 	*Gateway
 	batch Batch
-	// id is the client's request ID. If the client sent none, this node generates one, which
-	// requires the timestamp oracle's current time. If the node has not learned that time yet, id
-	// is zero and the publish is not retried.
+	// id is the request ID. If the client sent none, this node generates one from the timestamp
+	// oracle's current time. If the node has not learned that time yet, the ID stays zero and the
+	// node does not retry the publish.
 	id      base.RequestID
 	results []Published
 	topic   catalogue.Topic
@@ -151,7 +152,8 @@ func (p *publication) move(now *catalogue.Topic) {
 	p.keyless = p.Gateway.keylessPartition(now, p.batch.Events, p.batch.Partition, p.batch.Request)
 }
 
-// publish publishes the events with these indexes; nil means all.
+// publish publishes the events at the given indexes of the batch. If `indexes` is nil, it publishes
+// the whole batch.
 func (p *publication) publish(ctx context.Context, indexes []int) error {
 	if p.topic.Known == catalogue.LimitsUnknown {
 		if err := p.spreadLimits(ctx, &p.topic); err != nil {
@@ -214,8 +216,8 @@ func (p *publication) republish(ctx context.Context, indexes []int) {
 	}
 }
 
-// all returns its argument if that is not nil. Otherwise, it returns the indexes of all events
-// except those in Batch.Rejected.
+// all returns `indexes` unchanged if it is not nil. Otherwise it returns the indexes of all events
+// that Batch.Rejected does not exclude.
 func (p *publication) all(indexes []int) []int {
 	if indexes == nil {
 		indexes = make([]int, 0, len(p.batch.Events))
@@ -228,9 +230,9 @@ func (p *publication) all(indexes []int) []int {
 	return indexes
 }
 
-// plan assigns events to partitions and groups them into one publishChain per range. A publishChain
-// sends its commands one after another, so the events of each partition keep their order. The
-// callback `find` returns the route for a key.
+// plan assigns the events to partitions, and builds one publishChain for each range that holds any
+// of those partitions. A publishChain sends its commands one after another, so the events of each
+// partition keep their order. The callback `find` returns the route for a key.
 func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, error)) ([]publishChain, error) {
 	indexes = p.all(indexes)
 	for _, i := range indexes {
@@ -248,7 +250,7 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 		slices.SortStableFunc(indexes, byPartition)
 	}
 	var chains []publishChain
-	at := 0 // index in chains of the chain that the previous event was added to
+	at := 0 // index of the publishChain that received the previous event
 	var key []byte
 	for n, i := range indexes {
 		id := base.PartitionID{Topic: p.topic.ID, Partition: p.results[i].Partition}
@@ -282,12 +284,12 @@ type publishChain struct {
 	bytes   int // size so far, in bytes, of the timeline.Part that is being filled
 }
 
-// add appends an event to the chain. The caller must add the events of each partition
-// consecutively.
+// add appends an event to c. The caller must add all events of one partition before moving to the
+// next partition.
 //
-// Deduplication requires every attempt of a request to produce the same timeline.Parts, even if
-// ranges were split between attempts. For that reason, add chooses the boundaries of a Part only
-// from the sizes of the events in its partition.
+// add also divides the events into timeline.Parts. Deduplication requires every attempt of a
+// request to produce the same Parts, even if a range was split between attempts. The boundaries
+// between Parts therefore depend only on the sizes of the partition's events.
 func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent) {
 	var last *publishPart
 	if n := len(c.parts); n > 0 {

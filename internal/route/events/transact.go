@@ -21,9 +21,9 @@ type Op struct {
 	Cancel    []Ref
 	IfPending bool // if set, cancelling an event that is not pending is a no-op instead of an error
 	Move      *Ref
-	To        timeline.Move // new due time and payload for Move; Event and Partition are ignored
+	To        timeline.Move // used with Move: the new due time and payload; its other fields are ignored
 	Group     string        // name of the group that Ack applies to
-	GroupID   base.GroupID  // if not 0, the ack fails unless Group still has this ID
+	GroupID   base.GroupID  // if not 0, the ack fails unless the group still has this ID
 	Ack       []Acked
 }
 
@@ -36,7 +36,7 @@ func (a *Op) Len() int {
 	return n
 }
 
-// Acked is a delivery that a transaction acks. Its group is taken from Op.Group.
+// Acked identifies a delivery to acknowledge in a transaction. Op.Group names its consumer group.
 type Acked struct {
 	Partition base.Partition
 	timeline.Ack
@@ -128,8 +128,8 @@ func (g *Gateway) items(
 				items = append(items, timeline.Item{Partition: in(ack.Partition), Ack: &ack.Ack})
 			}
 		default:
-			// Omit IfPending until all replicas can decode it. This is safe: without the flag, a
-			// cancel either has the same effect or fails.
+			// Drop the IfPending flag if some replicas are too old to decode it. This is safe,
+			// because a cancel without the flag either has the same effect or fails.
 			ifPending := a.IfPending && g.store.Level() >= command.CancelIfPendingLevel
 			for i := range a.Cancel {
 				ref := &a.Cancel[i]
@@ -144,9 +144,9 @@ func (g *Gateway) items(
 	return items, nil
 }
 
-// explainQuota changes the reason of a quota rejection to fault.TooLarge if retrying cannot help.
-// That is the case if this transaction's own events for one partition exceed that partition's
-// entire share of the quota.
+// explainQuota detects a quota error that no retry can fix, and changes its reason to
+// fault.TooLarge. A topic's quota is divided among its partitions. No retry can succeed if the
+// transaction alone publishes more to a partition than that partition's share.
 func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	var f *fault.Error
 	if !errors.As(err, &f) || f.Item == nil || f.Item.Reason != fault.QuotaExceeded || int(f.Item.Index) >= len(items) {

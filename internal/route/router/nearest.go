@@ -12,13 +12,13 @@ import (
 // latencyTracker tracks the read latency of other nodes, so that reads go to the nearest one.
 type latencyTracker struct {
 	mu sync.Mutex
-	// times holds a moving average of each node's latency. pick lowers the averages gradually, so
-	// that slow nodes are eventually tried again.
+	// times holds a moving average of each node's latency. The method pick gradually lowers the
+	// averages, so that slow nodes are eventually tried again.
 	times map[base.NodeID]time.Duration
 }
 
-// pick returns the remote node with the lowest latency among those whose replica can serve the read
-// without the leader. It returns 0 if there is no such node.
+// pick chooses the remote node with the lowest latency for a read. It considers only nodes whose
+// replica can serve the read without the leader. It returns 0 if there is no such node.
 func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wire.ReadRequest) (nearest base.NodeID) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -37,8 +37,8 @@ func (n *latencyTracker) pick(this base.NodeID, d *base.RangeDescriptor, req *wi
 	return nearest
 }
 
-// recordLatency adds a sample to a node's moving average. If the node was unreachable, the sample
-// is one second.
+// recordLatency adds a sample to a node's moving average. An unreachable node counts as having a
+// latency of one second.
 func (n *latencyTracker) recordLatency(by base.NodeID, took time.Duration, err error) {
 	if fault.KindOf(err) == fault.Unavailable {
 		took = time.Second

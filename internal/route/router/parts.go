@@ -35,8 +35,9 @@ func (r *Router) readParts(ctx context.Context, req wire.ReadRequest) (wire.Read
 	})
 }
 
-// readSpan reads a span directly if one range holds it. Otherwise it divides the span at range
-// boundaries and recurses, because a part may itself turn out to lie in several ranges.
+// readSpan reads a span. If the span lies in several ranges, readSpan splits it at the range
+// boundaries and reads each part recursively. The recursion is needed because a part may also turn
+// out to lie in several ranges.
 func (r *Router) readSpan(
 	ctx context.Context, read wire.Read, at base.Timestamp, from base.NodeID,
 ) (mvcc.RangeResult, error) {
@@ -82,7 +83,7 @@ func each(ctx context.Context, n int, f func(ctx context.Context, i int) error) 
 	return group.Wait()
 }
 
-// cut divides a span at the range boundaries that this node knows of.
+// cut splits a span into one part per range, using the range boundaries that this node knows.
 func (r *Router) cut(ctx context.Context, span base.Span) (parts []base.Span, err error) {
 	for {
 		rt, err := r.Lookup(ctx, span.Start)

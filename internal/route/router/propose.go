@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// MinAsyncTimeout is the minimum timeout of an asynchronous request (see Begin). Such a request
-// relies on the store's deadlines, which the store checks only once per tick.
+// MinAsyncTimeout is the shortest timeout allowed for an asynchronous request (see Begin). The
+// store enforces the timeouts of such requests, and checks them only once per tick.
 const MinAsyncTimeout = time.Second
 
 // proposal is a Task that proposes a command to the leader of a range.
@@ -47,8 +47,8 @@ func (p *proposal) ordered(res command.Result, err error) {
 }
 
 // Verdict converts the result of a command into the error to pass to Request.HandleResponse. If the
-// state machine rejected the command and no retry could succeed, Verdict marks the error as final
-// for all attempts of the request.
+// state machine rejected the command and no retry could succeed, Verdict marks the error as final.
+// A final error is the outcome of the whole request, and not only of this attempt.
 func Verdict(res command.Result, err error) error {
 	if err = res.Outcome(err); res.Rejection == nil || safeToRetry(err) || res.Rejection.Kind == fault.Locked ||
 		res.Rejection.Kind == fault.Busy {
@@ -66,10 +66,12 @@ func (p *proposal) Done(err error) {
 	p.done(p.result.Txn, p.result.Timestamp, nil)
 }
 
-// Order proposes a command to the range's leader, as one attempt of a request. The command carries
-// the span epoch (the version of the range's boundaries) from the cached route. The range rejects
-// the command if its boundaries have changed since. done is called once, within timeout, and must
-// not block.
+// Order makes one attempt of the request q, by proposing a command to the range's leader. It calls
+// the callback `done` once, before the timeout expires. The callback must not block.
+//
+// The command carries the range's span epoch, as known to the route cache. That epoch is the
+// version of the range's boundaries. The range rejects the command if its boundaries have changed
+// since that version.
 func (r *Router) Order(
 	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
 ) {
@@ -98,7 +100,7 @@ func (r *Router) Order(
 	})
 }
 
-// Call sends an RPC to the leader of the request's range, as one attempt of the request.
+// Call makes one attempt of the request q, by sending an RPC to the leader of its range.
 func (r *Router) Call(q *Request, m wire.Method, body []byte, done func([]byte, error)) {
 	r.peers.Call(q.Leader(), m, q.Route().Desc.Range, body, q.TimeLeft(), done)
 }
@@ -114,10 +116,10 @@ func (r *Router) Propose(ctx context.Context, span base.Span, h command.Header, 
 	return p.result, nil
 }
 
-// ProposeEach proposes a command to each range that overlaps a span, one range after another. The
-// callback `body` builds the command for the part of the span that lies in one range. Set
-// `repeatable` if the command is idempotent. The router's timeout applies to each range separately,
-// because there may be thousands of ranges.
+// ProposeEach proposes one command to each range that overlaps a span, one range after another. The
+// callback `body` receives the range's part of the span, and builds the command. Set `repeatable`
+// if the commands are idempotent. The router's timeout applies to each range separately, because
+// there may be thousands of ranges.
 func (r *Router) ProposeEach(
 	ctx context.Context, span base.Span, h command.Header, repeatable bool, body func(part base.Span) any,
 ) error {
@@ -197,7 +199,7 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 	if at, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, withCallerMargin(time.Until(at)))
 	}
-	if timeout < MinAsyncTimeout { // the store checks deadlines once per tick, too rarely for a short timeout
+	if timeout < MinAsyncTimeout { // the store checks deadlines only once per tick, so it would miss a short timeout
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
@@ -205,9 +207,9 @@ func (r *Router) commit(ctx context.Context, p *proposal) error {
 	return r.await(ctx, timeout, &p.Request)
 }
 
-// BeginTxn is the asynchronous form of Txn. done is called once, within timeout, and must not
-// block. timeout must be at least MinAsyncTimeout. If BeginTxn returns false, it has started
-// nothing, and the caller should fall back to Txn.
+// BeginTxn is the asynchronous form of Txn. It calls the callback `done` once, before the timeout
+// expires. The callback must not block, and the timeout must be at least MinAsyncTimeout. If
+// BeginTxn returns false, it has started nothing, and the caller should fall back to Txn.
 func (r *Router) BeginTxn(
 	ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
 	done func(*mvcc.TxnResult, base.Timestamp, error),
@@ -220,8 +222,9 @@ func (r *Router) BeginTxn(
 	return r.Begin(ctx, timeout, &p.Request)
 }
 
-// newTxn returns the proposal for a transaction, with the client's request ID or a newly generated
-// one. ok is false if the transaction touches no key, or if CheckRequest must be called first.
+// newTxn returns the proposal for a transaction. It uses the client's request ID, or generates one.
+// It returns false if the transaction touches no key, or if the caller must call CheckRequest
+// first.
 func (r *Router) newTxn(by base.RequestAttempt, txn *mvcc.Txn) (p *proposal, ok bool) {
 	h := hullOf(txn)
 	if !h.nonEmpty || !r.AssignRequestID(&by.Request) {
@@ -243,16 +246,17 @@ func newIdempotent(k command.Kind, by base.RequestAttempt, body any, h *hull) *p
 
 var errEarlierAttempt = fault.New(fault.UnknownOutcome, "an earlier attempt of the write may or may not take effect")
 
-// maxRequestTimeLead is how far the time in a request ID may be ahead of the timestamp oracle. A
-// small lead is legitimate, because after a failover the new oracle's time may be behind the old
-// oracle's. A request within this limit is retried until the oracle has caught up.
+// maxRequestTimeLead is how far the time in a request ID may be ahead of the timestamp oracle's
+// clock. A small difference is legitimate, because a new oracle's clock may lag the old one's after
+// a failover. The router retries a request within this limit until the oracle has caught up.
 const maxRequestTimeLead = 5 * time.Second
 
-// AssignRequestID generates a request ID if the client supplied none. If the client supplied an ID,
-// AssignRequestID checks that the time embedded in the ID is not too far in the future. Both cases
-// use this node's estimate of the timestamp oracle's time. A result of false means that the
-// estimate is missing or may be too old. The caller must then call CheckRequest, which asks the
-// oracle.
+// AssignRequestID generates a request ID if the client supplied none. Otherwise it checks that the
+// time embedded in the client's ID is not too far in the future.
+//
+// In both cases, it relies on this node's estimate of the timestamp oracle's current time. It
+// returns false if that estimate is missing or may be too old. The caller must then call
+// CheckRequest, which asks the oracle.
 func (r *Router) AssignRequestID(id *base.RequestID) bool {
 	if *id == (base.RequestID{}) {
 		*id = r.store.Timestamps().NewRequest()
@@ -285,15 +289,16 @@ func Join(a, b base.Span) base.Span {
 	return a
 }
 
-// hull accumulates the smallest span that contains all spans added to it.
+// hull computes the smallest span that contains a set of spans. The caller adds those spans one by
+// one.
 type hull struct {
 	span     base.Span
 	last     []byte // the highest key that the request explicitly names
 	nonEmpty bool
 }
 
-// add extends the hull to contain s. The argument `named` is the key with which the request
-// specified s; add keeps the highest such key in h.last.
+// add extends the hull to contain the span s. The argument `named` is the key that the request used
+// to specify s. The hull keeps the highest such key in h.last.
 func (h *hull) add(s base.Span, named []byte) {
 	if h.nonEmpty {
 		s = Join(h.span, s)
@@ -303,7 +308,7 @@ func (h *hull) add(s base.Span, named []byte) {
 	}
 }
 
-// hullOf returns the hull of all keys that a transaction touches.
+// hullOf returns the smallest span that contains all keys that a transaction touches, as a hull.
 func hullOf(txn *mvcc.Txn) (h hull) {
 	h.txn(txn)
 	return h

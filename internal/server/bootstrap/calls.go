@@ -23,7 +23,7 @@ const serviceName = "almanac.peer.v1.Formation"
 type describeReply struct {
 	Node    base.NodeDescriptor  `json:"node"` // the ID is 0 until the node has joined
 	Cluster base.ClusterID       `json:"cluster"`
-	System  base.RangeDescriptor `json:"system"` // the node's last known system range descriptor
+	System  base.RangeDescriptor `json:"system"` // the system range, as far as the node knows
 }
 
 // joinRequest is the request with which a node registers with a cluster.
@@ -32,8 +32,8 @@ type joinRequest struct {
 	Level uint32 `json:"level"` // highest supported feature level; 0 means defaultLevel
 }
 
-// defaultLevel is the feature level assumed for a node that registers without reporting one. Only
-// old releases omit the level, and the last of those releases had this level.
+// defaultLevel is the feature level assumed for a node that registers without reporting its level.
+// Only old releases report no level. The newest of those releases supported this level.
 const defaultLevel = 2
 
 // membership is the message that assigns a node its ID in a cluster. When a cluster is formed, each
@@ -46,8 +46,8 @@ type membership struct {
 	Closed    bool                  `json:"closed,omitempty"` // the cluster was formed with access control enabled
 }
 
-// envelope wraps either a response or an error, so that an error's kind and remedy survive the gRPC
-// call.
+// envelope wraps either a response or an error. Sending an error in the message body preserves its
+// kind and remedy across the gRPC call.
 type envelope struct {
 	Fault *fault.Error    `json:"fault,omitempty"`
 	Body  json.RawMessage `json:"body,omitempty"`
@@ -86,7 +86,7 @@ func method[Req, Rep any](name string, do func(context.Context, *Req) (*Rep, err
 		}}
 }
 
-// encode returns a request or a response as JSON.
+// encode encodes a request or a response as JSON.
 func encode(x any) []byte {
 	b, err := json.Marshal(x)
 	if err != nil {
@@ -150,9 +150,9 @@ func call[Rep any](ctx context.Context, dial Dial, addr, name string, req any) (
 	return decodeEnvelope[Rep](addr, out.Value)
 }
 
-// invoke sends one gRPC call over a new connection. It uses gRPC's passthrough resolver to avoid
-// depending on DNS. The default resolver queries DNS for a service config, even for a host name
-// that the machine can resolve locally.
+// invoke sends one gRPC call over a new connection. It uses gRPC's passthrough resolver, so that
+// the call does not depend on DNS. The default resolver would query DNS for a service config, even
+// if the host name resolves locally.
 func invoke(ctx context.Context, dial Dial, addr, name string, in, out *wrapperspb.BytesValue) error {
 	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(dial))

@@ -10,14 +10,15 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Directory holds the newest known descriptor of each node in the cluster, with its addresses and
-// its latest incarnation (process start). It is safe for concurrent use.
+// Directory holds the newest known descriptor of each node in the cluster. A descriptor has the
+// node's addresses and its incarnation, which identifies one run of the node's process. A Directory
+// is safe for concurrent use.
 type Directory struct {
 	mu    sync.RWMutex
 	nodes map[base.NodeID]base.NodeDescriptor
 }
 
-// NewDirectory returns a directory of the nodes in lists.
+// NewDirectory returns a directory that contains the nodes from all the given lists.
 func NewDirectory(lists ...[]base.NodeDescriptor) *Directory {
 	d := &Directory{nodes: make(map[base.NodeID]base.NodeDescriptor)}
 	for _, list := range lists {
@@ -26,9 +27,9 @@ func NewDirectory(lists ...[]base.NodeDescriptor) *Directory {
 	return d
 }
 
-// Learn merges node descriptors into the directory. It ignores a descriptor if the directory has
-// one from a later process start of the same node. It returns the nodes whose peer address has
-// changed.
+// Learn merges node descriptors into the directory, and returns the nodes whose peer address has
+// changed. It ignores a descriptor if the directory already has one from a more recent run of the
+// same node.
 func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -46,11 +47,11 @@ func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 }
 
 // Meet records the descriptor that a peer presented when it connected. It rejects the peer if a
-// more recent process has used the same node ID. The caller sets `elsewhere` if another process is
-// still running with that ID. Meet then rejects a newly started peer too.
+// newer process has used the same node ID. If `elsewhere` is true, another process with that ID is
+// still running, and Meet rejects the peer even if the peer is the newer process.
 //
 // Meet accepts a node that is not in the directory yet. The placement service has assigned that
-// node's ID, and will soon tell this node about it.
+// node's ID, and will soon announce the node.
 func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -12,9 +12,9 @@ import (
 )
 
 // Join adds this node to an existing cluster, and returns the cluster ID and this node's ID. It
-// uses the first of the given peers that responds as a cluster member. Join also succeeds if this
-// node is already in that peer's cluster. If this node is in a different cluster, Join fails and
-// changes nothing.
+// tries the given peers in order, and joins through the first one that belongs to a cluster. Join
+// also succeeds if this node is already in that cluster. If this node is in a different cluster,
+// Join fails and changes nothing.
 func (f *Bootstrapper) Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
 	err := error(fault.New(fault.Invalid, "no peer address was given").
 		WithRemedy("pass the peer address of a node in the cluster"))
@@ -50,8 +50,8 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 
 // Wait blocks until the node has joined a cluster or ctx is done. The node joins in one of two
 // ways:
-//   - If a new cluster is being formed, the node accepts an offer of membership from the founding
-//     node that coordinates the formation.
+//   - When a new cluster is formed, one of its founding nodes offers membership to this node, which
+//     accepts.
 //   - If a node listed in --join already belongs to a cluster, Wait registers with that node.
 //
 // Wait returns an error if the cluster requires a newer version of Almanac.
@@ -88,8 +88,8 @@ func (f *Bootstrapper) Wait(ctx context.Context) error {
 	return nil
 }
 
-// unreachableLog logs one warning for each node in --join that cannot be reached. It allows a short
-// grace period, because nodes that are started together do not come up at the same instant.
+// unreachableLog warns about unreachable nodes in --join, once per node. It stays silent for a
+// short time at first, because nodes that are started together do not come up at the same instant.
 type unreachableLog struct {
 	began  time.Time
 	logged map[string]bool
@@ -123,13 +123,13 @@ func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
 	return f.self.joinLater(rep)
 }
 
-// FindMoved rediscovers the cluster after a restart. If node addresses changed while this node was
-// down, an operator lists the new addresses in --join. FindMoved polls each node in --join until
-// that node responds. It passes the node's descriptor to the callback `learn`, and saves the
-// current location of the system range.
+// FindMoved rediscovers the cluster after a restart. If other nodes changed their addresses while
+// this node was down, an administrator lists the new addresses in --join. FindMoved polls each of
+// those addresses until a node responds. It then passes that node's descriptor to the callback
+// `learn`, and saves the current location of the system range.
 //
-// A node that has data always stays in its own cluster. If a node in --join belongs to a different
-// cluster, FindMoved only logs an error.
+// A node that has data never changes clusters. If a node in --join belongs to a different cluster,
+// FindMoved only logs an error.
 func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDescriptor)) {
 	t := time.NewTicker(time.Second)
 	defer t.Stop()
@@ -148,7 +148,8 @@ func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDesc
 	}
 }
 
-// find queries one node in --join, and reports whether it responded as a member of a cluster.
+// find queries one address from --join. It returns true if a node responds and belongs to a
+// cluster.
 func (f *Bootstrapper) find(ctx context.Context, addr string, learn func([]base.NodeDescriptor)) bool {
 	rep, err := describe(ctx, f.dial, addr)
 	if err != nil || rep.Cluster.IsZero() {

@@ -46,7 +46,7 @@ type Node struct {
 	self         *bootstrap.Self
 	bootstrapper *bootstrap.Bootstrapper
 
-	// certProblems describes what the last check found wrong with the certificate files.
+	// certProblems lists the problems that were found when the certificate files were last checked.
 	certProblems atomic.Pointer[[]string]
 
 	cancel  context.CancelFunc
@@ -54,13 +54,13 @@ type Node struct {
 	joining sync.WaitGroup // tracks the goroutine that waits to join a cluster
 
 	mu      sync.Mutex
-	waiting *waiting // set until the node has joined a cluster
+	waiting *waiting // set while the node is waiting to join a cluster
 	member  *member  // set once the node has joined a cluster
 }
 
-// Start starts a node, and returns once the node accepts client connections. A node with --join and
-// an empty data directory then waits to join a cluster. Any other node serves as a cluster member
-// immediately.
+// Start starts a node, and returns once the node accepts client connections. If --join is set and
+// the data directory is empty, the node then waits to join a cluster. Otherwise it serves as a
+// cluster member immediately.
 func Start(o Options) (*Node, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -101,7 +101,7 @@ func Start(o Options) (*Node, error) {
 	return n, nil
 }
 
-// open acquires the ports and the data directory, both exclusively.
+// open binds the node's ports and locks its data directory, so that no other process can use them.
 func (n *Node) open() (err error) {
 	o := &n.opts
 	if err := o.checkCerts(); err != nil {
@@ -121,14 +121,14 @@ func (n *Node) open() (err error) {
 			"raise it with ulimit -n or LimitNOFILE",
 			"connections", limit, "asked", o.Limits.Connections)
 	}
-	// Create n.self after the ports are open, because n.self needs their addresses. Create n.self
-	// before the stores are opened, because opening them loads the node's identity into n.self.
+	// The order matters here. n.self needs the addresses of the open ports. It must exist before
+	// the stores are opened, because they load the node's identity into it.
 	n.self = bootstrap.NewSelf(base.NodeDescriptor{
 		Address: n.ports.Client.Address, Peer: n.ports.Peer.Address, HTTP: n.ports.HTTP.Address, Version: o.Version,
 		Incarnation: base.Incarnation{Process: rand.Uint64()},
 	}, o.Logger)
-	// With mandatory TLS, root can authenticate by certificate, so a new cluster starts with access
-	// control enabled.
+	// If TLS is mandatory, a new cluster starts with access control enabled. This locks no one out,
+	// because the user root can authenticate with a certificate.
 	n.self.FormsWithAccessControl = o.encrypts() && !o.Insecure
 	n.stores = stores{
 		self: n.self, memory: n.memory, adjust: o.Storage, logger: o.Logger, listener: n.listener, fail: n.failure.set,
@@ -151,7 +151,7 @@ func (n *Node) begin(ctx context.Context) error {
 		// cannot check yet.
 		n.admin.RequireAuthorizer()
 	}
-	// Health checks and metrics are served first and stopped last.
+	// The HTTP server for health checks and metrics is the first to start and the last to stop.
 	http := n.ports.HTTP.Listener()
 	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // returns when the server is closed
 	n.work.Go(func() { n.memory.manageHeap(ctx) })
@@ -205,17 +205,17 @@ func (n *Node) serve(ctx context.Context) error {
 	n.waiting, n.member = nil, m
 	n.mu.Unlock()
 	if w != nil {
-		w.stop() // stop the servers of the waiting phase, so that the member's servers can use the ports
+		w.stop() // free the ports: stop the servers that ran while the node waited to join
 	}
 	return m.start(ctx)
 }
 
-// Stop stops the node in the reverse order of its start. The node rejects new requests, transfers
-// leadership to other nodes, and makes applied writes durable. When ctx is done, it cancels the
-// calls that are still running.
+// Stop stops the node's components, in the reverse of the order in which they started. The node
+// rejects new requests, transfers leadership to other nodes, and makes applied writes durable. When
+// ctx is done, Stop cancels the calls that are still running.
 func (n *Node) Stop(ctx context.Context) {
 	n.cancel()
-	n.joining.Wait() // the joining goroutine may be starting servers, which must be stopped below
+	n.joining.Wait() // wait, so that no server starts after the others have been stopped
 	n.admin.SetStopping()
 	n.mu.Lock()
 	w, m := n.waiting, n.member
@@ -251,7 +251,7 @@ func (n *Node) serveOn(s *grpc.Server, l net.Listener) {
 // Address returns the client address that the node advertises.
 func (n *Node) Address() string { return n.ports.Client.Address }
 
-// HTTPAddress returns the address that health checks and metrics are served at.
+// HTTPAddress returns the address at which the node serves health checks and metrics.
 func (n *Node) HTTPAddress() string { return n.ports.HTTP.Address }
 
 // PeerAddress returns the peer address that the node advertises.

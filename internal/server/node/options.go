@@ -27,8 +27,8 @@ type Options struct {
 	PeerTransport transport.Carrier // protocol for messages to other nodes; default: TCP
 	Locality      base.Locality
 	Memory        int64 // memory budget of the process, in bytes
-	// Certs is the directory with the node's certificates. By default, a node that other machines
-	// can reach uses a directory inside DataDir.
+	// Certs is the directory with the node's certificates. If it is empty and the node is reachable
+	// from other machines, the node uses a directory inside DataDir.
 	Certs string
 	// Insecure makes the node accept unencrypted connections, even from other machines.
 	Insecure bool
@@ -50,11 +50,11 @@ type Options struct {
 
 	MaxClockOffset time.Duration // default 500 ms
 	// RoundsOnly disables read leases. The node then confirms each read by exchanging a round of
-	// messages with other replicas. This is safe even if the node's clock can stall.
+	// messages with other replicas. Unlike leases, such a round is safe even if the node's clock
+	// can stall.
 	RoundsOnly bool
-	// DownAfter is how long a node may be unresponsive before its replicas are replaced on other
-	// nodes. The cluster uses the value of the node that leads the system range. The default is 5
-	// minutes.
+	// DownAfter is how long a node can be unresponsive before the cluster replaces its replicas.
+	// The default is 5 minutes. Only the setting on the system range's leader takes effect.
 	DownAfter     time.Duration
 	Tick          time.Duration // default 100 ms
 	ElectionTicks int           // default 10
@@ -68,8 +68,8 @@ type Options struct {
 	// has learned the time from the timestamp oracle. The default is time.Now.
 	Now func() time.Time
 
-	// Storage, if set, adjusts the options with which a store ("log" or "state") is opened. Tests
-	// use it to inject disk failures.
+	// Storage is an optional hook that adjusts a store's options before the store is opened. The
+	// argument `store` is "log" or "state". Tests use the hook to inject disk failures.
 	Storage func(store string, o *engine.Options)
 }
 
@@ -81,20 +81,20 @@ const (
 	maxMemory = 1 << 50
 )
 
-// Limits bound the size of requests and the number of connections. A zero field takes the default
-// given in its comment.
+// Limits holds the maximum sizes of requests and the maximum number of connections. A field that is
+// zero gets its default.
 type Limits struct {
-	KeyBytes         int           // size of a key: 4 KiB
-	EtcdBytes        int           // size of an etcd write request: 1.5 MiB
-	PayloadBytes     int           // size of an event's payload, and separately of its headers: 4 MiB
-	BatchBytes       int           // size of a request or publish batch: 16 MiB
-	BatchEvents      int           // events in a publish batch: 10,000
-	Connections      int           // client connections: 10,000
-	MaxScheduleAhead time.Duration // how far ahead an event may be scheduled: 100 years
+	KeyBytes         int           // size of a key; default 4 KiB
+	EtcdBytes        int           // size of an etcd write request; default 1.5 MiB
+	PayloadBytes     int           // applies separately to an event's payload and its headers; default 4 MiB
+	BatchBytes       int           // size of a request or publish batch; default 16 MiB
+	BatchEvents      int           // number of events in a publish batch; default 10,000
+	Connections      int           // number of client connections; default 10,000
+	MaxScheduleAhead time.Duration // how far ahead an event may be due; default 100 years
 }
 
-// maxBatchBytes is the highest allowed value of any size limit, because a request must fit into one
-// message between nodes.
+// maxBatchBytes is the upper bound for every configurable size limit. It ensures that a request
+// fits into one message between nodes.
 const maxBatchBytes = 24 << 20
 
 func (l *Limits) validate() error {

@@ -41,8 +41,8 @@ func readUsage() (usage, error) {
 	}
 	own, err := self.Stat()
 	u := usage{time.Now(), machine.CPUTotal.Idle + machine.CPUTotal.Iowait, own.CPUTime()}
-	// Count the CPU time of niced processes as idle, because the kernel gives this node priority
-	// over them.
+	// Count the CPU time of low-priority (niced) processes as idle, because the kernel would give
+	// that time to this node.
 	if own.Nice <= 0 {
 		u.idle += machine.CPUTotal.Nice
 	}
@@ -71,9 +71,8 @@ func (p *cpuMonitor) Spare() float64 {
 	return p.spare
 }
 
-// spareSince returns how many more CPUs the process could have used, on average, between the
-// snapshots `before` and u. The parameter `allowed` is the maximum number of CPUs that the process
-// may use.
+// spareSince returns how many more CPUs the process could have used. The result is an average over
+// the time between the snapshots `before` and u. The argument `allowed` is the process's CPU limit.
 func (u usage) spareSince(before usage, allowed int) float64 {
 	passed := u.at.Sub(before.at).Seconds()
 	return max(0, min((u.idle-before.idle)/passed, float64(allowed)-(u.own-before.own)/passed))

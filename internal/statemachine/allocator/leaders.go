@@ -14,16 +14,17 @@ type Transfer struct {
 	To    base.ReplicaID
 }
 
-// Moved records the latest leadership transfer requested for a range: its target and its time.
+// Moved records the target and the time of the most recent request to transfer a range's
+// leadership.
 type Moved struct {
 	To base.ReplicaID
 	At clock.Mono
 }
 
 const (
-	// transferDelay is how long the placement service, after a change of its own leader, collects
-	// reports before it transfers the leadership of any range. Transfers that a user requested are
-	// not delayed.
+	// transferDelay is how long a new leader of the placement service waits before it starts moving
+	// range leaders. It collects reports from the nodes during that time. Transfers that a user
+	// requested are not delayed.
 	transferDelay = 5 * time.Second
 	// transferInterval is the minimum time between two leadership transfer requests for a range. It
 	// does not apply when a user requests a different target.
@@ -60,9 +61,9 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	return transfers
 }
 
-// successor returns the replica that should take over leadership from the current leader, and that
-// replica's node. The argument from is the current leader's node. The returned node is nil if
-// leadership should not move.
+// successor chooses the replica that should become the range's next leader. It returns that replica
+// and its node, or a nil node if leadership should not move. The argument `from` is the current
+// leader's node.
 func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (next base.ReplicaDescriptor, to *host) {
 	wanted := p.wantedLeader(d.Range)
 	ordered := wanted != 0

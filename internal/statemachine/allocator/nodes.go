@@ -17,7 +17,7 @@ const (
 	Up       State = "up"       // the node is sending heartbeats
 	Suspect  State = "suspect"  // no heartbeat for longer than DeadAfter
 	Down     State = "down"     // no heartbeat for longer than DownAfter; its replicas are being replaced
-	Draining State = "draining" // its replicas or leaders are moving away; it keeps serving meanwhile
+	Draining State = "draining" // still serving while its replicas or leaders move away
 	Drained  State = "drained"  // the drain is complete
 	Removed  State = "removed"  // the node is no longer part of the cluster
 )
@@ -30,7 +30,7 @@ type Status struct {
 	Leaders  uint32 // ranges that the node leads
 	Heads    uint32 // chains whose head is on the node
 	Tails    uint32 // chains whose tail is on the node
-	Replicas uint32 // reported replicas, including removed ones that are not yet destroyed
+	Replicas uint32 // replicas that the node reports, including removed ones not yet destroyed
 	Bytes    uint64 // total size of the reported replicas
 }
 
@@ -90,8 +90,8 @@ func (v *View) drain(id base.NodeID) *catalogue.Drain {
 	return v.Catalogue.Drains.Get(catalogue.DrainKey(id))
 }
 
-// gone reports whether a node's replicas should be replaced. That is the case if the node has not
-// reported for DownAfter, or if a new node has taken over its address.
+// gone reports whether a node's replicas should be replaced. That is the case if the node has sent
+// no heartbeat for the duration DownAfter, or if a new node has taken over its address.
 func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	if n := v.Catalogue.Node(id); n != nil && n.Peer == "" {
 		return true
@@ -108,10 +108,10 @@ func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
 	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.LowDisk() && v.drain(id) == nil
 }
 
-// MayDrain returns an error if the other nodes cannot take over the replicas or leaders that the
-// drain would move.
+// MayDrain returns an error if a node cannot be drained, because the other nodes cannot take over
+// its replicas or leaderships.
 func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
-	others := make(map[string]int) // number of other usable nodes per locality label; the key "" holds the total
+	others := make(map[string]int) // usable nodes other than the drained one, by locality; "" has the total
 	for _, id := range v.alive(now) {
 		if n := v.Catalogue.Nodes.Get(catalogue.NodeKey(id)); n != nil && id != drain.Node && !v.drained(id) {
 			for _, label := range append(n.Locality.Labels(), "") {
@@ -132,7 +132,7 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 		}
 		n := p.wanted(d)
 		if d.Range == base.SystemRange {
-			n = min(n, 3) // the drain may shrink the system range to three replicas
+			n = min(n, 3) // three replicas are enough for the system range during a drain
 		}
 		if label := v.domains(d).In; n-others[label] > missing {
 			missing, where, in = n-others[label], d.Range, label
@@ -155,8 +155,8 @@ func (v *View) MayDrain(drain catalogue.Drain, now clock.Mono) error {
 }
 
 // MayRemove returns an error if a node cannot be removed from the cluster now. A live node cannot
-// be removed while it has replicas. A dead node cannot be removed while a range needs the node's
-// replica for its quorum or its data.
+// be removed while it has replicas. A dead node cannot be removed if any range would lose its
+// quorum or its data without that node.
 func (v *View) MayRemove(id base.NodeID, now clock.Mono) error {
 	if s := v.Status(now)[id]; v.Alive(id, now) {
 		if !v.hasReplicas(id, s) {

@@ -9,14 +9,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Operator describes a running or queued placement task on one range, such as a replica move, for
-// display to users. It is derived from the state of the range and its nodes, and is never stored. A
-// range has at most one operator, which is identified by the range ID.
+// Operator describes a running or queued placement task on one range, such as a replica move. It
+// exists only for display to users: it is computed from the state of the range and its nodes, and
+// is never stored. A range has at most one Operator, so the range ID identifies it.
 type Operator struct {
 	Range   base.RangeID
 	Kind    string // one of the Kind constants, such as KindAdd
-	Ordered bool   // a user requested it, through a move or a drain
-	Runs    bool   // the change has started; false if it is queued or waiting for a node with capacity
+	Ordered bool   // true if a user requested this task, by moving a replica or draining a node
+	Runs    bool   // false while the task is queued or waits for a node with capacity
 	Step    int    // the current position in Steps, starting at 1
 	Reason  string
 	Percent int // progress of the current step; set only while data is being copied
@@ -25,9 +25,9 @@ type Operator struct {
 // These are the kinds of operators (placement tasks).
 const (
 	KindAdd      = "add"      // add replicas
-	KindReplace  = "replace"  // replace replicas whose nodes are leaving
+	KindReplace  = "replace"  // replace replicas on nodes that are leaving the cluster
 	KindMove     = "move"     // move a replica to another node
-	KindReduce   = "reduce"   // remove surplus replicas
+	KindReduce   = "reduce"   // remove replicas beyond the desired count
 	KindTransfer = "transfer" // transfer leadership to another replica
 )
 
@@ -42,8 +42,8 @@ func (o *Operator) Steps() []string {
 	return []string{"add a replica", "copy the data", "change the members"}
 }
 
-// Operators returns the running and queued placement tasks, such as replica moves, of the ranges
-// that this planning pass has visited.
+// Operators returns the running and queued placement tasks, such as replica moves. It includes only
+// ranges that this planning pass has visited.
 func (p *Pass) Operators() (list []Operator) {
 	for _, d := range p.busy {
 		list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
@@ -56,8 +56,8 @@ func (p *Pass) Operators() (list []Operator) {
 	return list
 }
 
-// chainOperator returns the operator (placement task) of a chain that is adding or moving a
-// replica. The result's Step is 0 if the chain is doing neither.
+// chainOperator describes the placement task that is adding or moving a replica of the chain d. If
+// there is no such task, the result has Step 0.
 func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	o := Operator{Range: d.Range, Kind: KindAdd, Ordered: d.Target > 0, Runs: true}
 	serve, has, all := 0, uint64(0), uint64(0)

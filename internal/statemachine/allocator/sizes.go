@@ -26,7 +26,8 @@ type Large struct {
 	Bytes  uint64
 }
 
-// Large returns the ranges in this pass that should be split.
+// Large returns the ranges that are large enough to split, among those that this planning pass has
+// visited.
 func (p *Pass) Large() (list []Large) {
 	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		if d.larger(p.SplitBytes(d.RangeDescriptor)) && !d.Orphaned() {
@@ -36,14 +37,14 @@ func (p *Pass) Large() (list []Large) {
 	return list
 }
 
-// larger reports whether the size reported by the range's leader exceeds limit. A limit of 0 means
-// unlimited.
+// larger reports whether the range is larger than `limit`, according to its leader. It returns
+// false if `limit` is 0.
 func (d visitedRange) larger(limit uint64) bool {
 	return limit != 0 && d.leader.Bytes > limit && d.leader.SpanEpoch == d.SpanEpoch
 }
 
-// Larger returns the size of a range in bytes if it exceeds limit, and 0 otherwise. A limit of 0
-// means unlimited.
+// Larger returns a range's size in bytes if the range is larger than `limit`. It returns 0
+// otherwise, and also if `limit` is 0.
 func (v *View) Larger(d *base.RangeDescriptor, limit uint64, now clock.Mono) uint64 {
 	if s := v.visit(d, now); s.larger(limit) {
 		return s.leader.Bytes

@@ -10,11 +10,11 @@ import (
 // that the node needs to create the initial ranges.
 type Bootstrap struct {
 	Cluster base.ClusterID        `json:"cluster"`
-	Nodes   []base.NodeDescriptor `json:"nodes"` // sorted by node ID, starting at 1
+	Nodes   []base.NodeDescriptor `json:"nodes"` // sorted by node ID; the first ID is 1
 }
 
-// Check returns an error if a cluster cannot be formed from b, which may have come from the
-// network.
+// Check returns an error if b does not describe a valid new cluster. The check is needed because b
+// may have come from another node.
 func (b *Bootstrap) Check() error {
 	valid := !b.Cluster.IsZero() && len(b.Nodes) > 0
 	for i, n := range b.Nodes {
@@ -60,7 +60,8 @@ func (b *Bootstrap) Ranges() []base.RangeDescriptor {
 	return ranges
 }
 
-// Record is an encoded record of any table, as it is stored in the system range.
+// Record is an encoded record of any catalogue table, in the form in which the system range stores
+// it.
 type Record struct{ Key, Value []byte }
 
 // Records returns the initial records of the catalogue, beginning with the Cluster record.
@@ -85,7 +86,8 @@ func (b *Bootstrap) Records() []Record {
 // System returns the initial descriptor of the system range.
 func (b *Bootstrap) System() base.RangeDescriptor { return b.Ranges()[0] }
 
-// Pick returns n consecutive nodes, starting at index first and wrapping around.
+// Pick returns n consecutive elements of `nodes`. It starts at the index `first`, and wraps around
+// at the end.
 func Pick(nodes []base.NodeID, first, n int) []base.NodeID {
 	picked := make([]base.NodeID, n)
 	for i := range picked {

@@ -9,12 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// notePublished sets p.publishedAt, a time by which the host has certainly published this replica's
-// status with its durable configuration epoch.
+// notePublished records in p.publishedAt when the host has certainly published this replica's new
+// status. The new status is the first one in which the configuration epoch is durable.
 //
-// The host runs the replica in a loop. It publishes the status at the end of the loop iteration in
-// which the epoch becomes durable, so notePublished can record the time only in a later iteration.
-// It returns true to ask the host for that extra iteration.
+// The host runs the replica in a loop, and publishes the status at the end of each iteration. When
+// the epoch becomes durable, notePublished therefore returns true to request one more iteration. It
+// records the time in that next iteration.
 func (p *place) notePublished(now clock.Mono) bool {
 	switch {
 	case !p.saved || p.publishedAt != 0:
@@ -27,8 +27,8 @@ func (p *place) notePublished(now clock.Mono) bool {
 	return false
 }
 
-// Ready returns the pending work for the host, or false if there is none. The caller must not
-// modify the result.
+// Ready returns the Machine's pending work, or false if there is none. The host, which is the code
+// that drives the Machine, performs that work. The caller must not modify the result.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.now = now
 	if !m.pending {
@@ -49,7 +49,8 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	return out, out.Save || len(out.Early)+len(out.Committed) > 0
 }
 
-// save adds the snapshot, entries and epoch that still have to be persisted to the Ready.
+// save adds everything that the host still has to persist to `out`: a snapshot, log entries and the
+// configuration epoch.
 func (m *Machine) save(out *replication.Ready) {
 	s := &m.saving
 	if m.snapshot == nil && s.submitted == m.log.last.Index && s.submittedEpoch == m.epoch {
@@ -57,7 +58,7 @@ func (m *Machine) save(out *replication.Ready) {
 	}
 	if out.Snapshot = m.snapshot; out.Snapshot != nil {
 		m.snapshot = nil
-		// the host installs the snapshot with this Ready
+		// The host installs the snapshot when it handles this Ready.
 		m.state = applied{mark: out.Snapshot.Mark, config: out.Snapshot.Config}
 	}
 	if s.submitted < m.log.last.Index {
@@ -69,8 +70,8 @@ func (m *Machine) save(out *replication.Ready) {
 	s.inFlight = append(s.inFlight, save{end: s.submitted, epoch: m.epoch, begun: m.now})
 }
 
-// announce queues a message for the next replica in the chain. The message states that the entries
-// in this Ready are durable. The host sends the message as soon as it has saved those entries.
+// announce tells the next replica in the chain that the entries in the Ready `out` are durable
+// here. It only queues the message. The host sends it after saving those entries.
 func (m *Machine) announce(out *replication.Ready) {
 	p := &m.place
 	if !out.Save || len(p.links) == 0 {
@@ -86,8 +87,8 @@ func (m *Machine) announce(out *replication.Ready) {
 		&body{kind: kindAppend, saved: saved, commit: m.commit, rounds: p.down}))
 }
 
-// apply adds entries to the Ready for the host to apply. It adds an entry once the entry is both
-// committed and locally durable.
+// apply passes entries to the host to apply, by adding them to `out`. It passes only entries that
+// are both committed and durable on this replica.
 func (m *Machine) apply(out *replication.Ready) {
 	end := min(m.commit, m.saving.saved)
 	if m.dispatched >= end {
@@ -102,8 +103,8 @@ func (m *Machine) apply(out *replication.Ready) {
 	m.pending = m.pending || m.dispatched < end
 }
 
-// replyUpstream adds the pending messages for the predecessor to the Ready: a hello (a request for
-// entries), an acknowledgement, or both.
+// replyUpstream adds any pending messages for the previous replica in the chain to `out`. There are
+// two kinds: a hello, which requests entries, and an acknowledgement.
 func (m *Machine) replyUpstream(out *replication.Ready) {
 	p := &m.place
 	if p.predecessor.Replica == 0 {

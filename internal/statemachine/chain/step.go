@@ -24,9 +24,9 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	case kindAppend:
 		return m.handleAppend(&got)
 	case kindInvite:
-		// The predecessor asks this replica for a hello message (a request for entries). It does so
-		// when it has just entered a new configuration, or has truncated entries that this replica
-		// needs.
+		// The previous replica in the chain invites this replica to request entries with a hello
+		// message. It does so after entering a new configuration, or after truncating entries that
+		// this replica needs.
 		if !p.invited || p.helloSince == 0 {
 			p.invited, p.helloSince = true, m.now
 		}
@@ -47,9 +47,9 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 func (m *Machine) handleAppend(msg *received) error {
 	p := &m.place
 	end := msg.Prev.Index + uint64(len(msg.Entries))
-	// Normally only an append with new entries needs processing. The exception is when this replica
-	// has sent a hello message (a request for entries) and is waiting for the response. After a
-	// snapshot, that response may contain no new entries.
+	// An append without new entries can normally be skipped. However, it may be the response to
+	// this replica's hello message, which requests entries. That response must be processed, and
+	// after a snapshot it may contain no new entries.
 	if !p.matched || end > p.verified || p.helloSince != 0 && end == p.verified {
 		if !m.log.has(msg.Prev) || !p.matched && msg.Prev.Index < m.commit {
 			p.requestAppend(m.now)
@@ -72,8 +72,9 @@ func (m *Machine) handleAppend(msg *received) error {
 	return nil
 }
 
-// accept appends the entries of msg that this replica lacks. Conflicting local entries are
-// truncated: they came from a former head and were never committed.
+// accept appends those entries of msg that this replica lacks. It first truncates any local entries
+// that conflict with them. Such entries came from a former head of the chain, and were never
+// committed.
 func (m *Machine) accept(msg *received) error {
 	for i := range msg.Entries {
 		e := &msg.Entries[i]
@@ -107,9 +108,9 @@ func (m *Machine) handleSnapshot(s *replication.SnapshotMeta) {
 	p.requestAppend(m.now)
 }
 
-// handleAck handles an acknowledgement from a downstream neighbour. In a chain, the commit index
-// originates at the tail and travels upstream. If the neighbour is the next replica in the write
-// path, this replica therefore adopts the neighbour's commit index.
+// handleAck handles an acknowledgement from a replica further down the chain. In a chain, the
+// commit index originates at the tail and travels toward the head. If the sender is the next
+// replica that writes pass through, handleAck adopts the sender's commit index.
 func (m *Machine) handleAck(msg *received) {
 	l := m.place.link(msg.From)
 	l.arrived(msg.Prev.Index)

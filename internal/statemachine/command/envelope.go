@@ -8,10 +8,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// An envelope is the encoding of a command. It consists of a header, the read list, the write list
-// and the body. The header fields are at fixed offsets, so that the leader can set Header.Timestamp
-// and Header.Time in place. Keys and spans are stored only in the two lists. The body uses them in
-// the order in which they are listed.
+// An envelope is the encoding of a command. It has four parts: a header, a list of the keys read, a
+// list of the keys written, and a body.
+//
+// The header fields are at fixed offsets, so that the leader can set Header.Timestamp and
+// Header.Time in place. The body contains no keys or spans of its own. Its decoder takes them from
+// the two lists, in order.
 const (
 	envelopeFormat = 1
 
@@ -27,20 +29,21 @@ const (
 	headerSize   = 44
 )
 
-// Flags of the header.
+// These are the flag bits in a command's header.
 const (
 	flagRetry = 1
 	flagTimed = 2
 	flagLazy  = 4
 )
 
-// maxVersion is the newest version of any command's semantics that this binary knows.
+// maxVersion is the highest value of Header.Version that this binary supports. That field is the
+// version of a command's semantics.
 const maxVersion = 0
 
-// Encode returns the envelope of a command, which is its encoding in the log. body must be a
-// pointer to the body type of h.Kind. Encode derives the read and write lists from body. It fails
-// with fault.Invalid if body has the wrong type, or if this binary does not know the command's kind
-// or version.
+// Encode encodes a command for the log. The result is called an envelope. The argument `body` must
+// be a pointer to the body type for h.Kind. Encode derives the lists of keys read and written from
+// the body. It fails with fault.Invalid if the body has the wrong type, or if this binary does not
+// know the command's kind or version.
 func Encode(h Header, body any) ([]byte, error) {
 	if !h.known() {
 		return nil, fault.New(fault.Invalid, "unknown command kind %d or version %d", h.Kind, h.Version)
@@ -117,8 +120,8 @@ func DecodeHeader(env []byte) (Header, error) {
 	}, nil
 }
 
-// Touches returns the keys and spans that a command may read and may write, without
-// decoding its body. They alias env.
+// Touches returns the spans that a command might read, and the spans that it might write. It does
+// not decode the command's body. The results share memory with env.
 func Touches(env []byte) (reads, writes []base.Span, err error) {
 	if _, err := DecodeHeader(env); err != nil {
 		return nil, nil, err

@@ -9,8 +9,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// This file encodes, decodes and applies publish commands. A publish command stores the IDs of its
-// target partitions in the command's list of writes.
+// This file encodes, decodes and applies publish commands. Every command lists the keys that it
+// writes. In a publish command, that list identifies the target partitions.
 
 func encodePublish(pub *timeline.Publish) (p parts) {
 	size := binary.MaxVarintLen32
@@ -46,8 +46,9 @@ func appendPart(b []byte, part *timeline.Part) []byte {
 	return codec.AppendBool(b, part.Atomic)
 }
 
-// parts decodes batch.Parts, which records the request that each run of events belongs to. The list
-// must either be empty or account for every event in the batch.
+// parts decodes batch.Parts. That list divides the batch's events into consecutive runs, and names
+// the request that published each run. Unless the list is empty, it must include every event of the
+// batch.
 func (d *bodyDecoder) parts(batch *timeline.Batch) {
 	batch.Parts = codec.List(&d.Reader, 19, func(r *codec.Reader, p *timeline.Part) {
 		*p = timeline.Part{Request: r.Request(), First: r.Uint32(), Events: r.Uint32(), Atomic: r.Bool()}

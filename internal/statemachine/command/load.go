@@ -12,10 +12,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Restore identifies one restore from a backup.
-//   - Name is a timestamp that serves as the ID of the restore. Ranges use it to recognize and
-//     ignore delayed commands, including commands of earlier restores.
-//   - Backup is the timestamp at which the backup was taken.
+// Restore identifies one restore from a backup. All three fields are timestamps:
+//   - Name serves as the ID of the restore. Ranges use it to recognize and ignore delayed commands,
+//     including commands of earlier restores.
+//   - Backup is when the backup was taken.
 //   - Until is the point in time to which keys are restored. It may be earlier than Backup.
 type Restore struct{ Name, Backup, Until base.Timestamp }
 
@@ -24,25 +24,27 @@ func (r Restore) sameContents(other Restore) bool {
 	return r != (Restore{}) && r.Backup == other.Backup && r.Until == other.Until
 }
 
-// Load is the command that writes records from a backup into a range, in their on-disk encoding. A
-// restore sends a series of Loads. The first Load sets Begins, which clears the range. The range
-// then serves no reads and rejects almost all other commands. The last Load sets Opens, which
-// reopens the range.
+// Load is the command that writes records from a backup into a range. The records are in their
+// on-disk encoding.
 //
-// Resumes is set to continue an interrupted restore. On the first Load, Resumes keeps the data that
-// has already been restored. On a later Load, Resumes means that the records are not written, but
-// only checked to be present.
+// A restore sends a series of Load commands. The first one has the flag Begins, and clears the
+// range. The range then serves no reads and rejects almost all other commands. The last one has the
+// flag Opens, and reopens the range.
+//
+// The flag Resumes continues an interrupted restore. If the first command has this flag, the range
+// keeps the data that has already been restored. If a later command has it, the range only checks
+// that the command's records are present, and writes nothing.
 type Load struct {
 	Restore Restore
-	Span    base.Span // contains the keys of all records; must be the whole range if Begins or Opens is set
+	Span    base.Span // contains all keys in Records; the whole range if Begins or Opens is set
 	Begins  bool
 	Resumes bool
 	Records []byte // compressed by Pack
-	Loose   bool   // Records is uncompressed and unsorted, as in older versions of Almanac
+	Loose   bool   // true if Records has the old format: uncompressed and unsorted
 	Opens   bool
-	// GCThreshold and Gaps are used only if Opens is set. They describe which history the restored
-	// range lacks. Versions below GCThreshold are missing. Gaps lists the periods of history that
-	// were already missing from the backup. The restore adds one more such period, from
+	// GCThreshold and Gaps describe the history that the restored range lacks. They are used only
+	// if the flag Opens is set. Versions below GCThreshold are missing. Gaps lists the periods of
+	// history that the backup itself lacked. The restore adds one more such period, from
 	// Restore.Until to this command's timestamp.
 	GCThreshold base.Timestamp
 	Gaps        Gaps
@@ -97,7 +99,7 @@ func applyLoad(a application, l *Load) (Result, error) {
 	}
 	switch {
 	case st.Restoring() && st.Loading == l.Restore:
-	case st.restored(l.Restore) && (l.Opens || l.Resumes): // a retry of a restore that has finished
+	case st.restored(l.Restore) && (l.Opens || l.Resumes): // the restore has finished, and this is a retry
 		return Result{}, nil
 	default:
 		return Result{}, fault.New(fault.Conflict,
@@ -135,22 +137,22 @@ func (a *application) begin(l *Load) error {
 			return err
 		}
 	}
-	st.Loading = l.Restore // changing the restore's ID (Name) fences off delayed commands of the interrupted restore
+	st.Loading = l.Restore // record this restore's ID, so that delayed commands of earlier restores are rejected
 	return nil
 }
 
-// RestoringRemedy is the remedy for a request that fails because its range is being restored.
+// RestoringRemedy is the advice in the error that a range returns while it is being restored.
 const RestoringRemedy = "wait for the restore to finish; if it failed, run it again, or run: almanac restore --abort"
 
-// RestoringError returns the error of a request to a range that is being restored.
+// RestoringError returns the error with which a range rejects requests while it is being restored.
 func RestoringError(r base.RangeID) *fault.Error {
 	return fault.New(fault.Unavailable, "range %d is being restored from a backup",
 		r).OnRange(r).WithRemedy(RestoringRemedy)
 }
 
-// loadGrows reports whether a Load command needs free disk space. The only exception is the Load
-// that aborts a restore, because aborting must work on a full disk. An aborting Load sets both
-// Begins and Opens, and has no records.
+// loadGrows reports whether a Load command needs free disk space. Every Load does, except one that
+// aborts a restore, because aborting must work on a full disk. Such a Load has both the flags
+// Begins and Opens, and no records.
 func loadGrows(body any) bool {
 	l := body.(*Load)
 	return !l.Begins || !l.Opens || len(l.Records) > 0
@@ -159,8 +161,8 @@ func loadGrows(body any) bool {
 // Restoring reports whether a restore of the range is in progress.
 func (st *State) Restoring() bool { return st.Loading != (Restore{}) }
 
-// restored reports whether the range has completed a restore to the point in time r.Until, and has
-// not started another restore since.
+// restored reports whether the range's most recent restore is complete, and restored the data to
+// the point in time r.Until.
 func (st *State) restored(r Restore) bool {
 	return !st.Restoring() && st.Gaps != nil && (*st.Gaps)[len(*st.Gaps)-1].After == r.Until
 }
@@ -168,8 +170,8 @@ func (st *State) restored(r Restore) bool {
 // load writes the records of a Load. If l.Resumes is set, it only checks that they are present.
 func (a *application) load(l *Load) error {
 	records, err := l.unpack()
-	// Corrupt records produce the same error on every replica. It is therefore safe to reject the
-	// command, and the replica does not need to stop.
+	// Every replica gets the same error for corrupt records. The replicas therefore stay identical
+	// if they just reject the command, and none of them has to stop.
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err,
 			"cannot restore a batch of records from the backup, because it is corrupt")
@@ -191,8 +193,9 @@ func (a *application) load(l *Load) error {
 	return err
 }
 
-// clearRange empties the range before a restore. It deletes any data left by an interrupted
-// restore, and the old versions of deleted keys. It fails if the range contains live data.
+// clearRange empties the range before a restore. It fails if the range contains live data.
+// Otherwise it deletes what remains: old versions of deleted keys, and any data from an interrupted
+// restore.
 func (a *application) clearRange() error {
 	st := a.state
 	if !st.Restoring() {
@@ -223,7 +226,7 @@ func (a *application) clearRange() error {
 	return nil
 }
 
-// used reports whether the range contains live keys, locks, or partitions with events.
+// used reports whether the range contains any live keys, locks or events.
 func (a *application) used() (bool, error) {
 	span := a.state.Descriptor.Span
 	keysLeft, err := mvcc.Range(a.view, span, mvcc.RangeOptions{Limit: 1, KeysOnly: true}, nil)

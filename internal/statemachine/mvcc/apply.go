@@ -12,11 +12,11 @@ import (
 
 // Commit holds the parameters for applying a transaction, such as its commit timestamp.
 type Commit struct {
-	At          base.Timestamp  // the commit timestamp, higher than that of every stored version
+	At          base.Timestamp  // the commit timestamp; it must be above all stored versions
 	GCThreshold base.Timestamp  // reads below this timestamp are rejected
 	Respond     bool            // a client is waiting for the result
-	Live        *int64          // if not nil, Apply adds the size change of the keys' newest versions
-	Old         *int64          // if not nil, Apply adds the size change of superseded versions and tombstones
+	Live        *int64          // optional counter for the bytes in the keys' newest versions; Apply updates it
+	Old         *int64          // optional counter for the bytes in old versions and tombstones; Apply updates it
 	RequestLog  RangeRequestLog // recently applied request IDs, which speed up deduplication
 	// Touches lists the spans that the transaction may read or write. Apply checks these spans for
 	// locks. Touches is nil if the range has no locks.
@@ -49,8 +49,8 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		}
 		c.RequestLog.add(c.Request, c.At)
 	}
-	// If a lock or a closed range rejects the request, do not record its ID. The request may be
-	// retried, and the retry must not be mistaken for a duplicate.
+	// If the range is closed or a key is locked, return without storing the request ID. Otherwise a
+	// retry of the request would be mistaken for a duplicate.
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
 			return nil, 0, err
@@ -70,24 +70,27 @@ type applier struct {
 	Commit
 	view     storage.View
 	read     reader
-	wrote    bool    // the request wrote a key, in this attempt or in an earlier attempt that took effect
-	newest   newest  // cached newest version of the last key that deduplication examined
-	branches []bool  // the outcome of the compares of each nested transaction, in execution order
-	first    [1]bool // initial storage for branches; most transactions have no nested ones
+	wrote    bool    // true if this attempt or an earlier one has written a key
+	newest   newest  // cache: deduplication stores the newest version of a key here after reading it
+	branches []bool  // for each (nested) transaction in execution order, whether its compares held
+	first    [1]bool // backing array for `branches`; one element suffices without nested transactions
 	key, val []byte  // reusable buffers
 }
 
-// applier returns an applier for one command. The caller must release it with end.
+// applier returns an applier for one command. The caller must call the applier's `end` method
+// afterwards.
 func (c *Commit) applier(v storage.View) *applier {
 	a := c.RequestLog.applier()
 	a.Commit, a.view, a.read.r = *c, v, v
 	return a
 }
 
-// checkWritable rejects a transaction if another transaction has locked one of its keys, or if the
-// range is closed to writes. It checks locks first. A lock may belong to another attempt of this
-// same request, which can still commit. The error for a closed range would wrongly tell the client
-// that the request has definitely failed.
+// checkWritable rejects a transaction if one of its keys is locked, or if the range is closed to
+// writes.
+//
+// It must check locks first, because a lock may belong to an earlier attempt of the same request.
+// That attempt can still commit. The error for a closed range would wrongly tell the client that
+// the request has definitely failed.
 func (a *applier) checkWritable() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil {
 		return err
@@ -123,8 +126,8 @@ func (a *applier) evaluate(txn *Txn) (*TxnResult, error) {
 	return res, nil
 }
 
-// decide chooses the branch of txn and of its nested transactions, and validates the operations in
-// the chosen branches. It writes nothing.
+// decide evaluates the compares of txn and of its nested transactions, to choose which branches
+// run. It also validates the operations in those branches. It writes nothing.
 func (a *applier) decide(txn *Txn, depth int) error {
 	if depth > MaxDepth {
 		return errTooDeep()
@@ -143,7 +146,7 @@ func (a *applier) decide(txn *Txn, depth int) error {
 	return nil
 }
 
-// Branch returns Then if the compares succeeded, and Else otherwise.
+// Branch returns t.Then if the compares succeeded, and t.Else otherwise.
 func (t *Txn) Branch(succeeded bool) []Op {
 	if succeeded {
 		return t.Then
@@ -180,7 +183,7 @@ func errNoKeyToKeep() error {
 
 // CheckAt validates the read timestamp `at`. It returns fault.Compacted if the timestamp is below
 // gcThreshold, and fault.FutureRevision if it is above `newest`. A timestamp of 0 requests the
-// latest version and is always accepted.
+// newest version and is always accepted.
 func CheckAt(at, gcThreshold, newest base.Timestamp) error {
 	switch {
 	case at == 0:
@@ -208,9 +211,9 @@ func (a *applier) holdAll(cs []Compare) (bool, error) {
 	return true, nil
 }
 
-// holds evaluates a compare against the keys that the function `visit` supplies. visit must call
-// its callback with the visible version of each key in the compare's span, and stop when the
-// callback returns false.
+// holds reports whether the compare is true for the keys in its span. The argument `visit` is an
+// iterator. It must yield the visible version of each key in the span, and stop when its callback
+// returns false.
 func (c *Compare) holds(visit func(func(*KeyValue) bool) error) (bool, error) {
 	any, ok := false, true
 	err := visit(func(kv *KeyValue) bool {
@@ -323,8 +326,8 @@ func (a *applier) put(op *Op, out *OpResult) error {
 	return a.write(a.key, a.val, len(op.Span.Start)+len(kv.Value)-size, size)
 }
 
-// previous returns the version of key that a put is about to replace. Its results have the same
-// meaning as those of reader.get.
+// previous returns the version that a put to the given key is about to replace. See reader.get for
+// the meaning of the results.
 func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err error) {
 	if n := &a.newest; !value && !a.wrote && n.key != nil && bytes.Equal(n.key, key) {
 		return n.kv, n.size, nil
@@ -332,9 +335,9 @@ func (a *applier) previous(key []byte, value bool) (kv KeyValue, size int, err e
 	return a.read.get(key, a.At, value)
 }
 
-// write stores an MVCC version. It stores nothing while recomputing the result of an earlier
-// attempt, because that attempt has already stored the version. The arguments `live` and `old` are
-// the amounts by which the write changes LiveBytes and OldBytes.
+// write stores an MVCC version. The arguments `live` and `old` are the amounts by which the write
+// changes LiveBytes and OldBytes. If the applier is only recomputing the result of an earlier
+// attempt, write stores nothing, because the version already exists.
 func (a *applier) write(key, value []byte, live, old int) error {
 	a.wrote = true
 	if a.read.redo != 0 {
@@ -353,8 +356,8 @@ func (a *applier) set(key, value []byte, old int) error {
 	return a.view.Set(key, value)
 }
 
-// delete writes a tombstone for each key that exists. The keys are collected before
-// the first write, so that no iterator is open across writes.
+// delete writes a tombstone for each existing key in the operation's span. It collects the keys
+// first, so that no iterator is open while it writes.
 func (a *applier) delete(op *Op, out *OpResult) error {
 	wantPrev := op.PrevKV && a.Respond
 	a.key = a.key[:0]

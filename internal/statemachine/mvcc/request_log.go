@@ -2,21 +2,26 @@ package mvcc
 
 import "github.com/almanacdb/almanac/internal/core/base"
 
-// RequestLog remembers the request IDs that a set of ranges has applied recently. For most
-// requests, the log can confirm that no earlier attempt was applied. Without the log, deduplication
-// must search the MVCC versions for the request ID. That search is slow on frequently written keys,
-// because it reads every version since the request was created. Each timeline.Part of a publish
-// request is logged as a separate request.
+// RequestLog remembers the IDs of recently applied requests, to speed up deduplication. Several
+// ranges share one log. For most requests, the log can confirm that no earlier attempt was applied.
+//
+// Without the log, deduplication must search the MVCC versions for the request ID. That search is
+// slow on frequently written keys, because it reads every version written since the request was
+// created.
+//
+// If a publish request has several parts (timeline.Part), the log treats each part as a separate
+// request.
 type RequestLog struct {
 	current, previous requestSet
-	forgotten         base.Timestamp // requests applied at or before this timestamp may have been evicted
+	forgotten         base.Timestamp // the log may have evicted requests applied up to this timestamp
 
 	// applier is reused to avoid an allocation per transaction. This is safe because the ranges
 	// that share the log apply one transaction at a time.
 	applier applier
 }
 
-// requestSet is a set of request IDs, with the highest timestamp at which any of them was applied.
+// requestSet is a set of applied request IDs. Its field `last` is the highest timestamp at which
+// one of those requests was applied.
 type requestSet struct {
 	applied map[base.RequestID]struct{}
 	last    base.Timestamp
@@ -24,15 +29,15 @@ type requestSet struct {
 
 // maxLoggedRequests is the maximum number of request IDs in each of the two sets of a RequestLog.
 // The two sets together take about 1.5 MB.
-var maxLoggedRequests = 1 << 15 // tests lower it
+var maxLoggedRequests = 1 << 15 // a variable, so that tests can lower it
 
-// Above returns a RangeRequestLog through which one range uses t. The result knows only about the
-// range's commands after the timestamp `at`. The caller must use the result for every such command
-// that it applies, so that t misses no request.
+// Above returns a handle through which one range uses the shared log t. The handle knows nothing
+// about the range's commands at or before the timestamp `at`. The caller must use the handle for
+// every later command that it applies, so that the log misses no request.
 func (t *RequestLog) Above(at base.Timestamp) RangeRequestLog { return RangeRequestLog{t, at} }
 
-// RangeRequestLog gives one range access to a shared RequestLog. The zero value is valid, and
-// treats every request as possibly applied before.
+// RangeRequestLog gives one range access to a shared RequestLog. The zero value is valid. It
+// remembers nothing, so it treats every request as a possible duplicate.
 type RangeRequestLog struct {
 	all   *RequestLog
 	above base.Timestamp
@@ -46,7 +51,7 @@ func (r RangeRequestLog) applier() *applier {
 	return &r.all.applier
 }
 
-// first reports whether it is certain that no attempt of the request has been applied.
+// first returns true only if the request has certainly never been applied.
 func (r RangeRequestLog) first(id base.RequestID) bool {
 	if r.all == nil || id.Since() <= r.above {
 		return false
@@ -57,15 +62,15 @@ func (r RangeRequestLog) first(id base.RequestID) bool {
 	return !young && !old && id.Since() > t.forgotten
 }
 
-// New records that an attempt of the request id is being applied. It returns true if this is
-// certainly the first attempt of the request to be applied.
+// New records that the range is applying an attempt of the given request. It returns true only if
+// the range has certainly not applied the request before.
 func (r RangeRequestLog) New(id base.RequestID, at base.Timestamp) bool {
 	first := r.first(id)
 	r.add(id, at)
 	return first
 }
 
-// add records an attempt that is being applied.
+// add records that the range is applying the request `id` at the timestamp `at`.
 func (r RangeRequestLog) add(id base.RequestID, at base.Timestamp) {
 	if r.all == nil {
 		return

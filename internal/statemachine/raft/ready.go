@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// save holds the data that a Ready asked the host to persist. It also holds the messages to deliver
-// to the Raft library once that data is durable.
+// save holds the data that the host has been asked to persist in one Ready. It also holds the
+// messages to deliver to the Raft library once that data is durable.
 type save struct {
 	entries  []*pb.Entry
 	snapshot *replication.SnapshotMeta
@@ -25,9 +25,11 @@ type applying struct {
 	then *pb.Message // the message to deliver to the Raft library once the batch is applied
 }
 
-// Ready returns the pending work for the host (the code that drives the Machine), or false if there
-// is none. The caller must not modify the result. The argument now is recorded as the send time of
-// the returned appends and heartbeats, and the leader lease is calculated from it.
+// Ready returns the Machine's pending work, or false if there is none. The host, which is the code
+// that drives the Machine, performs that work. The caller must not modify the result.
+//
+// The Machine records `now` as the send time of the returned appends and heartbeats. It calculates
+// the leader lease from those send times.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.at(now)
 	if !m.status.Pending {
@@ -66,14 +68,14 @@ func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	return out, true
 }
 
-// ballot caches the current vote and its encoding as a hard state Body.
+// ballot caches the replica's current Raft vote, together with its encoding for HardState.Body.
 type ballot struct {
 	vote uint64
 	body string
 }
 
-// hardState converts the Raft library's hard state. It encodes the vote again only if the vote has
-// changed.
+// hardState converts the Raft library's hard state to a replication.HardState. It reuses the cached
+// encoding of the vote unless the vote has changed.
 func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
 	if vote := hs.GetVote(); vote != b.vote || b.body == "" {
 		*b = ballot{vote, encodeVote(vote)}
@@ -84,8 +86,8 @@ func (b *ballot) hardState(hs *pb.HardState) replication.HardState {
 // offers holds the metadata of the snapshots received since the last Ready.
 type offers []*replication.SnapshotMeta
 
-// taken returns the metadata of s, the snapshot that the Raft library accepted. It returns nil if s
-// is not among the snapshots received since the last Ready.
+// taken finds the metadata for the snapshot s, which the Raft library has accepted. It returns nil
+// if the list does not include s.
 func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	i := slices.IndexFunc(o, func(meta *replication.SnapshotMeta) bool {
 		return meta.Mark == base.LogMark{Index: s.GetMetadata().GetIndex(), Term: s.GetMetadata().GetTerm()}
@@ -96,8 +98,8 @@ func (o offers) taken(s *pb.Snapshot) *replication.SnapshotMeta {
 	return o[i]
 }
 
-// end records the last index and term of the log, which the Raft library exposes only through a
-// Ready.
+// end updates the last log index and term in m.status. It takes them from rd, because the Raft
+// library exposes them nowhere else.
 func (m *Machine) end(rd *replication.Ready) {
 	end := base.LogMark{Index: m.status.LastIndex, Term: m.status.LastTerm}
 	if rd.Snapshot != nil {
@@ -114,9 +116,10 @@ func (m *Machine) end(rd *replication.Ready) {
 	m.logEnd = logEnd{end.Index, end.Index}
 }
 
-// messages divides the Raft library's messages into those that may be sent before the save (Early)
-// and those that must wait for the save (Late). Messages that the library addresses to itself are
-// kept, and delivered once the host has saved or applied the entries.
+// messages sorts the Raft library's messages into two lists. The host can send out.Early at once,
+// but must write the log before it sends out.Late. The library also addresses some messages to
+// itself. The Machine holds those back until the host has saved or applied the corresponding
+// entries.
 func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	if n := len(rd.Messages); n > 0 {
 		out.Early = make([]replication.Outgoing, 0, n)
@@ -136,8 +139,8 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 	}
 }
 
-// release adds commit notices to the outgoing messages once their delay has expired. A commit
-// notice is a message that only tells a follower the new commit index.
+// release adds delayed commit notices to `out` once they are due. A commit notice is a message that
+// only tells a follower the new commit index.
 func (m *Machine) release(out *replication.Ready) {
 	for _, msg := range m.notices.release(m.now) {
 		// The follower may have been removed while the notice was delayed.
@@ -147,8 +150,8 @@ func (m *Machine) release(out *replication.Ready) {
 	}
 }
 
-// saving registers the write to the log store that msg requests. The write is skipped if only the
-// commit index changed and no outgoing message has to wait for the write.
+// saving handles msg, in which the Raft library requests a log write, and adds the write to `out`.
+// It skips the write if only the commit index has changed and no message is waiting for the write.
 func (m *Machine) saving(msg *pb.Message, rd *etcdraft.Ready, out *replication.Ready) {
 	s := save{entries: rd.Entries, snapshot: out.Snapshot}
 	for _, r := range msg.GetResponses() {
@@ -174,8 +177,8 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 	var snapshot *replication.SnapshotMeta
 	switch own.kind {
 	case pb.MsgApp, pb.MsgHeartbeat:
-		// Tag the message with its send time only if it belongs to the current term. A message
-		// queued in an earlier term must not count toward this term's lease.
+		// Record the send time only for a message of the current term. The leader's lease is
+		// calculated from send times, and a message from an earlier term must not extend it.
 		if current && m.status.IsLeader {
 			m.rounds.sent = max(m.rounds.sent, m.now)
 			own.round = m.now
@@ -186,9 +189,9 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 			own.declines = m.declines()
 		}
 	case pb.MsgSnap:
-		// Describe the currently applied state, because that is the snapshot that the host will
-		// send. It may be newer than the state at the time when the Raft library requested the
-		// snapshot.
+		// The host will send a snapshot of the state that is applied now, so the metadata must
+		// describe that state. More entries may have been applied since the Raft library requested
+		// the snapshot.
 		snapshot = &replication.SnapshotMeta{Mark: m.storage.applied, Config: m.storage.members.Configuration}
 	}
 	return replication.Outgoing{Node: m.storage.members.nodeOf(to), Message: replication.Message{

@@ -11,7 +11,7 @@ import (
 // Configuration lists the replicas of a range, with their nodes and roles.
 type Configuration struct {
 	Epoch   uint64 // incremented by every configuration change
-	Term    uint64 // the term of a chain's head; unused by Raft, which tracks its own terms
+	Term    uint64 // term of the chain's head; Raft does not use this field
 	Members []base.ReplicaDescriptor
 }
 
@@ -50,8 +50,8 @@ func (c *Configuration) Joint() bool {
 	return slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() })
 }
 
-// Settled returns the members that remain after leaving the joint configuration, with their final
-// roles.
+// Settled returns the members that the range will have once it leaves its joint configuration. Each
+// member has its final role.
 func (c *Configuration) Settled() []base.ReplicaDescriptor {
 	var members []base.ReplicaDescriptor
 	for _, r := range c.Members {
@@ -68,8 +68,8 @@ func (c *Configuration) Settled() []base.ReplicaDescriptor {
 	return members
 }
 
-// Append appends the encoded configuration to b. In a chain, this encoding is the data of a
-// configuration entry.
+// Append appends the encoded configuration to b. Chain replication stores this encoding in its
+// configuration log entries.
 func (c *Configuration) Append(b []byte) []byte {
 	return codec.AppendList(codec.AppendNumbers(b, c.Epoch, c.Term), c.Members, codec.AppendReplica)
 }
@@ -89,8 +89,8 @@ func (c *Configuration) Decode(data []byte) error {
 	return r.End("a chain's configuration")
 }
 
-// validChain reports whether the members are distinct, all have chain roles, and the head is
-// serving.
+// validChain reports whether c is a valid chain configuration. The members must be distinct and
+// have chain roles, and the head must have RoleServing.
 func (c *Configuration) validChain() bool {
 	head := slices.IndexFunc(c.Members, func(r base.ReplicaDescriptor) bool { return r.Role.Writes() })
 	return c.distinct() && head >= 0 && c.Members[head].Role == base.RoleServing &&
@@ -98,8 +98,8 @@ func (c *Configuration) validChain() bool {
 }
 
 // Change is a Raft membership change, stored as the data of a configuration entry. Members is the
-// new member list, and Epoch is the configuration epoch on which the change is based. The change is
-// ignored if the range has a different epoch when the entry is applied.
+// new member list. Epoch is the version of the configuration that the change replaces. A range
+// ignores the change if its configuration has another epoch when it applies the entry.
 type Change struct {
 	Epoch   uint64
 	Members []base.ReplicaDescriptor
@@ -118,12 +118,12 @@ func (x *Change) Decode(data []byte) error {
 	return r.End("a membership change")
 }
 
-// Next returns a range's configuration after applying a configuration entry with this data. ok is
-// false if the entry must be ignored. The result is deterministic, so all replicas agree. Errors
-// have kind Corrupt.
+// Next returns the configuration that range d has after it applies a configuration entry. The
+// argument `data` is the entry's content. Next returns false if the entry must be ignored. The
+// result is deterministic, so all replicas agree. Errors have kind Corrupt.
 //
-// Under Raft, the replicas validate the change themselves. For a chain, the placement service has
-// already validated the configuration, so Next only checks that the new epoch is higher.
+// Under Raft, the replicas validate the change themselves. Under chain replication, the placement
+// service has already validated it, so Next only checks that the new epoch is higher.
 func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, err error) {
 	before := ConfigurationOf(d)
 	if d.Protocol == base.ProtocolChain {
@@ -138,12 +138,13 @@ func Next(d *base.RangeDescriptor, data []byte) (next Configuration, ok bool, er
 	return next, ok, nil
 }
 
-// After returns the configuration that results from a membership change. ok is false if the change
-// is invalid or stale and must be ignored. The result is deterministic, so all replicas agree.
+// After returns the configuration that results from a membership change. It returns false if the
+// change is invalid or stale and must be ignored. The result is deterministic, so all replicas
+// agree.
 //
-// A valid change adds or removes one learner, enters a joint configuration, or leaves it. A joint
-// configuration can add a voter only by promoting a learner, which ensures that the new voter
-// already has the log.
+// A valid change adds one learner, removes one learner, enters a joint configuration, or leaves a
+// joint configuration. The only way to add a voter is to promote a learner in a joint
+// configuration. This ensures that a new voter already has the log.
 func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	next = Configuration{Epoch: c.Epoch + 1, Members: x.Members}
 	switch {
@@ -181,8 +182,8 @@ func (c *Configuration) After(x *Change) (next Configuration, ok bool) {
 	return next, learners == 1
 }
 
-// validRaft reports whether the members are distinct, all have Raft roles, and at least one will
-// remain a voter.
+// validRaft reports whether c is a valid Raft configuration. The members must be distinct and have
+// Raft roles, and at least one must be a voter in the new configuration.
 func (c *Configuration) validRaft() bool {
 	return c.distinct() && slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool {
 		return r.Role.IsNewVoter()
@@ -190,7 +191,7 @@ func (c *Configuration) validRaft() bool {
 		!slices.ContainsFunc(c.Members, func(r base.ReplicaDescriptor) bool { return !base.ProtocolRaft.Has(r.Role) })
 }
 
-// distinct reports whether all replica IDs are nonzero, and no replica ID or node appears twice.
+// distinct reports whether every member has its own nonzero replica ID and its own node.
 func (c *Configuration) distinct() bool {
 	for i, r := range c.Members {
 		if r.Replica == 0 || slices.ContainsFunc(c.Members[:i], func(o base.ReplicaDescriptor) bool {

@@ -10,7 +10,7 @@ type Cancel struct {
 	Partition base.PartitionID
 	Events    []Ref
 	First     uint32 // index of Events[0] in the client's request; 0 if the request has no request ID
-	// Marked is set if transactions may hold locks in the range. The command then has to check
+	// Marked is true if the range might contain transaction locks. The command then has to check
 	// whether its events are locked. This field is not part of the encoded command.
 	Marked bool
 }
@@ -25,7 +25,7 @@ type Changed struct {
 // renumber them.
 type ChangeResult uint8
 
-// Outcomes of a cancel or a move.
+// These are the possible results of cancelling or moving an event.
 const (
 	// ResultCancelled means that the event was still pending, so it is never delivered.
 	ResultCancelled ChangeResult = 1
@@ -42,15 +42,15 @@ const (
 	ResultDue              ChangeResult = 7 // the event is already due, so it cannot be moved
 )
 
-// ApplyCancel cancels events and returns one result for each, in order. The argument clock is the
-// range clock (the range's replicated current time).
+// ApplyCancel cancels events and returns one result for each, in order. The argument `clock` is the
+// current time on the range's replicated clock.
 //
-// A pending event is deleted, but its message ID is still remembered for deduplication. A due event
-// stays in the timeline with FlagCancelled set, and any group cursor that was waiting for that
-// event moves past it.
+// An event that is not yet due is deleted, but its message ID is kept for deduplication. An event
+// that is already due stays in the partition and gets FlagCancelled. If a consumer group's cursor
+// was waiting for that event, the cursor moves past it.
 //
-// If a transaction has locked one of the events, the whole command is rejected with fault.Locked.
-// Every other error is fatal.
+// If a transaction has locked one of the events, ApplyCancel rejects the whole command with
+// fault.Locked. Every other error is fatal.
 func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, c *Cancel) ([]Changed, error) {
 	if c.Marked {
 		items := make([]Item, len(c.Events))
@@ -112,7 +112,7 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	groups, err := e.p.liveGroups(e.v)
 	for i := 0; i < len(groups) && err == nil; i++ {
 		at, found, failed := e.p.copyOf(e.v, &groups[i], pos)
-		if found { // release the copy now, so that a duplicate in this command does not find it again
+		if found { // cancel the copy now, in case this command names the same event again
 			return Changed{ResultDelivered, at}, e.releaseGroups([]base.Position{at})
 		}
 		err = failed
@@ -120,12 +120,12 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 	return Changed{Result: ResultNotFound}, err
 }
 
-// changeable looks up the event that ref identifies, in order to cancel or move it. It returns the
-// event and the size of its encoded value. If the event does not exist or is already cancelled,
-// size is 0 and c holds the result to report.
+// changeable looks up an event so that the caller can cancel or move it. It returns the event and
+// its encoded size. If the event does not exist or is already cancelled, the size is 0, and c holds
+// the result to report.
 //
-// Retention may have deleted the event while its message ID is still remembered for deduplication.
-// In that case, ev.Position is the position that the event had.
+// The partition may still remember the message ID of an event that retention has deleted. For such
+// an event, ev.Position is the event's former position.
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
 	pos, value, taken, err := e.p.find(e.v, e.clockMS, ref)
 	if err != nil {
@@ -143,9 +143,9 @@ func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error)
 	return Event{Position: pos}, 0, Changed{Result: ResultNotFound}, nil
 }
 
-// releaseGroups stops all groups from waiting for the given due events, which were cancelled or
-// removed. For each group, it flags the dead letters of those events as cancelled and removes the
-// events from the retry list. It then advances the group's cursor as far as possible.
+// releaseGroups updates all consumer groups after due events were cancelled or removed, so that no
+// group waits for those events. In each group, it removes the events from the retry list and marks
+// their dead letters as cancelled. It then advances the group's cursor as far as possible.
 func (e *editor) releaseGroups(cancelled []base.Position) error {
 	groups, err := e.p.liveGroups(e.v)
 	if err != nil {

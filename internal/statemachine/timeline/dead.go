@@ -15,7 +15,7 @@ import (
 // renumber them.
 type DeadReason uint8
 
-// Reasons for dead-lettering an event.
+// These are the reasons for moving an event to the dead-letter queue.
 const (
 	DeadAttempts   DeadReason = 1 // the event failed Policy.MaxAttempts times
 	DeadDeliveries DeadReason = 2 // the event was delivered Policy.MaxDeliveries times
@@ -24,18 +24,18 @@ const (
 
 // DeadLetter is an entry in a group's dead-letter queue. It contains a copy of the event.
 type DeadLetter struct {
-	Number     uint64 // sequential from 0 per group and partition; never reused
+	Number     uint64 // counts up from 0 within each group and partition; never reused
 	Deliveries uint32
 	Failures   uint32
 	Reason     DeadReason
-	DiedMS     int64  // the range's replicated time when the event was dead-lettered
+	DiedMS     int64  // when the event was dead-lettered, by the range's replicated clock
 	Error      string // error message of the last failure
 	Event      Event
 }
 
-// deadLetter writes a dead letter for an event. The caller sets `listed` if the event is in the
-// retry list, and deadLetter then removes it from that list. The argument value is the encoded
-// event, as stored in the partition.
+// deadLetter adds an event to the group's dead-letter queue. If `listed` is true, the event is in
+// the retry list, and deadLetter removes it from there. The argument `value` is the encoded event,
+// as stored in the partition.
 func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []byte, listed bool) error {
 	d := DeadLetter{
 		Number:     s.g.NextDead,
@@ -63,7 +63,8 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 	return s.removeRetry(e.Position)
 }
 
-// appendDead appends the record of a dead letter. event is the encoded value of its event.
+// appendDead encodes a dead letter and appends it to b. The argument `event` is the event, already
+// encoded.
 func appendDead(b []byte, d *DeadLetter, pos base.Position, event []byte) []byte {
 	b = codec.AppendPosition(append(b, deadFormat), pos)
 	b = append(codec.AppendNumbers(b, uint64(d.Deliveries), uint64(d.Failures)), byte(d.Reason))
@@ -71,7 +72,8 @@ func appendDead(b []byte, d *DeadLetter, pos base.Position, event []byte) []byte
 	return codec.AppendBytes(codec.AppendBytes(b, d.Error), event)
 }
 
-// decodeDead decodes the record of a dead letter. The byte slices of its event alias value.
+// decodeDead decodes the record of a dead letter. The byte slices in the result share memory with
+// the argument `value`.
 func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, error) {
 	r := codec.NewReader(value)
 	r.Format(deadFormat, "a dead letter")
@@ -95,7 +97,7 @@ func decodeDead(p base.PartitionID, number uint64, value []byte) (DeadLetter, er
 	return d, nil
 }
 
-// ReadDead returns a dead letter of a group; ok is false if there is none with this number.
+// ReadDead returns the group's dead letter with the given number, or false if there is none.
 func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint64) (d DeadLetter, ok bool, err error) {
 	value, ok, err := r.Get(newPartition(p).deadKey(g, number))
 	if !ok || err != nil {
@@ -105,8 +107,8 @@ func ReadDead(r storage.Reader, p base.PartitionID, g base.GroupID, number uint6
 	return d, err == nil, err
 }
 
-// ScanDead calls fn for each of a group's dead letters in order, until fn returns false. The
-// parameter from is the number of the first dead letter to visit. fn may retain its argument.
+// ScanDead passes a group's dead letters to fn in order, until fn returns false. It starts at the
+// dead letter whose number is `from`. The callback may retain its argument.
 func ScanDead(r storage.Reader, p base.PartitionID, g base.GroupID, from uint64, fn func(DeadLetter) bool) (err error) {
 	return newPartition(p).scanDeadLetters(r, g, from, func(number uint64, value []byte) (bool, error) {
 		d, err := decodeDead(p, number, bytes.Clone(value))
@@ -142,8 +144,8 @@ func (p *partition) scanDeadLetters(
 	return it.Error()
 }
 
-// DeadLetterOp is the command that redrives or purges dead letters of a group in one partition. It
-// can also replay arbitrary events of the partition to that group.
+// DeadLetterOp is a command on one group's dead letters in one partition. It either redrives
+// (redelivers) them or purges them. It can also replay any of the partition's events to that group.
 type DeadLetterOp struct {
 	Partition base.PartitionID
 	Group     base.GroupID
@@ -152,21 +154,22 @@ type DeadLetterOp struct {
 	// into the group's retry list, with their failure counts reset. If it is false, the dead
 	// letters are purged.
 	Redrive bool
-	Replay  []base.Position // events to put into the retry list, even if the group has settled them
+	Replay  []base.Position // events to redeliver, even if the group has finished with them
 }
 
 // Len returns the number of outcomes that the command produces: one for each element of l.Numbers,
 // followed by one for each element of l.Replay.
 func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 
-// ApplyDeadLetterOp applies l and returns an outcome for each item:
+// ApplyDeadLetterOp applies the command l, and returns an outcome for each dead letter or event
+// that l names:
 //   - Retrying if the group will receive the event again;
 //   - Done if the dead letter was purged, or the event was cancelled or skipped;
 //   - NotFound if there is no such dead letter or event;
 //   - Full if the retry list is at capacity.
 //
-// The result `retrying` lists the positions of the events with the outcome Retrying. It is nil if
-// the group's record did not change. Every error is fatal.
+// The second result lists the positions of the events whose outcome is Retrying. It is nil if the
+// group's record did not change. Every error is fatal.
 func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
@@ -224,7 +227,8 @@ func (s *settler) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Pos
 	return outcome, d.Event.Position, s.v.Delete(s.p.deadKey(s.g.Group, number))
 }
 
-// replay puts the event at pos into the retry list, even if the group has settled it.
+// replay puts the event at pos into the group's retry list, even if the group has already acked or
+// dead-lettered it.
 func (s *settler) replay(pos base.Position) (Outcome, error) {
 	e, ok, err := ReadEvent(s.v, s.p.id, pos)
 	if !ok || err != nil {
@@ -234,8 +238,8 @@ func (s *settler) replay(pos base.Position) (Outcome, error) {
 }
 
 // redrive puts an event into the group's retry list, so that the event is delivered again. It adds
-// no entry if the group will receive the event anyway, for example after a reset of the group's
-// cursor. For a cancelled event, which is never delivered again, redrive only returns Done.
+// no entry if the group will receive the event anyway, for example because the group's cursor was
+// reset. If the event was cancelled, redrive does nothing and returns Done.
 func (s *settler) redrive(e *Event) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Done, nil

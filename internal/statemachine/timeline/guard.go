@@ -11,18 +11,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// An event may have a guard: a condition on keys that a transaction evaluates once the event is
-// due. This package stores the guard as opaque bytes.
+// An event may have a guard, which is a condition on keys. This package stores the guard as opaque
+// bytes. Once the event is due, a transaction evaluates the guard and commits the result as a
+// Decision.
 //
-// Until that transaction commits its Decision, the event is undecided. An undecided event is not
-// delivered. Consumer group cursors, count checkpoints and retention do not move past it. The event
-// can still be cancelled, moved or replaced as if it were pending. The leader finds undecided
-// events through an index.
+// Until then, the event is undecided and is not delivered. Consumer group cursors, count
+// checkpoints and retention all stop before an undecided event. Like a pending event, it can still
+// be cancelled, moved or replaced. The leader finds undecided events through an index.
 
 // MaxGuard is the maximum size of an encoded guard in bytes.
 const MaxGuard = 16 << 10
 
-// Decision is the result of evaluating the guard (the condition on keys) of the event at Position.
+// Decision is the result of evaluating an event's guard, which is a condition on keys. Position
+// identifies the event.
 type Decision struct {
 	Position base.Position
 	Skip     bool // the guard is false, so the event is not delivered to any group
@@ -35,9 +36,9 @@ func (e *Event) Undecided() bool { return len(e.OnlyIf) > 0 && e.Decided == 0 }
 // mutable reports whether the event can still be cancelled, moved or replaced.
 func (e *Event) mutable(clockMS int64) bool { return e.Position.DueMS > clockMS || e.Undecided() }
 
-// AppendOnlyIf appends an event's guard (its condition on keys) and the timestamp at which the
-// guard was evaluated. It appends nothing unless the event has FlagGuarded. The caller must encode
-// the flags first, because ReadOnlyIf needs them.
+// AppendOnlyIf encodes an event's guard, which is a condition on keys, and appends it to b. It also
+// appends the timestamp at which the guard was evaluated. It appends nothing unless the event has
+// FlagGuarded. The caller must encode the flags first, because ReadOnlyIf needs them.
 func AppendOnlyIf(b []byte, e *Event) []byte {
 	if e.Flags&FlagGuarded == 0 {
 		return b
@@ -68,8 +69,8 @@ func (p *partition) guardKey(pos base.Position) []byte {
 	return p.buf
 }
 
-// guards iterates over the events whose guard (their condition on keys) has not been evaluated yet.
-// It covers the positions in the interval (after, upTo].
+// guards returns an iterator over the events whose guard has not been evaluated yet. A guard is a
+// condition on keys. The iterator visits only positions in the interval (after, upTo].
 func (p *partition) guards(r storage.Reader, after, upTo base.Position) (*positions, error) {
 	return newPositions(r, p.id, p.prefix(keys.FamilyGuard), after, upTo)
 }
@@ -95,8 +96,8 @@ func UndecidedEvents(r storage.Reader, id base.PartitionID, clockMS int64, fn fu
 	return nil
 }
 
-// NextGuard returns the due time of the first event that has a guard (a condition on keys) and is
-// not yet due at clockMS. ok is false if there is no such event.
+// NextGuard returns the next time after clockMS at which a guarded event falls due. A guarded event
+// is one that has a condition on keys. NextGuard returns false if there is no such event.
 func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
 	w, err := newPartition(id).guards(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
 	if err != nil {
@@ -106,9 +107,9 @@ func NextGuard(r storage.Reader, id base.PartitionID, clockMS int64) (dueMS int6
 	return w.at.DueMS, w.ok, nil
 }
 
-// validateDecision checks a transaction item that records the result of an event's guard (its
-// condition on keys). It returns a rejection if the event does not exist, is not due or already has
-// a result. This ensures that each guard gets only one result.
+// validateDecision checks a transaction item that decides an event's guard. A guard is a condition
+// on keys, and must be decided only once. validateDecision returns a rejection if the event does
+// not exist, is not due or has already been decided.
 func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	ev, _, ok, err := a.read(it.Decide.Position)
 	switch {
@@ -122,8 +123,9 @@ func (a *publisher) validateDecision(it *Item) (*fault.Error, error) {
 	return nil, nil
 }
 
-// decide records the result of an event's guard (its condition on keys). If skip is set, the guard
-// was false and the event gets FlagSkipped. Otherwise the event becomes deliverable.
+// decide records the result of evaluating an event's guard, which is a condition on keys. If `skip`
+// is true, the guard was false and the event gets FlagSkipped. Otherwise the event can now be
+// delivered.
 func (a *publisher) decide(ev *Event, size int, skip bool) error {
 	if err := a.v.Delete(a.p.guardKey(ev.Position)); err != nil {
 		return err

@@ -10,8 +10,8 @@ import (
 )
 
 // CheckRecord returns an error unless a key and value form a well-formed record of partition p. The
-// key is given in two pieces: f is its key family (the record type), and suffix is the bytes after
-// the partition ID.
+// caller passes the key in two pieces. The key family f identifies the record type, and `suffix`
+// holds the bytes after the partition ID.
 func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error {
 	bad := fault.New(fault.Corrupt,
 		"a record of partition %v has the key suffix %x, which is not valid for its record type (key family %x)",
@@ -78,8 +78,8 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 	return bad
 }
 
-// checkOfGroup checks a record that belongs to a group. rest is the part of the key after the group
-// ID, and bad is the error to return for a malformed key.
+// checkOfGroup validates a record that belongs to a consumer group. The argument `rest` is the part
+// of the key after the group ID. If the key is malformed, checkOfGroup returns the error `bad`.
 func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value []byte, bad error) (err error) {
 	if f == keys.FamilyGroup {
 		if len(rest) > 0 {
@@ -128,10 +128,11 @@ func checkRequest(p base.PartitionID, suffix, value []byte, bad error) error {
 		_, err = decodeChanges(p, events, value)
 		return err
 	}
-	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // each result needs more than one byte
+	if err != nil || len(rest) > 0 || events > uint64(len(value)) { // each event adds over one byte to the value
 		return bad
 	}
-	// a transaction wrote this record; a publish of zero events would store only one byte
+	// A record with zero events and a value longer than one byte comes from a transaction. A
+	// publish of zero events would store only one byte.
 	if events == 0 && len(value) > 1 {
 		_, _, err = decodeEnded(p, value)
 	} else {

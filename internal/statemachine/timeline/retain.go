@@ -14,10 +14,12 @@ import (
 // (TopicPolicy.RetentionHard) deletes such events too.
 //
 // The partition keeps exact totals of its events and bytes, so retention must know how much it
-// deletes. To avoid scanning all deleted events, retention uses count checkpoints, which store the
-// running totals at a position. Only the few events after the last usable checkpoint are read.
+// deletes. To avoid reading every deleted event, it uses count checkpoints. Each checkpoint stores
+// the running totals at one position. Retention reads only the few events after the last checkpoint
+// that it can use.
 
-// expiry describes which events of a partition exceed the topic's retention by age or by size.
+// expiry describes which events of a partition have expired under the topic's age limit or size
+// limit.
 type expiry struct {
 	beforeMS     int64  // events due at or before this Unix time have expired
 	surplusBytes uint64 // bytes by which the partition exceeds its size limit
@@ -35,8 +37,8 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 	return x
 }
 
-// used returns the bytes that count against the partition's size limits: its events and the dead
-// letters of its groups.
+// used returns how many bytes count toward the partition's size limits. That is the size of its
+// events plus the size of its groups' dead letters.
 func (m *Stats) used(groups []Group) uint64 { return m.Bytes + deadBytes(groups) }
 
 func deadBytes(groups []Group) (n uint64) {
@@ -91,9 +93,11 @@ func (s *sweeper) retain(groups []Group) error {
 }
 
 // skipByCheckpoints finds how far retention can delete events without reading them. It uses count
-// checkpoints, each of which stores a position and the total count and size of the events up to it.
-// The returned checkpoint lies at or before limit. The search stops before events that have index
-// entries, because those entries must be deleted one by one.
+// checkpoints. Each checkpoint stores a position, and the count and size of all events up to that
+// position.
+//
+// The result is a checkpoint at or before the position `limit`. The search stops before any event
+// that has index entries, because those entries must be deleted one by one.
 func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Position, total Sum, err error) {
 	at, total = s.meta.Floor, s.meta.Gone
 	if limit.Compare(at) <= 0 {
@@ -121,8 +125,8 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 }
 
 // skipByEvents finds expired events by reading them one by one, starting after the position `from`.
-// It deletes their index entries, and leaves the events for the caller to delete. It returns the
-// position of the last expired event, and the total count and size of all events up to that
+// It deletes their index entries, but the caller must delete the events themselves. It returns the
+// position of the last expired event. It also returns the count and size of all events up to that
 // position.
 func (s *sweeper) skipByEvents(
 	x *expiry, from base.Position, total Sum, limit base.Position,
@@ -150,9 +154,10 @@ func (s *sweeper) skipByEvents(
 	return from, total, w.Close()
 }
 
-// raiseFloor deletes all events and count checkpoints (stored running totals) up to the position
-// `to`, and records that position in meta.Floor. The argument total is the count and size of all
-// events up to that position, including events deleted earlier.
+// raiseFloor deletes all events up to the position `to`, and records that position in meta.Floor.
+// It also deletes the count checkpoints, which store running totals, up to that position. The
+// argument `total` is the count and size of all events up to `to`, including events deleted
+// earlier.
 func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	for _, key := range []func(base.Position) []byte{s.p.eventKey, s.p.checkpointKey} {
 		lower := append(bytes.Clone(key(s.meta.Floor)), 0)
@@ -167,10 +172,9 @@ func (s *sweeper) raiseFloor(to base.Position, total Sum) error {
 	return nil
 }
 
-// overtake applies hard retention, which deletes events even if a group still needs them. It
-// advances the group's cursor to at least the position `to`, so the group loses its unsettled
-// events up to that position. The group can still receive such an event only if the event's retry
-// entry contains a copy of it.
+// overtake moves a group's cursor forward to at least the position `to`. Hard retention needs this,
+// because it deletes events even if a group has not finished with them. The group loses those
+// events, except for events that were copied into its retry list.
 func (s *sweeper) overtake(g *Group, to base.Position) error {
 	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS, marks: &positions{}}
 	if g.Retrying > 0 {
@@ -212,8 +216,8 @@ func (s *settler) dropRetries(after, upTo base.Position) error {
 	return w.Close()
 }
 
-// skip forces the cursor to the given position. Each unsettled event that the cursor passes is
-// counted in Group.Dropped.
+// skip moves the group's cursor to the position `to`, even past events that the group has not
+// finished with. It counts those events in Group.Dropped.
 func (s *settler) skip(to base.Position) (err error) {
 	if s.events, err = s.p.events(s.v, s.g.Cursor, to); err != nil {
 		return err
@@ -241,8 +245,8 @@ func (s *settler) skip(to base.Position) (err error) {
 	return s.events.err
 }
 
-// unneeded returns the highest position up to which no consumer group needs the partition's events
-// any more. Retention may delete those events.
+// unneeded returns the position up to which all consumer groups have finished with the partition's
+// events. Retention is allowed to delete those events.
 func (p *partition) unneeded(
 	r storage.Reader, meta *Stats, groups []Group, clockMS int64,
 ) (last base.Position, err error) {
@@ -255,8 +259,8 @@ func (p *partition) unneeded(
 		if g.Retrying == 0 {
 			continue
 		}
-		// Skip the retry entries up to the retention floor, meta.Floor. Retention has already
-		// deleted those events, and their retry entries contain copies of them.
+		// Skip the retry entries up to meta.Floor. Retention has already deleted their events, and
+		// each of those entries has its own copy of the event.
 		w, err := newPositions(r, p.id, p.groupPrefix(keys.FamilyRetry, g.Group), meta.Floor, last)
 		if err != nil {
 			return last, err

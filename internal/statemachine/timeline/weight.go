@@ -1,13 +1,13 @@
 package timeline
 
-// overhead is the approximate memory in bytes that an event needs in addition to its contents. Each
-// header needs the same amount again. The value is also an upper bound for the encoding overhead in
-// a command or message.
+// overhead is the approximate memory, in bytes, that an event needs in addition to its contents.
+// Each of the event's headers adds the same overhead. Encoding an event in a command or a message
+// never adds more than these amounts.
 const overhead = 64
 
-// Weight estimates the memory size in bytes of an event with the given number of headers. contents
-// is the total size of its payload, message ID, ordering key and headers. All size limits on
-// buffering, sending and batching events are measured in this weight.
+// Weight estimates the memory that an event needs, in bytes. The argument `contents` is the total
+// size of its payload, message ID, ordering key and headers. The argument `headers` is the number
+// of headers. All size limits for buffering, sending and batching events use this estimate.
 func Weight(contents, headers int) int { return contents + (1+headers)*overhead }
 
 // Weight estimates the event's size in memory, in bytes.

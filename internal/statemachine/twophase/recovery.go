@@ -8,34 +8,37 @@ import "github.com/almanacdb/almanac/internal/core/base"
 // and every node follows that record.
 type Recovery struct {
 	outcome
-	from         Part // the transaction's keys in the range where the lock that triggered the recovery was found
+	from         Part // the transaction's keys in the range where its lock was found
 	primary      []byte
-	missing      int // probes that have not returned yet
+	missing      int // number of ranges that have not yet returned their transaction record
 	unresponsive bool
 }
 
-// NewRecovery returns a Recovery for the transaction attempt h, which holds a lock.
+// NewRecovery returns a Recovery for the transaction attempt that holds a lock. The argument h
+// identifies that attempt.
 func NewRecovery(h *base.Holder) *Recovery {
 	r := &Recovery{from: Part{First: h.First, Last: h.Last}, primary: h.Primary}
 	r.id = h.Attempt
 	return r
 }
 
-// Begin returns the first message to send, which probes the primary record.
+// Begin returns the recovery's first message. That message asks the primary range for the
+// transaction record.
 func (r *Recovery) Begin() []Message {
 	return []Message{{Body: &Probe{Attempt: r.id, Anchor: r.primary}}}
 }
 
-// Ended returns the transaction's commit timestamp and reports whether the recovery is over. The
-// timestamp is 0 if the commit attempt was aborted or if its outcome is still unknown.
+// Ended returns the transaction's commit timestamp, and whether the recovery has finished. The
+// timestamp is 0 if the transaction attempt was aborted, or if its outcome is still unknown.
 func (r *Recovery) Ended() (at base.Timestamp, over bool) { return r.at, r.step == ended }
 
 // Unresponsive reports whether the recovery ended without an outcome because a range did not
 // respond.
 func (r *Recovery) Unresponsive() bool { return r.unresponsive }
 
-// HandleResponse processes the response to a message and returns the messages to send next. err is
-// set if no response arrived. The recovery then ends, and a later recovery has to finish the work.
+// HandleResponse processes the response to message m, and returns the messages to send next. The
+// caller passes an error if no response arrived. This recovery then ends, and a later one has to
+// finish the work.
 func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 	switch {
 	case m.step != r.step:
@@ -58,11 +61,12 @@ func (r *Recovery) HandleResponse(m Message, a Response, err error) []Message {
 }
 
 // handlePrimary chooses the next step of the recovery, based on the transaction record in the
-// primary range. If the record already holds an outcome, handlePrimary sends the outcome to all
-// participants. It sends the outcome to the primary too: the primary's range may have been split,
+// primary range. If the record already holds an outcome, handlePrimary sends that outcome to all
+// participants, including the primary. The primary needs it because its range may have been split,
 // and the new range may not know the outcome.
 func (r *Recovery) handlePrimary(a Response) []Message {
-	// the primary's prewrite never succeeded, so there is no list of participants
+	// The list of participants is empty if the primary's prewrite never succeeded. The only known
+	// participant is then the range where the lock was found.
 	if r.parts = a.Parts; len(r.parts) == 0 {
 		r.parts = []Part{r.from}
 	}
@@ -71,7 +75,7 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 		return r.conclude(a.At, noPart)
 	case a.State != Prepared:
 		return r.conclude(0, noPart)
-	case !a.Implicit: // not a parallel commit: only the coordinator can validate the reads, so abort
+	case !a.Implicit: // abort: without a parallel commit, only the coordinator can validate the reads
 		return r.decide(0)
 	case len(r.parts) == 1:
 		return r.decide(a.At)
@@ -84,9 +88,9 @@ func (r *Recovery) handlePrimary(a Response) []Message {
 	return send
 }
 
-// handleSecondary processes the transaction record from a participant other than the primary.
-// Recovery reads these records only for a parallel commit, which counts as committed if its
-// prewrites succeeded in all ranges.
+// handleSecondary processes the transaction record that a non-primary range has returned. Recovery
+// needs these records only if the transaction used a parallel commit. Such a transaction is
+// committed if and only if its prewrites succeeded in all ranges.
 func (r *Recovery) handleSecondary(a Response) []Message {
 	switch a.State {
 	case Prepared:

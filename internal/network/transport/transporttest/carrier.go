@@ -18,7 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// RunCarrier tests transport.Links over one carrier protocol, such as TCP or gRPC. It runs the same
+// RunCarrier tests transport.Links over one network protocol, such as TCP or gRPC. It runs the same
 // tests as Run, plus the tests that need real connections.
 func RunCarrier(t *testing.T, c transport.Carrier) {
 	Run(t, func(t *testing.T) Net { return NewPeers(t, c) })
@@ -78,7 +78,8 @@ func testWrongNode(t *testing.T, p *Peers) {
 	}
 }
 
-// If Meet rejects a peer, the peer's messages are not delivered, and the peer learns the reason.
+// When the callback Meet rejects a peer, the transport delivers none of the peer's messages and
+// tells the peer why.
 func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	a := p.start(1, func(o *transport.Options) {
 		o.Meet = func(peer base.NodeDescriptor, _ bool) error {
@@ -98,7 +99,7 @@ func testRejectedPeerLearnsReason(t *testing.T, p *Peers) {
 	}
 }
 
-// The transport notices a second process of a node while the first one is connected.
+// The transport detects two processes that are connected at the same time with the same node ID.
 func testAnotherProcess(t *testing.T, p *Peers) {
 	met := make(chan bool, 1<<16)
 	a := p.start(1, func(o *transport.Options) {
@@ -125,8 +126,8 @@ func testAnotherProcess(t *testing.T, p *Peers) {
 	}
 }
 
-// The transport reports two kinds of messages as dropped: messages that Send rejected, and messages
-// that Send accepted but that could not be sent.
+// The transport reports a message as dropped in two cases. Either Send rejected the message, or
+// Send queued it and the transport could not send it later.
 func testUnsent(t *testing.T, p *Peers) {
 	dialing := make(chan struct{}, 10)
 	a := p.start(1, func(o *transport.Options) {
@@ -180,7 +181,7 @@ func testRestart(t *testing.T, p *Peers) {
 
 // A link ends its backoff and redials when its peer connects to this node.
 func testInboundStreamEndsBackoff(t *testing.T, p *Peers) {
-	// This Rand stretches the backoff to about a minute.
+	// Replace the random jitter with a large factor, so that the backoff lasts about a minute.
 	a := p.start(1, func(o *transport.Options) { o.Rand = func() float64 { return 1000 } })
 	a.Send(2, calls, call(1, ""))
 	await(t, a.unreachable) // node 2 has not started yet
@@ -190,7 +191,7 @@ func testInboundStreamEndsBackoff(t *testing.T, p *Peers) {
 	await(t, a.connected)
 }
 
-// Once a message of a newer stream has arrived, no message of an older stream is delivered.
+// If a peer opens a second stream, the first message on it ends all deliveries from the old stream.
 func testNewerStreamTakesOver(t *testing.T, p *Peers) {
 	b := p.start(2, nil)
 	first := p.start(1, nil)
@@ -223,7 +224,7 @@ func testForgottenNode(t *testing.T, p *Peers) {
 	}
 }
 
-// corruptingConn replaces one word in the data that a node sends.
+// corruptingConn is a connection that corrupts outgoing data by replacing one word in it.
 type corruptingConn struct{ net.Conn }
 
 // Write implements net.Conn.
@@ -251,7 +252,8 @@ func testCorruption(t *testing.T, p *Peers) {
 	}
 }
 
-// garbageConn sends garbage instead of the data while on is set.
+// garbageConn is a connection that sends garbage instead of the real data while the flag `on` is
+// true.
 type garbageConn struct {
 	net.Conn
 	on *atomic.Bool
@@ -265,7 +267,8 @@ func (c garbageConn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// A node ends a stream that turns into garbage, and delivers none of it. The peer then reconnects.
+// If a peer starts sending garbage, the receiving node closes the stream and delivers none of the
+// garbage. The peer then reconnects.
 func testGarbage(t *testing.T, p *Peers) {
 	var garbage atomic.Bool
 	a := p.start(1, func(o *transport.Options) {
@@ -279,7 +282,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	a.Send(2, calls, call(1, text))
 	await(t, b.inbox)
 	garbage.Store(true)
-	for ended := false; !ended; { // repeat, because a little garbage may pass for an incomplete frame
+	for ended := false; !ended; { // keep sending: a short piece of garbage can look like an incomplete frame
 		a.Send(2, calls, call(2, text))
 		select {
 		case <-a.disconnected:
@@ -291,7 +294,7 @@ func testGarbage(t *testing.T, p *Peers) {
 	for again := false; !again; {
 		a.Send(2, calls, call(3, text))
 		select {
-		case got := <-b.inbox: // this can be an earlier message that was queued during the reconnect
+		case got := <-b.inbox: // may be an older message, queued while the link reconnected
 			if again = got.msg.Call.ID == 3; string(got.msg.Call.Body) != text {
 				t.Errorf("got call %d: %q", got.msg.Call.ID, got.msg.Call.Body)
 			}
@@ -328,8 +331,8 @@ func testUnreachable(t *testing.T, p *Peers) {
 	}
 }
 
-// After Kick, a link that was backing off accepts messages again, and queues them for its next
-// connection. This keeps replies from being dropped when a peer has just connected to this node.
+// If a link is backing off, Kick makes it accept messages again and queue them for its next
+// connection. Without this, the node would drop its replies to a peer that has just connected.
 func testKickReopensQueue(t *testing.T, p *Peers) {
 	var failed atomic.Bool
 	a := p.start(1, func(o *transport.Options) {

@@ -14,8 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// RunProxied tests that a carrier works through an HTTP proxy. It also tests that a link logs the
-// HTTP status when the proxy responds with an error page.
+// RunProxied tests that a transport protocol works through an HTTP proxy. It also tests that a link
+// logs the HTTP status when the proxy responds with an error page.
 func RunProxied(t *testing.T, c transport.Carrier) {
 	t.Run("Proxy", func(t *testing.T) {
 		checkLeaks(t)
@@ -27,8 +27,8 @@ func RunProxied(t *testing.T, c transport.Carrier) {
 	})
 }
 
-// proxy starts a server for HTTP/1.1 and HTTP/2 that stands in for the named node. The server runs
-// until the test ends.
+// proxy starts an HTTP/1.1 and HTTP/2 server that receives the connections meant for the named
+// node. The server runs until the test ends.
 func (p *Peers) proxy(name string, h http.Handler) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -68,7 +68,7 @@ func testProxy(t *testing.T, p *Peers) {
 			t.Fatalf("got call %d, want %d", got.msg.Call.ID, i)
 		}
 	}
-	a.stop() // stop the sender first, because some proxies keep a request open after its backend is gone
+	a.stop() // stop the sender first: a proxy might keep its request open after the receiver stops
 }
 
 func testErrorPage(t *testing.T, p *Peers) {
