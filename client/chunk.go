@@ -70,7 +70,8 @@ func (f *field) is(id protowire.Number, kind protowire.Type) bool {
 	return f.id == id && f.kind == kind
 }
 
-// eachField calls found for each field of the encoded message b, and stops at the first error.
+// eachField passes each field of the encoded message b to the callback `found`. It stops at the
+// first error.
 func eachField(b []byte, found func(field) error) error {
 	for len(b) > 0 {
 		id, kind, n := protowire.ConsumeTag(b)

@@ -11,18 +11,19 @@ import (
 type ConsumeOptions struct {
 	// Limit is the maximum number of events in a batch. 0 means 1.
 	Limit int
-	// OnError, if set, is called for each batch that fails, on the consuming goroutine. It is not
-	// called for transaction conflicts, or for events that another group member has acked or
-	// nacked.
+	// OnError is an optional callback that is called for each failed batch. It runs on the
+	// goroutine that called ConsumeWith. It is not called for transaction conflicts, or for events
+	// that another group member has acked or nacked.
 	OnError func(ConsumeFailure)
 }
 
 // ConsumeFailure describes a batch whose transaction failed.
 type ConsumeFailure struct {
-	Err    error    // the error of the function or of the commit
-	Events []*Event // the batch
-	// Nacked is true if the batch was a single event, which Consume has nacked with Err. If Nacked
-	// is false, Consume retries the events, and does not increase their failure counts.
+	Err    error    // the error from the application's function, or from the commit
+	Events []*Event // the events of the failed batch
+	// Nacked reports whether Consume has nacked the event with Err. That happens only to a batch
+	// with a single event. If Nacked is false, Consume retries the events without increasing their
+	// failure counts.
 	Nacked bool
 }
 
@@ -86,7 +87,7 @@ type consumer struct {
 	retries int        // number of consecutive transient errors
 }
 
-// push makes events the next batch.
+// push queues the given events as the batch to process next.
 func (k *consumer) push(events []*Event) {
 	if len(events) > 0 {
 		k.batches = append(k.batches, events)
@@ -126,9 +127,9 @@ func (k *consumer) step(ctx context.Context) error {
 			own = k.f(tx, slices.Clone(events))
 		}
 		if readErr = tx.readErr; own != nil {
-			// Do not return f's own error to the function update. If f made a call outside this
-			// transaction and got a conflict, update would mistake that error for a conflict of
-			// this transaction. It would then retry f without a time limit.
+			// Return a placeholder instead of f's error. That error could be a conflict from a call
+			// that f made outside this transaction. The retry loop would mistake it for a conflict
+			// of this transaction, and would retry f without a time limit.
 			return errFunctionFailed
 		}
 		return nil
@@ -146,15 +147,16 @@ func (k *consumer) step(ctx context.Context) error {
 		k.push(events)
 		return nil
 	case own == nil && errors.As(err, &rejection) && rejection.Refused != nil && rejection.Refused.Call == 0:
-		// The cluster rejected an ack, and reports only the first rejection in a transaction. Other
-		// acks in the batch may be rejected too, so retry the rest of the batch in two halves.
+		// The cluster rejected the ack of one event. It reports only the first rejection in a
+		// transaction, so more acks in this batch might be rejected. Drop that event, and retry the
+		// remaining events in two halves.
 		k.bisect(k.dropSettled(ctx, events, rejection.Refused.Event))
 		return nil
 	case own == nil && rejectedFor(err) == "quota_exceeded" && len(events) > 1:
-		return k.fail(events, err) // a smaller batch may fit
+		return k.fail(events, err) // split the batch, because a smaller one might fit within the quota
 	case own == nil && outage(err), own != nil && (outage(readErr) || clusterDown(own)):
-		// A timeout may appear only in readErr, because the application's function may have
-		// returned its own error instead of the error of the read.
+		// Check both errors for a timeout. After a read timed out (readErr), the application's
+		// function might have returned a different error (own).
 		if errors.Is(readErr, context.DeadlineExceeded) || errors.Is(own, context.DeadlineExceeded) {
 			k.bisect(events) // the batch may be too large for the timeout
 		} else {
@@ -184,24 +186,24 @@ func outage(err error) bool {
 	case ReasonUnknownOutcome, ReasonDiskFull, "quota_exceeded", "rate_limited":
 		return true
 	case ReasonUnauthenticated:
-		// Retrying is useful, because the client will log in again. The retries cannot continue
-		// forever: if the login fails, the subscription ends.
+		// Retry, because the client will log in again. This cannot loop forever: if the login
+		// fails, the subscription ends.
 		return true
 	}
 	return transient(e)
 }
 
-// clusterDown reports whether err indicates a cluster outage. The error comes from a call that the
-// application's function made outside its transaction. clusterDown differs from the function outage
-// in that it returns false for quota and authentication errors. For such a call, nothing suggests
-// that a retry would succeed.
+// clusterDown reports whether err indicates a cluster outage. Use it for errors of calls that the
+// application's function made outside its transaction. It is stricter than outage: it returns false
+// for quota and authentication errors. There is no reason to expect that retrying such a call would
+// help.
 func clusterDown(err error) bool {
 	reason := rejectedFor(err)
 	return outage(err) && reason != "quota_exceeded" && reason != ReasonUnauthenticated
 }
 
-// rejectedFor returns the reason of err. If a commit was rejected because of one event, it returns
-// the reason for rejecting that event.
+// rejectedFor returns the reason code of err. If one event caused a commit to be rejected, it
+// returns that event's reason code instead.
 func rejectedFor(err error) Reason {
 	var e *Error
 	if errors.As(err, &e) && e.Refused != nil {
@@ -210,8 +212,8 @@ func rejectedFor(err error) Reason {
 	return ReasonOf(err)
 }
 
-// fail handles a batch that failed with err. It nacks a batch of one event, and bisects a larger
-// batch.
+// fail handles a batch that failed with err. If the batch has a single event, fail nacks it.
+// Otherwise it splits the batch in half, to retry each half.
 func (k *consumer) fail(events []*Event, err error) error {
 	if len(events) > 1 {
 		k.bisect(events)
@@ -229,12 +231,12 @@ func (k *consumer) report(f ConsumeFailure) {
 	}
 }
 
-// dropSettled handles a batch in which the cluster rejected the ack of one event. It removes that
-// event from the batch and from the subscription's inbox, and returns the events to retry.
+// dropSettled is called when the cluster has rejected the ack of one event in a batch. It removes
+// that event from the batch and from the subscription's inbox, and returns the events to retry.
 //
-// It also removes the events that follow, for as long as the group has already acked them. A group
-// member that took over the rejected event has usually acked the next few too. Looking them up is
-// cheaper than running the application's function again.
+// Usually another group member has taken over that event, and has acked the next few events too.
+// dropSettled therefore also removes the following events, up to the first one that is still
+// unacked. Looking them up is cheaper than running the application's function again.
 func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected int) []*Event {
 	settled := map[*Event]bool{}
 	for i := range events {
@@ -257,8 +259,8 @@ func (k *consumer) acked(ctx context.Context, e *Event) bool {
 	return slices.ContainsFunc(groups, func(g EventGroup) bool { return g.Group == e.group && g.State == "acked" })
 }
 
-// stillHeld returns those of the given events that the application must still ack or nack. It omits
-// events that the application has already acked or nacked, and events that were redelivered after a
+// stillHeld filters a list of events, and keeps those that the application must still ack or nack.
+// It drops events that were already acked or nacked, and events that were redelivered after a
 // missed ack deadline. It returns an error if the subscription has ended.
 func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	s.mu.Lock()
@@ -269,8 +271,9 @@ func (s *Subscription) stillHeld(events []*Event) ([]*Event, error) {
 	}), s.endedErr()
 }
 
-// keepUnfinished stores batches for the next call of Consume. Their ack deadlines are not extended
-// meanwhile, so the cluster redelivers the events if Consume is not called again.
+// keepUnfinished saves unprocessed batches, so that the next call of Consume can continue with
+// them. Until that call, the client does not extend their ack deadlines. If the call never comes,
+// the deadlines expire and the cluster redelivers the events.
 func (s *Subscription) keepUnfinished(batches [][]*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

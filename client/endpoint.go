@@ -69,7 +69,7 @@ func encrypted(endpoint string) bool {
 	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(endpoint)), "https://")
 }
 
-// remedyCerts is the remedy for a client that needs TLS and has no certificates.
+// remedyCerts is the advice in the error for a client that needs TLS but has no certificates.
 const remedyCerts = "specify a certificate directory with --certs, or with Options.Certs in a program"
 
 // local reports whether an address is on this machine.
@@ -97,7 +97,7 @@ func (s *server) dial(ctx context.Context, address string) (net.Conn, error) {
 	return conn, err
 }
 
-// connect opens a connection to an address.
+// connect opens a TCP connection to an address.
 func connect(ctx context.Context, address string) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", address)
 }
@@ -128,8 +128,8 @@ func (s *server) unreachable(ctx context.Context) *Error {
 		case 0:
 			e.Message += ": the port is open, but does not speak the Almanac client protocol"
 		case http.StatusUpgradeRequired:
-			// The node responded that it requires TLS. If the client already uses TLS, its settings
-			// are correct, and the connection must have failed because the node has just restarted.
+			// The node says that it requires TLS. If the client already uses TLS, its settings are
+			// not the problem. The node must have been restarting when the connection failed.
 			if s.certs != "" {
 				break
 			}
@@ -167,8 +167,8 @@ func dialReason(err error) string {
 	return err.Error()
 }
 
-// speaksHTTP sends an HTTP/1 request to the server's address and returns the status of the
-// response, or 0 if there is none.
+// speaksHTTP probes whether the server's address answers HTTP/1. It returns the status code of the
+// response, or 0 if there is no response.
 func (s *server) speaksHTTP(ctx context.Context) int {
 	const timeout = 500 * time.Millisecond
 	ctx, cancel := context.WithTimeout(ctx, timeout)

@@ -13,7 +13,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Events publishes events and subscribes to them.
+// Events is the part of the client API that manages topics, publishes events and subscribes to
+// them.
 type Events struct{ c *Client }
 
 // Topic is a named event stream.
@@ -25,18 +26,18 @@ type Topic struct {
 	Replicas   uint32
 	Retention  time.Duration // how long events are kept after their due time; 0 means forever
 	Ranges     uint32        // number of ranges that hold its partitions
-	RangesLeft uint32        // ranges not yet converted after a change of Protocol
+	RangesLeft uint32        // after a change of Protocol, the number of ranges that still use the old protocol
 	Bytes      uint64        // approximate size of its events
-	// In is the locality label, such as region=eu, that a node needs to hold a replica. It may be
-	// empty.
+	// In restricts the topic's replicas to nodes with this locality label, such as region=eu. Empty
+	// means no restriction.
 	In string
 	// LeadersIn is the locality label of the nodes that are preferred as leaders. It may be empty.
 	LeadersIn string
 
 	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together; 0 means none
 	MaxHorizon    time.Duration // maximum scheduling delay; 0 means that the topic sets no limit
-	// DedupWindow is how long a message ID is deduplicated. Deduplication always lasts at least
-	// until the event is due.
+	// DedupWindow is how long the topic ignores further events with an already published message
+	// ID. Deduplication always lasts at least until the first event is due.
 	DedupWindow time.Duration
 	KeyIndex    bool // whether NewEvent.ExpectLast can be used
 
@@ -66,8 +67,8 @@ type TopicOptions struct {
 	MaxEventBytes uint64        // limit on payload, headers, message ID and ordering key together
 	MaxHorizon    time.Duration // maximum scheduling delay: how far ahead a due time may be
 	// DedupWindow is how long after a publish the topic ignores other events with the same message
-	// ID. Deduplication always lasts at least until the event falls due, so 0 means until then. nil
-	// means 7 days.
+	// ID. If it is nil, the window is 7 days. Deduplication always lasts at least until the event
+	// falls due, even with a window of 0.
 	DedupWindow *time.Duration
 	// KeyIndex enables an index of ordering keys, which NewEvent.ExpectLast requires. It cannot be
 	// changed later.
@@ -98,7 +99,7 @@ func (p Position) String() string {
 	return strconv.FormatInt(p.DueMS, 10) + "-" + strconv.FormatUint(p.Sequence, 10)
 }
 
-// Header is a name and a value that an event carries.
+// Header is a name-value pair that is attached to an event.
 type Header struct {
 	Name  string
 	Value []byte
@@ -329,14 +330,14 @@ var errPending = &Error{Reason: ReasonUnavailable}
 // pending reports whether the event has no result yet, or failed with a retryable error.
 func (p *Published) pending() bool { return p.Err != nil && idempotent.mayRetry(p.Err) }
 
-// open reports whether the event's outcome is still undecided. Every retry resends all events of
-// the request. An undecided event may therefore be published by a retry that another event caused.
+// open reports whether the event's outcome is still undecided. A retry always resends all events of
+// the request. So if another event triggers a retry, an undecided event can still get published.
 func (p *Published) open() bool {
 	return p.Err != nil && (p.Outcome == 0 || p.pending())
 }
 
-// markOpenUnknown sets e as the error of every event whose outcome is undecided. The caller must
-// pass an error whose reason is ReasonUnknownOutcome.
+// markOpenUnknown sets the error e on every result whose outcome is still undecided. The reason of
+// e must be ReasonUnknownOutcome.
 func markOpenUnknown(results []Published, e *Error) {
 	for i := range results {
 		if results[i].open() {
@@ -345,8 +346,8 @@ func markOpenUnknown(results []Published, e *Error) {
 	}
 }
 
-// failRest ends a publish that failed with e. It records the failure for each event that has no
-// final result, and returns the error of the first event that failed.
+// failRest ends a publish call that failed with the error e. It marks every event that has no final
+// result as failed. It returns the error of the first failed event.
 func failRest(results []Published, e *Error) error {
 	for i := range results {
 		switch p := &results[i]; {
@@ -419,7 +420,7 @@ func checkEvents(r *almanacv1.PublishRequest) *Error {
 
 // eventBytes estimates the size of an event in a request.
 func eventBytes(e *almanacv1.NewEvent) int {
-	const framing = 16 // protobuf overhead of an event in bytes; more than enough for a header too
+	const framing = 16 // bytes of protobuf overhead per event; also a generous estimate for each header
 	n := framing + len(e.GetPayload()) + len(e.GetMessageId()) + len(e.GetOrderingKey())
 	for _, h := range e.GetHeaders() {
 		n += framing + len(h.GetName()) + len(h.GetValue())
@@ -427,8 +428,8 @@ func eventBytes(e *almanacv1.NewEvent) int {
 	return n
 }
 
-// recordResults copies the responses of one attempt into results, for the events that were still
-// undecided. If an event should be retried, it returns that event's error.
+// recordResults updates `results` with the responses of one attempt. It changes only the events
+// whose outcome was still undecided. If an event needs a retry, it returns that event's error.
 func recordResults(results []Published, responses []*almanacv1.Published, check func(*Error)) (retryErr *Error) {
 	if len(responses) != len(results) {
 		retryErr = &Error{
@@ -507,8 +508,9 @@ func (c *Client) unary(ctx context.Context, k retryClass, method string, request
 	return a.unary(ctx, method, request, response)
 }
 
-// unaryWriteWithRetries makes a unary write and retries it if necessary. id must point to the empty
-// request ID inside request. The first attempt fills it in, which makes the retries idempotent.
+// unaryWriteWithRetries sends a write as a unary call, and retries it if necessary. The argument
+// `id` must point to the request's own ID field, which must be empty. The first attempt assigns the
+// ID, which makes the retries idempotent.
 func (c *Client) unaryWriteWithRetries(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {
@@ -574,6 +576,7 @@ func (s *server) unary(ctx context.Context, method string, request, response any
 	}
 	e := fromStatus(err)
 	e.notSent = to.Addr == nil
-	e.lost = !e.notSent && e.cause != nil // an error with a cause comes from gRPC, not from a server
+	// e.cause is set only for errors that gRPC itself generates, not for a server's reply
+	e.lost = !e.notSent && e.cause != nil
 	return e
 }

@@ -15,14 +15,14 @@ const defaultAckTimeout = 30 * time.Second
 type delivery struct {
 	event   Event     // the application owns the event once Next or NextBatch has returned it
 	takenAt time.Time // when the delivery was returned to the application; zero while it is still queued
-	// dropped marks a duplicate that must be skipped. The application is already processing another
-	// delivery of the same event, or has acked one.
+	// dropped is set if this delivery is a duplicate and must be skipped. The application is
+	// already processing the same event, or has acked it.
 	dropped    bool
 	usesCredit bool   // whether the delivery occupies one of the stream's flow-control credits
 	attempt    uint32 // attempt number of the latest delivery of this event
-	// extendedBy is the duration that was last passed to Extend, or 0. It is not needed to compute
-	// the ack deadline: Extend shifts takenAt, so that the deadline is always takenAt plus
-	// inbox.timeout.
+	// extendedBy is the duration that was last passed to Extend, or 0. It sets only the safety
+	// margin in inbox.overdue. The ack deadline itself is always takenAt plus inbox.timeout,
+	// because Extend shifts takenAt.
 	extendedBy time.Duration
 }
 
@@ -32,12 +32,12 @@ type delivery struct {
 // the Subscription protects the inbox.
 type inbox struct {
 	queue    []*delivery
-	held     map[eventID]*delivery // unacked events, queued or with the application
+	held     map[eventID]*delivery // all unacked events, whether still queued or already returned to the application
 	settled  settledAcks
-	credit   uint32        // free credits to return to the server
+	credit   uint32        // flow-control credits that were freed but not yet returned to the server
 	given    uint64        // number of events returned to the application, over all streams
 	taken    uint64        // number of deliveries removed from the queue on this stream, including dropped duplicates
-	reported uint64        // the value of the field `taken` that was last reported to the server
+	reported uint64        // value of b.taken in the last report to the server
 	timeout  time.Duration // the group's ack deadline
 }
 
@@ -70,8 +70,9 @@ func (b *inbox) overdue(d *delivery, now time.Time) bool {
 	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, b.timeout))/10
 }
 
-// expire frees the credits of events whose ack deadline has expired, because the server redelivers
-// those events. The inbox keeps tracking the events for a while, because a late ack is still valid.
+// expire frees the flow-control credits of events that have missed their ack deadline. The server
+// will redeliver those events. The inbox still tracks them for a while, because the server accepts
+// a late ack.
 func (b *inbox) expire(now time.Time) {
 	for id, d := range b.held {
 		if late := now.Sub(d.takenAt); !d.takenAt.IsZero() && late >= b.timeout {
@@ -82,7 +83,8 @@ func (b *inbox) expire(now time.Time) {
 	}
 }
 
-// arrive queues a delivery. acked is set if an ack of the event is already in flight to the server.
+// arrive adds a new delivery to the queue. Pass true for `acked` if the client has already sent an
+// ack for this event, and is waiting for the server's confirmation.
 func (b *inbox) arrive(d *delivery, acked bool) {
 	d.usesCredit, d.attempt = true, d.event.Attempt
 	id := d.event.id()
@@ -92,12 +94,12 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		d.dropped = true
 	case h != nil && (h.takenAt.IsZero() || !b.overdue(h, d.event.ReceivedAt)):
 		d.dropped = true
-		// d is a duplicate of h, the delivery that the inbox already holds. If h came from an
-		// earlier stream, it occupies no credit on the current stream. In that case, transfer the
-		// credit of d to h.
+		// The new delivery d duplicates the delivery h, which the inbox already holds. If h arrived
+		// on an earlier stream, it uses no flow-control credit on the current stream. In that case,
+		// h takes over the credit that d uses.
 		d.usesCredit, h.usesCredit = h.usesCredit, true
 		h.attempt = max(h.attempt, d.attempt)
-	default: // the event is new, or the application missed its deadline and may have abandoned it
+	default: // either a new event, or a redelivery after the application missed the ack deadline
 		if h != nil {
 			b.free(h)
 		}
@@ -114,10 +116,10 @@ func (b *inbox) free(d *delivery) {
 	}
 }
 
-// skip removes dropped duplicates from the head of the queue. Duplicates further back must stay
-// until they reach the head. The inbox reports only a count of dequeued deliveries, and the server
-// assumes that they were dequeued in order. If a duplicate were removed early, the server would
-// think that a delivery ahead of it had been dequeued.
+// skip removes duplicates from the front of the queue. Duplicates further back must stay until they
+// reach the front. The reason is that the client reports only how many deliveries it has dequeued,
+// and the server assumes FIFO order. Removing a duplicate early would make the server count the
+// wrong delivery as dequeued.
 func (b *inbox) skip() {
 	for len(b.queue) > 0 && b.queue[0].dropped {
 		b.free(b.pop())
@@ -167,13 +169,14 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 // duplicates. An acked event can arrive again if the leader redelivered the event before applying
 // the ack.
 type settledAcks struct {
-	limit   int // number of positions to remember
+	limit   int // number of recent acks to remember
 	batches []ackBatch
-	n       int                 // number of positions in batches
+	n       int                 // total number of acks in all stored batches
 	highest map[ackKey]Position // highest delivered position of each partition
 }
 
-// add remembers the acks of a batch and forgets the oldest ones.
+// add remembers a batch of acks. It forgets the oldest batches once they are not needed to keep
+// s.limit acks.
 func (s *settledAcks) add(batch ackBatch) {
 	s.batches = append(s.batches, batch)
 	s.n += len(batch.positions)
@@ -183,8 +186,8 @@ func (s *settledAcks) add(batch ackBatch) {
 	}
 }
 
-// has reports whether an event was acked recently. It skips the search if the event's position is
-// higher than that of every earlier delivery from its partition, which is the common case.
+// has reports whether an event was acked recently. Usually the event's position is higher than any
+// seen before in its partition. Such an event cannot be a duplicate, so no search is needed.
 func (s *settledAcks) has(id eventID) bool {
 	if s.highest[id.ackKey].before(id.position) {
 		s.highest[id.ackKey] = id.position

@@ -17,8 +17,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// A frame is a batch of calls in one stream message. It is full at frameCalls calls or frameBytes
-// bytes.
+// A frame is a batch of calls in one stream message. A frame is full when it reaches either of
+// these limits.
 const (
 	frameCalls = 512
 	frameBytes = 1 << 20
@@ -40,7 +40,7 @@ type mux struct {
 	load     *readLoad     // the server's read statistics
 	wake     chan struct{} // signals the sender that frames are waiting
 	ended    chan struct{} // closed once err is set
-	flights  sync.Pool     // unused flight structs (the state of one call), for reuse
+	flights  sync.Pool     // pool of flight values, each of which holds the state of one call
 
 	mu       sync.Mutex
 	waiting  []*frame
@@ -64,12 +64,13 @@ type flight struct {
 	frame           uint64
 	receivedAtStart uint64        // value of mux.received when the call began
 	done            chan struct{} // signalled when reply or err is set
-	timer           *time.Timer   // fires at the call's deadline or its next check; nil before its first use
-	reply           *almanacv1.StreamReply
-	err             *Error
+	// fires at the call's deadline, or when the caller wants to check on the call; created lazily
+	timer *time.Timer
+	reply *almanacv1.StreamReply
+	err   *Error
 }
 
-// alarm sets the timer of the flight and returns its channel.
+// alarm starts the call's timer so that it fires after d, and returns the timer's channel.
 func (f *flight) alarm(d time.Duration) <-chan time.Time {
 	if f.timer == nil {
 		f.timer = time.NewTimer(d)
@@ -90,7 +91,8 @@ func (m *mux) release(f *flight) {
 
 var frames = sync.Pool{New: func() any { return new(frame) }}
 
-// openMux opens the shared stream. If it fails, nothing was sent.
+// openMux opens the gRPC stream that calls to server s share. An error means that no call has been
+// sent.
 func openMux(s *server) (*mux, *Error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	desc := &grpc.StreamDesc{StreamName: "Stream", ServerStreams: true, ClientStreams: true}
@@ -110,12 +112,12 @@ func openMux(s *server) (*mux, *Error) {
 	return m, nil
 }
 
-// overdue is the timeout that the function remaining returns if the deadline has passed. It is not
-// 0, because 0 means no deadline.
+// overdue is a tiny timeout that stands for a deadline that has already passed. The value 0 cannot
+// be used for that, because it means no deadline.
 const overdue = time.Nanosecond
 
 // remaining returns the time until a deadline, or 0 if there is no deadline. If the deadline has
-// passed, it returns the constant overdue (1 ns).
+// passed, it returns 1 ns (the constant `overdue`).
 func remaining(deadline time.Time) time.Duration {
 	if deadline.IsZero() {
 		return 0
@@ -123,9 +125,9 @@ func remaining(deadline time.Time) time.Duration {
 	return max(overdue, time.Until(deadline))
 }
 
-// begin sends a call. The argument left is the call's timeout; 0 means no limit. begin overwrites
-// the call's ID and timeout, and encodes the call before it returns. The caller must pass the
-// returned flight to mux.wait or mux.abandon.
+// begin sends a call, with the timeout `left`; 0 means no limit. It overwrites the ID and timeout
+// fields of the call, and encodes the call before it returns. The caller must pass the result to
+// mux.wait or mux.abandon.
 func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *Error) {
 	f, ok := m.flights.Get().(*flight)
 	if !ok {
@@ -142,11 +144,11 @@ func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *E
 	return f, nil
 }
 
-// wait waits for the reply to a call, and returns f to the pool. The argument left is the timeout;
-// 0 means no limit. If the timeout expires or ctx ends, wait abandons the call.
+// wait waits for the reply to the call f, and then releases f for reuse. The argument `left` is the
+// timeout; 0 means no limit. If the timeout expires or ctx ends, wait abandons the call.
 //
-// If a positive checkInterval elapses first, wait returns with inFlight set, and the call stays in
-// flight.
+// If checkInterval is positive and elapses first, wait returns early with its last result set to
+// true. The call then stays in flight.
 func (m *mux) wait(
 	ctx context.Context, f *flight, left, checkInterval time.Duration,
 ) (reply *almanacv1.StreamReply, e *Error, inFlight bool) {
@@ -176,7 +178,7 @@ func (m *mux) wait(
 	return reply, e, false
 }
 
-// outcome returns the reply or the error of a completed flight, and releases the flight.
+// outcome returns the reply or the error of the completed call f, and releases f for reuse.
 func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	reply, err := f.reply, f.err
 	m.release(f)
@@ -193,15 +195,15 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 	return reply, nil
 }
 
-// unresponsive reports whether the server has sent no reply to any call since the call f began.
+// unresponsive reports whether the stream has received no replies at all since the call f began.
 func (m *mux) unresponsive(f *flight) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.received == f.receivedAtStart
 }
 
-// abandon stops waiting for a call, and returns the error given as cause. If the call has completed
-// in the meantime, it returns nil instead.
+// abandon stops waiting for the call f, and returns the given error. If the call has completed in
+// the meantime, it returns nil instead.
 func (m *mux) abandon(f *flight, cause error) error {
 	m.mu.Lock()
 	flying := m.inFlight[f.id] == f
@@ -273,8 +275,8 @@ func (m *mux) send(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		// Yield to other goroutines as long as the frame keeps growing, so that callers that are
-		// ready to run can add their calls to the frame before it is sent.
+		// Before sending the frame, let other goroutines run so that they can add their calls to
+		// it. Repeat until the frame stops growing.
 		for was := int64(-1); was != m.load.frame.Load(); {
 			was = m.load.frame.Load()
 			runtime.Gosched()
@@ -366,7 +368,7 @@ func (m *mux) fail(e *Error) {
 		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || rejected
 		c.lost = !c.notSent
 		if !rejected && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
-			c.Reason = ReasonUnavailable // the stream's error is not specific to this call
+			c.Reason = ReasonUnavailable // the stream failed as a whole, so its reason says nothing about this call
 		}
 		f.err = &c
 		f.done <- struct{}{}
@@ -375,8 +377,8 @@ func (m *mux) fail(e *Error) {
 	m.load.frame.Store(0)
 }
 
-// failure returns the error for a call that cannot be sent because the stream has ended, or nil
-// while the stream is open.
+// failure returns nil while the stream is open. After the stream has ended, it returns the error
+// with which new calls must fail.
 func (m *mux) failure() *Error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -420,7 +422,8 @@ func (s *server) openStream() (*mux, *Error) {
 	if err == nil {
 		s.mux.Store(m)
 		s.auth.onRenewal(func(left time.Duration) {
-			if s.mux.CompareAndSwap(m, nil) { // later calls open a new stream with the renewed login
+			// retire this stream, so that later calls open a new one with the renewed credentials
+			if s.mux.CompareAndSwap(m, nil) {
 				time.AfterFunc(left/2, func() { m.fail(errClosed("the stream that used the previous login")) })
 			}
 		})
@@ -432,7 +435,8 @@ func (s *server) openStream() (*mux, *Error) {
 // ordinary protobuf messages.
 type frameCodec struct{}
 
-// Name implements encoding.CodecV2. The bytes are protobuf.
+// Name implements encoding.CodecV2. It returns "proto", because frames are ordinary protobuf on the
+// wire.
 func (frameCodec) Name() string { return "proto" }
 
 // Marshal implements encoding.CodecV2.
@@ -448,7 +452,8 @@ func (frameCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	return proto.Unmarshal(buf.ReadOnlyData(), v.(proto.Message))
 }
 
-// framePool returns a frame to the pool once the transport has sent it.
+// framePool is the mem.BufferPool for a single frame. gRPC calls its Put method once the frame has
+// been sent, so that the frame can be reused.
 type framePool struct{ f *frame }
 
 // Get implements mem.BufferPool. It is never called.

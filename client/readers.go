@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// readAvoidFor is how long load-balanced reads avoid a node after a failure. Other replicas serve
-// them meanwhile.
+// readAvoidFor is how long the client sends load-balanced reads to other replicas after a node has
+// failed.
 const readAvoidFor = time.Second
 
 // readLoad tracks the load and the latency of a server, for balancing reads over replicas.
@@ -18,7 +18,7 @@ type readLoad struct {
 	frame   atomic.Int64 // number of calls in the frame that will be sent next
 }
 
-// end records the completion of a read that started at began.
+// end records that a read has completed. The argument `began` is the read's start time.
 func (p *readLoad) end(began time.Time) {
 	p.reads.Add(-1)
 	took := p.latency.Load()
@@ -47,10 +47,9 @@ func (r *routes) server(to ReadSource, in place, key []byte) *server {
 	return r.leader(in, key)
 }
 
-// fewCalls is the number of calls below which a frame (a batch of calls waiting to be sent) counts
-// as small. A read prefers a server that has a small frame waiting, and joins that frame. Sharing a
-// frame saves work, because the overhead of one frame is about the cost of ten reads, for both
-// client and server.
+// fewCalls defines a small frame: one with fewer than this many calls. A frame is a batch of calls
+// that are sent together. A read prefers to join a small frame that is waiting to be sent. That
+// saves work, because each frame costs both client and server about as much as ten reads.
 const fewCalls = 32
 
 // pickReader chooses the server for a read, or returns nil if none is available. It considers only
@@ -76,7 +75,8 @@ func pickReader(all []*server) (best *server) {
 			}
 			near = append(near, s)
 		} else {
-			// lower the latency estimate, so that the server is eventually tried again
+			// Lower this slow server's latency estimate a little, so that it is eventually tried
+			// again.
 			s.load.latency.Store(took - took/64)
 		}
 	}
@@ -93,7 +93,8 @@ func pickReader(all []*server) (best *server) {
 	return best
 }
 
-// failedRecently reports whether the server failed within the last readAvoidFor.
+// failedRecently reports whether the server failed so recently that load-balanced reads must still
+// avoid it (see readAvoidFor).
 func (s *server) failedRecently() bool {
 	until := s.avoidUntil.Load()
 	return until != 0 && time.Now().UnixNano() < until-int64(avoidFor-readAvoidFor)

@@ -15,24 +15,25 @@ import (
 type ReplayOptions struct {
 	Filter    EventFilter // Filter.Due and Filter.All are ignored
 	Partition *uint32     // replay only this partition; nil means all
-	From      Position    // the position in Partition at which to start
+	From      Position    // where to start within the selected partition
 	Count     int         // maximum number of events; 0 means no limit
-	Speed     float64     // multiple of the original pace; 0 means as fast as possible
-	// Follow keeps streaming events as they fall due, until ctx ends. The replay then starts at the
-	// current time by default; use Token, From or Filter.From to start elsewhere. Follow cannot be
-	// combined with Speed or Filter.To.
+	Speed     float64     // replay speed, where 1 is the original pace; 0 means as fast as possible
+	// Follow makes the replay keep streaming events as they fall due, until ctx ends. With Follow,
+	// the replay starts at the current time, unless Token, From or Filter.From sets another start.
+	// Follow cannot be combined with Speed or Filter.To.
 	Follow bool
-	// Token, if not nil, points to a continuation token. If the token is not empty, the replay
-	// starts there. The replay stores its progress in the token, so that a later replay with the
-	// same options can resume. The token is empty after the last event.
+	// Token makes the replay resumable. If it is not nil, the replay keeps storing its progress in
+	// *Token. A later replay with the same options and a non-empty *Token continues from that
+	// point. After the last event, *Token is empty.
 	Token *[]byte
-	// Gone, if set, is called if the topic's retention has already deleted the oldest of the
-	// requested events. It is called before the first event is returned, and receives the due time
-	// of the last deleted event.
+	// Gone is an optional callback that reports missing events. The replay calls it if retention
+	// has already deleted the oldest of the requested events. The call happens before the first
+	// event is returned. Its argument is the due time of the last deleted event.
 	Gone func(time.Time)
 }
 
-// notifyGone calls Gone, at most once.
+// notifyGone reports deleted events to the callback o.Gone, if goneMS is positive. It never calls
+// the callback twice.
 func (o *ReplayOptions) notifyGone(goneMS int64) {
 	if goneMS > 0 && o.Gone != nil {
 		o.Gone(time.UnixMilli(goneMS))
@@ -85,12 +86,13 @@ func (e *Events) Replay(ctx context.Context, topic string, o ReplayOptions) iter
 	}
 }
 
-// replay makes one attempt, and updates r so that the next attempt resumes where this one stopped.
+// replay makes one attempt to stream the replayed events from this server. It updates r so that the
+// next attempt resumes where this one stopped.
 func (s *server) replay(
 	ctx context.Context, r *almanacv1.EventsReplayRequest, gone func(int64), yield func(StoredEvent, error) bool,
 ) (found bool, e *Error) {
-	// left is set if the caller stopped iterating in the middle of a response. In that case the
-	// continuation token is not updated, so a later replay repeats that whole response.
+	// The variable `left` becomes true if the caller stops iterating partway through a response.
+	// The continuation token then stays unchanged, so a later replay repeats that whole response.
 	left := false
 	take := func(e StoredEvent, err error) bool {
 		left = !yield(e, err)
@@ -106,11 +108,12 @@ func (s *server) replay(
 	})
 }
 
-// Replay redelivers to a group the events that are already due when the call starts, whether or not
-// the group has acked them. A positive rate is the maximum number of events per second. Replay
-// waits while the group's retry list is full. It calls the progress function with the number of
-// events so far. If a node fails, Replay resumes on another node, and the group may then receive
-// some events twice.
+// Replay redelivers past events to a group, even if the group has already acked them. It includes
+// the events that are due when the call starts. If rate is positive, it is the maximum number of
+// events per second. Replay waits while the group's retry list is full.
+//
+// The callback `progress` receives the number of events replayed so far. If a node fails, Replay
+// resumes on another node, and the group might then receive some events twice.
 func (g *Groups) Replay(
 	ctx context.Context, topic, group string, o ReplayOptions, rate int, progress func(done uint64),
 ) error {

@@ -17,24 +17,24 @@ import (
 // same messages and commands.
 type partitioner struct {
 	mu     sync.Mutex
-	number uint32 // the chosen partition is this number modulo the topic's partition count
+	number uint32 // selects the current partition, modulo the topic's partition count
 	until  time.Time
 	bytes  int // bytes left before another partition is chosen
 }
 
 const (
-	// The partitioner switches partitions after the time stickyFor or after stickyBytes of events,
-	// whichever comes first. Lowering stickyBytes from 1 MiB to 64 KiB makes the nodes use about
-	// 10% more CPU when events are published in batches. The time limit has less effect on CPU use.
+	// The partitioner switches to another partition when it reaches either of these limits: a time,
+	// or a number of published bytes. With batched publishes, a byte limit of 64 KiB costs the
+	// nodes about 10% more CPU than 1 MiB. The time limit has less effect on CPU use.
 	stickyFor   = 200 * time.Millisecond
 	stickyBytes = 1 << 20
-	// maxPartitionProbes is the maximum number of random partitions that the partitioner tries when
-	// it looks for a partition with a responsive leader.
+	// maxPartitionProbes limits the partitioner's search for a partition whose leader is
+	// responsive. The partitioner tries at most this many random partitions.
 	maxPartitionProbes = 16
 )
 
-// choose returns the partition for a publish of the given size. ranges holds the routes of the
-// topic, and is empty if the client does not know them.
+// choose returns the partition for a publish of the given size in bytes. The argument `ranges`
+// holds the topic's routes. It is empty if the client does not know them.
 func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -52,11 +52,11 @@ func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	return s.number
 }
 
-// routePublish chooses the partition for the request's events that have no ordering key or message
-// ID. It stores the choice in r, so that every attempt uses the same partition.
+// routePublish chooses a partition for those events in r that have no ordering key or message ID.
+// It stores the choice in r, so that every attempt uses the same partition.
 //
-// It returns the routing key of the first event's partition, so that the request goes to that
-// partition's leader. The result is nil if the client does not know the topic's ranges.
+// The result is a routing key, which directs the request to the node that leads the first event's
+// partition. The result is nil if the client does not know the topic's ranges.
 func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
 	ranges := c.routes.in(place{topic: r.GetTopic()})
 	number := c.partitioner.choose(ranges, bytes)
@@ -73,13 +73,14 @@ func (c *Client) routePublish(r *almanacv1.PublishRequest, bytes int) []byte {
 	return partitionKey(ranges, number)
 }
 
-// partitionKey returns the routing key of a partition within the ranges of its topic.
+// partitionKey returns the key under which the route cache finds a partition's range. It takes the
+// partition number modulo the topic's partition count.
 func partitionKey(ranges []route, number uint32) []byte {
 	return binary.BigEndian.AppendUint32(nil, number%ranges[0].partitions)
 }
 
-// partitionBound converts the start or end of a topic's range, which is a decimal partition number,
-// to a routing key. An empty bound becomes nil.
+// partitionBound converts one boundary of a topic's range to a routing key. The boundary is a
+// partition number in decimal. An empty boundary becomes nil.
 func partitionBound(decimal []byte) []byte {
 	n, err := strconv.ParseUint(string(decimal), 10, 32)
 	if err != nil {

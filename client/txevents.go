@@ -14,11 +14,11 @@ import (
 
 // Refusal identifies the event operation that caused a transaction to be rejected.
 type Refusal struct {
-	// Call identifies the rejected operation. It is a zero-based index into the transaction's calls
-	// of Publish, Cancel, CancelIfPending, Reschedule and Ack, in the order in which they were
-	// made. Calls without events are not counted.
+	// Call identifies the rejected operation by its position in the transaction. The transaction
+	// numbers its calls of Publish, Cancel, CancelIfPending, Reschedule and Ack in order, starting
+	// at 0. Calls without events get no number.
 	Call  int
-	Event int // zero-based index of the event within that call
+	Event int // zero-based index of the rejected event among the events passed to that call
 	// Answer is the result that the operation would have had outside a transaction:
 	//   - For a publish, the name of a PublishOutcome.
 	//   - For a cancel or a reschedule, an EventAnswer.
@@ -54,13 +54,13 @@ type txEventOp struct {
 	acked []*Event
 }
 
-// Publish copies the events and buffers them, to be published when the transaction commits. To
-// cancel an event later, give it a MessageID. A duplicate message ID does not fail the transaction.
-// If an event has a guard (a delivery condition on keys) that names no keyspace, the guard uses the
-// keyspace of tx.
+// Publish copies the events and buffers them. They are published when the transaction commits. To
+// be able to cancel an event later, give it a MessageID. A duplicate message ID does not fail the
+// transaction. If an event's guard (NewEvent.OnlyIf) names no keyspace, it uses the keyspace of tx.
 //
-// You need not check the error of Publish or of any other method of Tx that changes events, because
-// Update returns the same error. This does not hold for a call after the transaction has ended.
+// Inside the transaction, it is safe to ignore the error of Publish, because Update returns the
+// same error. The same applies to the other Tx methods that change events. Only a call after the
+// transaction has ended needs its own error check.
 func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 	r := &almanacv1.PublishRequest{Topic: topic, Events: make([]*almanacv1.NewEvent, len(events))}
 	for i := range events {
@@ -73,16 +73,16 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Publish{Publish: r}}})
 }
 
-// Cancel cancels events when the transaction commits. If any of the events is no longer pending,
-// Update fails with ReasonItemRefused. The transaction therefore cannot commit once one of the
-// events is due. To commit in that case too, use [Tx.CancelIfPending].
+// Cancel cancels events when the transaction commits. All of the events must still be pending at
+// that point, or Update fails with ReasonItemRefused. To commit even if an event has fallen due,
+// use [Tx.CancelIfPending].
 func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
 
-// CancelIfPending cancels events when the transaction commits, but skips events that are not
-// pending. Unlike with [Tx.Cancel], the transaction still commits if an event is already due, was
-// cancelled or does not exist. An event that is due is still delivered.
+// CancelIfPending is like [Tx.Cancel], but it skips events that are not pending instead of failing
+// the transaction. An event is not pending if it is already due, was cancelled or does not exist.
+// An event that is already due is still delivered.
 //
-// Until all nodes of the cluster support CancelIfPending, it behaves like [Tx.Cancel].
+// Until all nodes of the cluster support CancelIfPending, it behaves exactly like [Tx.Cancel].
 func (tx *Tx) CancelIfPending(topic string, refs ...EventRef) error {
 	return tx.cancel(topic, refs, true)
 }
@@ -104,10 +104,11 @@ func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Reschedule{Reschedule: r}}})
 }
 
-// Ack acks events of a subscription when the transaction commits, and extends their ack deadlines
-// until the transaction ends. If any of the events was already acked or nacked, for example by
-// another group member, Update fails with ReasonItemRefused. [Events.Consume] handles all of this
-// automatically.
+// Ack acks events of a subscription when the transaction commits. Until the transaction ends, the
+// client keeps extending the events' ack deadlines.
+//
+// Update fails with ReasonItemRefused if one of the events was already acked or nacked, for example
+// by another group member. [Events.Consume] calls Ack and handles that failure automatically.
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}
@@ -120,9 +121,9 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	return err
 }
 
-// addEventOp buffers an event operation. The argument events is the number of events that the
-// operation affects. The argument invalid is the operation's validation error, or nil. After a
-// validation error, the transaction cannot commit.
+// addEventOp buffers the event operation a. The argument `events` is how many events the operation
+// affects. If the operation failed validation, the caller passes that error as `invalid`. The
+// transaction can then no longer commit.
 func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error {
 	switch {
 	case t.ended:
@@ -139,7 +140,7 @@ func (t *transaction) addEventOp(events int, invalid *Error, a txEventOp) error 
 	return nil
 }
 
-// toAck appends acks of the events to r, preserving their order.
+// toAck adds an ack for each event to the request r, in the order of the events.
 func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -171,7 +172,8 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 	return nil
 }
 
-// keepExtending periodically extends the ack deadlines of events, until the caller calls stop.
+// keepExtending periodically extends the ack deadlines of the given events. It continues until the
+// returned function is called.
 func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	s.mu.Lock()
 	timeout, now, late := s.inbox.timeout, time.Now(), false
@@ -200,9 +202,9 @@ func (s *Subscription) keepExtending(events []*Event) (stop func()) {
 	return stop
 }
 
-// release removes events from the subscription's inbox without sending an ack. Set the argument
-// settled if a transaction has already acked the events. The inbox then also drops duplicates of
-// these events that arrive later.
+// release removes events from the subscription's inbox without sending an ack. Pass true for
+// `settled` if a transaction has already acked the events. The inbox then also drops any duplicates
+// of these events that arrive later.
 func (s *Subscription) release(settled bool, events ...*Event) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

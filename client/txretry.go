@@ -5,14 +5,14 @@ import (
 	"time"
 )
 
-// retryLimits are the values of Options.RetryFor and Options.ConnectFor as the program set them,
-// before defaults are applied. Zero means that the program did not set the option.
+// retryLimits holds the values that the application passed for Options.RetryFor and
+// Options.ConnectFor, without defaults. Zero means that the option was not set.
 type retryLimits struct{ retryFor, connectFor time.Duration }
 
 type transactionalKey struct{}
 
-// transactional marks the context of a call that is part of a transaction. The default retry limits
-// do not apply to such a call, because Client.Update keeps retrying a transaction until its context
+// transactional returns a context that marks calls as part of a transaction. Such calls are exempt
+// from the default retry limits, because Client.Update retries a transaction until its context
 // ends.
 func transactional(ctx context.Context) context.Context {
 	return context.WithValue(ctx, transactionalKey{}, true)
@@ -36,22 +36,22 @@ func (c *Client) retryLimit(ctx context.Context, limit time.Duration, chosen boo
 	if _, bounded := ctx.Deadline(); bounded || c.opts.Timeout < 0 {
 		return unlimited
 	}
-	// The context has no deadline, which happens because a scan has no default timeout. Limit the
-	// retries to Options.Timeout, or they would never end.
+	// The context has no deadline. This happens for scans, which have no default timeout. Stop
+	// retrying after Options.Timeout, because the retries would otherwise never end.
 	return c.opts.Timeout
 }
 
-// minRetryTime limits retries after a server-side timeout. The client retries only if at least this
-// much time remains until the caller's deadline.
+// minRetryTime is how much time must remain before the caller's deadline for the client to retry
+// after a server-side timeout.
 //
-// A server times a request out shortly before the caller's deadline, and the commit has then
-// definitely failed. A retry that late would still be in flight at the deadline, so its outcome
-// would be unknown.
+// A server gives up on a request shortly before the caller's deadline. At that point the commit has
+// definitely failed. A last-moment retry would still be in flight at the deadline, and would turn
+// that definite failure into an unknown outcome.
 const minRetryTime = time.Second
 
-// outlastsServer reports whether a call within a transaction timed out on the server while the
-// caller still has time to retry. Such a retry is safe, because a server-side timeout means that
-// nothing was written.
+// outlastsServer reports whether a call in a transaction should be retried after a timeout. That is
+// the case if the server gave up while the caller still has enough time left. The retry is safe,
+// because a server-side timeout means that nothing was written.
 func outlastsServer(ctx context.Context, e *Error) bool {
 	deadline, bounded := ctx.Deadline()
 	return e.Reason == ReasonDeadline && e.cause == nil && ctx.Value(transactionalKey{}) != nil &&

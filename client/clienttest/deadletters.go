@@ -13,7 +13,8 @@ type deadLettersServer struct {
 	s *Server
 }
 
-// selected returns the dead letters that a request selects, and their group. mu is held.
+// selected returns the consumer group that request r names, and the dead letters that r selects.
+// The caller must hold x.s.mu.
 func (x deadLettersServer) selected(r *almanacv1.DeadLetterSelection) (*group, []*almanacv1.DeadLetter, error) {
 	g, err := x.s.group(r.GetTopic(), r.GetGroup())
 	switch {

@@ -23,8 +23,8 @@ func (w *writes) deletesKey(key string) bool {
 	return slices.ContainsFunc(w.deletes, func(r spanned) bool { return in(key, r) })
 }
 
-// add merges another set of writes into w. It fails if a key is put in one set, and is also put or
-// deleted in the other set.
+// add merges the writes in `more` into w. It fails if one of the two sets puts a key that the other
+// set also puts or deletes.
 func (w *writes) add(more writes) error {
 	again := func(key string) bool { return slices.Contains(w.puts, key) || w.deletesKey(key) }
 	if slices.ContainsFunc(more.puts, again) || slices.ContainsFunc(w.puts, more.deletesKey) {
@@ -34,8 +34,8 @@ func (w *writes) add(more writes) error {
 	return nil
 }
 
-// checkTxn validates a transaction as a node would, and returns the keys that either branch may
-// write.
+// checkTxn validates a transaction as a real node would. It returns the keys that could be written,
+// in either branch.
 func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 	if depth > maxDepth {
 		return all, invalid("transactions are nested more than 16 deep")
@@ -65,7 +65,8 @@ func checkTxn(r *almanacv1.TxnRequest, depth int) (all writes, err error) {
 	return all, nil
 }
 
-// checkOp validates an operation as a node would, and returns the keys that it may write.
+// checkOp validates an operation as a real node would. It returns the keys that the operation could
+// write.
 func checkOp(op *almanacv1.Op, depth int) (writes, error) {
 	misplaced := invalid("an operation sets a field that is not allowed inside a transaction")
 	switch o := op.GetOp().(type) {
@@ -113,14 +114,15 @@ func checkPut(r *almanacv1.PutRequest) error {
 	return nil
 }
 
-// compared adapts a Compare to the interface spanned, which describes a selection of keys.
+// compared wraps a Compare so that it implements the interface `spanned`, which describes a set of
+// keys.
 type compared struct{ *almanacv1.Compare }
 
 func (compared) GetPrefix() bool { return false }
 func (compared) GetToEnd() bool  { return false }
 
-// branches records whether the compares of each transaction hold, including nested transactions.
-// All compares see the state before the first write.
+// branches maps a transaction, and each transaction nested in it, to whether its comparisons are
+// all true. All comparisons are evaluated before the first write.
 type branches map[*almanacv1.TxnRequest]bool
 
 func (b branches) decide(k keyspace, r *almanacv1.TxnRequest, revision uint64) {
@@ -140,8 +142,8 @@ func (b branches) ops(r *almanacv1.TxnRequest) []*almanacv1.Op {
 	return r.GetElse()
 }
 
-// holds reports whether the compare holds for all keys in its span. An empty span is compared like
-// a single key that does not exist.
+// holds reports whether comparison c is true for every key in its span. If the span contains no
+// keys, c is evaluated as for one missing key.
 func (k keyspace) holds(c *almanacv1.Compare, revision uint64) bool {
 	kvs := k.span(compared{c}, revision)
 	if len(kvs) == 0 {
@@ -175,8 +177,8 @@ func relates(c *almanacv1.Compare, kv *almanacv1.KeyValue) bool {
 	return order == 0
 }
 
-// run executes a transaction whose branches have been decided. Each operation sees the effects of
-// those before it.
+// run executes a transaction, taking the branches that b records. Each operation sees the effects
+// of the operations before it.
 func (k keyspace) run(r *almanacv1.TxnRequest, b branches, revision uint64) *almanacv1.TxnResponse {
 	out := &almanacv1.TxnResponse{Revision: revision, Succeeded: b[r]}
 	for _, op := range b.ops(r) {

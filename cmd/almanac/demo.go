@@ -378,7 +378,7 @@ func (d *demo) watchFire(ctx context.Context) error {
 	return sub.Close(ctx)
 }
 
-// split splits the range that holds all keys.
+// split runs the demo step that splits the key range in two.
 func (d *demo) split(ctx context.Context) error {
 	d.title("Split the range that holds all keys: the keys from users/b onward go to a new range")
 	started := time.Now()

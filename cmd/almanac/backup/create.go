@@ -137,7 +137,7 @@ func (s *backupRun) omissions(m *almanacv1.BackupsBeginResponse) (list []archive
 	return list
 }
 
-// maxAttempts is how many snapshots a backup tries before it fails.
+// maxAttempts is how many times a backup is attempted, each time with a new snapshot.
 const maxAttempts = 5
 
 // snapshotLostError reports that a node failed to return data from its snapshot. The backup can be
@@ -164,8 +164,8 @@ type backupRun struct {
 	bytes uint64 // size of the records saved so far
 }
 
-// snapshotTimeout is the extra time allowed for taking a consistent snapshot. It is roughly how
-// long a node keeps retrying before it reports a failure.
+// snapshotTimeout is added to the default timeout of the request that takes the snapshot. It is
+// roughly how long a node keeps retrying before it reports a failure.
 const snapshotTimeout = 3 * time.Minute
 
 // begin asks the cluster to take a consistent snapshot (rule S7).
@@ -181,18 +181,18 @@ func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse,
 	return s.client.Backups.Begin(ctx, s.exclude...)
 }
 
-// saveSnapshot takes one consistent snapshot of the cluster, and stores its ranges and its
-// manifest.
+// saveSnapshot takes a consistent snapshot of the cluster. It then writes the data of each range,
+// and the manifest, to the backup location.
 func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	m, err := s.begin(ctx)
 	if err != nil {
 		return err
 	}
-	nodes := make(map[uint64][]int) // for each node, the indexes of its ranges in m
+	nodes := make(map[uint64][]int) // maps each node ID to the indexes in m.Ranges of the ranges that the node holds
 	for i, r := range m.GetRanges() {
 		nodes[r.GetNodeId()] = append(nodes[r.GetNodeId()], i)
 	}
-	defer func() { // release the snapshot; a node that misses this request does so itself after a minute
+	defer func() { // release the snapshot; if this request is lost, each node releases it after a minute
 		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(nodes))}
 		_ = s.client.Backups.End(context.WithoutCancel(ctx), end)
 	}()
@@ -214,8 +214,8 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	for finished := false; !finished && err == nil; {
 		s.bytes, s.manifest.Ranges = 0, make([]archive.Range, len(m.GetRanges()))
 		all, shared := errgroup.WithContext(ctx)
-		// Read from all nodes concurrently. If they were read one at a time, the later nodes would
-		// consider their snapshots idle and release them.
+		// Read from all nodes concurrently. A node releases a snapshot that goes unused for a
+		// while, so it cannot be kept waiting for its turn.
 		for _, ranges := range nodes {
 			all.Go(func() error {
 				for _, i := range ranges {

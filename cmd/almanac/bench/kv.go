@@ -79,9 +79,9 @@ func benchUpdates(ctx context.Context, a *cli.App, f *benchFlags) (r *cli.Record
 	return r.Num("conflicts", f.conflicts.Load()), nil
 }
 
-// recoveries returns, for each node, how many transactions the node has resolved on behalf of an
-// unresponsive coordinator. It omits nodes that do not respond quickly, so that the benchmark still
-// reports its result if a node died under the load.
+// recoveries returns one counter per node: the number of transactions that the node has finished
+// for an unresponsive coordinator. It skips nodes that do not respond quickly. The benchmark can
+// then report its result even if a node died under the load.
 func recoveries(ctx context.Context, a *cli.App) map[uint64]int64 {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
@@ -124,8 +124,8 @@ func nodeState(ctx context.Context, a *cli.App, address string) (*almanacv1.Node
 	return s.GetNode(), err
 }
 
-// benchStores opens the connections (workload.Store values) that the benchmark's clients share. It
-// opens one per endpoint, or only one if the target is the leader.
+// benchStores opens the connections that the benchmark's clients share. Normally it opens one per
+// endpoint. If the benchmark targets only the leader, it opens a single connection.
 func benchStores(ctx context.Context, a *cli.App, f *benchFlags) ([]workload.Store, error) {
 	endpoints := a.Options(a.Endpoints).Endpoints
 	read, err := keys.ReadOption(f.consistency)

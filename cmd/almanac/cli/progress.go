@@ -21,7 +21,7 @@ func NewMeter(a *App) meter {
 // Show displays the count n, followed by its unit.
 func (m meter) Show(n uint64, what string) { fmt.Fprintf(m.to, "\r%d %s", n, what) }
 
-// Clear removes the line, so that the result can take its place.
+// Clear erases the progress line, so that the command can print its result there.
 func (m meter) Clear() { fmt.Fprint(m.to, "\r\x1b[K") }
 
 // partialError is the error of an operation that was partly completed.
@@ -36,10 +36,10 @@ func (e partialError) Unwrap() error { return e.error }
 // complete the operation. An empty remedy means that the user can run the same command again.
 func Partial(err error, remedy string) error { return partialError{err, remedy} }
 
-// RunWithCount calls the work function, and displays a live count of the events that the function
-// has changed. Afterwards it prints the record r with the final count. The argument `done` is the
-// label of the count, such as "purged". The count is also printed if the function fails after
-// making some progress.
+// RunWithCount runs the callback `work`, and shows a live count of the events that it has changed.
+// The argument `done` labels the count, for example "purged". At the end, RunWithCount adds the
+// final count to the record r and prints it. It does so even if the callback fails after making
+// some progress.
 func (a *App) RunWithCount(done string, r *Record, work func(progress func(uint64)) error) error {
 	n, m := uint64(0), NewMeter(a)
 	err := work(func(so uint64) {

@@ -9,8 +9,8 @@ import (
 )
 
 // Frame replaces the contents of the terminal with the given lines, truncated to fit. It reads no
-// keyboard input, so the terminal stays in its normal mode and the last frame remains visible on
-// exit.
+// keyboard input, and leaves the terminal in its normal mode. The last output therefore remains
+// visible after the program exits.
 func (a *App) Frame(lines []string) error {
 	width, height := 80, 24
 	if r, ok := a.Out.(*stdoutWriter); ok {
@@ -24,8 +24,8 @@ func (a *App) Frame(lines []string) error {
 	return err
 }
 
-// frame returns the text and escape sequences that overwrite the whole screen with lines. It leaves
-// the last row free for the shell prompt.
+// frame returns the text and escape sequences that replace the screen's contents with the given
+// lines. It leaves the last row free for the shell prompt.
 func frame(lines []string, width, height int) string {
 	const home, clearLine, clearRest = "\x1b[H", "\x1b[K\n", "\x1b[J"
 	var b strings.Builder
@@ -36,7 +36,8 @@ func frame(lines []string, width, height int) string {
 	return b.String() + clearRest
 }
 
-// Lines formats records as the lines of an aligned table, for use with Frame.
+// Lines formats records as an aligned table, and returns the table's lines. Pass the result to
+// App.Frame to display it.
 func Lines(records []*Record) []string {
 	if len(records) == 0 {
 		return nil

@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// stdoutWriter writes to stdout. A write can block indefinitely if stdout is a pipe that is not
-// being read. So once the command is interrupted, a write gets writeGraceTimeout to finish and is
-// then abandoned.
+// stdoutWriter is a writer for stdout that can be interrupted. A plain write could block forever on
+// a pipe that is not being read. After an interrupt, stdoutWriter waits at most writeGraceTimeout
+// for a write, and then abandons it.
 type stdoutWriter struct {
 	to    io.Writer
 	stop  <-chan struct{}

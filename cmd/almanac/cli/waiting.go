@@ -17,7 +17,7 @@ type WaitFlags struct {
 	timeout time.Duration // 0 means no limit
 }
 
-// Flags adds --no-wait and --timeout.
+// Flags registers the flags --no-wait and --timeout on cmd.
 func (w *WaitFlags) Flags(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&w.NoWait, "no-wait", false, "start the operation and return without waiting for it to finish")
 	SpanVar(cmd.Flags(), &w.timeout, "timeout", 0,
@@ -27,9 +27,9 @@ func (w *WaitFlags) Flags(cmd *cobra.Command) {
 // pollInterval is how often Until checks the progress of an operation.
 const pollInterval = 300 * time.Millisecond
 
-// Until calls the function poll until the operation is done. It prints the operation's status
-// whenever the status changes. If the timeout expires first, Until returns a deadline error that
-// carries remedy as its advice to the user. The operation itself continues in the cluster.
+// Until waits for an asynchronous operation by calling `poll` repeatedly. It prints the operation's
+// status whenever the status changes. If the timeout expires first, Until returns a deadline error,
+// with the text `remedy` as advice to the user. The operation itself continues in the cluster.
 func (w *WaitFlags) Until(
 	ctx context.Context, a *App, remedy string, poll func(context.Context) (now string, done bool, err error),
 ) error {

@@ -63,8 +63,8 @@ has read 200,000 events. To get exact counts, pass --exact.`,
 	return cmd
 }
 
-// parserForState returns the parser for --from and --to. If the state is "due", a recurring day
-// such as "monday" means its previous occurrence, because due events lie in the past.
+// parserForState returns the parser for the flags --from and --to. Due events lie in the past. So
+// with --state due, a value such as "monday" means last Monday instead of next Monday.
 func parserForState(state string) cli.TimeParser {
 	if state == "due" {
 		return cli.ParsePast

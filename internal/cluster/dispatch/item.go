@@ -13,32 +13,32 @@ import (
 // deadline.
 const itemBytes = 256
 
-// item is an event that a partitionDispatcher tracks in memory. Either the dispatcher has read the
-// event and the consumer group has not finished with it, or the event is in the group's retry list.
-// An item is in one of three states:
+// item is an event that a partitionDispatcher tracks in memory. The dispatcher tracks the events
+// that it has read until the consumer group finishes with them. It also tracks the events in the
+// group's retry list. An item is in one of three states:
 //   - waiting for delivery;
-//   - in flight to a session;
+//   - in flight to a consumer's session;
 //   - failed, and waiting for the failure to be recorded in the log.
 type item struct {
 	owner      *partitionDispatcher
 	pos        base.Position
 	key        uint64 // hash of the ordering key; 0 if the event is not ordered
-	deliveries uint32 // deliveries so far; also the latest attempt number
-	untaken    uint32 // deliveries that no application started to process; not counted for MaxDeliveries
-	recorded   uint32 // deliveries that are recorded in the log
+	deliveries uint32 // number of deliveries so far, which is also the attempt number of the last one
+	untaken    uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
+	recorded   uint32 // how many of the deliveries are recorded in the log
 	failures   uint32
 	readyMS    int64 // earliest delivery time, by the timestamp oracle's clock
 	listed     bool  // the event is in the retry list, so the group's cursor may move past it
-	replayed   bool  // the group had already finished with the event, and a redrive or replay requeued it
-	delivered  bool  // a member may have received the event
+	replayed   bool  // a redrive or replay queued the event again after the group had finished with it
+	delivered  bool  // a group member might already have received the event
 	flight     *delivery
-	// report is the reason why the last delivery failed. It is non-zero only until that failure has
-	// been recorded in the log.
+	// report holds a delivery failure that still has to be recorded in the log. It is 0 if there is
+	// none.
 	report timeline.FailureKind
 }
 
-// outstanding reports whether a delivery of the event is in flight, or has failed without the
-// failure being recorded in the log yet.
+// outstanding reports whether the event has an unfinished delivery. A delivery is unfinished while
+// it is in flight. A failed delivery stays unfinished until the failure is recorded in the log.
 func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
 type delivery struct {
@@ -73,12 +73,12 @@ func (q *queue) remove(it *item) {
 	}
 }
 
-// ready reports whether the first item can be delivered at nowMS, which is the timestamp oracle's
-// current time.
+// ready reports whether the first item in the queue can be delivered at the time nowMS. That time
+// comes from the timestamp oracle.
 func (q queue) ready(nowMS int64) bool { return len(q) > 0 && q[0].readyMS <= nowMS }
 
-// expiring is an entry in the list of ack deadlines. The field `at` is the deadline that the
-// delivery had when the entry was added. The delivery's deadline may have been extended since then.
+// expiring is an entry in the list of ack deadlines. It keeps a copy of the delivery's deadline
+// from when the entry was added. The copy becomes stale if the deadline is extended.
 type expiring struct {
 	at       clock.Mono
 	delivery *delivery
@@ -92,7 +92,7 @@ func (e expiring) outdated() bool { return e.delivery.deadline != e.at || !e.del
 // are appended at the end. Stale entries are removed lazily.
 type expiry struct {
 	list      []expiring
-	compactAt int // the list length at which stale entries are next removed
+	compactAt int // stale entries are purged when the list grows to this length
 }
 
 func (e *expiry) add(at clock.Mono, d *delivery) {

@@ -20,9 +20,9 @@ func inOrder(a, b *item) int { return a.pos.Compare(b.pos) }
 // ordered reports whether the group is in ordered mode.
 func (l *partitionDispatcher) ordered() bool { return l.keyQueues != nil }
 
-// addToKeyQueue adds an item to the queue of its ordering key. If the item lies beyond the read
-// position l.scan, unread events with the same key may precede it. The item then waits in l.ahead
-// until catchUp moves it into the queue.
+// addToKeyQueue adds an item to the queue of its ordering key. An item beyond the read position
+// l.scan cannot join yet, because an unread event with the same key might come before it. Such an
+// item waits in l.ahead until catchUp moves it into the queue.
 func (l *partitionDispatcher) addToKeyQueue(it *item, key uint64) {
 	if it.key = key; l.more && it.pos.Compare(l.scan) > 0 {
 		i, _ := slices.BinarySearchFunc(l.ahead, it, inOrder)
@@ -65,9 +65,9 @@ func (l *partitionDispatcher) leaveKeyQueue(it *item) {
 	l.wait(q.head)
 }
 
-// yield restores the order of the events of one ordering key after a delivery has ended without an
-// ack. During the delivery, a redrive or replay may have queued an earlier event with the same key.
-// If so, that earlier event replaces the item as the head of the keyQueue.
+// yield lets an earlier event with the same ordering key go first. It is called when the item's
+// delivery has ended without an ack. A redrive or a replay may have queued such an earlier event
+// during the delivery. If so, the earlier event becomes the head of the keyQueue.
 func (l *partitionDispatcher) yield(it *item) {
 	if q := l.keyQueues[it.key]; q.head == it && len(q.rest) > 0 && inOrder(q.rest[0], it) < 0 {
 		l.leaveKeyQueue(it)
@@ -84,8 +84,8 @@ func (l *partitionDispatcher) isKeyHead(it *item) bool {
 	return l.keyQueues[it.key].head == it
 }
 
-// catchUp moves each item in l.ahead into the queue of its ordering key, once the read position
-// l.scan has reached that item.
+// catchUp moves items from l.ahead into the queues of their ordering keys. It moves only the items
+// that the read position l.scan has reached.
 func (l *partitionDispatcher) catchUp() {
 	n := 0
 	for ; n < len(l.ahead) && (!l.more || l.ahead[n].pos.Compare(l.scan) <= 0); n++ {
@@ -97,9 +97,10 @@ func (l *partitionDispatcher) catchUp() {
 	l.ahead = slices.Delete(l.ahead, 0, n)
 }
 
-// Opening returns an OpenGroup command to propose, or nil if none is needed. The command fences off
-// the deliveries of earlier leaders. This leader delivers nothing to an ordered group until the
-// command has been applied. The caller must pass the command's outcome to Opened.
+// Opening returns an OpenGroup command to propose, or nil if none is needed. The command
+// invalidates the deliveries that earlier leaders made. Until it has been applied, this leader
+// delivers nothing to an ordered group. The caller must report the command's outcome by calling
+// Opened.
 func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	if len(d.toOpen) == 0 {
 		return nil
@@ -109,8 +110,8 @@ func (d *Dispatcher) Opening() *timeline.OpenGroup {
 	return o
 }
 
-// Opened records the outcome of an OpenGroup command that the Opening method returned. If the
-// command was not applied, the next call to Opening includes the command's partitions again.
+// Opened tells the dispatcher whether an OpenGroup command from Opening was applied. If it was not,
+// the next call of Opening includes the same partitions again.
 func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 	if !applied {
 		d.toOpen = append(d.toOpen, o.Partitions...)
@@ -125,9 +126,9 @@ func (d *Dispatcher) Opened(o *timeline.OpenGroup, applied bool) {
 }
 
 // requireOpen blocks deliveries to an ordered group until an OpenGroup command has been applied.
-// That command invalidates the deliveries that earlier leaders made. Each leader needs only one
-// such command. If one of its own deliveries is lost later, the leader invalidates that delivery by
-// recording the loss in the log.
+// That command invalidates the deliveries that earlier leaders made. One such command per leader is
+// enough. If a later delivery is lost, the leader invalidates just that delivery, by recording the
+// loss in the log.
 func (l *partitionDispatcher) requireOpen() {
 	id := timeline.GroupPartition{Partition: l.partition, Group: l.group.Group}
 	opened, requested := l.parent.opened[id]

@@ -9,37 +9,40 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// partitionDispatcher delivers the events of one partition to one group. Each due event is in
-// exactly one of three states: not read yet, tracked in the items map, or settled.
+// partitionDispatcher delivers the events of one partition to one consumer group. Each due event is
+// in exactly one of three states: not read yet, tracked in the map `items`, or settled (the group
+// has finished with it).
 type partitionDispatcher struct {
 	parent     *Dispatcher
 	partition  base.PartitionID
 	sessions   []*session
 	roundRobin int // index of the session that received the last batch
 
-	group         timeline.Group // the group's record, as last applied
-	scan          base.Position  // read position: every event up to here is settled or tracked in l.items
-	last          base.Position  // highest position delivered since the begin method last reset l
-	skipMarks     bool           // some events after the read position may already be settled
-	more          bool           // there may be due events that have not been read yet
-	nextMS        int64          // no unread event is due before this time, in the timestamp oracle's milliseconds
-	busy          bool           // l is in Dispatcher.busy
-	retriesUnread bool           // the retry list has not been read yet, because memory was low
+	group timeline.Group // the group's replicated record, as of the last applied command
+	scan  base.Position  // read position; each event up to here is either finished or tracked in l.items
+	last  base.Position  // highest position delivered since l was last reset (see begin)
+	// the group might have finished with some unread events, so reads must check for stored acks
+	skipMarks     bool
+	more          bool  // there may be due events that have not been read yet
+	nextMS        int64 // lower bound on the due time of all unread events, in Unix milliseconds
+	busy          bool  // l is in Dispatcher.busy
+	retriesUnread bool  // the retry list has not been read yet, because memory was low
 
 	items    map[base.Position]*item
-	unlisted int // number of items that are not in the retry list; these hold back the cursor
+	unlisted int // number of tracked events outside the retry list; the group's cursor cannot move past them
 	inFlight int // number of items that are in flight
 	waiting  queue
-	// blocked holds the items that wait for a transaction's lock or for the evaluation of their
-	// guard. It may still contain items that have since been dropped.
+	// blocked holds the items that cannot be delivered yet, because a transaction has locked the
+	// event or its guard (a condition on keys) has not been evaluated. Items that are no longer
+	// tracked are removed from this list lazily.
 	blocked   []*item
-	keyQueues map[uint64]keyQueue // by hash of the ordering key; nil in shared mode
+	keyQueues map[uint64]keyQueue // keyed by the hash of the ordering key; nil if the group is not ordered
 	// ahead holds the items that lie beyond the read position l.scan. They cannot join a keyQueue
-	// yet, because unread events with the same ordering key may precede them. The list may still
-	// contain items that have since been dropped.
+	// yet, because an unread event with the same ordering key might come before them. Items that
+	// are no longer tracked can remain in this list.
 	ahead          []*item
-	awaitingOpen   bool // blocks deliveries until an OpenGroup command has fenced off earlier leaders
-	nextAsideCheck int  // number of out-of-order acks at which cursorBlockers runs its next search
+	awaitingOpen   bool // true until an OpenGroup command has invalidated earlier leaders' deliveries; blocks delivery
+	nextAsideCheck int  // cursorBlockers skips its search until the group has this many out-of-order acks
 }
 
 // begin discards all in-memory delivery state of l, and starts again from the group's replicated
@@ -101,24 +104,25 @@ func (l *partitionDispatcher) nextSession() *session {
 	}
 }
 
-// ready reports whether there may be an event to deliver and a session that can receive it.
+// ready reports whether l might have an event to deliver now, and also has a session that can
+// receive it.
 func (l *partitionDispatcher) ready(nowMS int64) bool {
 	return (l.more && l.nextMS <= nowMS && l.hasCapacity() || l.retriesUnread && !l.parent.opts.Memory.Full() ||
 		l.waiting.ready(nowMS)) && l.canDeliver()
 }
 
-// canDeliver reports whether deliveries are allowed and some session has credits. An ordered group
-// must first load its whole retry list, because any event in that list may have to be delivered
-// before a new event with the same key.
+// canDeliver reports whether deliveries are allowed and some session has flow-control credits. An
+// ordered group gets no deliveries until its whole retry list is loaded. The list could hold an
+// earlier event with the same ordering key as a new event.
 func (l *partitionDispatcher) canDeliver() bool {
 	unknown := l.ordered() && l.retriesUnread && l.parent.opts.Memory.Full()
 	return !l.group.Policy.Paused && !l.awaitingOpen && !unknown && l.credit() > 0
 }
 
-// forgettable reports whether l can be discarded. That is normally the case if l has no sessions
-// and all its state can be read again from storage. When memory is low, l may be discarded even if
-// it holds delivery counts that are not in the log yet. Losing those counts is acceptable, because
-// a change of leader would lose them too.
+// forgettable reports whether l can be discarded from memory. Normally this requires that l has no
+// sessions and no state that exists only in memory. When memory is low, l can be discarded even if
+// some delivery counts are not in the log yet. Losing those counts is acceptable, because a change
+// of leader would lose them too.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
@@ -132,7 +136,8 @@ func (l *partitionDispatcher) forgettable() bool {
 	return true
 }
 
-// track adds an item for the event at pos. key is the hash of its ordering key.
+// track starts tracking the event at pos, and returns the new item. The argument `key` is the hash
+// of the event's ordering key.
 func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	it := &item{owner: l, pos: pos}
 	l.parent.opts.Memory.Hold(itemBytes)
@@ -144,8 +149,8 @@ func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	return it
 }
 
-// end marks an item as no longer in flight. It also discards any failure of the item that is still
-// waiting to be recorded in the log.
+// end marks an item as no longer in flight. If the item has a delivery failure that is not in the
+// log yet, end discards that failure.
 func (l *partitionDispatcher) end(it *item) {
 	if it.flight != nil {
 		l.inFlight--
@@ -215,9 +220,9 @@ func (l *partitionDispatcher) giveBack(it *item) {
 	l.wait(it)
 }
 
-// wait adds an item to l.waiting, the queue of events to deliver. It does nothing if another event
-// with the same ordering key must go first, or if the item's last failure is not recorded in the
-// log yet.
+// wait queues an item for delivery by adding it to l.waiting. It does nothing in two cases:
+//   - An earlier event with the same ordering key must be delivered first.
+//   - The item's last failure is not recorded in the log yet.
 func (l *partitionDispatcher) wait(it *item) {
 	if it.report == 0 && l.isKeyHead(it) {
 		l.waiting.add(it)
@@ -225,15 +230,16 @@ func (l *partitionDispatcher) wait(it *item) {
 	}
 }
 
-// settled stops tracking the events at the given positions, which the group has settled. If the
-// group's cursor has passed the read position l.scan, settled advances l.scan to the cursor.
+// settled stops tracking the events at the given positions, because the group has finished with
+// them. If the group's cursor is now beyond the read position l.scan, it also advances l.scan to
+// the cursor.
 func (l *partitionDispatcher) settled(positions []base.Position) {
 	for _, pos := range positions {
 		if it := l.items[pos]; it != nil {
 			l.drop(it)
 		}
-		// The group can settle an event that this leader has not read yet, if an earlier leader
-		// delivered that event. Later reads must then skip the settled events.
+		// A consumer can ack an event that it received from an earlier leader, before this leader
+		// has read that event. Later reads must then skip such events.
 		l.skipMarks = l.skipMarks || pos.Compare(l.scan) > 0
 	}
 	if l.group.Cursor.Compare(l.scan) > 0 {
@@ -241,8 +247,8 @@ func (l *partitionDispatcher) settled(positions []base.Position) {
 	}
 }
 
-// dropExpired stops tracking the events that retention has deleted, which are those at or before
-// upTo. An event stays tracked if its retry entry contains a copy of it.
+// dropExpired stops tracking the events at or before position upTo, because retention has deleted
+// them. The exception is an event whose entry in the retry list holds a copy of the event.
 func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) error {
 	var gone []*item
 	for pos, it := range l.items {
@@ -266,12 +272,13 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 	return nil
 }
 
-// retry creates or updates the item for an entry of the group's retry list.
+// retry starts tracking the event in retry list entry e, or updates its item if the event is
+// already tracked.
 func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	it := l.items[e.Position]
 	if it == nil {
 		it = l.track(e.Position, e.KeyHash)
-		it.delivered = true // assume a delivery, because an earlier leader may have made one
+		it.delivered = true // an earlier leader might have delivered the event, so assume that it did
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
 	if !it.listed {
@@ -291,8 +298,8 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 
 func (l *partitionDispatcher) hasCapacity() bool { n, _ := l.capacity(); return n > 0 }
 
-// pause returns the reason why l delivers no new events although more may be due. It returns
-// wire.NotPaused if delivery is not paused.
+// pause returns the reason why delivery of new events is paused, or wire.NotPaused if it is not
+// paused.
 func (l *partitionDispatcher) pause() wire.Pause {
 	if l.group.Policy.Paused {
 		return wire.Paused
@@ -303,15 +310,16 @@ func (l *partitionDispatcher) pause() wire.Pause {
 	return wire.NotPaused
 }
 
-// capacity returns how many new events may be delivered, and which limit determines that number.
-// Each delivery needs two free slots, because it may end in an ack or a failure. An ack may take a
-// slot in the group's window of out-of-order acks. A failure takes a slot in the group's retry
-// list.
+// capacity returns how many new events can be delivered now, and the limit that determines this
+// number.
 //
-// To prevent a deadlock, the first unsettled event after the cursor gets two exceptions:
-//   - The event needs no slot in the window, because its ack advances the cursor.
-//   - The event needs no slot in the retry list if l.ahead is not empty. The retries in l.ahead
-//     occupy the retry list, but cannot be delivered until the events before them have been read.
+// A delivery can end in an ack or in a failure, so it needs room for both. An out-of-order ack
+// takes a slot in the group's ack window. A failure takes a slot in the group's retry list.
+//
+// To prevent a deadlock, the first unfinished event after the cursor is treated specially:
+//   - It needs no slot in the ack window, because its ack advances the cursor.
+//   - It needs no slot in the retry list while l.ahead is not empty. The retries in l.ahead take up
+//     slots, but cannot free them until all earlier events have been read.
 //
 // When memory is low, l delivers one event at a time.
 func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
@@ -393,10 +401,12 @@ func (l *partitionDispatcher) pickWaiting(
 	return picked, bytes, nil
 }
 
-// blockIfHeld reports whether an event must be withheld from the group, and if so adds it to
-// l.blocked. An event is withheld until its guard (its condition on keys) has been evaluated. It is
-// also withheld while an unresolved transaction is acking, cancelling or rescheduling it.
-// Dispatcher.Released unblocks the event.
+// blockIfHeld reports whether an event cannot be delivered yet, and if so adds it to l.blocked.
+// There are two possible reasons:
+//   - The event's guard (its condition on keys) has not been evaluated.
+//   - An unfinished transaction is acking, cancelling or rescheduling the event.
+//
+// Dispatcher.Released unblocks the event later.
 func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeline.Event) (bool, error) {
 	if ev.Undecided() {
 		l.blocked = append(l.blocked, it)
@@ -412,8 +422,9 @@ func (l *partitionDispatcher) blockIfHeld(r storage.Reader, it *item, ev *timeli
 	return held, err
 }
 
-// pickNew reads the due events after the read position l.scan, and appends those that can be
-// delivered to picked. It skips events that are already settled.
+// pickNew reads due events, starting after the read position l.scan. It appends each deliverable
+// event to the slice `picked` and returns that slice. It skips events that the group has already
+// finished with.
 func (l *partitionDispatcher) pickNew(
 	r storage.Reader, clockMS, nowMS int64, n, maxBytes int, picked []pick,
 ) ([]pick, error) {
@@ -461,8 +472,8 @@ func (l *partitionDispatcher) pickNew(
 	return picked, nil
 }
 
-// unsettled removes the events that the group has already acked out of order, and returns the rest.
-// The caller must pass only events with positions in (from, l.scan].
+// unsettled filters a list of events. It drops those that the group has already acked out of order.
+// Every event in the list must have a position in (from, l.scan].
 func (l *partitionDispatcher) unsettled(
 	r storage.Reader, from base.Position, events []timeline.Event,
 ) ([]timeline.Event, error) {
@@ -474,13 +485,13 @@ func (l *partitionDispatcher) unsettled(
 	return slices.DeleteFunc(events, func(ev timeline.Event) bool { return settled[ev.Position] }), err
 }
 
-// cursorBlockers returns the slow events that hold back the group's cursor. The caller moves them
-// to the retry list, so that the cursor can advance.
+// cursorBlockers returns the slow events that keep the group's cursor from advancing. The caller
+// moves them to the retry list, which lets the cursor pass them.
 //
-// The result is empty until out-of-order acks fill half of the ack window. After that, an event
-// counts as slow if both of these hold:
-//   - It precedes the median out-of-order ack.
-//   - It is in flight, or is waiting for an earlier event with the same ordering key.
+// The result is empty until the group has used half of its limit on out-of-order acks. After that,
+// an event counts as slow if both of these are true:
+//   - At least half of the out-of-order acks are for later events.
+//   - The event is in flight, or is waiting for an earlier event with the same ordering key.
 func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, err error) {
 	marks, half := int(l.group.Acked), int(l.group.Policy.Window)/2
 	if marks < max(half, 1) {

@@ -35,22 +35,24 @@ type Options struct {
 	// MaxClockOffsetMS is the maximum error that is tolerated in the wall clock of a healthy node,
 	// in milliseconds. The default is 500.
 	MaxClockOffsetMS int64
-	// Election is the election timeout, also called the window. It must be a whole number of
-	// milliseconds, and at least 2 ms. The default is 1 s. It determines:
-	//   - how far ahead of oracle time the upper bound on timestamps is persisted;
-	//   - the longest time that a new oracle waits to pass the previous oracle's bound;
-	//   - the timeout of a clock sampling round.
+	// Election is the election timeout. It must be a whole number of milliseconds, and at least 2
+	// ms. The default is 1 s. The oracle uses it for three things:
+	//   - The persisted upper bound on timestamps lies this far ahead of the oracle's time. This
+	//     distance is called the window.
+	//   - A new leader waits at most this long for its time to pass the previous leader's bound.
+	//   - A poll of the voters' clocks times out after this long.
 	Election time.Duration
-	// SampleEvery is the interval between clock sampling rounds after oracle time has first been
-	// set. The default is 1 s.
+	// SampleEvery is how often the oracle polls the voters' wall clocks, once it has set its
+	// initial time. The default is 1 s.
 	SampleEvery time.Duration
 	// SlewPerMille limits how fast the oracle corrects its time. During a correction, the oracle's
 	// time runs slower or faster than monotonic time by at most this many parts per thousand. The
 	// default is 1.
 	SlewPerMille int
 	// StepRounds controls when the oracle's time jumps forward instead of being corrected
-	// gradually. It jumps after this many consecutive polls of the voters' clocks have found it
-	// more than MaxClockOffsetMS behind their median. The default is 3.
+	// gradually. The oracle regularly compares its time with the median of the voters' clocks. It
+	// jumps if it is more than MaxClockOffsetMS behind in this many consecutive comparisons. The
+	// default is 3.
 	StepRounds int
 }
 
@@ -95,19 +97,19 @@ func (o Options) Validate() error {
 
 // Effects lists the actions that the caller must perform after a Tick.
 type Effects struct {
-	// Sample asks the caller to poll the wall clocks of all voters, including this node. The caller
-	// reports each response to Oracle.Sampled and each failed call to Oracle.Failed. The caller
-	// must drop responses that took longer than one election timeout.
+	// Sample, if true, asks the caller to read the wall clocks of all voters, including this node.
+	// The caller passes each response to Oracle.Sampled, and each failure to Oracle.Failed. It must
+	// drop any response that took longer than one election timeout.
 	Sample bool
-	// Bound is a new upper bound on timestamps that the caller must propose in a SetBound command,
-	// or 0 if there is none. The oracle repeats the request if the proposal is lost.
+	// Bound, if not 0, is a new upper bound on timestamps. The caller must propose it in a SetBound
+	// command. If the proposal is lost, the oracle asks again.
 	Bound base.Timestamp
-	// Transfer is the node to which the caller must transfer leadership of the system range, or 0
-	// if there is none. The oracle requests a transfer when this node's wall clock is off by more
-	// than the maximum clock offset, and the target's clock is not. It requests at most one
-	// transfer per term.
+	// Transfer, if not 0, asks the caller to transfer leadership of the system range to that node.
+	// The oracle asks for this when the local wall clock is off by more than the maximum clock
+	// offset. The chosen node's clock is within that limit. The oracle asks at most once per term.
 	Transfer base.NodeID
-	// Events lists what has happened, for logs and metrics. The caller owns the slice.
+	// Events lists notable things that the oracle has done or observed, for logs and metrics. The
+	// caller owns the slice.
 	Events []Event
 }
 
@@ -122,7 +124,8 @@ type Oracle struct {
 	time     slewedClock
 	anchored bool
 	round    round
-	// the most that network delay may have put the oracle's time behind the voters' median clock
+	// maxLag bounds the error from network delay. That delay has put the oracle's time at most this
+	// far behind the median of the voters' clocks.
 	maxLag            time.Duration
 	roundsBehind      int // consecutive clock polls that found the oracle's time too far behind
 	transferRequested bool
@@ -133,12 +136,12 @@ type Oracle struct {
 	waiting bool           // the WaitingForBound event has been emitted in this term
 	serving bool           // the oracle may issue timestamps
 
-	bound      base.Timestamp // persisted upper bound; all issued timestamps are below it
+	bound      base.Timestamp // persisted upper bound, which is higher than every timestamp issued so far
 	proposed   base.Timestamp
 	proposedAt clock.Mono
 	latest     base.Timestamp // highest timestamp that this node has issued, in any term
 
-	retiringUntil clock.Mono // until this time, new upper bounds are placed close to the oracle's time; see Retire
+	retiringUntil clock.Mono // until this time, the oracle keeps its upper bound close to its current time; see Retire
 
 	counters Counters
 	events   []Event
@@ -164,8 +167,9 @@ func (o *Oracle) Lead(term uint64, self base.NodeID, voters []base.NodeID, now c
 // SetVoters changes the voters of the system range.
 func (o *Oracle) SetVoters(voters []base.NodeID) { o.round.setVoters(voters) }
 
-// Ready notifies the oracle that this leader has applied the first entry of its term. The argument
-// bound is the persisted upper bound. All timestamps of earlier terms are below it.
+// Ready tells the oracle that this leader has applied the first entry of its term. The argument
+// `bound` is the persisted upper bound on timestamps. Earlier leaders issued only timestamps below
+// it.
 func (o *Oracle) Ready(bound base.Timestamp, now clock.Mono) {
 	if o.term == 0 || o.ready {
 		return
@@ -185,10 +189,10 @@ func (o *Oracle) StepDown() {
 	o.round = round{}
 }
 
-// Sampled passes a voter's wall clock reading to the oracle. The argument now is when the response
-// arrived. The oracle assumes that the voter read its clock at that moment, although the voter read
-// it earlier. Network delay can therefore put the oracle's time behind the true time, but never
-// ahead of it.
+// Sampled gives the oracle a reading of a voter's wall clock. The argument `now` is when the
+// response arrived. The oracle treats the reading as if it had been taken at that moment, and
+// ignores the network delay. The oracle's time can therefore lag behind the true time, but the
+// delay never puts it ahead.
 func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -196,9 +200,9 @@ func (o *Oracle) Sampled(node base.NodeID, wallMS int64, now clock.Mono) {
 	}
 }
 
-// Failed notifies the oracle that a request for a voter's wall clock has failed. The current round
-// of clock polling then stops waiting for that voter, and the next round polls the voter again. The
-// argument sentAt is when the request was sent.
+// Failed tells the oracle that a request to read a voter's wall clock has failed. The argument
+// sentAt is when the request was sent. The oracle stops waiting for that voter in the current poll,
+// and asks it again in the next poll.
 func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	o.observe(now)
 	if o.term != 0 {
@@ -206,9 +210,9 @@ func (o *Oracle) Failed(node base.NodeID, sentAt, now clock.Mono) {
 	}
 }
 
-// BoundApplied notifies the oracle that this node has applied a SetBound command of this term. Do
-// not call it for a command that is only proposed or committed, because the next leader reads the
-// bound from the applied state.
+// BoundApplied tells the oracle that this node has applied a SetBound command from the current
+// term. Do not call it as soon as the command commits. Wait until it is applied, because the next
+// leader reads the bound from the applied state.
 func (o *Oracle) BoundApplied(b base.Timestamp, now clock.Mono) {
 	o.observe(now)
 	if o.ready {
@@ -231,15 +235,15 @@ func (o *Oracle) Tick(now clock.Mono) Effects {
 	return e
 }
 
-// endWait decides when a newly elected oracle may start issuing timestamps. The oracle's time must
-// first reach o.floor, the upper bound on the timestamps of the previous oracle. The oracle waits
-// for that for at most one election timeout, counted from when it applied the first entry of its
-// term. If its time is then still below o.floor, its time jumps forward to o.floor.
+// endWait decides when a new leader's oracle can start issuing timestamps. Its time must first
+// reach o.floor, the previous leader's upper bound on timestamps. The wait lasts at most one
+// election timeout, starting when this leader applied the first entry of its term. After that, the
+// oracle's time jumps forward to o.floor.
 //
-// The jump is safe. The previous oracle kept its bound at most one election timeout ahead of its
-// own time. If that oracle were still running, its time would have reached the bound by now. The
-// jump therefore never makes an event fire early, and the wait delays events by at most one
-// election timeout.
+// The jump is safe. The previous leader kept its bound at most one election timeout ahead of its
+// own time. If it were still running, its time would have reached the bound by now. The jump
+// therefore never makes an event fire early, and the wait delays events by at most one election
+// timeout.
 func (o *Oracle) endWait() {
 	if o.serving || !o.ready || !o.anchored {
 		return
@@ -253,7 +257,9 @@ func (o *Oracle) endWait() {
 			return
 		}
 		jump := o.time.raiseTo(msCeil(o.floor), o.now)
-		o.proposed = o.bound // the proposed upper bound is too low after the jump, so allow a new proposal
+		// forget the pending proposal, whose bound is too low after the jump, so that a new one is
+		// made
+		o.proposed = o.bound
 		o.counters.Continued++
 		o.emit(Event{Kind: ContinuedFromBound, By: jump})
 	}
@@ -261,20 +267,19 @@ func (o *Oracle) endWait() {
 	o.emit(Event{Kind: Serving, By: o.now.Sub(o.readyAt)})
 }
 
-// Retire notifies the oracle that this node is about to transfer leadership. The next leader cannot
-// issue timestamps until its time passes the persisted upper bound. To shorten that wait, the
-// oracle places new bounds only a tenth of the usual distance ahead of its time. It does so for one
-// election timeout after the call.
+// Retire prepares the oracle for a transfer of leadership. The next leader cannot issue timestamps
+// until its time passes the persisted upper bound. Retire shortens that wait. For the next election
+// timeout, new bounds lie only a tenth as far ahead of the oracle's time as usual.
 //
-// Retire reports whether the current bound is already that close. The caller should call Retire
-// repeatedly until it returns true.
+// Retire returns true once the current bound is that close. Call it repeatedly until it does.
 func (o *Oracle) Retire(now clock.Mono) (near bool) {
 	o.observe(now)
 	o.retiringUntil = o.now.Add(o.opt.Election)
 	return !o.serving || o.bound.Millis()-o.time.ms(o.now) <= o.aheadMS()
 }
 
-// aheadMS returns how far ahead of oracle time a new bound is placed, in milliseconds.
+// aheadMS returns the distance between the oracle's current time and the next upper bound on
+// timestamps that it proposes, in milliseconds.
 func (o *Oracle) aheadMS() int64 {
 	if o.now < o.retiringUntil {
 		return max(o.windowMS/10, 1)
@@ -282,10 +287,9 @@ func (o *Oracle) aheadMS() int64 {
 	return o.windowMS
 }
 
-// renewBound returns the next upper bound on timestamps to propose, or 0 if it is too early for
-// one. A new bound is normally one election timeout ahead of the oracle's time. The oracle proposes
-// it while the current bound is still half that distance ahead, so that Issue rarely has to wait
-// for replication.
+// renewBound returns the next upper bound on timestamps to propose, or 0 if none is needed yet. A
+// new bound normally lies one election timeout ahead of the oracle's time. The oracle renews it
+// when half of that time is left, so that Issue rarely has to wait for replication.
 func (o *Oracle) renewBound() base.Timestamp {
 	if o.renewAt() > o.now {
 		return 0
@@ -365,9 +369,9 @@ func (o *Oracle) Unavailable() error {
 	return nil
 }
 
-// Latest returns a timestamp that is at or above every timestamp issued so far, in any term. Every
-// timestamp issued later will be higher. Latest returns 0 if the oracle does not know such a value
-// yet.
+// Latest returns a timestamp that separates the past from the future. No timestamp issued so far,
+// in any term, is higher. Every timestamp issued later will be higher. Latest returns 0 if the
+// oracle does not know such a value yet.
 func (o *Oracle) Latest() base.Timestamp {
 	if !o.ready {
 		return 0
@@ -375,8 +379,8 @@ func (o *Oracle) Latest() base.Timestamp {
 	return max(o.latest, o.floor-1)
 }
 
-// NextWake returns when the caller must call Tick if nothing else happens. A time at or before now
-// means immediately, and 0 means never.
+// NextWake returns the time at which the caller must next call Tick, at the latest. A result of 0
+// means that no call is needed. A result at or before `now` means that the call is due immediately.
 func (o *Oracle) NextWake(now clock.Mono) clock.Mono {
 	o.observe(now)
 	if o.term == 0 {

@@ -19,7 +19,7 @@ import (
 type chains struct{ *term }
 
 const (
-	// fenceTimeout bounds a request to fence a replica.
+	// fenceTimeout is the timeout of a fence request, which tells a chain replica to stop serving.
 	fenceTimeout = time.Second
 	// confirmTimeout bounds the check that this node still leads the system range.
 	confirmTimeout = time.Second
@@ -33,14 +33,14 @@ func (t *chains) execute(steps []allocator.ChainStep) {
 		}
 	}
 	if len(records) > 0 {
-		t.write(records, func(error) {}) // after a failure, the next pass decides again
+		t.write(records, func(error) {}) // ignore errors; the next planning pass plans these steps again
 	}
 }
 
-// begin starts one reconfiguration step of a chain, and adds the step to the chain's history. If
-// the step must stop a replica from serving, begin sends that replica a fence request. begin
-// returns true if the step contains a new configuration, which the caller must then write to the
-// catalogue.
+// begin starts one step of a chain's reconfiguration, and records the step in the chain's history.
+// If the step requires a replica to stop serving, begin sends that replica a fence request. If the
+// step contains a new configuration, begin returns true, and the caller must write the
+// configuration to the catalogue.
 func (t *chains) begin(s allocator.ChainStep) bool {
 	past := t.view.Pasts.Of(s.Range)
 	changed := past.Reason != s.Reason
@@ -61,20 +61,22 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
-			// The replica did not confirm the fence. Stop renewing its node's read lease until the
-			// next attempt has ended, so that the lease can expire.
+			// The replica did not confirm that it has stopped serving. Let its node's read lease
+			// run out instead: refuse to renew the lease until the next fence request has had time
+			// to finish.
 			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout))
 			return
 		}
 		past.Fenced(s.Fence.Replica, s.Chain.Epoch)
-		t.planner.scheduleAt(t.now) // plan now: the fenced replica blocks writes until it is removed
+		// replan at once, because the stopped (fenced) replica blocks writes until it is removed
+		t.planner.scheduleAt(t.now)
 	})
 	return false
 }
 
-// endLogs starts switching ranges to another replication protocol. It asks the leader of each range
-// to append a seal, which is the final entry of the log under the old protocol. If a request fails,
-// a later planning pass retries it.
+// endLogs starts switching ranges to another replication protocol. It asks each range's leader to
+// append a final log entry (a seal) under the old protocol. If a request fails, a later planning
+// pass retries it.
 func (t *chains) endLogs(list []allocator.Ending) {
 	for _, x := range list {
 		if t.changing[x.Range] || t.splitting[x.Range] || t.sizes.halving[x.Range] {
@@ -94,11 +96,11 @@ func (t *chains) endLogs(list []allocator.Ending) {
 	}
 }
 
-// write stores new chain configurations in the catalogue, and then calls done. If all of them were
-// already outdated, done receives a Conflict error.
+// write stores new chain configurations in the catalogue, and then calls the callback `done`. If
+// every configuration was already outdated, the callback receives a Conflict error.
 //
-// A configuration may be safe only because some node's read lease has expired. Such a node gets no
-// new lease until the outcome of the write is known.
+// Some configurations are safe only because a node's read lease has expired. To keep them safe,
+// that node gets no new lease until the outcome of the write is known.
 func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	var lapsed []base.ReplicaDescriptor
 	for _, s := range steps {
@@ -114,7 +116,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	}
 	t.later(func(now *term) {
 		if now != t.term {
-			return // the term has ended; the next term decides again
+			return // this node's term as placement leader has ended; the next leader plans again
 		}
 		var ops []mvcc.Op
 		var written []base.RangeDescriptor
@@ -152,15 +154,15 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 	})
 }
 
-// notifyMembers sends new chain records to the members' nodes. A node that misses the call receives
-// the record in a heartbeat response.
+// notifyMembers sends each new chain configuration to the nodes of that chain's replicas. If a call
+// is lost, the node receives the configuration in a heartbeat response instead.
 func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timestamp) {
 	for _, d := range written {
 		for _, r := range d.Replicas {
 			if r.Role == base.RoleOrphan {
-				// Do not notify a replica that a forced recovery left out of the chain. Its node
-				// receives the new chain record in a heartbeat response instead, which also updates
-				// that node's routing cache.
+				// Skip orphans, which are replicas that a forced recovery left out of the chain. An
+				// orphan's node gets the new configuration in a heartbeat response instead. That
+				// response also updates the node's routing cache.
 				continue
 			}
 			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf},
@@ -172,13 +174,13 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 // lease responds to a node's heartbeat. If the node has active chain replicas, the response grants
 // it a read lease.
 //
-// Before granting a lease or renewing the node's cached permissions, the placement service confirms
-// that it still leads the system range. Otherwise a newer leader might already assume that the
-// lease or the permissions have expired.
+// Before it grants a lease or renews the node's cached permissions, the placement service confirms
+// that it still leads the system range. Without that check, a deposed leader could renew something
+// that the new leader already treats as expired.
 //
-// Sometimes a lease must not cover certain ranges (reply.Except). A node whose feature level is
-// below command.ExceptLevel does not understand such exceptions, so it gets no lease at all in that
-// case.
+// reply.Except lists ranges for which the lease is not valid. Nodes below feature level
+// command.ExceptLevel do not understand that list. Such a node gets no lease at all unless the list
+// is empty.
 func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatReply) {
 	reads := from.Level >= command.ExceptLevel || len(reply.Except) == 0
 	if !reads {

@@ -19,18 +19,17 @@ import (
 // of a membership change or leadership transfer.
 const resubmitDelay = 20 * time.Millisecond
 
-// operators is the component that tracks placement tasks, such as replica moves. It handles users'
-// requests to move ranges and to drain nodes of their replicas, and reports the progress of those
-// tasks.
+// operators tracks placement tasks, such as replica moves, and reports their progress. It also
+// handles two kinds of user request: moving a range, and moving all replicas off a node (draining).
 type operators struct {
 	*term
 	watched map[base.RangeID]watched
-	ending  map[base.RangeID]bool // ranges whose finished move records are being deleted
+	ending  map[base.RangeID]bool // ranges whose move has ended, while the move's catalogue record is being deleted
 }
 
-// orderMove stores a user's request to move a replica or transfer leadership. For a replica move,
-// it responds as soon as the request is stored. A leadership transfer is quick, so orderMove
-// responds only when the transfer has completed.
+// orderMove stores a user's request to move a replica or to transfer leadership. For a replica
+// move, it responds as soon as the request is stored. For a leadership transfer, which is quick, it
+// waits for completion before it responds.
 func (t *operators) orderMove(r *request, m catalogue.Move) error {
 	if !t.complete(r) {
 		return nil
@@ -79,8 +78,8 @@ func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	}
 }
 
-// cancelMove cancels a move that a user requested. Later passes decide whether to keep or remove a
-// replica that the move has already added.
+// cancelMove cancels a replica move that a user requested. If the move has already added a replica,
+// a later planning pass decides whether to keep it.
 func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	if t.view.Catalogue.Moves.Get(catalogue.MoveKey(id)) != nil {
 		return t.commit(r, &wire.PlacementReply{}, remove(base.PointSpan(catalogue.MoveKey(id))))
@@ -124,8 +123,9 @@ func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 	}
 }
 
-// watched is an operator (a running or queued change to a range), together with the times at which
-// it appeared and last made progress in this term.
+// watched tracks the progress of one operator (a placement task, such as a replica move). It
+// records when the current placement leader first saw the operator, and when the operator last made
+// progress.
 type watched struct {
 	allocator.Operator
 	began, progressed clock.Mono
@@ -164,8 +164,8 @@ func (t *operators) all() (list []wire.Operator) {
 	return list
 }
 
-// unfinished returns a problem report for each node that is being drained of its replicas, and for
-// each operator (placement task) that is stuck.
+// unfinished reports placement work that has not completed. It returns one Problem for each node
+// whose replicas are still being moved away, and one for each stuck placement task.
 func (t *operators) unfinished() (list []wire.Problem) {
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Drains.All() {

@@ -12,22 +12,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// rates enforces a topic's publish rate limits with token buckets. Each leader gets a share of the
-// limits, in proportion to the number of partitions in its range. A leader allows bursts of up to
-// one second's share.
+// rates enforces a topic's publish rate limits with token buckets. The limits are divided among the
+// topic's ranges, in proportion to their partition counts. Each range's leader enforces its share,
+// and allows a burst of one second's worth.
 type rates struct {
 	events, bytes tokenBucket
 }
 
-// tokenBucket is a token bucket that can go into debt. An event is admitted whenever the balance is
-// positive, even if it costs more than the balance. Later events then wait longer.
+// tokenBucket is a token bucket whose token count can go negative. An event is admitted whenever
+// the count is positive, even if the event costs more tokens than are left. Later events then wait
+// longer.
 type tokenBucket struct {
 	tokens float64
 	at     clock.Mono
 }
 
-// wait refills the bucket and returns the number of milliseconds until its balance is positive.
-// rate is in tokens per second; 0 means unlimited.
+// wait refills the bucket, and returns how many milliseconds remain until the token count is
+// positive. The refill rate is in tokens per second. A rate of 0 means no limit.
 func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 	if rate == 0 {
 		return 0
@@ -39,10 +40,10 @@ func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
 	return 1 + int64(math.Ceil(-b.tokens/rate*1000))
 }
 
-// limitPublish applies the rate limits to a publish command. It marks the events that exceed the
-// limits, so that only those events are rejected. The events of an atomic publish request are
-// admitted or rejected together. Events that the topic would not store anyway, such as duplicates,
-// use no tokens and are never marked.
+// limitPublish applies the topic's rate limits to a publish command. It does not reject the whole
+// command, but marks the excess events for rejection. The events of an atomic request are admitted
+// or rejected together. Events that would not be stored anyway, such as duplicates, do not count
+// against the limits.
 func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 	policy := &l.r.state.Policy
 	if policy.RateEvents == 0 && policy.RateBytes == 0 {
@@ -116,10 +117,10 @@ func (l *leaderState) limitPrewrite(now clock.Mono, p *Proposal) error {
 	return timeline.RateLimited(wait)
 }
 
-// eachPart calls the function `pass` for the events of a batch. A batch consists of parts, each of
-// which holds the events from one publish request. For an atomic part, eachPart calls `pass` once
-// with all of the part's events. For any other part, it calls `pass` once per event. It skips a
-// part that an earlier attempt of the same request has already published.
+// eachPart splits a batch into units that are rate-limited as a whole, and passes each unit to the
+// callback `pass`. A batch has one part for each publish request. An atomic part is a single unit.
+// In any other part, each event is its own unit. eachPart skips a part that an earlier attempt of
+// the same request has already published.
 func eachPart(
 	r storage.Reader, st *command.State, b *timeline.Batch, pass func(*timeline.Forecast, []timeline.NewEvent) error,
 ) error {

@@ -10,14 +10,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// sweeps schedules the leader's retention checks (E10). A check finds out whether a partition has
-// expired data. If it has, the leader proposes a Sweep command, which deletes that data. A
-// partition that does not change is checked only when more of its data expires.
+// sweeps schedules the leader's retention checks (E10). A check looks for expired data in one
+// partition. If it finds any, the leader proposes a Sweep command to delete that data. An idle
+// partition is not polled: its next check is scheduled for when more of its data expires.
 type sweeps struct {
 	leader *leaderState
-	// The field `at` holds the time of each partition's next retention check, in ms by the
-	// timestamp oracle's clock. An element is 0 if no check is scheduled. The slice is nil until
-	// the first schedule is built.
+	// at[i] is when partition i gets its next retention check, or 0 if no check is scheduled. The
+	// times are Unix milliseconds from the timestamp oracle. The slice is nil until checks are
+	// first scheduled.
 	at       []int64
 	next     int64  // no check is scheduled before this time; 0 if none is scheduled
 	policy   uint64 // version of the topic policy that the schedule is based on
@@ -25,9 +25,8 @@ type sweeps struct {
 }
 
 const (
-	// maxPartitionsPerSweep limits how many partitions one iteration of the worker loop checks for
-	// expired data. It therefore also limits the partitions in one Sweep command, which deletes
-	// that data.
+	// maxPartitionsPerSweep is how many partitions the leader checks for expired data at a time.
+	// One Sweep command, which deletes such data, therefore lists at most this many partitions.
 	maxPartitionsPerSweep = 64
 	// minSweepMS is the minimum interval between two retention checks of a partition.
 	minSweepMS = 1000
@@ -81,8 +80,9 @@ func (s *sweeps) work(now clock.Mono) bool {
 	return s.next != 0 && s.next <= nowMS
 }
 
-// checkPartitions runs the retention checks that are due, and schedules the next ones. It returns
-// the partitions that have data to remove.
+// checkPartitions looks for expired data in each partition whose retention check is due, and
+// schedules the partition's next check. It returns a Sweep command that lists the partitions with
+// data to delete.
 func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	r, found, checked := s.leader.r, &timeline.Sweep{}, 0
 	s.next = 0
@@ -107,14 +107,15 @@ func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	return found, nil
 }
 
-// plan schedules a retention check of partition i at time atMS, unless an earlier check is already
-// scheduled.
+// plan schedules a retention check of partition i for the time atMS. If an earlier check is already
+// scheduled, that one stays.
 func (s *sweeps) plan(i int, atMS int64) {
 	s.at[i], s.next = earlier(s.at[i], atMS), earlier(s.next, atMS)
 }
 
-// applied schedules retention checks of the partitions that the applied commands changed. If a
-// Sweep command left expired data in a partition, that partition is checked again immediately.
+// applied is called after the replica has applied commands. It schedules a retention check for each
+// partition that they changed. If a Sweep command could not delete all expired data in a partition,
+// that partition is checked again immediately.
 func (s *sweeps) applied(now clock.Mono) {
 	if s.at == nil {
 		return

@@ -24,14 +24,18 @@ type Visible struct {
 	Level         uint32      // the range's feature level
 	IsLeader      bool
 	Serving       bool
-	Fenced        bool        // this chain replica has stopped applying entries; send reads elsewhere
-	CommitNode    base.NodeID // node that gives the read index for reads of the newest versions; 0 means the leader
-	Place         Place
-	Oracle        *oracle.Status // set only on the leader of the system range
-	NextDueMS     int64          // next due time of an event; 0 if none is pending or this is not the leader
-	Sessions      int
-	Dispatch      dispatch.Load // set only on the leader
-	PendingWrites int           // writes appended by this replica whose outcome is not known yet
+	// this chain replica was stopped (fenced) and applies no entries; reads must go to another
+	// replica
+	Fenced     bool
+	CommitNode base.NodeID // node to ask for a read index when reading the newest versions; 0 means the leader
+	Place      Place
+	Oracle     *oracle.Status // set only on the leader of the system range
+	// when the next pending event falls due; 0 if there is none or this replica is not the leader
+	NextDueMS int64
+	Sessions  int
+	Dispatch  dispatch.Load // set only on the leader
+	// number of writes that this replica has appended to its log and that have no outcome yet
+	PendingWrites int
 	// Live is the size in bytes of the range's keys and their newest values. It is valid only if
 	// Counted is set.
 	Live    uint64
@@ -42,39 +46,44 @@ type Visible struct {
 	OldCounted  bool
 	Locks       uint64         // number of locks that two-phase transactions hold in the range
 	LockWaiters int            // commands that are waiting for a lock or a key reservation
-	Settled     base.Timestamp // data up to this timestamp is applied on this replica and cannot change
+	Settled     base.Timestamp // this replica has all data up to this timestamp, and that data is final
 	Loading     bool           // the range is being restored from a backup and serves no reads
-	Gaps        *command.Gaps  // unreadable timestamp intervals, each from a backup to its restore
+	Gaps        *command.Gaps  // periods between a backup and its restore, for which the range has no history to read
 	Closing     bool           // the keyspace is being deleted, so new writes are rejected
-	Closed      bool           // Closing is set, and no transaction needs the range any more
+	Closed      bool           // the keyspace is being deleted (Closing), and no transaction needs the range any more
 	Clean       *Clean         // tracks which keys have writes in flight; unlike the other fields, it is mutable
-	// Next is the replication protocol that the range is switching to. It is set once this replica
-	// has durably applied the final entry of the old protocol's log. It is 0 before that, and after
-	// the switch has completed.
+	// Next is the replication protocol that the range is switching to, or 0. It becomes set when
+	// this replica has durably applied the last log entry under the old protocol. It returns to 0
+	// when the switch has completed.
 	Next base.Protocol
 }
 
 // Place describes a replica's position and progress in a chain. It is the zero value if the range
 // does not use chain replication.
 type Place struct {
-	Epoch     uint64    // latest chain configuration epoch that the replica accepted or was told to leave
+	// epoch (version) of the newest chain configuration that the replica has joined or was told to
+	// leave
+	Epoch     uint64
 	Role      base.Role // the replica's role in its latest chain configuration
-	Active    bool      // the replica participates in the configuration of Epoch
-	Effective bool      // the replica has applied the configuration entry of Epoch
+	Active    bool      // the replica is a working member of the chain configuration that Epoch identifies
+	Effective bool      // the replica has applied the log entry for the chain configuration that Epoch identifies
 	Saved     uint64    // index of the last durable log entry
-	// WaitsFor is the chain neighbour from which this replica is awaiting a response, or 0 if the
-	// replica is not waiting. If the replica's own disk is stalled, WaitsFor is the replica itself.
-	// The field Since is when the wait began.
+	// WaitsFor is the neighbour in the chain that this replica is waiting for, or 0 if it is not
+	// waiting. If the replica's own disk is stalled, WaitsFor is the replica's own ID. Place.Since
+	// is when the wait began.
 	WaitsFor  base.ReplicaID
 	Since     clock.Mono
-	Writes    base.Shares // on the head, the share of writes arriving through each replica's node
+	Writes    base.Shares // how the incoming writes are distributed over the replicas' nodes; set only on the head
 	EntrySize uint64      // average size of a log entry, in bytes
 }
 
-// Epoch returns the latest configuration epoch that the replica has started. In a new chain, the
-// replica may not have persisted the epoch in the range descriptor yet, and Epoch then returns a
-// lower one. Returning the descriptor's epoch too early would mislead the placement service: it
-// would conclude that the replica has that epoch but does not participate in it.
+// Epoch returns the epoch (version) of the newest configuration that the replica has started to
+// use.
+//
+// In a new chain, this can be lower than the epoch in the range descriptor, because the replica has
+// yet to persist that epoch. Reporting the descriptor's epoch at that point would mislead the
+// placement service. The service would conclude that the replica knows the new configuration but
+// takes no part in it.
 func (v *Visible) Epoch() uint64 {
 	if chained := v.Fenced || v.Place.Role != 0; chained {
 		return v.Place.Epoch
@@ -82,8 +91,8 @@ func (v *Visible) Epoch() uint64 {
 	return max(v.Descriptor.ConfigEpoch, v.Place.Epoch)
 }
 
-// Visible returns the replica's state as of the last iteration of the worker loop that processed
-// it. Any goroutine may call it.
+// Visible returns the state that the replica published when its worker last processed it. Any
+// goroutine can call this method.
 func (r *Replica) Visible() *Visible { return r.visible.Load() }
 
 func (r *Replica) publish() {
@@ -137,7 +146,7 @@ func (r *Replica) publish() {
 	if old != nil && *old == v {
 		return
 	}
-	r.opts.Features.Raise(v.Level) // all nodes support any feature level that a range has reached
+	r.opts.Features.Raise(v.Level) // a range reaches a feature level only once all nodes support that level
 	changed := v                   // copy, so that v escapes to the heap only when something changed
 	r.visible.Store(&changed)
 	r.clean.prune(v.Applied.Index)

@@ -38,8 +38,8 @@ func (e env) Samples(r base.RangeID, nodes []base.NodeID) {
 
 func (e env) SendSession(r base.RangeID, out dispatch.Batch) {
 	if back := e.store.sessions.Send(r, out); back != nil {
-		// Ignore the error. If the mailbox is full, the gateway later sees that some delivery
-		// numbers are missing, and requests those deliveries.
+		// Ignore the error, which can mean that the replica's mailbox is full. The gateway will
+		// notice the missing delivery numbers later, and request those deliveries again.
 		_ = e.store.Post(r, back)
 	}
 }

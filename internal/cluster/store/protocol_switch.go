@@ -42,8 +42,8 @@ func (l *protocolSwitcher) Machine(st *command.State, hs replication.HardState) 
 	return l.machine(st, hs, false)
 }
 
-// machine creates the state machine of the replication protocol (Raft or chain) that the replica's
-// range descriptor specifies.
+// machine creates a Raft or chain replication state machine for a replica. The range descriptor in
+// st determines which of the two.
 func (l *protocolSwitcher) machine(
 	st *command.State, hs replication.HardState, restarted bool,
 ) (replica.Machine, error) {

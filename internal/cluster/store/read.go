@@ -21,10 +21,12 @@ import (
 // is lost, the follower has to wait for the leader's next heartbeat.
 const maxLagWait = 300 * time.Millisecond
 
-// AwaitReadIndex obtains a read index, and calls done once the local replica has applied up to that
-// index. The read index normally comes from the range's leader. In a chain, a read of the newest
-// versions gets it from the tail instead. If the local replica takes too long to catch up, it is
-// marked as lagging, and the caller should retry on another replica.
+// AwaitReadIndex obtains a read index, and waits for the local replica to apply entries up to that
+// index. It then calls the callback `done`.
+//
+// The read index normally comes from the range's leader. For a read of the newest versions in a
+// chain, it comes from the tail. A replica that takes too long to catch up is marked as lagging,
+// and the caller should then retry on another replica.
 func (s *Store) AwaitReadIndex(
 	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
@@ -71,18 +73,18 @@ func (s *Store) AwaitReadIndex(
 		})
 }
 
-// noteFresh does nothing if err is set. Otherwise it records that the replica was up to date at the
-// time `sent`, when its read index request was sent. That is, the replica has applied everything
-// that was committed by then. Bounded-staleness reads rely on this record.
+// noteFresh records how up to date the replica is, for use by bounded-staleness reads. The argument
+// `sent` is when the replica sent a read index request. The replica has now applied everything that
+// was committed before that time. If err is set, noteFresh does nothing.
 func noteFresh(v *replica.Visible, sent clock.Mono, err error) {
 	if err == nil && v != nil {
 		v.Clean.MarkFresh(sent)
 	}
 }
 
-// Serve evaluates a read on the local replica like ReadLocal, and counts the read in the statistics
-// for its read path. If m.Explain is set, the reply also describes how the read was served. The
-// argument path is the result of replica.Visible.LocalPath.
+// Serve is like ReadLocal, but also updates the read statistics. The argument `path` says how the
+// read is being served, and comes from replica.Visible.LocalPath. If m.Explain is set, the reply
+// also includes an explanation of how the read was served.
 func (s *Store) Serve(
 	reserve func(bytes int) error, r base.RangeID, m *wire.ReadRequest, at base.Timestamp, path wire.ReadPath,
 ) (wire.ReadReply, error) {
@@ -90,7 +92,8 @@ func (s *Store) Serve(
 	if v := s.Replica(r); v != nil {
 		path = cmp.Or(path, v.ReadIndexPath(m))
 		if m.Explain {
-			info = v.Explain(s.opts.Clock.Mono, m, path) // called first, so that it never understates the staleness
+			// computed before the read, so that the reported staleness is never too low
+			info = v.Explain(s.opts.Clock.Mono, m, path)
 			info.Node = s.opts.Node
 		}
 	}
@@ -103,20 +106,21 @@ func (s *Store) Serve(
 }
 
 // ReadLocal evaluates reads on the local replica at the given timestamp. A timestamp of 0 reads the
-// newest versions. The caller must first wait with AwaitReadIndex. ReadLocal runs on the caller's
-// goroutine, which is safe because versions at or below the read timestamp no longer change.
+// newest versions. The caller must first call AwaitReadIndex and wait for it to finish. ReadLocal
+// runs on the caller's goroutine. That is safe, because versions at or below the read timestamp no
+// longer change.
 //
-// The optional callback reserve accounts for memory. Before the reply grows, the callback receives
-// the number of additional bytes. If the callback returns an error, the read fails.
+// The optional callback `reserve` is for memory accounting. It is called with a byte count before
+// the reply grows by that much. If it returns an error, the read fails.
 func (s *Store) ReadLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp,
 ) (wire.ReadReply, error) {
 	return s.readLocal(reserve, r, reads, at, false)
 }
 
-// readLocal implements ReadLocal. If the parameter `local` is true, the read uses the latest
-// timestamp at which this replica's data can no longer change (K9). The read then avoids the newest
-// versions, which may be locked.
+// readLocal implements ReadLocal, with one extra option. If `local` is true, the read uses the
+// highest timestamp whose data is final on this replica (K9). Such a read skips the newest
+// versions, which might be locked.
 func (s *Store) readLocal(
 	reserve func(bytes int) error, r base.RangeID, reads []wire.Read, at base.Timestamp, local bool,
 ) (wire.ReadReply, error) {
@@ -174,8 +178,9 @@ func (s *Store) evaluate(
 		}
 		reply.Results[i] = res
 	}
-	// Validate the results. They may be wrong if, during the read, the range was split, the replica
-	// was destroyed, or the GC threshold passed the read timestamp (K8).
+	// Check that the results are still valid (K8). Three things can invalidate them during the
+	// read: a split of the range, the removal of the replica, or a GC threshold that rises above
+	// the read timestamp.
 	before := v
 	if v = s.Replica(r); v == nil {
 		return wire.ReadReply{}, scheduler.NotHosted(r)
@@ -195,23 +200,25 @@ func (s *Store) evaluate(
 	return reply, nil
 }
 
-// checkLocks returns an error if a two-phase transaction has locked one of the keys to be read. It
-// ignores locks above the read timestamp, because their transactions also commit above that
-// timestamp. checkLocks may replace the reader (*from) and the read timestamp (reply.At). If it
-// succeeds, the caller must call the returned function after reading.
+// checkLocks returns an error if a two-phase transaction has locked a key that the read needs. It
+// ignores locks above the read timestamp, because those transactions will also commit above that
+// timestamp.
+//
+// checkLocks can overwrite *from and reply.At, to select the reader and the timestamp that the
+// caller must use. If it succeeds, the caller must call the returned function after reading.
 func (s *Store) checkLocks(
 	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply,
 ) (end func(), err error) {
 	end = func() {}
 	switch {
-	case at != 0: // the read has a fixed timestamp; its data cannot change unless it is locked
+	case at != 0: // at a fixed timestamp only locked keys can still change, so no engine snapshot is needed
 	case local && v.Settled >= v.GCThreshold:
 		reply.At = v.Settled
 		return end, nil
-		// A read of the newest versions must get three things from the same engine snapshot: the
-		// range's last timestamp, the locks and the versions. A transaction commits at a higher
-		// timestamp than that of its locks, so separate reads could disagree about whether the
-		// transaction has committed.
+		// A read of the newest versions needs the range's last timestamp, the locks and the
+		// versions. All three must come from one engine snapshot. A transaction's commit timestamp
+		// is higher than the timestamp of its locks. Separate reads could therefore disagree about
+		// whether the transaction has committed.
 	default:
 		snapshot := s.opts.Engine.NewSnapshot()
 		end = func() { _ = snapshot.Close() }

@@ -72,9 +72,9 @@ func firstState(log *logstore.Log) (*command.State, error) {
 	return st, nil
 }
 
-// leftovers holds what recovery finds in the log store and the state store. Its methods add and
-// remove entries in the map `states`. In the end, that map holds exactly the replicas that must be
-// reopened.
+// leftovers holds what recovery finds in the log store and the state store. Its methods reconcile
+// the two stores by editing the map `states`. In the end, that map holds exactly the replicas that
+// must be reopened.
 type leftovers struct {
 	log    *logstore.Store
 	engine engine.Engine
@@ -82,9 +82,10 @@ type leftovers struct {
 }
 
 // finishRemovals completes the removal of every replica that has a tombstone. It deletes the
-// replica's state. It also deletes the range's log, unless the log belongs to a newer replica of
-// the range on this node. To tell which replica a log belongs to, it reads the initial state record
-// that is stored with the log.
+// replica's state and its log.
+//
+// This node may since have received a newer replica of the same range, whose log must be kept. The
+// initial state record that is stored with the log shows which replica owns it.
 func (l *leftovers) finishRemovals() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {
@@ -112,12 +113,12 @@ func (l *leftovers) finishRemovals() error {
 	return nil
 }
 
-// addFirstStates adds the replicas that were created but never flushed to the state store. For such
-// a replica, the only state record is the initial record in its log.
+// addFirstStates adds to l.states the replicas that were created but never flushed to the state
+// store. It uses the initial state record that is stored in each such replica's log.
 //
-// If the replica has a tombstone, addFirstStates deletes the log instead of adding the replica. It
-// deletes no keys from the state store: the replica's state is already gone, and other ranges may
-// now own parts of the replica's initial span.
+// If such a replica has a tombstone, addFirstStates deletes its log instead. It leaves the state
+// store alone, because the replica's state is already gone. Any keys in the replica's initial span
+// could now belong to other ranges.
 func (l *leftovers) addFirstStates() error {
 	for _, id := range l.log.Ranges() {
 		if l.states[id] != nil {
@@ -177,10 +178,11 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	return s.newReplica(st, rec.HardState, true)
 }
 
-// checkBothStores returns a Corrupt error if a replica is in the log store but not in the state
-// store, or the reverse. New replicas are exempt (S3). After a split, a crash may lose either the
-// log or the state of the new range. That is harmless, because replaying the split recreates the
-// lost part.
+// checkBothStores returns a Corrupt error if a replica exists in only one of the log store and the
+// state store.
+//
+// Newly created replicas are exempt (S3). A crash just after a split can lose either the log or the
+// state of the new range. That is harmless, because replaying the split recreates the lost part.
 func (l *leftovers) checkBothStores() error {
 	tombstones, err := l.log.Tombstones()
 	if err != nil {

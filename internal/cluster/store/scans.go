@@ -35,9 +35,9 @@ func (s *Store) BeginScan(ctx context.Context, r base.RangeID, maxWait time.Dura
 	return func() { s.scans.Release(1) }, nil
 }
 
-// serveRead runs the function read on another goroutine, and sends its result as the response to
-// the call. A scan first waits for a slot (see BeginScan). The wait is limited to half of the
-// call's timeout, so that the caller receives the Busy error instead of timing out.
+// serveRead runs the callback `read` on another goroutine, and sends its result as the response to
+// call c. A scan must first wait for a slot (see BeginScan). It waits for at most half of the
+// call's timeout, so that the caller receives a Busy error instead of timing out.
 func (h handlers) serveRead(
 	c *wire.Call, scans bool, done rpc.Done, read func(reserve func(bytes int) error) ([]byte, error),
 ) {

@@ -27,10 +27,9 @@ func (l Locality) In(label string) bool {
 	return false
 }
 
-// Shared compares two localities. The result `same` is true if one locality is a prefix of the
-// other. The two nodes may then be in the same place, because the labels that one of them lacks
-// could have any value. If `same` is false, the result `labels` is the number of leading labels
-// that the localities have in common.
+// Shared compares two localities. If one is a prefix of the other, the second result is true. The
+// two nodes might then be in the same place, because a missing label could have any value.
+// Otherwise the first result is the number of leading labels that the localities have in common.
 func (l Locality) Shared(o Locality) (labels int, same bool) {
 	if len(l) > len(o) {
 		l, o = o, l

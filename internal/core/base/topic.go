@@ -6,10 +6,12 @@ type TopicPolicy struct {
 	Version       uint64 // increases with each change
 	MaxEventBytes uint64 // maximum size of an event's payload, headers, ID and key; 0 means no limit
 	MaxHorizonMS  int64  // how far in the future an event may be due; 0 means no limit
-	// DedupWindowMS is the deduplication window: how long a message ID stays reserved after an
-	// event is published. Another event with a reserved ID is a duplicate. If the first event is
-	// due after the window ends, its ID stays reserved until the due time. 0 means
-	// DefaultDedupWindowMS. The value WhilePending releases the ID as soon as the event is due.
+	// DedupWindowMS is the deduplication window. After an event is published, the topic treats
+	// other events with the same message ID as duplicates for this long. Deduplication always lasts
+	// at least until the first event is due.
+	//
+	// 0 means DefaultDedupWindowMS. With the value WhilePending, deduplication ends as soon as the
+	// event is due.
 	DedupWindowMS int64
 	KeyIndex      bool // whether events are indexed by ordering key; fixed when the topic is created
 
@@ -19,9 +21,9 @@ type TopicPolicy struct {
 	QuotaBytes     uint64 // above this size, the topic rejects publishes; 0 means no limit
 	RateEvents     uint64 // maximum number of events published per second; 0 means no limit
 	RateBytes      uint64 // maximum number of bytes published per second; 0 means no limit
-	// Partitions is the number of partitions of the topic. Each partition gets an equal share of
-	// the topic-wide limits. Only the topic's ranges store this field; it is 0 in the catalogue's
-	// copy of the policy.
+	// Partitions is the topic's partition count. Each partition gets an equal share of the
+	// topic-wide limits. The field is set in the copy of the policy that each range stores, and is
+	// 0 in the catalogue's copy.
 	Partitions uint32
 }
 
@@ -36,12 +38,13 @@ func (p *TopicPolicy) Share(limit uint64) uint64 {
 const (
 	// DefaultDedupWindowMS is the default deduplication window for message IDs: 7 days.
 	DefaultDedupWindowMS = 7 * 24 * 3600 * 1000
-	// WhilePending is the value of TopicPolicy.DedupWindowMS that releases a message ID as soon as
-	// its event is due.
+	// WhilePending is a special value for TopicPolicy.DedupWindowMS. With it, a message ID is
+	// deduplicated only until its event falls due.
 	WhilePending = -1
 )
 
-// Window returns the minimum time for which a message ID stays reserved, in milliseconds.
+// Window returns the deduplication window in milliseconds, with the special values of DedupWindowMS
+// resolved.
 func (p *TopicPolicy) Window() int64 {
 	switch p.DedupWindowMS {
 	case 0:

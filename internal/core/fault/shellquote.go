@@ -6,7 +6,7 @@ import (
 )
 
 // ShellQuote quotes a name or a path, if necessary, so that a shell reads it as a single word. Use
-// it in the commands that remedies suggest, because users paste those into a shell.
+// it when an error message suggests a command, because users paste such commands into a shell.
 func ShellQuote(text string) string {
 	special := func(r rune) bool {
 		return !unicode.IsLetter(r) && !unicode.IsDigit(r) && !strings.ContainsRune("-_./:", r)

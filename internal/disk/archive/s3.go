@@ -79,8 +79,8 @@ func openBucket(location string) (*bucket, error) {
 	return b, b.useRegion(config.region)
 }
 
-// useRegion creates the S3 client that signs all later requests for the given region. If region is
-// empty, the client discovers the bucket's region.
+// useRegion replaces the S3 client with one that signs its requests for the given region. If region
+// is empty, the new client discovers the bucket's region itself.
 func (b *bucket) useRegion(region string) error {
 	client, err := minio.New(b.server.Host, &minio.Options{
 		Creds: b.credentials, Secure: b.server.Scheme == "https", Region: region,
@@ -112,8 +112,9 @@ func (b *bucket) checkPrefix() error {
 	return nil
 }
 
-// providers returns the sources of credentials, in order of precedence. The cloud's instance
-// metadata service is contacted only if the user has opted in with ?credentials=machine.
+// providers returns the sources of S3 credentials, in order of precedence. It includes the cloud's
+// instance metadata service only if `machine` is true. Users opt in to that by adding
+// ?credentials=machine to the location.
 func providers(machine bool) []credentials.Provider {
 	if machine {
 		return []credentials.Provider{&credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
@@ -154,8 +155,8 @@ func (b *bucket) list(ctx context.Context, folder string) (all []file, err error
 		}
 		return ctx.Err()
 	})
-	// Validate the prefix only if it holds no backups yet. A prefix with backups evidently works in
-	// this object store, and must stay usable.
+	// Validate the S3 prefix only while no backups are stored under it. Existing backups prove that
+	// the prefix works in this object store, and they must stay accessible.
 	if err == nil && folder == manifests && !slices.ContainsFunc(all, file.isOwn) {
 		err = b.checkPrefix()
 	}
@@ -171,8 +172,8 @@ func (b *bucket) remove(ctx context.Context, name string) error {
 const (
 	// retryTimeout is how long a request is retried after its first failure.
 	retryTimeout = time.Minute
-	// maxFirstAttempts limits the attempts of a request if the S3 server has never responded. The
-	// endpoint may then be wrong, so the request should fail quickly.
+	// maxFirstAttempts limits how often a request is sent while the S3 server has never responded.
+	// In that situation the endpoint might be wrong, so the request should fail quickly.
 	maxFirstAttempts = 4
 )
 
@@ -190,8 +191,8 @@ func (b *bucket) retry(ctx context.Context, request func(*minio.Client) error) e
 		if err == nil {
 			return nil
 		}
-		// The profile's region may differ from the bucket's. Like the AWS CLI, switch to the region
-		// that the store reports.
+		// The region in the AWS profile can differ from the bucket's region. Like the AWS CLI,
+		// switch to the region that the S3 server reports.
 		if isWrongRegion(response) && !redirected {
 			if err := b.useRegion(response.Region); err != nil {
 				return err
@@ -252,7 +253,7 @@ func isFull(response minio.ErrorResponse) bool {
 		strings.Contains(response.Code, "Quota")
 }
 
-// explain converts an S3 error to a fault with a remedy.
+// explain converts an S3 error to a fault.Error that tells the user how to fix the problem.
 func (b *bucket) explain(ctx context.Context, err error) error {
 	var response minio.ErrorResponse
 	errors.As(err, &response)

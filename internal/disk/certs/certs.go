@@ -40,8 +40,8 @@ type Dir struct {
 	Now  func() time.Time
 }
 
-// Set is the loaded content of a certificate directory: the certificate and key of a node or user,
-// and the CAs that it trusts.
+// Set holds what was loaded from a certificate directory: the trusted CAs, and the certificate and
+// private key of one node or user.
 type Set struct {
 	Pair        tls.Certificate // Pair.Leaf is always set
 	Authorities []*x509.Certificate
@@ -82,12 +82,13 @@ func (d Dir) Load() (*Set, error) {
 	return s, nil
 }
 
-// Reload reads the directory again and returns the set that replaces last. The caller must use the
-// returned set even if Reload also returns an error. If nothing has changed, the result is last.
+// Reload reads the directory again, and returns the Set to use from now on. The argument `last` is
+// the Set currently in use, which is returned if nothing has changed. The caller must use the
+// result even if Reload also returns an error.
 //
-// If the new certificate is invalid, the previous certificate stays in use. The CAs in a readable
-// ca.crt take effect regardless. Removing a CA revokes its certificates, and a problem in another
-// file must not prevent that revocation.
+// If the new certificate is invalid, the previous certificate stays in use. Changes to ca.crt still
+// take effect, as long as that file is readable. This ensures that a problem in another file cannot
+// block the removal of a CA, which revokes its certificates.
 func (d Dir) Reload(last *Set) (*Set, error) {
 	s, err := d.loadAuthorities()
 	if err != nil {
@@ -225,11 +226,11 @@ func (s *Set) Equal(o *Set) bool {
 		slices.EqualFunc(s.Authorities, o.Authorities, (*x509.Certificate).Equal)
 }
 
-// Pool returns the CAs for a tls.Config.
+// Pool returns the trusted CAs as a certificate pool, for use in a tls.Config.
 func (s *Set) Pool() *x509.CertPool { return s.pool }
 
-// Is reports whether the set's certificate has the given common name and is valid for all of the
-// hosts.
+// Is reports whether s holds a certificate that has the given common name and is valid for every
+// one of the hosts.
 func (s *Set) Is(name string, hosts []string) bool {
 	return s.Pair.Leaf.Subject.CommonName == name && !slices.ContainsFunc(hosts, func(host string) bool {
 		return s.Pair.Leaf.VerifyHostname(host) != nil
@@ -268,8 +269,8 @@ func Read(path string) ([]*x509.Certificate, error) {
 	return certificates(path, text)
 }
 
-// certificates parses the PEM certificates in the byte slice rest, and fails if there are none.
-// path names the source file in error messages.
+// certificates parses all certificates in the given PEM data, and fails if there are none. The
+// file's path is used only in error messages.
 func certificates(path string, rest []byte) ([]*x509.Certificate, error) {
 	var list []*x509.Certificate
 	for {
@@ -301,7 +302,8 @@ type issuer struct {
 	trusted *Set // all CAs in ca.crt
 }
 
-// issuer returns the CA in ca.crt whose key is in ca.key.
+// issuer loads the CA that can sign certificates. That is the CA in ca.crt that matches the private
+// key in ca.key.
 func (d Dir) issuer() (*issuer, error) {
 	trusted, err := d.loadAuthorities()
 	if err != nil {
@@ -321,7 +323,8 @@ func (d Dir) issuer() (*issuer, error) {
 	// A CA that was renewed with the same key appears twice in ca.crt. Prefer the certificate that
 	// expires later.
 	for _, ca := range slices.Backward(slices.SortedFunc(slices.Values(trusted.Authorities), byExpiry)) {
-		// X509KeyPair reads RSA, ECDSA and Ed25519 keys in PKCS #1, PKCS #8 and SEC 1 form.
+		// X509KeyPair is used here to parse the key. It accepts RSA, ECDSA and Ed25519 keys in PKCS
+		// #1, PKCS #8 and SEC 1 form.
 		pair, _ := tls.X509KeyPair(certificatePEM(ca.Raw), text)
 		if key, ok := pair.PrivateKey.(crypto.Signer); ok {
 			return &issuer{ca, key, trusted}, nil
@@ -334,8 +337,9 @@ func (d Dir) issuer() (*issuer, error) {
 			authorityFile)
 }
 
-// intermediates returns the chain of intermediate CA certificates from the issuer up to a root CA,
-// starting with the issuer's certificate. A client that trusts only the root CA needs this chain.
+// intermediates returns the intermediate CA certificates that link the issuer to a root CA. The
+// list starts with the issuer's own certificate. A client needs these certificates if it trusts
+// only the root CA.
 func (i *issuer) intermediates() (list []*x509.Certificate) {
 	for c := i.cert; !bytes.Equal(c.RawIssuer, c.RawSubject) && !slices.Contains(list, c); {
 		list = append(list, c)

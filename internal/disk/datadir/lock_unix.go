@@ -12,8 +12,9 @@ import (
 // checkPlatform returns an error if nodes cannot run on this operating system.
 func checkPlatform() error { return nil }
 
-// lock takes an exclusive lock on a file, without blocking. The kernel releases the lock when the
-// process exits, even if it is killed. held is true if another process has the lock.
+// lock takes an exclusive lock on a file, without blocking. It returns true if it failed because
+// another process already holds the lock. The kernel releases the lock when the process exits, even
+// if the process is killed.
 func lock(f *os.File) (held bool, err error) {
 	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 	if errors.Is(err, unix.EWOULDBLOCK) {

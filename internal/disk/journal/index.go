@@ -12,13 +12,12 @@ import (
 // location identifies where a value is stored: its segment, and its offset and length in bytes.
 type location struct{ segment, offset, length uint32 }
 
-// run stores the value locations for a series of consecutive keys. Two keys are consecutive if they
-// differ only by 1 in their last 8 bytes, read as a big-endian number. Log entries have consecutive
-// keys. A run stores only its first key, so each log entry needs little more memory than its
-// location.
+// run stores the value locations of a series of consecutive keys, such as the keys of log entries.
+// Consecutive keys are equal except for their last 8 bytes, which form a big-endian counter that
+// increases by 1. A run stores only its first key, so each further key costs just one location.
 //
-// Clones of an index share runs. It is therefore safe to append to the slice `locations`, but not
-// to modify its existing elements.
+// Clones of an index share runs. Appending to the slice `locations` is safe, but modifying its
+// existing elements is not.
 type run struct {
 	key       []byte // the first key of the run
 	locations []location
@@ -36,9 +35,9 @@ func newIndex() index {
 	return index{btree.NewG(16, func(a, b run) bool { return bytes.Compare(a.key, b.key) < 0 })}
 }
 
-// keyDistance returns the difference `to` minus `from`, reading the last 8 bytes of each key as a
-// big-endian number. The key `to` must not sort before `from`. ok is false if the keys differ in
-// length, or differ in any earlier byte.
+// keyDistance returns how many steps the second key lies after the first. It reads the last 8 bytes
+// of each key as a big-endian counter. The caller must pass the keys in ascending order. The second
+// result is false if the keys differ in length, or differ before the counter.
 func keyDistance(from, to []byte) (n uint64, ok bool) {
 	if bytes.Equal(from, to) {
 		return 0, true
@@ -69,8 +68,8 @@ func (r *run) lowerBound(key []byte) int {
 	})
 }
 
-// findRun returns the run that contains key, and the key's index in that run. If key directly
-// follows the last key of a run, findRun returns that run and its length.
+// findRun returns the run that contains key, and the key's index in that run. It also finds a run
+// that the key would extend by one. In that case, the index is the run's length.
 func (x index) findRun(key []byte) (r run, i int, ok bool) {
 	x.DescendLessOrEqual(run{key: key}, func(it run) bool {
 		if n, related := keyDistance(it.key, key); related && n <= uint64(len(it.locations)) {
@@ -105,8 +104,8 @@ func (x index) set(key []byte, p location) (old location, had bool) {
 	return old, had
 }
 
-// remove removes the keys in [lower, upper). For each removed key, it passes the location of the
-// key's value to the callback `forget`.
+// remove removes the keys in [lower, upper). It passes each removed key's location to the callback
+// `forget`.
 func (x index) remove(lower, upper []byte, forget func(location)) {
 	var hit []run
 	x.DescendLessOrEqual(run{key: lower}, func(r run) bool {

@@ -22,37 +22,37 @@ type meta struct {
 	protocolEpoch *ProtocolEpoch
 	hard          replication.HardState
 	truncated     base.LogMark
-	last          base.LogMark // index and term of the last entry; equals the field truncated if the log is empty
+	last          base.LogMark // index and term of the last entry; the truncation point if the log is empty
 }
 
-// truncate drops the entries up to mark.Index from the metadata. It does nothing if the log has no
-// entry with that index.
+// truncate advances the log's truncation point to mark. It does nothing if the log has no entry at
+// mark.Index.
 func (m *meta) truncate(mark base.LogMark) {
 	if m.truncated.Index < mark.Index && mark.Index <= m.last.Index {
 		m.truncated = mark
 	}
 }
 
-// Log gives access to the log of one range. Only one worker at a time may use a Log, but the Logs
-// of different ranges are independent.
+// Log gives access to the log of one range. A Log is not safe for concurrent use, but the Logs of
+// different ranges are independent.
 //
-// A batch of changes is first finalized and later published. Its changes become visible through the
-// Log only when the batch is published. The exception is truncation: truncated entries disappear as
-// soon as the batch is finalized.
+// Changes are written in batches. A batch goes through two steps: it is first finalized, and later
+// published. Truncated entries disappear from the Log at the first step. All other changes become
+// visible at the second step.
 type Log struct {
 	s         *Store
 	r         base.RangeID
 	published meta
-	next      meta   // the log's metadata once the batch in the field b is published (visible)
-	b         *Batch // the latest unpublished batch that changes this log, or nil
+	next      meta   // what the log's metadata will be once batch b becomes visible
+	b         *Batch // the most recent write batch that changes this log and is not visible yet; nil if none
 
-	// pendingTruncation is the point up to which the latest finalized batch truncates the log. A
-	// truncation takes effect before the batch's other changes become visible. The field is reset
-	// to zero when those changes are published.
+	// pendingTruncation makes a truncation take effect before the rest of its batch becomes
+	// visible. It is set to the truncation point when a write batch is finalized. It is reset to
+	// zero when that batch is published (made visible).
 	pendingTruncation base.LogMark
 }
 
-// Range returns the range of the log.
+// Range returns the ID of the range that the log belongs to.
 func (l *Log) Range() base.RangeID { return l.r }
 
 // First returns the first index in the log, which is the truncated index + 1.
@@ -61,8 +61,8 @@ func (l *Log) First() uint64 { return l.published.truncated.Index + 1 }
 // Last returns the last index in the log. If the log is empty, that is First − 1.
 func (l *Log) Last() uint64 { return l.published.last.Index }
 
-// LastMark returns the index and term of the last entry. For an empty log, it returns the same
-// value as the method Truncated.
+// LastMark returns the index and term of the last entry. If the log is empty, it returns the
+// truncation point (see Log.Truncated).
 func (l *Log) LastMark() base.LogMark { return l.published.last }
 
 // Truncated returns the log's truncation point: the index and term just before the first entry.
@@ -79,7 +79,8 @@ func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.published.protocolEpoch 
 // Exists reports whether the store has any record of the range.
 func (l *Log) Exists() bool { return l.published.exists }
 
-// Initial returns the state record with which the replica was created, if the log stores one (S3).
+// Initial returns the state record that the replica started with when it was created (S3). The
+// second result is false if the log does not store one.
 func (l *Log) Initial() (record []byte, ok bool, err error) {
 	key := appendRecord(nil, l.r, recordInitial)
 	v, ok, err := l.s.e.Get(key)
@@ -176,9 +177,9 @@ func (l *Log) entryIndex(key []byte) (uint64, error) {
 	return binary.BigEndian.Uint64(key[10:]), nil
 }
 
-// load is called for each record of the log, in key order, when the store opens. It also verifies
-// every entry, because it is better to detect corruption at startup than when a lagging follower
-// needs the entry.
+// load processes one stored record of the log. When the store opens, it calls load for every
+// record, in key order. load also verifies each entry, so that corruption is found at startup and
+// not when a lagging follower needs the entry.
 func (l *Log) load(key, value []byte) (err error) {
 	m := &l.published
 	switch key[9] {

@@ -8,13 +8,13 @@ import (
 // Recovery is the state with which a replica restarts (S4).
 type Recovery struct {
 	HardState replication.HardState
-	// Reset is set if the caller must empty the log and restart it after the last applied entry.
-	// This is needed if the log ends before the applied index, or has a different term at that
-	// index.
+	// Reset is set if the log does not match the applied state. Either the log ends before the
+	// applied index, or it has a different term at that index. The caller must then empty the log
+	// and restart it after the last applied entry.
 	Reset bool
 }
 
-// Extent is the part of a log that Recover needs. *Log implements it.
+// Extent is the subset of Log's methods that Recover needs.
 type Extent interface {
 	First() uint64
 	Last() uint64

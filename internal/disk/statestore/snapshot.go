@@ -30,10 +30,10 @@ type File struct {
 	Sum  uint32 // CRC32C of Data
 }
 
-// SnapshotReader produces a point-in-time snapshot of a range as a sequence of SSTables. The files
-// contain the range's records. They also contain range deletions that cover the range's span in
-// every key family, so ingesting the files replaces all older data. The files do not overlap. A
-// SnapshotReader is not safe for concurrent use.
+// SnapshotReader produces a point-in-time snapshot of a range, as a sequence of non-overlapping
+// SSTables. Besides the range's records, the files contain range tombstones for all of the range's
+// keys. Ingesting the files therefore replaces all older data. A SnapshotReader is not safe for
+// concurrent use.
 type SnapshotReader struct {
 	e     engine.Engine
 	snap  engine.Snapshot
@@ -74,9 +74,9 @@ func (r *SnapshotReader) State() []byte { return r.state }
 // Next returns the next file of the snapshot, which the caller owns. Calling Next after the last
 // file is an Internal error.
 //
-// A file covers two key families only if no keys of other ranges lie between this range's keys in
-// those families. If the file overlapped other ranges' keys, the receiving engine would have to
-// flush those keys before ingesting the file, which would stall all writes.
+// Next starts a new file between two key families (key prefixes for different kinds of records) if
+// keys of other ranges lie in between. A single file would overlap those keys. The receiving engine
+// would then have to flush them before ingesting the file, which would stall all writes.
 func (r *SnapshotReader) Next() (File, error) {
 	if r.finished {
 		return File{}, fault.New(fault.Internal, "cannot read past the last file of a snapshot")
@@ -101,9 +101,8 @@ func (r *SnapshotReader) Next() (File, error) {
 	return r.finish(w)
 }
 
-// nextFamilyIsAdjacent reports whether one snapshot file can hold keys of both the previous and the
-// current key family. That is possible if no other keys in the store lie between this range's keys
-// in the two families.
+// nextFamilyIsAdjacent reports whether the snapshot file can continue from the previous key family
+// into the current one. It can do so unless the store has other ranges' keys in between.
 func (r *SnapshotReader) nextFamilyIsAdjacent() (bool, error) {
 	_, from := keys.FamilySpan(keys.SpanFamilies[r.family-1], r.span)
 	to, _ := keys.FamilySpan(keys.SpanFamilies[r.family], r.span)

@@ -1,9 +1,10 @@
 // Package statestore gives access to a node's state store. The state store is the storage engine
 // that holds the data of the replicated state machines. It has no write-ahead log.
 //
-// The package reads the state record of each range, and produces and installs range snapshots. It
-// does not interpret the data. Commands do not write through this package. Their writes go directly
-// to the engine, in the same batch as the range's state record (S1).
+// Each range has a state record, which holds metadata such as the applied index. This package reads
+// those records, and produces and installs range snapshots. It does not interpret the data.
+// Commands bypass this package: they write directly to the engine, in the same batch as the range's
+// state record (S1).
 package statestore
 
 import (
@@ -19,13 +20,15 @@ import (
 // Store is the state store of a node. It is safe for concurrent use.
 type Store struct {
 	e      engine.Engine
-	staged atomic.Uint64 // number of installers created so far; makes their file names unique
+	staged atomic.Uint64 // counts the Installers created so far, to give their files unique names
 }
 
-// New returns the state store on an engine. The caller closes the engine.
+// New returns a state store that keeps its data in the engine e. The caller remains responsible for
+// closing the engine.
 func New(e engine.Engine) *Store { return &Store{e: e} }
 
-// Record is the state record of a range, as command.EncodeState encoded it.
+// Record pairs a range ID with that range's state record. The state is in the encoding of
+// command.EncodeState.
 type Record struct {
 	Range base.RangeID
 	State []byte
@@ -58,9 +61,9 @@ func (s *Store) Record(r base.RangeID) (state []byte, ok bool, err error) {
 	return s.e.Get(keys.RangeState(r))
 }
 
-// DurableApplied returns the index and term of the range's last entry whose effects would survive a
-// crash. The range's log may be truncated up to that entry, but no further (S1). ok is false if the
-// range has no durable state record.
+// DurableApplied returns the index and term of the last applied entry whose effects would survive a
+// crash. It is safe to truncate the range's log up to that entry, but no further (S1). The second
+// result is false if the range has no durable state record.
 func (s *Store) DurableApplied(r base.RangeID) (mark base.LogMark, ok bool, err error) {
 	b, ok, err := s.e.DurableGet(keys.RangeState(r))
 	if err != nil || !ok {
@@ -84,7 +87,8 @@ func DeleteSpan(v storage.View, span base.Span) error {
 	return nil
 }
 
-// DestroyRange deletes the data and the state record of a range. span is its current span.
+// DestroyRange deletes the data and the state record of range r. The caller must pass the range's
+// current span.
 func DestroyRange(v storage.View, r base.RangeID, span base.Span) error {
 	if err := DeleteSpan(v, span); err != nil {
 		return err

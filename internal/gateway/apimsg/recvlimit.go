@@ -26,8 +26,9 @@ const RecvLimitHeader = "almanac-max-receive-bytes"
 // bytes.
 const DefaultRecvLimit = 4 << 20
 
-// RecvLimit returns the receive limit that the client declared in RecvLimitHeader, but at least
-// DefaultRecvLimit. If the header is missing, RecvLimit returns math.MaxInt and false.
+// RecvLimit returns the receive limit that the client declared in RecvLimitHeader. A limit below
+// DefaultRecvLimit is raised to that value. If the header is missing, RecvLimit returns math.MaxInt
+// and false.
 func RecvLimit(ctx context.Context) (bytes int, declared bool, err error) {
 	values := metadata.ValueFromIncomingContext(ctx, RecvLimitHeader)
 	if len(values) == 0 {
@@ -41,8 +42,8 @@ func RecvLimit(ctx context.Context) (bytes int, declared bool, err error) {
 	return max(n, DefaultRecvLimit), true, nil
 }
 
-// TooLarge returns the error for a response that exceeds the client's receive limit. The error
-// message starts with the first argument, such as "an event".
+// TooLarge returns the error for a response that exceeds the client's receive limit. The argument
+// `what` names the oversized object in the message, for example "an event".
 func TooLarge(what string, size, limit int) *fault.Error {
 	return fault.New(fault.TooLarge, "%s has %d bytes, which exceeds the client's receive limit of %d bytes",
 		what, size, limit).

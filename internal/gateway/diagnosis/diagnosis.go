@@ -26,8 +26,8 @@ type Inspector struct {
 	Groups    Groups
 	Timeline  Timeline
 	Now       func() time.Time
-	// Stopping is cancelled when the node shuts down. Its cancellation aborts work that is shared
-	// by several callers, such as building an overview.
+	// Stopping is a context that is cancelled when the node shuts down. It is used for work that
+	// several callers share, such as the data collection for Inspector.Overview.
 	Stopping context.Context
 	// CountsWait is how long Overview waits for event counts. Zero selects the default.
 	CountsWait time.Duration
@@ -51,8 +51,8 @@ type Node interface {
 	Problems(context.Context, base.NodeID) ([]string, error)
 	// Locks returns the transaction locks in the ranges that a node leads.
 	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
-	// Parts returns the two-phase commit records that are stored in the ranges that a node leads.
-	// Each record describes one range's part of a transaction.
+	// Parts asks a node for the state of two-phase transactions in the ranges that it leads. The
+	// result has one record per part, which is a transaction's set of writes in one range.
 	Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error)
 }
 
@@ -63,7 +63,7 @@ type Catalogue interface {
 	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
 }
 
-// Topics lists the topics.
+// Topics is the interface through which the Inspector lists the cluster's topics.
 type Topics interface {
 	Topics(ctx context.Context) ([]catalogue.Topic, error)
 }
@@ -93,8 +93,8 @@ type NodeStatus struct {
 	// Recovered counts the transactions that this node has finished because their coordinator was
 	// unresponsive.
 	Recovered uint64
-	// System and Nodes are this node's cached descriptors of the system range and of the cluster's
-	// nodes.
+	// System is this node's cached descriptor of the system range. Nodes is its cached list of the
+	// cluster's nodes.
 	System base.RangeDescriptor
 	Nodes  []base.NodeDescriptor
 }

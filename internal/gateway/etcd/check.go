@@ -11,8 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// The functions in this file validate requests as etcd does before it accesses any key. They return
-// etcd's errors.
+// The functions in this file perform the checks that etcd runs on a request before it accesses any
+// key. They return the same errors as etcd.
 
 func checkRange(r *pb.RangeRequest) error {
 	if len(r.GetKey()) == 0 {
@@ -46,9 +46,9 @@ func checkDelete(r *pb.DeleteRangeRequest) error {
 	return nil
 }
 
-// checkTxn validates a transaction. The argument `budget` limits the length of each of the
-// transaction's three lists: compare, success and failure. For a nested transaction, the budget is
-// reduced by the length of the parent's longest list.
+// checkTxn validates a transaction. A transaction has three lists: compare, success and failure.
+// None of them can have more than `budget` entries. A nested transaction gets its parent's budget,
+// minus the length of the parent's longest list.
 func checkTxn(r *pb.TxnRequest, budget, depth int) error {
 	longest := max(len(r.GetCompare()), len(r.GetSuccess()), len(r.GetFailure()))
 	if longest > budget || depth > mvcc.MaxDepth {
@@ -98,8 +98,8 @@ func checkCompare(c *pb.Compare) error {
 	return nil
 }
 
-// checkWrites runs mvcc.Validate on a transaction that has passed checkTxn. mvcc.Validate can still
-// reject the transaction for writing a key twice or for having too many operations.
+// checkWrites rejects a transaction that writes a key twice or has too many operations. It uses
+// mvcc.Validate for this. Call checkTxn first.
 func checkWrites(txn *mvcc.Txn) error {
 	switch err := mvcc.Validate(txn); fault.KindOf(err) {
 	case 0:
@@ -111,8 +111,8 @@ func checkWrites(txn *mvcc.Txn) error {
 	}
 }
 
-// checkSize limits the size of a write request and of each key that the request writes. It returns
-// "request is too large" for both limits, because etcd has no error for an oversized key.
+// checkSize returns an error if a write request, or a key that it writes, is too large. Both cases
+// use etcd's error "request is too large", because etcd has no error for an oversized key.
 func (s *Server) checkSize(r proto.Message, txn *mvcc.Txn) error {
 	if proto.Size(r) > s.maxRequest || s.hasOversizedKey(txn) {
 		return rpctypes.ErrGRPCRequestTooLarge

@@ -40,10 +40,9 @@ type Keys interface {
 		ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 	) (result *mvcc.TxnResult, revision base.Timestamp, err error)
 
-	// Compact raises a keyspace's GC threshold to the given timestamp, and returns once every range
-	// has applied the new threshold (K8). The returned revision is a timestamp issued by the
-	// oracle, and is at or above the new threshold. Compact fails with Compacted if the current
-	// threshold is already at or above the given timestamp.
+	// Compact raises a keyspace's GC threshold to the given timestamp, and waits until every range
+	// has applied the new threshold (K8). It returns a revision from the timestamp oracle that is
+	// at or above the threshold. It fails with Compacted if the threshold is already that high.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (revision base.Timestamp, err error)
 }
 
@@ -56,10 +55,11 @@ type Access interface {
 	HashPassword(ctx context.Context, password string) ([]byte, error)
 	// Access returns a snapshot of all access control records.
 	Access(ctx context.Context) (*rbac.Snapshot, error)
-	// ChangeAccess modifies the access control records. The callback f receives the current
-	// snapshot and fills in the changes. If a concurrent change commits first, f is called again.
-	// The returned string describes the nodes that do not enforce the change yet. It is empty if
-	// all nodes enforce the change.
+	// ChangeAccess modifies the access control records. The callback f receives the current records
+	// and fills in the changes to make. If a concurrent change commits first, f is called again.
+	//
+	// Some nodes might not enforce the new records yet when ChangeAccess returns. The string result
+	// describes those nodes, and is empty if there are none.
 	ChangeAccess(ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error) (pending string, err error)
 }
 
@@ -75,7 +75,7 @@ type Node interface {
 	Members(ctx context.Context, linearizable bool) ([]base.NodeDescriptor, error)
 }
 
-// Status describes this node and the default keyspace's range, as far as the node knows.
+// Status is this node's view of itself and of the range that holds the default keyspace.
 type Status struct {
 	Version  string         // Almanac's version
 	Leader   base.NodeID    // the range's leader; 0 if unknown

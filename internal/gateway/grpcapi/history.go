@@ -15,8 +15,8 @@ const (
 	// defaultHistoryVersions is the limit if the request sets none.
 	maxHistoryVersions     = 1000
 	defaultHistoryVersions = 100
-	// maxHistoryBytes is the size at which a History response is truncated. It is well below the 4
-	// MiB that clients accept by default, to leave room for one large version.
+	// maxHistoryBytes is the size at which a History response is cut off. The last version can
+	// overshoot it, so the limit is well below the 4 MiB that clients accept by default.
 	maxHistoryBytes = 1 << 20
 )
 
@@ -70,7 +70,7 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 			v.Kv = keyValue(kv)
 		}
 		resp.Versions = append(resp.Versions, v)
-		if kv.ModRevision <= reply.GCThreshold { // older versions are subject to garbage collection
+		if kv.ModRevision <= reply.GCThreshold { // stop here, because older versions might have been garbage-collected
 			resp.More = false
 			break
 		}

@@ -10,9 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
-// sizeLimitRegistrar wraps services to enforce the receive limit that a client declares in
-// apimsg.RecvLimitHeader. For unary and server-streaming calls, it replaces an oversized response
-// with an error. Bidirectional streams enforce the limit themselves.
+// sizeLimitRegistrar wraps gRPC services so that their responses respect the client's receive
+// limit. Clients declare that limit in apimsg.RecvLimitHeader. In unary and server-streaming calls,
+// the wrapper replaces an oversized response with an error. The handlers of bidirectional streams
+// enforce the limit themselves.
 type sizeLimitRegistrar struct {
 	grpc.ServiceRegistrar
 	status func(error) error

@@ -106,8 +106,8 @@ func (x *exchange) connect() error {
 	return nil
 }
 
-// unknownMethodError returns the error for a method that does not exist, or for a streaming method
-// that this HTTP request cannot call.
+// unknownMethodError returns the error for a method that cannot be called. Either the method does
+// not exist, or it is a streaming method that this kind of HTTP request does not support.
 func (x *exchange) unknownMethodError(method string) error {
 	f := fault.New(fault.Unimplemented, "unknown method %s",
 		method).WithRemedy("see the .proto files in api/almanac/v1")

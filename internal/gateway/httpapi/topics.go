@@ -101,7 +101,8 @@ type published struct {
 	DueMS     int64  `json:"due_ms"`
 }
 
-// textParameter returns a parser for a parameter that must be valid UTF-8.
+// textParameter returns a parser that checks that a request parameter is valid UTF-8 and stores it
+// in *to.
 func textParameter(to *string) func(string) error {
 	return func(v string) error {
 		if !utf8.ValidString(v) {
@@ -138,16 +139,16 @@ func parseInstant(v string) (ms int64, err error) {
 	return t.UnixMilli(), err
 }
 
-// A Unix time between these bounds was probably given in seconds instead of milliseconds. As
-// seconds, the bounds are in the years 2001 and 5138, which is plausible. As milliseconds, they are
-// in 1970 and 1973.
+// These bounds detect a Unix time that was given in seconds instead of milliseconds. Read as
+// seconds, a value between them falls in the years 2001 to 5138. Read as milliseconds, it falls in
+// 1970 to 1973, which is implausible.
 const (
 	minEpochSeconds = 1e9
 	maxEpochSeconds = 1e11
 )
 
 // checkMillis detects a Unix time that the client gave in seconds instead of milliseconds. It
-// returns an error if ms is at least `lowest` and below maxEpochSeconds.
+// returns an error if ms lies in the interval [lowest, maxEpochSeconds).
 func checkMillis(parameter string, ms, lowest int64) error {
 	if ms < lowest || ms >= maxEpochSeconds {
 		return nil

@@ -125,7 +125,7 @@ func (p *Process) Kill() {
 	_ = p.wait(context.Background())
 }
 
-// LogTail returns the last bytes of the log.
+// LogTail returns the end of the process's log file, up to the given number of bytes.
 func (p *Process) LogTail(bytes int) string {
 	b, err := os.ReadFile(p.LogPath)
 	if err != nil {

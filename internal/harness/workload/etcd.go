@@ -13,7 +13,8 @@ import (
 
 type etcdStore struct{ c *etcd.Client }
 
-// Etcd returns a store that uses etcd's own client, which spreads requests over all endpoints.
+// Etcd returns a Store that is backed by an etcd cluster. It uses etcd's Go client, which spreads
+// requests over all endpoints.
 func Etcd(ctx context.Context, endpoints ...string) (Store, error) {
 	c, err := openEtcd(ctx, endpoints...)
 	if err != nil {

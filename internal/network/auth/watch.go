@@ -10,7 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// watch cancels a stream or a waiting call when its caller loses permission for it.
+// watch tracks the permissions of one stream or long-running call, and cancels it if the user loses
+// them.
 type watch struct {
 	authorizer *Authorizer
 	method     string
@@ -29,10 +30,10 @@ type watchSet struct {
 	all map[*watch]struct{}
 }
 
-// Watch keeps checking the permissions of a unary call that blocks for a long time. The returned
-// context is cancelled when the caller's credentials become invalid, or when the caller loses a
-// needed grant. The handler must call the returned function when it finishes. That function returns
-// the reason for the denial, or nil if there was none.
+// Watch keeps checking the user's permissions during a long-running unary call. It cancels the
+// returned context if the user's credentials become invalid, or if the user loses a needed grant.
+// The handler must call the returned function when it finishes. That function returns the
+// permission error, or nil if there was none.
 func (g *Authorizer) Watch(
 	ctx context.Context, method string, needs ...rbac.Grant,
 ) (_ context.Context, done func() error) {
@@ -63,8 +64,8 @@ func (w *watch) close() {
 	w.cancel(nil)
 }
 
-// require records the permissions that the call needs, and checks that the caller has them. The
-// arguments are the results of the call's authorization rule.
+// require records the permissions that the call needs, and checks that the user has them. Pass it
+// the two values that the method's authorization rule returned.
 func (w *watch) require(needs []rbac.Grant, err error) {
 	w.mu.Lock()
 	if w.authenticated = errors.Is(err, errAuthenticated); !w.authenticated {
@@ -74,9 +75,9 @@ func (w *watch) require(needs []rbac.Grant, err error) {
 	w.check()
 }
 
-// check cancels the watched call or stream if the caller has lost permission for it. It skips a
-// stream that needs no grants of its own, because each request on such a stream is authorized
-// separately.
+// check cancels the watched call or stream if its user has lost permission for it. Some streams
+// need no permission of their own, because each request on them is authorized separately. Those
+// streams are not checked.
 func (w *watch) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -101,12 +102,13 @@ func (w *watch) denied() error {
 	return w.denial
 }
 
-// AuthorizeStreams ends the streams and waiting calls whose callers have lost permission for them.
-// Call it periodically, because credentials also expire.
+// AuthorizeStreams rechecks the permissions of all open streams and long-running calls, and ends
+// those that are no longer allowed. Call it periodically, because credentials can expire without
+// any change to the access control records.
 func (g *Authorizer) AuthorizeStreams() {
-	// Skip the checks until the access control records have been installed. A check would block
-	// until then, which would deadlock: the goroutine that installs the records also calls this
-	// method.
+	// Do nothing until this node has loaded the access control records. A permission check would
+	// wait for them. That would deadlock, because the goroutine that loads the records also calls
+	// this method.
 	if !g.hasRecords() || g.Open() && !g.opts.Encrypted {
 		return
 	}

@@ -8,13 +8,13 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// After the handshakes, the dialing node sends frames. Each consists of a 4-byte big-endian length
-// and a frame of package wire, which includes a checksum.
+// After the handshakes, the node that dialed sends frames. Each frame has a 4-byte big-endian
+// length, followed by a payload that package wire encodes. The payload includes a checksum.
 
 const (
 	frameHead  = 4
 	readBuffer = 64 << 10
-	growFrame  = 1 << 20 // larger frames are allocated in steps, as their data arrives
+	growFrame  = 1 << 20 // the buffer for a frame above this size grows gradually, as the data arrives
 )
 
 func appendFrame(b []byte, msgs []wire.Message) []byte {

@@ -111,14 +111,14 @@ func (t *Links) Kick(node base.NodeID) {
 	defer t.mu.RUnlock()
 	for class := range classes {
 		if l := t.links[linkKey{node, class}]; l != nil {
-			l.queue.open() // queue new messages, such as replies, until the link has reconnected
+			l.queue.open() // accept new messages, such as replies, while the link reconnects
 			l.wake()
 		}
 	}
 }
 
-// Close ends all connections, in both directions, and drops queued messages. It returns when
-// the handler and the listener will get no more calls.
+// Close ends all incoming and outgoing connections, and drops queued messages. After it returns,
+// the transport makes no more calls to its Handler or Listener.
 func (t *Links) Close() {
 	t.mu.Lock()
 	t.closed = true

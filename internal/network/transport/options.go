@@ -29,23 +29,23 @@ const (
 	activeWindow     = 2 * time.Second  // a peer that has sent data within this time is considered to be running
 )
 
-// Bounds limits the size of a queue. An empty queue accepts the messages of one Send regardless of
-// their size and number.
+// Bounds limits the size of a send queue. As an exception, an empty queue accepts all messages from
+// one call of Send, even if they exceed the limits.
 type Bounds struct {
-	Bytes int // sum of wire.Size
-	Count int // number of messages
+	Bytes int // maximum total size of the queued messages, as measured by wire.Size
+	Count int // maximum number of queued messages
 }
 
 // Options are the settings of Links.
 type Options struct {
 	Self    base.NodeDescriptor
 	Cluster base.ClusterID
-	// Meet, if set, validates the descriptor of a peer during the handshake of every incoming and
-	// outgoing connection. If Meet returns an error, the transport rejects the connection. On an
-	// incoming connection, it also sends the error to the peer.
+	// Meet is an optional callback that validates a peer during the handshake of every incoming and
+	// outgoing connection. If it returns an error, the transport rejects the connection. On an
+	// incoming connection, the transport also sends the error to the peer.
 	//
-	// The argument elsewhere is true if another process with the peer's node ID is connected and
-	// has sent data recently. Meet is called concurrently.
+	// The argument `elsewhere` signals a duplicate node ID. It is true if another process with the
+	// peer's ID is connected and has sent data recently. Meet is called concurrently.
 	Meet func(peer base.NodeDescriptor, elsewhere bool) error
 	// Resolve returns the peer address of a node, as host:port. It is called concurrently, before
 	// every attempt to connect, and must not block.
@@ -57,43 +57,45 @@ type Options struct {
 	// Stall is how long a peer may take to accept a frame before the link closes the connection.
 	// The default is 15 s.
 	Stall time.Duration
-	// Queues limit the queues of each peer, by class. Zero fields get defaults.
+	// Queues sets the size limits of each peer's send queues, one per message class. Zero fields
+	// get defaults.
 	Queues   Queues
 	Logger   *slog.Logger      // if nil, nothing is logged
 	Listener Listener          // its fields may be nil
-	Observe  *observe.Listener // must be nil or a Listener returned by observe.Join
+	Observe  *observe.Listener // optional observer; if set, it must have been created by observe.Join
 	// Dial opens connections. The default is the function Dial.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Rand returns a number in [0, 1), for the jitter of the backoff. The default uses math/rand.
 	Rand func() float64
 }
 
-// Listener has the callbacks that the transport invokes for events on its connections. Each may be
-// nil, and none may block.
+// Listener holds the callbacks through which the transport reports what happens on its connections.
+// Any callback can be nil. Callbacks must not block.
 type Listener struct {
 	Connected func(to base.NodeID, class Class)
 	// Refused reports that this node dialed a peer, and the peer rejected the handshake with the
 	// given error.
 	Refused      func(by base.NodeID, why error)
 	Disconnected func(to base.NodeID, class Class, err error)
-	// Unreachable reports a failed attempt to connect. It is called after Unsent has reported the
-	// queued messages. The last argument is true if the error was ECONNREFUSED. The peer's machine
-	// is then up, but the peer's process is not running.
+	// Unreachable reports a failed attempt to connect. The transport first passes the queued
+	// messages to Unsent, and then calls Unreachable. The argument `refused` is true if the error
+	// was ECONNREFUSED. That means that the peer's machine is up, but its process is not running.
 	Unreachable func(to base.NodeID, class Class, refused bool)
-	// Dropped reports how many messages were dropped, because the queue was full or the peer
-	// could not be reached.
+	// Dropped reports the number of messages that the transport has discarded. It discards messages
+	// when the queue is full or the peer is unreachable.
 	Dropped func(to base.NodeID, class Class, messages int)
-	// Unsent reports messages that Send had accepted and that will never be sent. They were in
-	// the queue when the transport found that the peer was unreachable or unknown.
+	// Unsent reports messages that Send accepted but that will never be sent. They were still
+	// queued when the peer turned out to be unreachable or unknown.
 	Unsent   func(to base.NodeID, msgs []wire.Message)
 	Sent     func(to base.NodeID, class Class, messages, bytes int)
 	Received func(from base.NodeID, class Class, messages, bytes int)
 }
 
-// Queues are the limits of a peer's queues, by class.
+// Queues holds one send queue limit for each message class. The limits apply to each peer
+// separately.
 type Queues [classes]Bounds
 
-// EachQueue returns Queues with this limit in bytes for every class.
+// EachQueue returns queue limits that allow the same number of bytes for every message class.
 func EachQueue(bytes int) Queues {
 	var q Queues
 	for class := range q {
@@ -186,5 +188,5 @@ func (l *Listener) fill() {
 	}
 }
 
-// Rand is a source of random numbers, such as a generator of math/rand/v2 with a seed.
+// Rand is a source of random numbers, such as a seeded generator from math/rand/v2.
 type Rand interface{ Uint64() uint64 }

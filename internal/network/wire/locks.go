@@ -16,7 +16,7 @@ type LocksRequest struct {
 	Spans  []base.Span    // only locks in these spans
 	Range  base.RangeID   // only locks in this range; 0 means any range
 	Before base.Timestamp // only locks that were acquired before this timestamp
-	Limit  uint32         // at most this many locks, the oldest first
+	Limit  uint32         // return at most this many locks, starting with the oldest
 }
 
 // Append implements Body.
@@ -39,7 +39,7 @@ type Locks struct {
 	Total uint64 // the number of matching locks, regardless of the limit
 }
 
-// Lock is a lock of a transaction.
+// Lock describes one lock that a transaction holds.
 type Lock struct {
 	Range base.RangeID
 	Kind  LockKind
@@ -81,10 +81,10 @@ func (x *Locks) Decode(b []byte) error {
 	return d.End("Locks")
 }
 
-// PartsRequest asks a node for the state of transaction parts in the ranges that it leads. A part
-// is the set of writes that a transaction prewrites in one range. Each twophase.Probe here only
-// identifies a part and is not executed. The request is read-only, and does not go through the
-// ranges' logs.
+// PartsRequest asks a node for the state of some transaction parts. A part is the set of writes
+// that a transaction prewrites in one range. The node answers only for ranges that it leads. The
+// twophase.Probe values serve only to identify the parts. The request changes nothing and appends
+// no log entries.
 type PartsRequest struct{ Parts []twophase.Probe }
 
 // Append implements Body.
@@ -106,9 +106,10 @@ func (x *PartsRequest) Decode(b []byte) error {
 // Parts is the response to a PartsRequest. It has one entry for each requested part.
 type Parts struct{ List []Part }
 
-// Part is one range's record of a transaction's writes in that range.
+// Part describes the state of one transaction part. A part is the set of writes that a transaction
+// makes in one range.
 type Part struct {
-	Range base.RangeID   // the range that contains the part's lowest key; 0 if this node does not lead it
+	Range base.RangeID   // the range that holds the part's lowest key; 0 if this node is not that range's leader
 	State twophase.State // 0 if the range has no record of the part
 	Parts []twophase.Part
 }

@@ -20,7 +20,7 @@ import (
 type PlacementRequest struct {
 	CreateTopic    *CreateTopic
 	AlterTopic     *AlterTopic
-	TopicReady     *catalogue.Topic // reports that the topic's limits have reached all of its ranges
+	TopicReady     *catalogue.Topic // reports that every range of the topic has received the topic's limits
 	DeleteTopic    *DeleteTopic
 	CreateGroup    *CreateGroup
 	SetGroup       *catalogue.Group
@@ -38,8 +38,8 @@ type PlacementRequest struct {
 	Reports        bool
 	Survey         bool
 	Chains         bool
-	// Of is a span of range records in the catalogue. It selects the ranges that the following
-	// request fields apply to:
+	// The field Of selects ranges by the keys of their catalogue records. The selection applies to
+	// three kinds of request:
 	//   - Reports: the reply includes the replicas of the selected ranges.
 	//   - Survey: the reply summarizes the selected ranges.
 	//   - Chains: the reply lists the selected ranges that use chain replication.
@@ -49,7 +49,9 @@ type PlacementRequest struct {
 	Problems     bool
 	ChangeAccess *ChangeAccess
 	OpenRestored *OpenRestored
-	Fits         *Place // asks whether the nodes can meet these constraints; fails with Invalid if not
+	// checks whether the cluster's nodes can satisfy these placement constraints; fails with
+	// Invalid if not
+	Fits *Place
 }
 
 // Reads reports whether the request is read-only.
@@ -57,8 +59,9 @@ func (x *PlacementRequest) Reads() bool {
 	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
 }
 
-// RequiredLevel returns the feature level that a node needs to decode the request, or 0 if every
-// node can decode it. The first result names the feature, for error messages.
+// RequiredLevel returns the name of the feature that the request uses, and the feature level that a
+// node needs to decode it. The name is for error messages. The level is 0 if every node can decode
+// the request.
 func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 	switch {
 	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
@@ -77,7 +80,7 @@ type PlacementReply struct {
 	Topic     *catalogue.Topic
 	Keyspace  *catalogue.Keyspace
 	Created   bool   // the topic or keyspace did not exist before
-	Pending   string // describes changes to the catalogue that some nodes have not applied yet
+	Pending   string // if some nodes have not applied a catalogue change yet, a description of that change
 	Group     *catalogue.Group
 	Halves    [2]base.RangeID // after a split, the range that was split and the new range
 	Node      base.NodeID
@@ -86,16 +89,16 @@ type PlacementReply struct {
 	Survey    *allocator.Survey
 	Problems  []Problem // problems that the placement service cannot fix automatically
 	Operators []Operator
-	Settings  []allocator.Setting // set if the request had the field Settings or the field Set
+	Settings  []allocator.Setting // filled in only for a request that lists settings (Settings) or changes one (Set)
 	Bootstrap *catalogue.Bootstrap
 	Chains    []allocator.ChainState
 	Next      []byte // the catalogue key at which the next page of Chains begins; nil on the last page
-	Loses     string // a sentence that describes the data loss that the request's ChainOrder causes
+	Loses     string // if the requested chain change (ChainOrder) loses data, a sentence that describes the loss
 }
 
 // Problem describes a condition that needs an administrator's attention.
 type Problem struct {
-	Text string // one sentence
+	Text string // describes the problem in one sentence
 	// Nodes and Ranges list the node IDs and range IDs that Text mentions. Only a receiver at
 	// feature level command.NamesLevel or above can decode these two fields.
 	Nodes  []base.NodeID
@@ -135,7 +138,8 @@ type LimitsChange struct {
 	RateBytes      *uint64
 }
 
-// ApplyToLimits returns p with the change applied.
+// ApplyToLimits returns a copy of the policy p, with each limit that c sets replaced by its new
+// value.
 func (c *LimitsChange) ApplyToLimits(p base.TopicPolicy) base.TopicPolicy {
 	Change(&p.MaxEventBytes, c.MaxEventBytes)
 	Change(&p.MaxHorizonMS, c.MaxHorizonMS)
@@ -189,9 +193,9 @@ type DeleteTopic struct {
 // CreateGroup asks the placement service to allocate an ID for a new consumer group. The caller
 // then creates the group's cursors, and marks the group as ready with SetGroup.
 //
-// Altering or deleting a group also takes two steps. First, the group's catalogue record gets the
-// new policy version or is marked as deleted. Second, every partition of the topic applies the
-// change.
+// Altering or deleting a group also involves both the catalogue and the partitions. First the
+// catalogue records the new policy version or the deletion. Then every partition of the topic
+// applies it.
 type CreateGroup struct {
 	Topic     base.TopicID
 	TopicName string
@@ -203,10 +207,10 @@ type CreateGroup struct {
 // Split asks the placement service to split the range that contains Key, so that a new range starts
 // at Key.
 type Split struct {
-	Key []byte // a logical key
-	// SpanEpoch is the version number of the range's boundaries, as the caller last saw it. It
-	// makes retries safe: if a range with a higher SpanEpoch already starts at Key, the split has
-	// already been done.
+	Key []byte // the split key, including its keyspace prefix
+	// SpanEpoch is the version of the range's boundaries that the caller last saw. It makes retries
+	// safe. If a range with a higher SpanEpoch already starts at Key, the placement service treats
+	// the split as done.
 	SpanEpoch uint64
 }
 
@@ -255,8 +259,8 @@ type NodeReport struct {
 	Heartbeat Heartbeat
 }
 
-// A PlacementRequest begins with one of these kinds. They are sent on the wire; never renumber
-// them.
+// The first value in an encoded PlacementRequest is one of these request kinds. They are sent on
+// the wire; never renumber them.
 const (
 	adminCreateTopic = iota + 1
 	adminDeleteTopic
@@ -458,13 +462,13 @@ func (x *PlacementReply) Append(b []byte) []byte {
 	return x.appendTrailer(codec.AppendBytes(codec.AppendBytes(b, x.Next), x.Loses))
 }
 
-// appendTrailer appends two optional sections at the end of the reply:
-//   - The first has the keyspace's history policy, and the sizes of old MVCC versions for x.Survey.
-//     Decoding it requires feature level command.HistoryLevel.
-//   - The second has the node and range IDs that x.Problems mention. Decoding it requires feature
-//     level command.NamesLevel.
+// appendTrailer appends up to two optional sections to the encoded reply:
+//   - The first holds the keyspace's history policy and, for x.Survey, the sizes of old MVCC
+//     versions. A node needs feature level command.HistoryLevel to decode it.
+//   - The second holds the node IDs and range IDs of each entry in x.Problems. A node needs feature
+//     level command.NamesLevel to decode it.
 //
-// Empty sections at the end are omitted, so that older nodes can decode the reply.
+// Trailing sections are omitted if they are empty, so that older nodes can decode the reply.
 func (x *PlacementReply) appendTrailer(b []byte) []byte {
 	end, some := b, int64(0)
 	if x.Keyspace != nil {

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// SnapshotRequest asks a replica to send a snapshot of its range to the requesting replica, which
-// has neither state nor a log.
+// SnapshotRequest asks another replica for a snapshot of the range. A replica sends it when it has
+// neither state nor a log.
 type SnapshotRequest struct {
 	Replica  base.ReplicaID // the requesting replica
 	Instance base.InstanceID

@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// PartitionOf returns the partition of an event (E4). This is the FNV-1a 64 hash of the ordering
-// key, modulo the number of partitions. Without an ordering key, the message ID is hashed instead.
-// If the event has no message ID either, PartitionOf returns the argument keyless.
+// PartitionOf returns the partition of an event (E4). It takes the FNV-1a 64 hash of the ordering
+// key, modulo the number of partitions. Without an ordering key, it hashes the message ID instead.
+// If the event has neither, it returns the fallback partition `keyless`.
 func PartitionOf(e *timeline.NewEvent, partitions uint32, keyless base.Partition) base.Partition {
 	switch {
 	case len(e.OrderingKey) > 0:
@@ -46,8 +46,8 @@ type choice struct {
 	bytes     int // bytes left until another partition is chosen
 }
 
-// The sticky partitioner switches to another partition after the time choiceTTL, or once
-// choiceBytes bytes have been published to the current partition.
+// The sticky partitioner switches to another partition when it reaches either of these limits: the
+// time spent on one partition, or the bytes published to it.
 const (
 	choiceTTL   = 50 * time.Millisecond
 	choiceBytes = 64 << 10
@@ -71,16 +71,16 @@ func (g *Gateway) keylessPartition(
 	return g.chosen(t, events, g.store.Clock().Mono())
 }
 
-// chosen returns the partition to which this node currently sends a topic's events that have no
-// ordering key or message ID (the sticky partition). Requests that arrive close together get the
-// same partition, so that they can share a log command. It prefers a partition whose range this
-// node leads, which saves a network hop.
+// chosen returns this node's current sticky partition for a topic. Events without an ordering key
+// or message ID go to that partition. Requests that arrive close together thus get the same
+// partition, and can share a log command. The node prefers a partition that it leads, which saves a
+// network hop.
 func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clock.Mono) base.Partition {
 	g.choices.mu.Lock()
 	defer g.choices.mu.Unlock()
 	c := g.choices.topics[t.ID]
 	if c == nil {
-		if len(g.choices.topics) > 10_000 { // bound the map, which also accumulates deleted topics
+		if len(g.choices.topics) > 10_000 { // entries of deleted topics are never removed, so cap the map's size
 			clear(g.choices.topics)
 		}
 		c = &choice{}
@@ -95,12 +95,11 @@ func (g *Gateway) chosen(t *catalogue.Topic, events []timeline.NewEvent, now clo
 	return c.partition
 }
 
-// chooseAmong is the number of random partitions that Gateway.choose samples in search of a
-// partition that this node leads. The search usually succeeds unless this node leads only a small
-// fraction of the partitions.
+// chooseAmong is how many random partitions Gateway.choose tries while it looks for one that this
+// node leads. The search usually succeeds, unless the node leads very few of the partitions.
 const chooseAmong = 16
 
-// choose returns a random partition, preferably one whose range this node leads.
+// choose returns a random partition of the topic. It prefers partitions that this node leads.
 func (g *Gateway) choose(t *catalogue.Topic) (p base.Partition) {
 	for range chooseAmong {
 		p = base.Partition(rand.N(t.Partitions))

@@ -13,13 +13,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// restoreCursors creates a group's cursor in each partition that lacks one. The group's catalogue
-// record must be Ready.
+// restoreCursors creates a group's cursor in each partition that lacks one. The group must be
+// marked Ready in the catalogue.
 //
-// This repairs a bug in the release with data format 9. When that release converted a data
-// directory from format 1, it lost the cursors of partitions that were empty. Any event that is now
-// in such a partition was published after the group was created, so the group must receive it. The
-// new cursor therefore starts at the earliest event, regardless of the group's start rule.
+// This repairs a bug in the release that used data format 9. When that release upgraded a data
+// directory from format 1, it lost the cursors of empty partitions. Such a partition was empty when
+// the group already existed, so the group must receive all of its events. The new cursor therefore
+// starts at the earliest event, regardless of the group's start rule.
 func (g *Gateway) restoreCursors(ctx context.Context, t *catalogue.Topic, group catalogue.Group) error {
 	return g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		return command.Header{Kind: command.KindCreateGroup}, &timeline.CreateGroup{
@@ -47,14 +47,16 @@ func (g *Gateway) protectFromRetention(ctx context.Context, t *catalogue.Topic) 
 	return err
 }
 
-// RestoreLostCursors recreates the group cursors that a conversion from data format 1 may have
-// lost. It repairs only topics with a retention limit, where a missing cursor would let retention
-// delete unacked events. A node calls it once at startup. It retries until it succeeds or ctx ends.
+// RestoreLostCursors recreates consumer group cursors that were lost when a data directory was
+// upgraded from format 1. It repairs only topics that have a retention limit, because without a
+// cursor, retention could delete unacked events. A node calls it once at startup. It retries until
+// it succeeds or ctx ends.
 func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
 		topics, err := g.Topics(ctx)
 		for i := range topics {
-			// this value marks the topics that were converted from data format 1
+			// A dedup window of WhilePending identifies the topics that were converted from data
+			// format 1.
 			if topics[i].Limits.DedupWindowMS == base.WhilePending {
 				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
 			}
@@ -65,15 +67,17 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	}
 }
 
-// hasDeletedID reports whether a new group has the same ID as a deleted group. In that case, the
-// deleted group's tombstone prevents the new group from getting a cursor. Such a collision can
-// happen after release 2026-12-25 has restored a backup from another cluster, because that release
-// also restored the other cluster's group tombstones.
+// hasDeletedID reports whether a new consumer group has reused the ID of a deleted group. The old
+// group's tombstone then prevents the new group from getting a cursor.
+//
+// This can happen in a cluster where release 2026-12-25 restored another cluster's backup. That
+// release also restored the other cluster's group tombstones.
 func (g *Gateway) hasDeletedID(ctx context.Context, t *catalogue.Topic, group catalogue.Group) bool {
 	reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: 0, To: 1, Status: group.ID})
 	if err != nil || len(reply.Status) > 0 {
 		return false
 	}
-	current, err := g.group(ctx, t, group.Name) // another client may have deleted it just now
+	// look the group up again, because another client may have just deleted it
+	current, err := g.group(ctx, t, group.Name)
 	return err == nil && current.ID == group.ID
 }

@@ -28,8 +28,8 @@ type namedKeyspace struct {
 	since base.Timestamp // when the keyspace got this name
 }
 
-// invalidate clears the cache if the catalogue has changed since the cache was last cleared. asOf
-// is the time of the latest catalogue change.
+// invalidate tells the cache that the catalogue last changed at the time asOf. It clears the cache,
+// unless it was already cleared for that change.
 func (c *keyspaceNames) invalidate(asOf base.Timestamp) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -109,9 +109,9 @@ func (c *keyspaceNames) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, er
 	return all, err
 }
 
-// load reads keyspaces from the catalogue, and returns them both decoded and as raw records. It
-// also adds them to the cache, except for the system keyspace. Nothing is cached if the cache was
-// invalidated during the read.
+// load reads keyspaces from the catalogue. It returns the decoded keyspaces and their raw records.
+// It also caches every keyspace except the system keyspace. If the cache was invalidated during the
+// read, load caches nothing.
 func (c *keyspaceNames) load(
 	ctx context.Context, span base.Span, mustExist bool,
 ) ([]catalogue.Keyspace, []mvcc.KeyValue, error) {

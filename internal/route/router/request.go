@@ -25,31 +25,31 @@ import (
 type Request struct {
 	Span base.Span // must lie entirely within one range
 	Task Task
-	// Gated subjects the request to the range's admission control. The request keeps its admission
-	// slot across retries, until it ends.
+	// Gated is set if the request must pass the range's admission control. Once admitted, the
+	// request keeps its slot until it ends, including during retries.
 	Gated bool
-	// Writes is set if an attempt may take effect even when its response is lost.
+	// Writes is set if the request changes data. An attempt can then take effect even if its
+	// response is lost.
 	Writes bool
-	// Idempotent is set if the request is idempotent, so that it is retried even after an unknown
-	// outcome.
+	// Idempotent is set if the request is safe to repeat. The router then retries it even after an
+	// attempt with an unknown outcome.
 	Idempotent bool
-	// Last is set only for a transaction, and is the highest key that the transaction accesses. It
-	// determines how the request fails if Span covers several ranges:
-	//   - If Last is set, the request fails with CrossRange. Package txn then runs a two-phase
-	//     commit.
-	//   - If Last is nil, the request fails with WrongRange. The caller then splits the request by
-	//     range.
+	// Last is the highest key that a transaction accesses. It is nil for all other requests. It
+	// selects the error for a Span that lies in several ranges:
+	//   - A transaction fails with CrossRange. Package txn then runs a two-phase commit.
+	//   - Any other request fails with WrongRange. The caller then splits the request by range.
 	Last []byte
-	// Only is the node whose replica must serve the request, or 0 if any node may.
+	// Only, if not 0, pins the request to the replica on that node.
 	Only base.NodeID
-	// MaxLockRetries is how many times other transactions may block the request before it fails
-	// with Locked or Busy. If it is 0, the request is retried until its deadline.
+	// MaxLockRetries is how many times the request is retried when another transaction blocks it.
+	// After that, the request fails with Locked or Busy. 0 means that it is retried until its
+	// deadline.
 	MaxLockRetries int
 
 	router   *Router
 	ctx      context.Context
 	deadline clock.Mono
-	steps    chan func() // steps for Do to run on the caller's goroutine; nil if asynchronous
+	steps    chan func() // passes work to the goroutine that is blocked in Do; nil for an asynchronous request
 	over     bool        // set when the request has ended, so that Do returns
 	err      error       // the error that Do returns after the request has ended
 
@@ -61,15 +61,15 @@ type Request struct {
 	attempt      int
 	lockRetries  int          // how many attempts ran into a lock
 	lockAt       clock.Mono   // when an attempt first ran into a lock
-	fresh        bool         // the route was read from the catalogue for this attempt
-	admittedTo   base.RangeID // the range whose admission slot the request holds; 0 if none
+	fresh        bool         // this attempt's route came from the catalogue, not from the cache
+	admittedTo   base.RangeID // the range whose admission control has admitted the request; 0 if none
 	lastErr      error        // the error that caused the last retry
-	ambiguous    error        // why an earlier attempt's outcome is unknown; nil if there is none
+	ambiguous    error        // error of an earlier attempt whose outcome is unknown; nil if there was no such attempt
 	state        atomic.Int32
 	expiry       atomic.Pointer[Timer] // deadline timer of an asynchronous request; see Watch
 }
 
-// Task sends the attempts of a request to its range.
+// Task is the part of a Request that sends each attempt to the range.
 type Task interface {
 	// Send sends one attempt to q.Leader() for the range q.Route(), and arranges for
 	// q.HandleResponse to be called exactly once with the outcome. It must not block.
@@ -78,7 +78,8 @@ type Task interface {
 	Done(err error)
 }
 
-// Attempt adapts a function to a Task for synchronous requests (Do), which do not use Done.
+// Attempt turns a plain function into a Task. Use it only with Router.Do, which never calls
+// Task.Done.
 type Attempt func(q *Request)
 
 // Send implements Task.
@@ -87,10 +88,11 @@ func (t Attempt) Send(q *Request) { t(q) }
 // Done implements Task.
 func (Attempt) Done(error) {}
 
-// These are the states of a request. A response and the deadline may race to end the request. Each
-// tries to change the state atomically, and the first one wins.
+// These are the states of a request. A response can arrive just as the deadline expires. Both
+// handlers then try to change the state atomically, and only the one that succeeds ends the
+// request.
 const (
-	running int32 = iota // a step is running, or a timer will start the next one
+	running int32 = iota // the request is being processed, or is waiting for its retry timer
 	waiting              // waiting for a response, but the request has not sent anything that could take effect
 	sent                 // waiting for the response to a write that may take effect
 	expired
@@ -116,10 +118,9 @@ func (q *Request) TimeLeft() time.Duration {
 	return withResponseMargin(q.deadline.Sub(q.router.store.Clock().Coarse()))
 }
 
-// AttemptTimeout returns the timeout for the current attempt of a write. For an idempotent write,
-// the timeout is shorter than the time until the deadline, to leave room for a retry. But the
-// timeout is at least half of that time. With a shorter timeout, every write to an overloaded range
-// would time out and be sent again.
+// AttemptTimeout returns the timeout for the current attempt of a write. An idempotent write gets
+// only part of the remaining time, to leave room for a retry. It always gets at least half, though.
+// With less, every write to an overloaded range would time out and be sent again.
 func (q *Request) AttemptTimeout() time.Duration {
 	left := q.TimeLeft()
 	if !q.Idempotent {
@@ -128,9 +129,9 @@ func (q *Request) AttemptTimeout() time.Duration {
 	return max(left/2, min(left, q.router.opts.Attempt))
 }
 
-// Sent marks the attempt as sent, which means that it may take effect from now on. A task calls
-// Sent just before sending. If Sent returns false, the request has already been cancelled or has
-// timed out, and the task must not send the attempt. Read-only tasks do not have to call Sent.
+// Sent records that the current attempt could take effect from now on. A Task must call Sent just
+// before it sends a write; reads do not need the call. If Sent returns false, the request was
+// already cancelled or has timed out, and the Task must not send the attempt.
 func (q *Request) Sent() bool {
 	if !q.Writes {
 		return q.state.Load() == waiting
@@ -148,8 +149,8 @@ func (q *Request) HandleResponse(err error) {
 	}
 }
 
-// step runs f, which continues the request after a response. For a synchronous request, f runs on
-// the caller's goroutine. For an asynchronous request, f runs immediately, or not at all if the
+// step runs f, the code that handles a response. For a synchronous request, it passes f to the
+// goroutine that is blocked in Do. For an asynchronous request, it calls f directly, unless the
 // request has expired.
 func (q *Request) step(f func()) {
 	if q.steps != nil {
@@ -163,9 +164,9 @@ func (q *Request) step(f func()) {
 // timed out in the meantime.
 func (q *Request) resume() bool { return q.state.Swap(running) != expired }
 
-// Begin starts an asynchronous request. The task's Done is called within timeout, which must be at
-// least MinAsyncTimeout. Begin returns false, and starts nothing, if the first attempt would have
-// to queue for admission. The caller should then fall back to Do.
+// Begin starts an asynchronous request. The router calls q.Task.Done within the given timeout,
+// which must be at least MinAsyncTimeout. If admission control would make the first attempt wait,
+// Begin starts nothing and returns false. The caller should then use Do instead.
 func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) bool {
 	rt, ok := r.CachedRoute(q.Span.Start)
 	ok = ok && rt.Desc.Span.Contains(q.Span)
@@ -237,7 +238,8 @@ func (q *Request) abandon() {
 	q.finish(q.noResponseError())
 }
 
-// startAttempt finds the range by key, passes admission control and sends the next attempt.
+// startAttempt looks up the range that holds the request's keys, acquires an admission control
+// slot, and sends the next attempt.
 func (q *Request) startAttempt() {
 	r := q.router
 	if r.store.Clock().Mono() >= q.deadline {
@@ -300,9 +302,9 @@ func serves(rt *Route, node base.NodeID) bool {
 	return ok && own.Role.Reads()
 }
 
-// failWrongNode fails a request because its required node (q.Only) has no readable replica of the
-// range. If the request used a cached route, that route may be stale. In that case, the request is
-// retried with a route from the catalogue before it fails.
+// failWrongNode handles a request that is pinned to a node (q.Only) that has no readable replica of
+// the range. A cached route might be stale, so the request first retries with a route from the
+// catalogue. If the route is already up to date, the request fails.
 func (q *Request) failWrongNode(rt *Route) {
 	if !q.fresh {
 		q.lookUp(q.Span.Start)
@@ -330,7 +332,8 @@ func crossRange(a []byte, in *Route, b []byte, other *Route) *fault.Error {
 	return f
 }
 
-// userKey strips the keyspace prefix from a logical key, for use in error messages.
+// userKey returns a key as the user wrote it, without the keyspace prefix. It is used in error
+// messages.
 func userKey(logical []byte) []byte {
 	if _, key, err := keys.DecodeUser(logical); err == nil {
 		return key
@@ -338,7 +341,8 @@ func userKey(logical []byte) []byte {
 	return logical
 }
 
-// enter acquires an admission slot of a range, unless the request already holds one for that range.
+// enter passes the request through the admission control of range id. It does nothing if that range
+// has already admitted the request.
 func (q *Request) enter(id base.RangeID) error {
 	limiter := q.router.limiter
 	if !q.Gated || q.admittedTo == id {
@@ -363,16 +367,16 @@ func (q *Request) exit() {
 	}
 }
 
-// finalError wraps an error with which the state machine rejected a command while applying it. Such
-// a rejection is final for the whole request. It also covers earlier attempts whose outcome was
-// unknown (K10).
+// finalError wraps a rejection that the state machine returned while applying a command. The
+// rejection ends the whole request. It also proves that no earlier attempt took effect, even one
+// whose outcome was unknown (K10).
 type finalError struct{ error }
 
-// Unwrap returns the rejection.
+// Unwrap returns the error with which the state machine rejected the command.
 func (v finalError) Unwrap() error { return v.error }
 
-// handleError decides from the outcome of an attempt whether to finish or retry the request. err is
-// nil if the attempt succeeded.
+// handleError finishes or retries the request, depending on how the last attempt ended. A nil error
+// means that the attempt succeeded.
 func (q *Request) handleError(err error) {
 	q.state.Store(running)
 	if final, ok := err.(finalError); ok {
@@ -405,21 +409,21 @@ func (q *Request) handleError(err error) {
 	}
 }
 
-// maxPause caps the backoff between two attempts. A request that waits for a failover is therefore
-// delayed by about maxPause/2 on average, in addition to the failover itself.
+// maxPause caps the backoff between two attempts. After a failover has completed, a waiting request
+// therefore retries within about maxPause/2 on average.
 const maxPause = 100 * time.Millisecond
 
-// retry schedules another attempt with exponential backoff. The first retry is immediate if the
-// error has corrected the route cache.
+// retry schedules another attempt with exponential backoff. The first retry has no delay if the
+// error led to a better route (see correctsRoute).
 func (q *Request) retry(cause error) {
 	d, atOnce := 5*time.Millisecond<<min(q.attempt, 6), q.attempt == 0 && correctsRoute(cause)
 	q.attempt++
 	q.scheduleAttempt(d, atOnce, cause)
 }
 
-// retryAfterLock schedules another attempt on the same node after the request ran into a lock. It
-// waits long enough that the transaction holding the lock has probably finished. Most transactions
-// take two rounds of replication.
+// retryAfterLock schedules another attempt on the same node, after the request ran into a lock. The
+// delay is meant to let the lock's holder finish. Most transactions need two replication round
+// trips for that.
 func (q *Request) retryAfterLock(cause error) {
 	d := 2 * time.Millisecond << min(q.lockRetries, 6)
 	if q.lockRetries++; q.lockRetries == 1 {
@@ -428,8 +432,8 @@ func (q *Request) retryAfterLock(cause error) {
 	q.scheduleAttempt(d, false, cause)
 }
 
-// scheduleAttempt starts another attempt after the delay d, with random jitter. If atOnce is set,
-// there is no delay.
+// scheduleAttempt starts another attempt after the delay d, which it varies randomly. If atOnce is
+// true, it starts the attempt immediately.
 func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	q.lastErr = cause
 	d = min(d, maxPause)
@@ -450,17 +454,16 @@ func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
 	}
 }
 
-// correctsRoute reports whether the next attempt will go to a different node or range, because the
-// error names the leader or invalidates the cached route.
+// correctsRoute reports whether err gives the next attempt a better destination. That is the case
+// if the error names the leader, or shows that the cached route is stale.
 func correctsRoute(err error) bool {
 	f := fault.As(err)
 	return f.Kind == fault.WrongRange || f.Kind == fault.RangeNotFound || f.Kind == fault.NotLeader && f.Leader != 0
 }
 
-// Watch starts a timer that ends an asynchronous request at its deadline. The router starts this
-// timer before every retry, but not before the first attempt. The response to a first attempt is
-// normally guaranteed to arrive before the deadline. A Task that cannot guarantee that must call
-// Watch itself.
+// Watch starts a timer that ends an asynchronous request at its deadline. The router calls Watch
+// before every retry. It skips the call for the first attempt, whose response normally arrives
+// before the deadline. If a Task cannot guarantee that, the Task must call Watch itself.
 func (q *Request) Watch() {
 	if q.steps != nil || q.expiry.Load() != nil {
 		return
@@ -553,15 +556,15 @@ func (q *Request) noResponseError() error {
 		id).OnRange(id)
 }
 
-// blockedByTxn reports whether other transactions block the request: it ran into a lock or a key
-// reservation, or the lock wait queue is full.
+// blockedByTxn reports whether err means that another transaction is blocking the request. That is
+// the case if a key is locked or reserved, or if too many requests are already waiting for locks.
 func blockedByTxn(err error) bool {
 	kind := fault.KindOf(err)
 	return kind == fault.Locked || kind == fault.Busy && fault.As(err).RetryAfterMS > 0
 }
 
-// safeToRetry reports whether an error guarantees that the attempt had no effect, and a retry may
-// succeed.
+// safeToRetry reports whether err is a transient error that also guarantees that the attempt had no
+// effect.
 func safeToRetry(err error) bool {
 	switch fault.KindOf(err) {
 	case fault.NotLeader, fault.RangeNotFound, fault.WrongRange, fault.Restamp, fault.Unavailable, fault.Stopped:

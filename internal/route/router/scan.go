@@ -15,14 +15,14 @@ type scan struct {
 	*Router
 	options mvcc.RangeOptions
 	found   func(at base.Timestamp, kvs []mvcc.KeyValue) error
-	final   finalReplica // lets later chunks of the same range skip the read index request
+	final   finalReplica // remembers a replica that is known to be caught up, so that later chunks need no read index
 }
 
 // Scan reads a span of any size at the timestamp o.At, or at a fresh timestamp if o.At is 0. It
 // reads in chunks of about o.Bytes bytes, each with its own timeout.
 //
-// Scan first calls the callback `found` with no keys, to report the read timestamp. It then calls
-// the callback once for each chunk. If the callback returns an error, the scan stops.
+// Scan passes its results to the callback `found`. The first call has no keys, and only reports the
+// read timestamp. Each later call has one chunk. If the callback returns an error, the scan stops.
 func (r *Router) Scan(
 	ctx context.Context, span base.Span, o mvcc.RangeOptions, found func(base.Timestamp, []mvcc.KeyValue) error,
 ) error {
@@ -60,8 +60,7 @@ func (s *scan) span(ctx context.Context, span base.Span) error {
 	return nil
 }
 
-// part scans one part of the span. According to the route cache, that part lies within a single
-// range.
+// part scans a piece of the span that lies within a single range, according to the route cache.
 func (s *scan) part(ctx context.Context, part base.Span) error {
 	for {
 		bounded, cancel := s.WithTimeout(ctx)

@@ -16,10 +16,10 @@ type Keys struct {
 	txns *Transactions
 }
 
-// Keys returns the key-value operations of this node.
+// Keys returns the key-value API that is backed by t.
 func (t *Transactions) Keys() Keys { return Keys{t.router, t} }
 
-// Commit atomically commits writes of keys and operations on events. See Transactions.Commit.
+// Commit commits key writes and event operations together, atomically. See Transactions.Commit.
 func (k Keys) Commit(
 	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (base.Timestamp, error) {

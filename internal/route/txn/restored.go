@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// followRestores handles guards that read a deleted keyspace, by redirecting them to the keyspace
-// that was restored in its place. If a guard's keyspace has yet to be restored, followRestores
-// postpones the guard and returns an error.
+// followRestores handles event guards (conditions on keys) whose keyspace has been deleted. If the
+// keyspace was restored from a backup, it points those guards at the restored keyspace. If the
+// restore is still to come, it postpones the guards and returns an error.
 func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[base.KeyspaceID]bool) error {
 	results, _, err := d.ranges.Range(ctx, router.SuccessorReads(), 0)
 	if err != nil {
@@ -35,14 +35,14 @@ func (d *decider) followRestores(ctx context.Context, list []guarded, gone map[b
 	return err
 }
 
-// errAwaitsKeyspace means that a topic has been restored from a backup, but its events have guards
-// (conditions on keys) that read a keyspace that has not been restored yet.
+// errAwaitsKeyspace means that the guards (conditions on keys) of some events cannot be evaluated
+// yet. Their topic has been restored from a backup, but the keyspace that they read has not.
 var errAwaitsKeyspace = fault.New(fault.NotFound,
 	"cannot evaluate the guards of restored events: the keyspace that the guards read does not exist yet")
 
-// redirect handles an event guard g whose keyspace was deleted and then restored from a backup. It
-// returns a copy of g that reads the restored keyspace instead. It returns g itself if d.successors
-// lists no replacement for g's keyspace.
+// redirect points an event's guard (its condition on keys) at a restored keyspace. If the guard's
+// keyspace was deleted and then restored from a backup, d.successors holds the new keyspace ID.
+// redirect then returns a copy of g with that ID. Otherwise it returns g unchanged.
 func (d *decider) redirect(g *mvcc.Guard) *mvcc.Guard {
 	successor, ok := d.successors[g.Keyspace]
 	if !ok {

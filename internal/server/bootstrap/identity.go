@@ -12,14 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Identity is the durable record of a node's ID and of the cluster that the node belongs to. It is
-// stored in the log store. The data directory has a copy, in case the stores are lost. A node joins
-// only one cluster in its lifetime (R7). An Identity is immutable once it is shared.
+// Identity durably records a node's ID and the cluster that the node belongs to. A node joins only
+// one cluster in its lifetime (R7). The record is kept in the log store, with a copy in a separate
+// file in case the stores are lost. Do not modify an Identity after sharing it.
 type Identity struct {
 	Node      base.NodeID
 	Instance  base.InstanceID
-	Directory uint64 // how many instance IDs the node has had; see base.Incarnation
-	Starts    uint64 // how often the process has started with this instance ID; 0 until the stores are created
+	Directory uint64 // starts at 1, and increases each time the node loses its data and gets a new instance ID
+	Starts    uint64 // number of process starts since the data directory got its instance ID; 0 until the stores exist
 	Bootstrap catalogue.Bootstrap
 	// Founded is set once the node has created its initial replicas. From then on, only the
 	// catalogue determines which ranges it holds.
@@ -28,22 +28,22 @@ type Identity struct {
 	Known []base.NodeDescriptor
 	// System is the last known descriptor of the system range, used to reach it after a restart.
 	System base.RangeDescriptor
-	// AccessControl is set if access control was enabled when this node last checked. It is also
-	// set if the node has never learned the setting. If it is set at startup, the node serves no
-	// clients until it has received the current users and permissions.
+	// AccessControl is set if access control was enabled when this node last checked, or if the
+	// node has never checked. A node that starts with this flag set serves no clients until it has
+	// received the current users and permissions.
 	AccessControl bool
 	// FormedWithAccessControl is set if the cluster was formed with access control enabled.
 	FormedWithAccessControl bool
 }
 
-// incarnation returns the value that distinguishes one run of the node's process from all others.
-// It refers to the run that wrote this identity.
+// incarnation identifies the process run that wrote this Identity. Each start of the node has a
+// different incarnation.
 func (id *Identity) incarnation() base.Incarnation {
 	return base.Incarnation{Directory: id.Directory, Starts: id.Starts}
 }
 
-// newIdentity returns the identity of a node that joins a cluster for the first time. The parameter
-// `known` lists the cluster's nodes, as reported by another member.
+// newIdentity returns the identity of a node that joins a cluster for the first time. The argument
+// `known` is the node list that an existing member of the cluster has reported.
 func newIdentity(
 	node base.NodeID, instance base.InstanceID, b catalogue.Bootstrap, known []base.NodeDescriptor,
 ) *Identity {
@@ -69,16 +69,16 @@ func newInstance() base.InstanceID {
 	return base.InstanceID(max(1, binary.BigEndian.Uint64(b[:])))
 }
 
-// Renew gives a node a new instance ID after its stores were quarantined. The new ID tells the
-// cluster that the node has lost its data, although the node keeps its node ID. The cluster then
-// replaces the replicas that the node held before.
+// Renew gives a node a new instance ID, after the node's stores were set aside (quarantined). The
+// node keeps its node ID, but the new instance ID tells the cluster that its data is gone. The
+// cluster then replaces the replicas that the node held before.
 func Renew(d *datadir.Dir) error {
 	id, err := SavedIdentity(d)
 	if err != nil {
 		return err
 	}
 	id.Instance, id.Directory, id.Starts = newInstance(), id.Directory+1, 0
-	id.Founded = true // keep the node from recreating its lost initial replicas as empty replicas
+	id.Founded = true // otherwise the node would recreate the cluster's initial replicas, without their data
 	if err := d.SaveInstance(id.Instance); err != nil {
 		return err
 	}
@@ -89,8 +89,8 @@ func Renew(d *datadir.Dir) error {
 // there is none.
 func SavedIdentity(d *datadir.Dir) (*Identity, error) { return identityIn(d.Identity()) }
 
-// identityIn decodes the identity from the result of a record lookup. It returns nil if the record
-// does not exist.
+// identityIn takes the three results of a record lookup, and decodes the record as an Identity. It
+// returns nil if the record does not exist.
 func identityIn(record []byte, ok bool, err error) (*Identity, error) {
 	if err != nil || !ok {
 		return nil, err
@@ -98,11 +98,11 @@ func identityIn(record []byte, ok bool, err error) (*Identity, error) {
 	return decodeIdentity(record)
 }
 
-// identityFormat is the format version of the node record. It is stored on disk and must never
+// identityFormat is the version of the encoding of an Identity. It is stored on disk and must never
 // decrease.
 const identityFormat = 1
 
-// Encode returns the identity in its on-disk form, the node record.
+// Encode returns the identity in the form in which it is stored on disk.
 func (id *Identity) Encode() []byte {
 	b := binary.AppendUvarint([]byte{identityFormat}, uint64(id.Node))
 	b = binary.BigEndian.AppendUint64(b, uint64(id.Instance))
@@ -146,9 +146,9 @@ func decodeIdentity(record []byte) (*Identity, error) {
 	return id, nil
 }
 
-// save writes the identity to the log store first, and then to the IDENTITY file in the data
-// directory. Because of this order, finding the file but no record in the log store means that the
-// log store was lost.
+// save writes the identity first to the log store, and then to the IDENTITY file in the data
+// directory. The order matters. If a node later finds the file but no record in the log store, it
+// knows that the log store was lost.
 func (id *Identity) save(s *logstore.Store, d *datadir.Dir) error {
 	record := id.Encode()
 	b := s.NewBatch()

@@ -90,7 +90,7 @@ func Flags(f *pflag.FlagSet) {
 	f.String("log-format", "text", "format of the log on stderr: text or json")
 }
 
-// span adds a duration setting.
+// span registers a flag whose value is a duration in one of the formats of ParseSpan.
 func span(f *pflag.FlagSet, name string, value time.Duration, usage string) {
 	f.Var((*Span)(&value), name, usage)
 }

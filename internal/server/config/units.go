@@ -31,7 +31,7 @@ func ParseBytes(s string) (int64, error) {
 		}
 	}
 	f, err := strconv.ParseFloat(number, 64)
-	if err != nil || !(f >= 0 && f*float64(size) <= 1<<62) { // the condition is false for NaN too
+	if err != nil || !(f >= 0 && f*float64(size) <= 1<<62) { // the negated form also rejects NaN
 		return 0, fault.New(fault.Invalid, "%q is not a valid size", s).WithRemedy("use a size such as 512MiB or 2GiB")
 	}
 	return int64(f * float64(size)), nil

@@ -42,8 +42,8 @@ func every(ctx context.Context, interval time.Duration, f func()) {
 // after a suspend.
 type suspendAwareClock struct {
 	*clock.System
-	// The function `both` returns Go's monotonic time, and the offset of wall time from that
-	// monotonic time. It is System.Both, except in tests.
+	// `both` reads Go's two clocks. It returns the monotonic time, and the wall time minus the
+	// monotonic time. It is always System.Both, except in tests.
 	both  func() (now clock.Mono, ahead time.Duration)
 	boot  func() time.Duration // reads the kernel's clock, which includes suspends
 	start time.Duration        // the kernel clock's reading when Go's monotonic time was 0
@@ -59,8 +59,9 @@ type clockSample struct {
 
 const (
 	resampleInterval = 10 * time.Millisecond
-	// maxDivergence is how far wall time may drift from Go's monotonic time before Mono asks the
-	// kernel whether the machine was suspended. It is far below the safety margin of leases.
+	// maxDivergence is the largest tolerated drift between wall time and Go's monotonic time. A
+	// larger drift makes the method Mono ask the kernel whether the machine was suspended. The
+	// value is far below the safety margin of leases.
 	maxDivergence = time.Millisecond
 	// suspendPrecision is the precision with which the suspended time is measured.
 	suspendPrecision = 100 * time.Microsecond
@@ -92,9 +93,8 @@ func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
 	// Read Go's clocks before the kernel's clock. If the machine is suspended between the two
 	// readings, the next call of Mono then detects the suspend.
 	_, aheadNow := c.both()
-	// The offset of wall time from monotonic time has now been measured twice. Use the larger
-	// value, because a measurement is too small if the thread was preempted between reading the two
-	// clocks.
+	// There are now two measurements of wall time minus monotonic time. Use the larger one. A
+	// measurement comes out too small if the thread is preempted between reading the two clocks.
 	l := &clockSample{ahead: max(ahead, aheadNow), slept: slept}
 	for {
 		l.at = c.System.Coarse()
@@ -103,8 +103,8 @@ func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
 		if lower <= slept && slept <= upper {
 			break
 		}
-		// Accept only a precise measurement. A wide interval means that the thread was preempted,
-		// so the loop measures again.
+		// The two bounds are far apart if the thread was preempted during the measurement. In that
+		// case, measure again.
 		if upper-lower < suspendPrecision {
 			l.slept = upper
 			break

@@ -16,11 +16,11 @@ type ChainOrder struct {
 	// accept writes, in their new order and head first. For every other ChainVerb, it has a single
 	// node.
 	Nodes []base.NodeID
-	// At is used only by ExtendChain. It is the position in the chain that the new replica takes
-	// once it has caught up. Position 1 is the head, and 0 selects the tail.
+	// At is the position that a replica added by ExtendChain takes once it has caught up. 1 means
+	// the head, and 0 means the tail. Other verbs ignore At.
 	At             uint8
 	AcceptDataLoss bool // the user accepts that acknowledged writes may be lost
-	DryRun         bool // dry run: only report what would happen
+	DryRun         bool // only report what would happen, and change nothing
 }
 
 // ChainVerb is the kind of change that a ChainOrder requests. The values are sent on the wire;
@@ -30,14 +30,14 @@ type ChainVerb uint8
 const (
 	ReorderChain ChainVerb = iota + 1 // reorder the members that accept writes
 	RecoverChain                      // restart the chain from the data of a single replica
-	DiscardChain                      // destroy a replica that was dropped from the chain by RecoverChain
+	DiscardChain                      // destroy a replica that RecoverChain has dropped from the chain
 	ExtendChain                       // add a replica on a node
 	ShortenChain                      // remove the chain's replica from a node
 )
 
-// Order returns the next step for a user's request to change a chain. If the step can lose data,
-// the second result describes that loss to the user. The step's Reason is empty if nothing is left
-// to do.
+// Order plans the next step toward a chain change that a user has requested. If the step can lose
+// data, the second result describes that loss to the user. If the change is already complete, the
+// returned step has an empty Reason.
 func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	d, err := chainRange(p.View, o.Range)
 	if err != nil {
@@ -88,8 +88,8 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	return s, loses, nil
 }
 
-// reordered returns the configuration change that reorders the members that accept writes, into the
-// order given by nodes.
+// reordered plans a configuration change that rearranges the chain. Afterwards, the members that
+// accept writes are in the same order as the list `nodes`.
 func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	to, err := c.inOrder(nodes)
 	if err != nil || slices.Equal(to, c.replicas()) {
@@ -99,8 +99,8 @@ func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	return next, c.Allows(next.Record)
 }
 
-// inOrder returns the chain's members in a new order. The members that accept writes come first, in
-// the order given by nodes. The other members follow.
+// inOrder returns the chain's members in a new order. The members that accept writes come first,
+// ordered like the list `nodes`. The other members follow.
 func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err error) {
 	var path []base.NodeID
 	rest := c.replicas()

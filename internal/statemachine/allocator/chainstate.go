@@ -12,34 +12,34 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// ChainState describes a chain for display to operators.
+// ChainState describes a chain for display to administrators.
 type ChainState struct {
 	Range       base.RangeID
 	Keyspace    base.KeyspaceID
 	Topic       base.TopicID
 	Epoch, Term uint64 // from the chain's configuration record
-	State       string // one of the Chain constants, such as ChainServing
-	// Waits tells an administrator what the chain is waiting for and what to do about it. It is
-	// empty if the chain is not waiting.
+	State       string // summary of the chain's health, such as ChainServing or ChainRepairing
+	// Waits is a message for administrators. It says what is blocking the chain and how to fix
+	// that. It is empty if nothing is blocking the chain.
 	Waits   string
 	Wanted  int // the target number of replicas
 	Members []MemberState
 }
 
-// MemberState describes a chain replica for display to operators. ChainState lists its members in
-// chain order.
+// MemberState describes one replica of a chain for display to administrators. ChainState lists its
+// members in chain order.
 type MemberState struct {
 	Node    base.NodeID
 	Replica base.ReplicaID
 	Role    base.Role
 	Report  Replica       // the latest reported state; zero if not reported
-	Lease   time.Duration // upper bound on the remaining time of its node's lease; 0 if it has none
-	Writes  uint8         // percentage of recent writes that entered through its node
+	Lease   time.Duration // the node's read lease expires within this time; 0 if the node has no lease
+	Writes  uint8         // percentage of the chain's recent writes that clients sent to this replica's node
 	Reason  string        // why the replica is not fully serving; empty if it is
 }
 
-// Lag estimates how many bytes of the head's log a member lacks. For a member that has no data yet,
-// it returns the size of the range.
+// Lag estimates how far a member is behind the head of the chain, in bytes of log. If the member
+// has no data yet, Lag returns the size of the range.
 func (s *ChainState) Lag(m *MemberState) uint64 {
 	i := slices.IndexFunc(s.Members, func(m MemberState) bool { return m.Role.Writes() })
 	if i < 0 {
@@ -58,12 +58,13 @@ const (
 	ChainRepairing   = "repairing"   // replicas are being added or removed, or are catching up
 	ChainSwitching   = "switching"   // the range is changing to another replication protocol
 	ChainShort       = "short"       // there are too few replicas, and no node can host another
-	ChainUnavailable = "unavailable" // no replica known to have all data is reachable
-	ChainLost        = "lost"        // every replica known to have all data is permanently lost
+	ChainUnavailable = "unavailable" // all replicas that are known to hold the complete data are unreachable
+	ChainLost        = "lost"        // all replicas that were known to hold the complete data are permanently lost
 )
 
-// ChainStates returns one page of the states of the chains whose catalogue records lie in a span.
-// If more ranges remain, next is the catalogue key at which the next page starts.
+// ChainStates returns the states of chain-replicated ranges, one page at a time. The span `of`
+// selects the ranges by their catalogue keys. If more ranges remain, the second result is the
+// catalogue key at which the next page starts.
 func (p *Pass) ChainStates(of base.Span) (list []ChainState, next []byte) {
 	scanned := 0
 	for d := range p.Catalogue.Ranges.In(of) {
@@ -183,7 +184,8 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	return ChainServing, ""
 }
 
-// longestLog returns the reporting replica with the longest log, or nil if none has data.
+// longestLog returns the replica that has reported the longest log, or nil if no replica has
+// reported any data.
 func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.reporting() && m.Report.Commit > 0 &&
@@ -194,8 +196,8 @@ func (c *Chain) longestLog() (best *Member) {
 	return best
 }
 
-// describe returns the replica's node and role for use in a message. If the node is unreachable,
-// the text also states for how long.
+// describe formats the replica's node ID and role for a message. If the node is unreachable, it
+// adds how long the node has been silent.
 func (m *Member) describe(now clock.Mono) string {
 	if m.Alive || m.LastHeard == 0 {
 		return fmt.Sprintf("node %d (%v)", m.Node, m.Role)
@@ -207,8 +209,8 @@ func (m *Member) describe(now clock.Mono) string {
 // removed and has not lost its stores.
 func (p *Pass) mayReturn(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
 
-// notServingReason tells an administrator why a replica is not fully serving. It returns "" for a
-// replica that is fully serving.
+// notServingReason explains why replica m is not fully serving, in words meant for an
+// administrator. It returns "" if the replica is fully serving.
 func (c *Chain) notServingReason(m *Member) string {
 	switch {
 	case m.Role == base.RoleOrphan:

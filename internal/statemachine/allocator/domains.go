@@ -11,21 +11,20 @@ import (
 // The replicas of a range should be in different failure domains. The allocator therefore prefers
 // nodes in different regions, then nodes in different zones, and so on down the locality labels.
 //
-// It measures this with a nearness score, where lower is better. The score is a weighted sum of the
-// locality labels that each pair of the range's nodes has in common. One shared outer label, such
-// as the region, weighs more than all shared inner labels of all pairs together.
+// A nearness score measures this, and lower is better. Each pair of the range's nodes adds a weight
+// for every label that the two nodes share. The weights are chosen so that one shared outer label,
+// such as a region, outweighs any number of shared inner labels.
 //
 // A replica moves if the move lowers the score. If the score would stay equal, the replica moves
 // only to even out the nodes' replica counts. Replicas therefore never move back and forth.
 
-// nearBits sets the weights of the locality labels in the nearness score. Each label weighs
-// 2^nearBits times as much as the label one level below it, for example a region compared with a
-// zone. That factor exceeds the number of node pairs in any range, so one shared region outweighs
-// any number of shared zones.
+// nearBits sets the weights of locality labels in the nearness score. Each label weighs 2^nearBits
+// times as much as the next smaller one. For example, a region weighs that much more than a zone.
+// No range has that many pairs of nodes, so one shared region outweighs any number of shared zones.
 const nearBits = 14
 
-// sharing[n] is the nearness score of two nodes that share their n outermost locality labels, such
-// as region and zone.
+// sharing is a lookup table for the nearness score of two nodes. The index is the number of leading
+// locality labels, such as region and zone, that the nodes have in common.
 var sharing = func() (sums [catalogue.MaxLabels + 1]int64) {
 	for i := range catalogue.MaxLabels {
 		sums[i+1] = sums[i] + 1<<(nearBits*(catalogue.MaxLabels-1-i))
@@ -44,8 +43,8 @@ func near(a, b base.Locality) int64 {
 	return sharing[shared]
 }
 
-// nearTo returns the sum of the nearness scores between h and each node in others, except the node
-// `but`. A higher score means more shared locality labels.
+// nearTo scores how close h is to the nodes in `others`, ignoring the node passed as `but`. The
+// more locality labels h shares with them, the higher the score.
 func nearTo(h *host, others []*host, but *host) (sum int64) {
 	for _, o := range others {
 		if o != but {
@@ -55,8 +54,8 @@ func nearTo(h *host, others []*host, but *host) (sum int64) {
 	return sum
 }
 
-// nearness returns the nearness score of a set of hosts, summed over all pairs. The more locality
-// labels the hosts share, the higher the score.
+// nearness scores how close a set of hosts are to each other. It adds up the scores of all pairs of
+// hosts. A pair scores higher the more locality labels the two hosts share.
 func nearness(hosts []*host) (sum int64) {
 	for i, h := range hosts {
 		sum += nearTo(h, hosts[:i], nil)
@@ -64,10 +63,11 @@ func nearness(hosts []*host) (sum int64) {
 	return sum
 }
 
-// farthest greedily picks n nodes, each as far as possible from the nodes already picked. Ties go
-// to the node that is listed first. It also returns the nearness score of the picked nodes.
+// farthest picks n nodes that are spread as widely as possible. At each step it takes the node that
+// is farthest from those already picked, or the first such node in a tie. The second result is the
+// nearness score of the picked nodes.
 func farthest(nodes []*catalogue.Node, n int) (list []*catalogue.Node, sum int64) {
-	// to[i] is the nearness score between left[i] and the nodes picked so far
+	// For each remaining node left[i], to[i] scores how near it is to the nodes picked so far.
 	left, to := slices.Clone(nodes), make([]int64, len(nodes))
 	for len(list) < n && len(left) > 0 {
 		next := slices.Index(to, slices.Min(to))
@@ -92,8 +92,9 @@ func (v *View) domains(d *base.RangeDescriptor) catalogue.Domains {
 	return catalogue.Domains{}
 }
 
-// checkDomains returns an error if there are too few live nodes to satisfy the placement constraint
-// or the leader preference in x. The argument alive lists the live nodes that match the constraint.
+// checkDomains returns an error if too few nodes are alive to satisfy x, which holds a placement
+// constraint and a leader preference. The caller must pass the live nodes that match the
+// constraint.
 func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) error {
 	if missing := replicas - len(alive); x.In != "" && missing > 0 {
 		return fault.New(fault.Invalid, "cannot place %d replicas in %s: that locality needs %d more live nodes",
@@ -112,15 +113,15 @@ func checkDomains(x catalogue.Domains, replicas int, alive []*catalogue.Node) er
 	return nil
 }
 
-// area selects a set of nodes. A node belongs to the area if it lies within the locality `at` and
-// also has the locality label `in`.
+// area is a filter on nodes. It matches the nodes that lie within the locality area.at and also
+// have the locality label area.in.
 type area struct {
 	at base.Locality
 	in string
 }
 
-// lowest returns the node with the fewest replicas among the nodes that x selects. It considers
-// only nodes that can accept another replica, and returns nil if there is none.
+// lowest returns the node in area x that has the fewest replicas. It considers only nodes that can
+// accept another replica, and returns nil if there is none.
 func (p *Pass) lowest(x area) *host {
 	best, known := p.lowestCache[x]
 	if known {
@@ -135,14 +136,15 @@ func (p *Pass) lowest(x area) *host {
 	return best
 }
 
-// replicaShape is a replica count together with the label that the replicas' nodes must have.
+// replicaShape describes what a range needs from placement: a number of replicas, and a locality
+// label that their nodes must have.
 type replicaShape struct {
 	replicas int
 	in       string
 }
 
-// bestNearness returns the lowest (best) nearness score that a range could achieve on the usable
-// nodes. x gives the range's number of replicas and the locality label that their nodes must have.
+// bestNearness returns the lowest (best) nearness score that the usable nodes allow for a range.
+// The argument x says how many replicas the range has, and which locality label their nodes need.
 func (p *Pass) bestNearness(x replicaShape) int64 {
 	sum, known := p.minNearness[x]
 	if !known {
@@ -155,7 +157,8 @@ func (p *Pass) bestNearness(x replicaShape) int64 {
 	return sum
 }
 
-// voters returns the nodes of a range's voters, or nil if any member's node is not alive.
+// voters returns the nodes that hold the voting replicas of a range. It returns nil if any replica
+// of the range is on a node that is not alive.
 func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 	for _, r := range d.Replicas {
 		h := p.hosts[r.Node]
@@ -170,8 +173,8 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 }
 
 // spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
-// It prefers the node whose locality is farthest from the range's remaining members. Ties go to the
-// node with the fewest replicas.
+// It prefers the node that shares the fewest failure domains with the replicas that the range will
+// keep. In a tie, it picks the node with the fewest replicas.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -191,12 +194,14 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	return best
 }
 
-// maxSearchesPerPass limits the work of one planning pass. A pass searches all nodes for a better
-// failure domain for at most this many ranges. Later passes handle the remaining ranges.
+// maxSearchesPerPass limits the work of one planning pass. Improving a range's failure-domain
+// diversity requires a search over all nodes. One pass runs that search for at most this many
+// ranges, and leaves the rest to later passes.
 const maxSearchesPerPass = 256
 
-// diversityMove returns the replica move that best spreads the range across failure domains, which
-// is the move that lowers its nearness score the most. It returns nil if no move lowers the score.
+// diversityMove picks the replica move that spreads the range best across failure domains. It
+// returns the source and target nodes of the move that lowers the nearness score the most. Both are
+// nil if no move lowers the score.
 func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	least := nearness(hosts)
 	if least <= p.bestNearness(replicaShape{len(hosts), p.domains(d).In}) || p.searched == maxSearchesPerPass {
@@ -224,9 +229,9 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 	return from, to
 }
 
-// balanceMove returns the replica move that best evens out the nodes' replica counts. It considers
-// only moves that do not reduce the range's failure-domain diversity (raise its nearness score). It
-// returns nil if the counts are even enough.
+// balanceMove picks the replica move that best evens out the nodes' replica counts, and returns its
+// source and target nodes. It never picks a move that reduces the range's failure-domain diversity.
+// Both results are nil if the counts are even enough.
 func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *host) {
 	in, maxGap := p.domains(d).In, p.slack
 	any := p.lowest(area{in: in})
@@ -245,9 +250,9 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 	return from, to
 }
 
-// voterToReplace picks the source node of a replica move, for a range that already has a learner on
-// the target node `to`. The learner should replace the voter on the returned node. The result is
-// nil if no replacement would improve failure-domain diversity or balance.
+// voterToReplace picks the voter that a new learner should replace. The learner is on the node
+// passed as `to`. The result is the voter's node, or nil if no replacement would improve
+// failure-domain diversity or balance.
 func (p *Pass) voterToReplace(d *base.RangeDescriptor, to *host) (from *host) {
 	hosts := p.voters(d)
 	now := nearness(hosts)

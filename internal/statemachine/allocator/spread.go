@@ -8,15 +8,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Rebalancing minimizes the sum of the squares of the nodes' replica counts. If the source node has
-// x replicas and the target has y, a move changes the sum by 2(y-x+1). The allocator only makes
-// balancing moves that lower the sum, so it converges after a finite number of moves. Moves in
-// progress are counted as complete. A move that improves failure-domain diversity is made
-// regardless of the counts.
+// Rebalancing minimizes the sum of the squared replica counts of all nodes. Moving a replica from a
+// node with x replicas to a node with y changes that sum by 2(y-x+1). Every balancing move must
+// lower the sum, so rebalancing always terminates. Moves in progress are counted as complete. A
+// move that improves failure-domain diversity is made regardless of the counts.
 
-// spread starts a rebalancing move if one is worthwhile. It returns the range's members plus a new
-// learner on a better node, and the reason for the move. A later run of the allocator promotes that
-// learner and removes one voter.
+// spread starts a rebalancing move if one is worthwhile. It returns the range's new replica list,
+// which adds a learner on a better node. The second result is the reason for the move. A later
+// planning pass promotes the learner and removes one voter.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
 	if len(p.spares) == 0 || p.NoRebalance || p.stayingNodes < 3 {
 		return nil, ""
@@ -37,7 +36,7 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 	return arriving(d, to), cause
 }
 
-// arriving returns the members of a range plus a new learner on h.
+// arriving returns the replica list of range d, extended with a new learner on node h.
 func arriving(d *base.RangeDescriptor, h *host) []base.ReplicaDescriptor {
 	return append(slices.Clone(d.Replicas),
 		base.ReplicaDescriptor{Node: h.id, Instance: h.instance, Replica: d.NextReplica, Role: base.RoleLearner})
@@ -52,12 +51,12 @@ func (p *Pass) unsteady(d *base.RangeDescriptor) bool {
 	})
 }
 
-// countMove adjusts the replica counts as if a range's move in progress had completed. It subtracts
-// the departing replica from its node's count.
+// countMove makes the nodes' replica counts anticipate a move of range d that is still in progress.
+// It subtracts one replica from the move's source node.
 //
-// A move that a user requested has a catalogue record, which names the source node. A rebalancing
-// move has no record, so countMove infers it from an extra learner in the range. That learner will
-// replace a voter if doing so improves failure-domain diversity or balance.
+// If a user requested the move, a catalogue record names the source node. A rebalancing move has no
+// such record, and shows up only as an extra learner. In that case the source is the voter whose
+// replacement would improve failure-domain diversity or balance.
 func (p *Pass) countMove(d *base.RangeDescriptor) {
 	if m, ordered := p.moves[d.Range]; ordered {
 		if _, member := d.ReplicaOn(m.From); member && p.hosts[m.From] != nil {
@@ -81,8 +80,9 @@ func (p *Pass) countMove(d *base.RangeDescriptor) {
 	}
 }
 
-// Ended returns the user-requested moves that have completed or become impossible. cause[i]
-// explains why move i is impossible, and is empty if it completed.
+// Ended returns the user-requested moves that have completed or become impossible. The second
+// result has one string per move. The string explains why the move is impossible, and is empty if
+// the move completed.
 func (p *Pass) Ended() (ended []catalogue.Move, cause []string) {
 	if !p.Complete(p.now) {
 		return nil, nil

@@ -38,7 +38,7 @@ func CheckLocality(l base.Locality) error {
 	return nil
 }
 
-// Check returns an error if a placement constraint is not a valid locality label.
+// Check returns an error if d.In or d.LeadersIn is set to an invalid locality label.
 func (d *Domains) Check() error {
 	for _, label := range []string{d.In, d.LeadersIn} {
 		if label == "" {

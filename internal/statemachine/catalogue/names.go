@@ -22,8 +22,8 @@ const (
 	MaxSplitBytes     = 1 << 30
 )
 
-// CheckName returns an error if name is not valid for a keyspace, topic or group. The first
-// argument is the kind of object, for the error message.
+// CheckName returns an error if a name is not valid for a keyspace, topic or group. The argument
+// `what` says which of these is being named, for the error message.
 func CheckName(what, name string) error {
 	problem := ""
 	switch {
@@ -60,8 +60,9 @@ func UnknownTopic(name string) *fault.Error {
 const (
 	// MaxDedupWindowMS is the longest dedup window of a topic: 365 days.
 	MaxDedupWindowMS = 365 * 24 * 3600 * 1000
-	// maxHorizonMS is the upper limit for a topic's maximum scheduling delay and for its retention
-	// time. It is roughly the time from now until the latest due time that can be represented.
+	// maxHorizonMS is the largest value that a topic's scheduling delay limit or retention time can
+	// have. Adding it to the current time gives roughly the largest due time that can be
+	// represented.
 	maxHorizonMS = 1 << 45
 )
 

@@ -6,32 +6,33 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replica with an outdated configuration cannot detect that the chain has continued without it.
-// Before the head or tail serves a linearizable read, it must therefore confirm that it still has
-// its role. It can rely on its node's lease, or run a confirmation round. In a round, the replica
-// sends its current time through every member of the write path, and waits for that value to come
-// back. This is like the heartbeat round of Raft's read index.
+// A chain can be reconfigured without one of its replicas noticing. Before the head or tail serves
+// a linearizable read, it must therefore confirm that it still has its role. It can rely on its
+// node's lease, or run a confirmation round. In a round, the replica sends its current time along
+// the chain, and waits for that value to come back. This is like the heartbeat round of Raft's read
+// index.
 //
-// Rounds are safe for two reasons. A member responds only to rounds of its own configuration epoch.
-// Also, the placement service never evicts a replica that could still serve reads.
+// Rounds are safe for two reasons. First, a replica answers only rounds from its own configuration
+// epoch. Second, the placement service never evicts a replica that could still serve reads.
 
-// Confirm reports whether this replica was certainly the head at some instant at or after the time
-// `since`. It accepts two kinds of evidence: the node's lease, or a completed confirmation round
-// that started no earlier than `since`. If byRound is set, it accepts only a round.
+// Confirm reports whether this replica can prove that it was the head of the chain at the time
+// `since` or later. There are two kinds of proof:
+//   - The replica has completed a confirmation round that started no earlier than `since`.
+//   - The node holds a valid lease. This proof is not accepted if byRound is set.
 //
-// If the head has no such evidence yet, Confirm starts a round and returns false. Call it again
-// after the next Step.
+// If the head has no proof yet, Confirm starts a round and returns false. Call Confirm again after
+// the next Step.
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.now = now
 	return m.place.isHead() && (!byRound && m.leased() || m.confirmed(since))
 }
 
-// Reads returns how this replica should serve a read of the newest versions. The argument `since`
-// is the time at which the read arrived.
+// Reads tells the caller how to serve a read of the newest versions. The argument `since` is the
+// time at which the read arrived.
 //
-// The tail knows exactly which entries are committed, so it can read any key. Other serving
-// replicas do not know that, but they have every entry that might be committed. They can therefore
-// read a key locally if none of their unapplied entries touches it.
+// The tail of the chain knows exactly which log entries are committed, so it can read any key. Any
+// other serving replica knows only that the entries in its log might be committed. Such a replica
+// can read a key locally only if none of its unapplied entries touches that key.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	m.now = now
 	p := &m.place
@@ -45,7 +46,8 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 		}
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: p.tail}
 	case !m.effective():
-		// the tail may not yet know all commits from earlier configurations
+		// The tail has not applied its new configuration yet, so it might not know of everything
+		// that earlier configurations committed.
 		return replication.Reads{Way: replication.ReadLater}
 	case m.leased() || m.confirmed(since):
 		return replication.Reads{Way: replication.ReadHere, Index: m.commit}
@@ -53,23 +55,24 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadLater}
 }
 
-// leased reports whether the node's lease covers this replica in its current epoch.
+// leased reports whether this node holds an unexpired read lease that is valid for the replica's
+// current chain configuration.
 func (m *Machine) leased() bool {
 	sent, until := m.opts.Lease()
 	after := m.place.leaseAfter()
 	return after != 0 && sent > after && m.now < until
 }
 
-// leaseAfter returns the time that determines whether a node lease applies to this replica. A lease
-// applies only if the node sent the heartbeat that obtained it after this time. The result is 0 if
-// no lease can apply yet.
+// leaseAfter returns a cutoff time for read leases. A node obtains its lease in response to a
+// heartbeat. This replica can use the lease only if that heartbeat was sent after the cutoff. The
+// result is 0 if the replica cannot use any lease yet.
 func (p *place) leaseAfter() clock.Mono {
 	return p.publishedAt
 }
 
-// confirmed reports whether this replica has completed a confirmation round that started at or
-// after the time `since`. If no such round has even started, confirmed requests one. The new round
-// starts immediately, or after the round in flight has returned.
+// confirmed reports whether this replica has completed a confirmation round that started no earlier
+// than the time `since`. If such a round has not started yet, it requests one. The new round starts
+// as soon as no other round is in flight.
 func (m *Machine) confirmed(since clock.Mono) bool {
 	p := &m.place
 	own, echo := p.ownRound()
@@ -77,7 +80,7 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	case !p.saved:
 		return false
 	case own == nil || echo >= since && echo > 0:
-		return true // a confirmation round has completed, or this replica is the whole write path
+		return true // a confirmation round has completed, or none is needed because this replica is both head and tail
 	case *own < since:
 		p.roundWanted = true
 		m.beginRound()
@@ -85,10 +88,12 @@ func (m *Machine) confirmed(since clock.Mono) bool {
 	return false
 }
 
-// ownRound returns the latest confirmation round that this replica has started (own), and the
-// latest of its rounds that has come back from the other end of the chain (echo). A round is
-// identified by its start time. Only the head and the tail start rounds. The result own is nil if
-// the replica is in the middle of the chain, or is alone in the write path.
+// ownRound returns two confirmation rounds of this replica, each identified by its start time:
+//   - `own` is the most recent round that this replica has started.
+//   - `echo` is the most recent round that the other end of the chain has answered.
+//
+// Only the head and the tail start rounds. `own` is nil for a replica in the middle of the chain,
+// and for a replica that is both head and tail.
 func (p *place) ownRound() (own *clock.Mono, echo clock.Mono) {
 	switch {
 	case p.head == p.tail:
@@ -112,9 +117,8 @@ func (m *Machine) beginRound() {
 	p.roundWanted, *own, m.pending = false, m.now, true
 }
 
-// echoRounds answers confirmation rounds: the head sends the tail's latest round back to the tail,
-// and the tail does the same for the head. Call it after receiving a newer round or a newer answer
-// (echo).
+// echoRounds answers confirmation rounds. The head answers the tail's most recent round, and the
+// tail answers the head's. Call echoRounds whenever a new round or a new answer has arrived.
 func (m *Machine) echoRounds() {
 	p := &m.place
 	if p.isHead() {

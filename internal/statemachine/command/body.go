@@ -8,12 +8,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// parts holds the sections of an encoded command that follow the header: the read list, the write
-// list and the body.
+// parts holds everything in an encoded command except the header: the spans that the command reads,
+// the spans that it writes, and its body.
 type parts struct {
 	reads, writes []base.Span
 	body          []byte
-	tail          []byte // a long suffix of the body, kept separate so that it is copied only once
+	tail          []byte // large final piece of the body; not appended to the field body, to avoid an extra copy
 	err           error
 }
 
@@ -28,20 +28,22 @@ func (p *parts) size() int {
 	return n
 }
 
-// partition adds the key of a topic partition to the command's write list. The partition ID is
-// stored only there, not in the body.
+// partition encodes a partition ID by adding the partition's key to the spans that the command
+// writes. The body does not repeat the ID.
 func (p *parts) partition(id base.PartitionID) {
 	p.writes = append(p.writes, base.PointSpan(keys.Partition(id)))
 }
 
-// bodyDecoder decodes the body of a command. The command's keys and spans are not stored in the
-// body, but in the read and write lists that precede it. The decoder consumes those lists in order.
+// bodyDecoder decodes the body of a command. The body does not contain the command's keys and
+// spans. Those are stored before the body, in a list of read spans and a list of write spans. The
+// decoder consumes both lists in order.
 type bodyDecoder struct {
 	codec.Reader
 	reads, writes []base.Span
 }
 
-// finish returns an error unless the whole body was decoded and both span lists were consumed.
+// finish returns an error if any input is left over, either in the body or in the lists of read and
+// write spans.
 func (d *bodyDecoder) finish() error {
 	if len(d.reads) != 0 || len(d.writes) != 0 {
 		d.Fail("the command's envelope lists more key spans than its body uses")
@@ -60,8 +62,8 @@ func (d *bodyDecoder) next(list *[]base.Span) base.Span {
 	return s
 }
 
-// partition consumes the next span of the write list and returns it as a partition ID. The span
-// must be the key of a topic partition.
+// partition decodes a partition ID from the next span in the command's write list. That span must
+// be the key of a topic partition.
 func (d *bodyDecoder) partition() base.PartitionID {
 	s := d.next(&d.writes)
 	if d.Failed() {

@@ -13,8 +13,8 @@ import (
 // This file encodes, decodes and applies the commands for consumer groups and retention.
 
 // SettleHeader returns the header for a Settle command, which records acks and failed deliveries.
-// If the command contains failures, the header asks the leader for the oracle's current time,
-// because redelivery delays are measured from that time.
+// If there are failures, the header tells the leader to attach the timestamp oracle's current time.
+// Redelivery delays are measured from that time.
 func SettleHeader(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {
@@ -176,8 +176,8 @@ func applyOpenGroup(a application, o *timeline.OpenGroup) (Result, error) {
 	return Result{}, err
 }
 
-// changed records the side effects of a command that creates, resets or deletes a consumer group in
-// a.Effects.
+// changed adds an entry to a.Effects.Groups for each of the given partitions, unless err is set. It
+// is called after a command has created, reset or deleted consumer group g.
 func (a application) changed(g base.GroupID, partitions []base.PartitionID, err error) (Result, error) {
 	if err == nil && a.Effects != nil {
 		for _, p := range partitions {
@@ -210,8 +210,8 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 	return Result{}, err
 }
 
-// each adds the partitions to the command's write list, which names what the command writes. It
-// appends only the number of partitions to the command's body.
+// each encodes a list of partitions. It adds their keys to the spans that the command writes, and
+// appends only their count to the command's body.
 func (p *parts) each(partitions []base.PartitionID) {
 	p.body = binary.AppendUvarint(p.body, uint64(len(partitions)))
 	for _, id := range partitions {
@@ -219,8 +219,8 @@ func (p *parts) each(partitions []base.PartitionID) {
 	}
 }
 
-// each decodes a list of partitions that parts.each encoded. It consumes all remaining entries of
-// the command's write list.
+// each decodes a list of partitions; it is the inverse of parts.each. The partition IDs come from
+// the remaining entries of the command's write list.
 func (d *bodyDecoder) each() (partitions []base.PartitionID) {
 	if n := d.Uvarint(); n != uint64(len(d.writes)) {
 		d.Fail("the body declares %d partitions, but the envelope lists %d", n, len(d.writes))

@@ -81,8 +81,8 @@ func readTxnResult(d *codec.Reader, depth int) *mvcc.TxnResult {
 	r := &mvcc.TxnResult{Succeeded: d.Bool()}
 	n := d.Count(2)
 	if n > 0 {
-		// A decoded result is far larger than its encoding, so do not trust n for the allocation.
-		// Let the list grow while decoding.
+		// Do not allocate n elements up front. The count comes from untrusted input, and a decoded
+		// element is far larger than its encoding. Let the list grow while decoding.
 		r.Ops = make([]mvcc.OpResult, 0, min(n, 64))
 	}
 	for range n {

@@ -5,9 +5,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// LiveBytes returns the total size of the keys in a span and of their newest values. Older versions
-// and deleted keys do not count. LiveBytes calls more() after each key, and stops the scan early if
-// that call returns false.
+// LiveBytes returns the size of the current data in a span: each key plus its newest value. Older
+// versions and deleted keys do not count. After each key, LiveBytes asks the callback `more`
+// whether to continue the scan.
 func LiveBytes(r storage.Reader, span base.Span, more func() bool) (n int64, err error) {
 	read := reader{r: r}
 	err = read.visit(span, base.MaxTimestamp, func(kv *KeyValue) bool {

@@ -3,27 +3,29 @@ package mvcc
 // A span may lie in several ranges. Each range then reads its part of the span, and Merge combines
 // the results.
 
-// InOrder reports whether the read returns only the first Limit keys in key order. If such a read
-// spans several ranges and reaches its limit, the remaining ranges only have to count their keys.
+// InOrder reports whether the read wants just the first Limit keys, in key order. Once such a read
+// has found enough keys, any further ranges only need to count theirs.
 func (o *RangeOptions) InOrder() bool { return o.Limit > 0 && !o.CountOnly && !o.sorted() }
 
-// Part returns the options for one range's share of a read that spans several ranges. If
-// o.InOrder() is true, the parameter `found` is the number of keys that the preceding ranges have
-// returned.
+// Part returns the options for reading one range, when a read spans several ranges. The argument
+// `found` is the number of keys that the preceding ranges have returned. It matters only if
+// o.InOrder() is true.
 func (o *RangeOptions) Part(found int64) RangeOptions {
 	part := *o
 	switch {
 	case !o.InOrder():
-		part.KeysOnly = o.KeysOnly && !(o.sorted() && o.Sort == SortValue) // Merge needs the values to sort by them
+		// to sort by value, Merge needs the values even in a keys-only read
+		part.KeysOnly = o.KeysOnly && !(o.sorted() && o.Sort == SortValue)
 	case found < o.Limit:
 		part.Limit -= found
 	default:
-		part.Limit, part.KeysOnly = 1, true // the limit is reached; one more key is enough to set More
+		part.Limit, part.KeysOnly = 1, true // enough keys were found; fetch just one more, to learn whether to set More
 	}
 	return part
 }
 
-// Merge combines the results from the ranges that a read spans. The results must be in key order.
+// Merge combines the results of a read that spans several ranges. The caller must pass one result
+// per range, in key order.
 func (o *RangeOptions) Merge(parts []RangeResult) RangeResult {
 	var all RangeResult
 	n := 0

@@ -10,21 +10,22 @@ import (
 
 // This file deduplicates retries, so that all attempts of a request together have one effect and
 // one result (K10). Every version of a key stores the ID of the request that wrote it. To detect an
-// earlier attempt, a retry searches the versions of the keys that it may write. If it finds a
-// version with its own request ID, it writes nothing. Instead it recomputes the earlier result, by
-// replaying the transaction on the state just before that version.
+// earlier attempt, a retry searches the versions of the keys that it could write. If it finds its
+// own request ID, it writes nothing. Instead it recomputes the earlier result, by replaying the
+// transaction on the state just before that version.
 //
 // If the first attempt changed nothing, it left no version, so the retry evaluates the request
-// again. The retry may get a different result, but that is safe. The client never received the
+// again. The retry can get a different result, but that is safe. The client never received the
 // first result, or it would not have retried.
 //
-// The opposite order needs more care. Suppose that a retry changes nothing, and the client accepts
-// that result. The first attempt may still be in flight, and must not write anything when it
-// arrives. Such a retry therefore always writes a trace: a version that repeats the key's current
-// state and carries the request ID. The delayed first attempt finds the trace and writes nothing.
+// A retry can also overtake the first attempt. Suppose that the retry changes nothing, and the
+// client accepts that result. The delayed first attempt must then write nothing either. To ensure
+// that, a retry that changes nothing still writes a trace: a version with the key's current content
+// and the request ID. The first attempt finds the trace and stops.
 
-// findEarlier searches for another attempt of the request that has taken effect. If there is one,
-// it sets up the applier to replay the transaction at that attempt's timestamp.
+// findEarlier checks whether another attempt of the same request has already taken effect. If so,
+// it prepares the applier to recompute that attempt's result, by replaying the transaction at that
+// attempt's timestamp.
 func (a *applier) findEarlier(txn *Txn) (err error) {
 	var at base.Timestamp
 	txn.Any(func(op *Op) bool {
@@ -42,10 +43,9 @@ func (a *applier) findEarlier(txn *Txn) (err error) {
 	return err
 }
 
-// writtenKey returns the timestamp at which an earlier attempt of the current request wrote key, or
-// 0 if no attempt wrote it. Usually writtenKey reads only the key's newest version. It searches
-// older versions only if a different request has written the key since the current request was
-// created.
+// writtenKey returns the timestamp at which an earlier attempt of this request wrote the key, or 0
+// if none did. Reading the key's newest version is usually enough. Older versions are searched only
+// if another request has written the key since this request was created.
 func (a *applier) writtenKey(key base.Span) (base.Timestamp, error) {
 	n := &a.newest
 	*n = newest{key: key.Start}
@@ -70,7 +70,7 @@ type newest struct {
 	key  []byte         // nil if no key has been read
 	at   base.Timestamp // 0 if the key has no version
 	by   base.RequestID
-	kv   KeyValue // without the value
+	kv   KeyValue // the version's metadata; kv.Value is not set
 	size int      // length of key plus value; 0 if the key does not exist or was deleted
 }
 
@@ -95,8 +95,8 @@ func (a *applier) writtenSpan(span base.Span) (at base.Timestamp, err error) {
 	return at, err
 }
 
-// writtenBy returns a key in span that the request wrote, with the timestamp of that write. The key
-// is nil if there is none.
+// writtenBy searches the span for a key that the request with the given ID has written. It returns
+// the key and the timestamp of that write. The key is nil if there is none.
 func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at base.Timestamp, err error) {
 	if empty(span) {
 		return nil, 0, nil
@@ -130,8 +130,9 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 	return nil, 0, it.Error()
 }
 
-// leaveTrace records that the request was executed although it changed nothing. It writes an
-// unchanged version, which carries the request ID, to the first key that the transaction may write.
+// leaveTrace records that a request was executed, for a request that changed nothing. It picks the
+// first key that the transaction could have written. It then writes a new version of that key with
+// unchanged content and with the request ID.
 func (a *applier) leaveTrace(txn *Txn) error {
 	if key := txn.FirstWrite(); key != nil {
 		return a.trace(key)
@@ -139,8 +140,9 @@ func (a *applier) leaveTrace(txn *Txn) error {
 	return nil
 }
 
-// trace writes a version that repeats the key's current state and carries the request ID. Reads see
-// no change, but other attempts of the request find the version.
+// trace leaves evidence that the request was executed. It writes a new version of key that has the
+// same content as the current version, but carries the request ID. Reads see no change, but other
+// attempts of the request can find that version.
 func (a *applier) trace(key []byte) error {
 	kv, size, err := a.read.get(key, a.At, true)
 	if err != nil {
@@ -156,7 +158,8 @@ func (a *applier) trace(key []byte) error {
 	return a.set(a.key, a.val, size)
 }
 
-// FirstWrite returns the first key that the transaction may write, or nil if it is read-only.
+// FirstWrite returns the first key that the transaction could write, or nil if the transaction is
+// read-only.
 func (t *Txn) FirstWrite() (key []byte) {
 	t.Any(func(op *Op) bool {
 		if op.Kind == OpPut || op.Kind == OpDelete && !empty(op.Span) {

@@ -27,8 +27,8 @@ const (
 	nodeName = "node"
 )
 
-// Rules is the record that holds the global state of access control. The field On is set while
-// access control is enabled. The field Changes is the version of all access control records: it
+// Rules is the record that holds the global state of access control. Rules.On is true while access
+// control is enabled. Rules.Changes is a version number for all access control records. It
 // increases with every change to a user, a role, a token or this record.
 type Rules struct {
 	On      bool
@@ -42,9 +42,8 @@ type Secret struct {
 	Key    [32]byte
 }
 
-// MaxSecrets is the number of signing secrets that are valid at the same time. Adding a secret
-// beyond this number drops the oldest secret. All tokens signed with the oldest secret must have
-// expired by then.
+// MaxSecrets is how many token-signing secrets can be valid at once. Adding one more drops the
+// oldest secret. That must not happen until all tokens signed with the oldest secret have expired.
 const MaxSecrets = 2
 
 // User is the record of a user and its permissions.
@@ -52,16 +51,17 @@ type User struct {
 	Name   string
 	Grants []Grant
 	Roles  []string
-	// Since is the version of the access control records (Rules.Changes) at which the user's tokens
-	// were revoked. Tokens that were created at an earlier version are invalid.
+	// Since revokes the user's older tokens. It is a version number of the access control records
+	// (see Rules.Changes). Every token that was created at an earlier version is invalid.
 	Since uint64
 	// Password is a bcrypt hash. It is empty if the user has no password.
 	Password []byte
 	// SinceMS is the time at which the user's certificates were revoked, in ms since 1970. Only
 	// certificates that were issued later are valid. 0 means that none were revoked.
 	SinceMS int64
-	// Deleted marks the record as the tombstone of a deleted user. The tombstone preserves SinceMS,
-	// so that revoked certificates stay invalid if a user with the same name is created later.
+	// Deleted marks the record as the tombstone of a deleted user. The tombstone keeps the
+	// revocation time SinceMS. The user's old certificates therefore stay invalid, even if a new
+	// user gets the same name.
 	Deleted bool
 }
 
@@ -76,9 +76,11 @@ type Token struct {
 	Name            string
 	User            string
 	Hash            [32]byte // SHA-256 of the secret token string
-	CreatedAtChange uint64   // the value of Rules.Changes when the token was created
+	CreatedAtChange uint64   // version of the access control records (Rules.Changes) when the token was created
 	ExpiresMS       int64    // expiry time in ms since 1970; 0 means never
-	Grants          []Grant  // restricts the token to these grants; if empty, it has all of the user's permissions
+	// if not empty, the token is limited to these grants; otherwise it has all of the user's
+	// permissions
+	Grants []Grant
 }
 
 // Check returns an error if the user record is invalid.
@@ -93,7 +95,7 @@ func (u *User) Check() error {
 		return fault.New(fault.TooLarge, "the user has too many roles (%d)",
 			len(u.Roles)).WithRemedy("assign at most %d roles", MaxRoles)
 	}
-	if u.Name == Root && len(u.Grants) > 0 { // root may have roles, because etcd's clients assign them
+	if u.Name == Root && len(u.Grants) > 0 { // roles are allowed, because etcd clients assign roles to root
 		return fault.New(fault.Invalid, "root must not have grants, because it already has all permissions").
 			WithRemedy("omit the grants, or give them to another user")
 	}
@@ -132,8 +134,8 @@ type Snapshot struct {
 	DeletedUsers map[string]*User // tombstones of deleted users; at most MaxUsers
 	byHash       map[[32]byte]*Token
 
-	// AsOfMS is the time at which the records were read, in ms since 1970. It is set when the
-	// records are read in order to change them.
+	// AsOfMS is the time at which the records were read, in ms since 1970. It is set when a caller
+	// reads the records as the first step of changing them.
 	AsOfMS int64
 }
 
@@ -164,8 +166,8 @@ func NewSnapshot(rules Rules, users []*User, roles []*Role, tokens []*Token) *Sn
 }
 
 // User returns a copy of a user's record, or false if there is no such user. The user root always
-// exists. If root has no stored record, the result has no password and no roles, but earlier
-// revocations of root's credentials still apply.
+// exists. If root has no stored record, User returns one without a password or roles. That record
+// still reflects any earlier revocation of root's credentials.
 func (b *Snapshot) User(name string) (User, bool) {
 	if u := b.Users[name]; u != nil {
 		return *u, true
@@ -180,14 +182,15 @@ func (b *Snapshot) User(name string) (User, bool) {
 	return root, true
 }
 
-// Taken reports whether a user with this name already exists, so that a new user cannot have the
-// name. The user root counts as existing only if it has a password or roles.
+// Taken reports whether a user with this name already exists. The built-in user root counts as
+// existing only once it has a password or roles.
 func (b *Snapshot) Taken(name string) bool {
 	u := b.Users[name]
 	return u != nil && (name != Root || len(u.Password) > 0 || len(u.Roles) > 0)
 }
 
-// RootOnly returns the records that are needed to authenticate root.
+// RootOnly returns a reduced snapshot that is just enough to authenticate the user root. It
+// contains no other users and no roles.
 func (b *Snapshot) RootOnly() *Snapshot {
 	root, _ := b.User(Root)
 	var tokens []*Token
@@ -258,8 +261,8 @@ func (b *Snapshot) Bearer(hash [32]byte) (*Token, error) {
 	return t, nil
 }
 
-// Certified returns an error if a user's certificate has been revoked. madeMS is the time at which
-// the certificate was issued, in ms since 1970.
+// Certified checks a user's certificate for revocation. It returns nil if the certificate is still
+// valid. The argument madeMS is when the certificate was issued, in ms since 1970.
 func (b *Snapshot) Certified(user string, madeMS int64) error {
 	u := cmp.Or(b.Users[user], b.DeletedUsers[user])
 	if u == nil || u.SinceMS == 0 || madeMS > u.SinceMS {
@@ -269,17 +272,17 @@ func (b *Snapshot) Certified(user string, madeMS int64) error {
 		user).WithRemedy("issue a new certificate with `almanac cert user`")
 }
 
-// Caller is the identity behind a call, with its permissions.
+// Caller describes the user who makes a call, and that user's permissions.
 type Caller struct {
 	User        string
-	Credential  string // describes how the user authenticated, for display; empty if it did not
+	Credential  string // how the user authenticated, for display; empty for an unauthenticated caller
 	Permissions *Permissions
 	Restriction *Permissions // the grants to which the caller's token is restricted; nil if there is no restriction
 	ExpiresMS   int64        // when the credentials expire, in ms since 1970; 0 means never
 }
 
-// May returns nil if the caller has all needed grants, and otherwise an error that names the first
-// missing one.
+// May checks that the caller has all of the given grants. If one is missing, it returns an error
+// that names the first missing grant.
 func (c *Caller) May(needs ...Grant) error {
 	for _, need := range needs {
 		if !c.Permissions.Allow(need) {
@@ -296,8 +299,8 @@ func (c *Caller) May(needs ...Grant) error {
 	return nil
 }
 
-// Admitted returns an error if the caller has no credentials. As an exception, a caller without
-// credentials is accepted if the user "anonymous" has at least one grant.
+// Admitted returns nil if the caller is authenticated. It also returns nil for a caller without
+// credentials if the user "anonymous" has at least one grant. Otherwise it returns an error.
 func (c *Caller) Admitted() error {
 	if c.User != Anonymous || !c.Permissions.empty() {
 		return nil
@@ -306,8 +309,8 @@ func (c *Caller) Admitted() error {
 		WithRemedy("send a token: --token-file FILE, or the header Authorization: Bearer TOKEN")
 }
 
-// Part trims the keys that the caller may not access from both ends of need.Span. It works like
-// Permissions.Part, but also applies the restrictions of the caller's token.
+// Part narrows need.Span by removing, from both ends, keys that the caller has no permission to
+// access. Unlike Permissions.Part, it also applies the restrictions of the caller's token.
 func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 	if need.Span, ok = c.Permissions.Part(need); ok && c.Restriction != nil {
 		return c.Restriction.Part(need)
@@ -315,8 +318,8 @@ func (c *Caller) Part(need Grant) (part base.Span, ok bool) {
 	return need.Span, ok
 }
 
-// Grants returns the caller's effective grants. For root, the list is empty unless the token is
-// restricted, because root's permissions do not come from grants.
+// Grants returns the caller's effective grants. The user root has all permissions without any
+// grants, so its list is empty unless it uses a restricted token.
 func (c *Caller) Grants() []Grant {
 	if c.Restriction == nil {
 		return c.Permissions.Grants()

@@ -16,8 +16,8 @@ type StartRule uint8
 // Start rules.
 const (
 	StartEarliest StartRule = 1
-	StartLatest   StartRule = 2 // after all events that are due when the command is applied
-	StartBehind   StartRule = 3 // after the position Start.Behind
+	StartLatest   StartRule = 2 // skip all events that are already due when the command is applied
+	StartBehind   StartRule = 3 // start just after the position given in the field Behind
 )
 
 // Start specifies where the cursor of a new or reset group starts.
@@ -26,41 +26,43 @@ type Start struct {
 	Behind base.Position // the initial cursor, if Rule is StartBehind
 }
 
-// CreateGroup is the command that creates a group's cursor in partitions of one range, or updates
-// the group's policy there.
+// CreateGroup is the command that creates a consumer group's cursors in some partitions of one
+// range. If the group already exists in a partition, the command updates its policy instead.
 type CreateGroup struct {
 	Group      base.GroupID
 	Start      Start
 	Policy     Policy // zero fields mean the defaults
 	Partitions []base.PartitionID
-	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
-	// below timeline.Level. The field is not encoded in the command.
+	// Old makes the command behave as it did in earlier releases. It is not part of the command's
+	// encoding, but is set when the range's feature level is below timeline.Level.
 	Old bool
 }
 
-// ChangeGroup is the command that resets or deletes a group in partitions of one range.
+// ChangeGroup is the command that resets or deletes a consumer group. It applies to a list of
+// partitions within one range.
 type ChangeGroup struct {
 	Group      base.GroupID
 	Partitions []base.PartitionID
 	Delete     bool
 	To         Start // the new cursor; ignored if Delete is set
-	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
-	// below timeline.Level. The field is not encoded in the command.
+	// Old makes the command behave as it did in earlier releases. It is not part of the command's
+	// encoding, but is set when the range's feature level is below timeline.Level.
 	Old bool
 }
 
-// Group is a group's record in one partition.
+// Group is the replicated state of one consumer group in one partition.
 type Group struct {
-	Group      base.GroupID
-	Start      StartRule     // 0 if the group was deleted
-	Generation uint64        // acks and nacks for deliveries of an older generation get the outcome Expired
-	Cursor     base.Position // every event up to here is finished (settled) or in the retry list
-	Acked      uint32        // number of out-of-order acks stored above the cursor (the ack window)
+	Group base.GroupID
+	Start StartRule // 0 if the group was deleted
+	// version of the group's delivery state; acks and nacks from an older generation get Expired
+	Generation uint64
+	Cursor     base.Position // the group has finished with every event up to here, except for those in the retry list
+	Acked      uint32        // number of acks stored for events beyond the cursor; Policy.Window limits it
 	Retrying   uint32        // number of entries in the retry list
 	Dead       uint64        // number of stored dead letters
 	NextDead   uint64        // number to assign to the next dead letter
 	DeadBytes  uint64        // total encoded size of the stored dead letters
-	Dropped    uint64        // number of events that retention deleted before they were settled
+	Dropped    uint64        // number of events that retention deleted before the group had finished with them
 	Policy     Policy
 }
 
@@ -69,15 +71,15 @@ type Group struct {
 // advance.
 func (g *Group) Deleted() bool { return g.Start == 0 }
 
-// ApplyCreateGroup creates the group's cursor in the partitions of c. The parameter clock is the
-// range's replicated current time, after this command has advanced it.
+// ApplyCreateGroup creates a consumer group's cursor in each partition that c lists. The argument
+// `clock` is the range's replicated current time, which this command has already advanced.
 //
-// If the group already exists in a partition, the command only updates the policy there, and only
-// if c.Policy has a higher version. The command is therefore idempotent. A deleted group stays
-// deleted. Changing the policy's Mode also increments the group's generation, so that all
-// unfinished events are delivered again.
+// The command is idempotent. If the group already exists in a partition, the command only replaces
+// its policy, and only if c.Policy has a higher version. A deleted group stays deleted. Changing
+// the policy's Mode also increments the group's generation, so that all unfinished events are
+// delivered again.
 //
-// The command is rejected with fault.Invalid if its start or policy is invalid, or if the group ID
+// The command is rejected with fault.Invalid if c.Start or c.Policy is invalid, or if the group ID
 // is 0. Every other error is fatal.
 func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) error {
 	if c.Group == 0 {
@@ -97,8 +99,8 @@ func ApplyCreateGroup(v storage.View, clock base.Timestamp, c *CreateGroup) erro
 	return nil
 }
 
-// Check returns a fault.Invalid error if the rule is unknown or the start lies in the future.
-// clockMS is the current time in Unix milliseconds.
+// Check returns a fault.Invalid error if s.Rule is unknown, or if the start position lies in the
+// future. The argument clockMS is the current time in Unix milliseconds.
 func (s *Start) Check(clockMS int64) error {
 	switch {
 	case s.Rule < StartEarliest || s.Rule > StartBehind:
@@ -133,9 +135,10 @@ func createGroup(v storage.View, clockMS int64, p *partition, c *CreateGroup) er
 	return v.Set(p.groupKey(c.Group), appendGroup(nil, &g))
 }
 
-// skipWithdrawn advances a group's cursor over events that were cancelled, or whose guard (a
-// condition on keys) was false. Those events are never acked, so they would otherwise block the
-// cursor. It passes at most maxSkipped events, and returns the group's updated record.
+// skipWithdrawn advances a group's cursor past withdrawn events, and returns the group's updated
+// record. An event is withdrawn if it was cancelled or if its guard (a condition on keys) was
+// false. Consumers never ack such events, so the cursor would otherwise stop at them. One call
+// skips at most maxSkipped events.
 func (p *partition) skipWithdrawn(v storage.View, clockMS int64, g Group) (Group, error) {
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, marks: &positions{}}
 	err := s.walk()
@@ -149,11 +152,11 @@ func higher(a, b base.Position) base.Position {
 	return a
 }
 
-// start returns the initial cursor of a group for the start rule s. The cursor is never before the
-// last event that retention has deleted.
+// start returns a group's initial cursor according to s. The cursor never points before events that
+// retention has deleted.
 //
-// If the partition has never held an event, StartLatest yields the zero position instead of the
-// current time. Otherwise the group would skip the partition's first event if that event were
+// StartLatest normally puts the cursor at the current time. In a partition that has never held an
+// event, it uses the zero position instead. Otherwise the group would miss a first event that is
 // published in the same millisecond.
 func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Position, error) {
 	meta, _, err := p.readMeta(r)

@@ -8,35 +8,36 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Item is one operation of a transaction on one event. Exactly one of the pointer fields is set.
+// Item is one event operation within a transaction, such as a publish or an ack. Exactly one of the
+// pointer fields is set.
 type Item struct {
 	Index     uint32 // index in the transaction's list of items; set by the transaction
 	Partition base.PartitionID
-	Publish   *NewEvent // does nothing if the message ID is a duplicate
-	Cancel    *Ref      // the event must be pending
+	Publish   *NewEvent // publishes an event, unless its message ID is a duplicate
+	Cancel    *Ref      // cancels an event, which must be pending
 	Move      *Move     // reschedules an event, which must be pending; Move.Partition is ignored
 	Ack       *Ack
 	Decide    *Decision
-	// IfPending turns a Cancel into a no-op if its event is not pending. Without IfPending, the
-	// transaction would be rejected. Even as a no-op, the Cancel locks the message ID, so that no
-	// other request can publish the event before the commit.
+	// IfPending applies to a Cancel whose event is not pending. Normally such a Cancel makes the
+	// whole transaction fail. With IfPending, the Cancel does nothing instead. It still locks the
+	// message ID, so that no other request can publish the event before the commit.
 	IfPending bool
 }
 
 // Ack acknowledges one delivery of an event to a group.
 type Ack struct {
 	Group      base.GroupID
-	Generation uint64 // copied from the delivery; the ack has expired if the group's generation has changed
+	Generation uint64 // the group's generation at delivery; if it has changed since, the ack counts as expired
 	Position   base.Position
 	Attempt    uint32 // attempt number of the delivery; required only in ordered mode
 }
 
-// MaxItems is the largest number of items of one transaction.
+// MaxItems is the maximum number of event operations (items) in one transaction.
 const MaxItems = 8192
 
-// ValidateItems checks a transaction's items without reading any state. It returns fault.TooLarge
-// if there are too many, and fault.Invalid if an item is malformed or two items refer to the same
-// event.
+// ValidateItems checks a transaction's event operations (items) without reading any state. It
+// returns fault.TooLarge if there are too many items. It returns fault.Invalid if an item is
+// malformed, or if two items refer to the same event.
 func ValidateItems(items []Item) error {
 	if len(items) > MaxItems {
 		return fault.New(fault.TooLarge, "the transaction has %d event operations, which exceeds the limit of %d",
@@ -97,8 +98,8 @@ const (
 	itemCancelIfPending = 6
 )
 
-// AppendItem appends the encoding of an item, omitting the item's partition. This encoding is used
-// both in commands and in intents (the stored records of prewritten items).
+// AppendItem appends the encoding of an item, without the item's partition. Commands use this
+// encoding. So do intents, which store a transaction's items between prewrite and commit.
 func AppendItem(b []byte, it *Item) []byte {
 	b = binary.AppendUvarint(b, uint64(it.Index))
 	switch {
@@ -142,7 +143,7 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	}
 }
 
-// AppendNewEvent appends an event in the form in which a publisher submits it.
+// AppendNewEvent appends the encoding of e to b. ReadNewEvent decodes it.
 func AppendNewEvent(b []byte, e *NewEvent) []byte {
 	b = codec.AppendBytes(b, e.MessageID)
 	b = codec.AppendBytes(b, e.OrderingKey)
@@ -199,7 +200,7 @@ func ReadNewEvent(r *codec.Reader, e *NewEvent) {
 	}
 }
 
-// AppendRef appends a reference to an event.
+// AppendRef appends the encoding of ref to b.
 func AppendRef(b []byte, ref *Ref) []byte {
 	return codec.AppendPosition(codec.AppendBytes(b, ref.MessageID), ref.Position)
 }
@@ -207,13 +208,13 @@ func AppendRef(b []byte, ref *Ref) []byte {
 // ReadRef decodes a reference to an event.
 func ReadRef(r *codec.Reader, ref *Ref) { ref.MessageID, ref.Position = r.Text(), r.Position() }
 
-// AppendMove appends a move without its partition.
+// AppendMove appends the encoding of a reschedule operation (a Move). It omits m.Partition.
 func AppendMove(b []byte, m *Move) []byte {
 	b = binary.AppendVarint(binary.AppendVarint(AppendRef(b, &m.Event), m.DueMS), m.DelayMS)
 	return codec.AppendBytes(codec.AppendBool(b, m.Replace), m.Payload)
 }
 
-// ReadMove reads a move.
+// ReadMove decodes a reschedule operation (a Move) that AppendMove encoded.
 func ReadMove(r *codec.Reader, m *Move) {
 	ReadRef(r, &m.Event)
 	m.DueMS, m.DelayMS, m.Replace, m.Payload = r.Varint(), r.Varint(), r.Bool(), r.Bytes()

@@ -11,18 +11,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// States is a bit set of event states. Whether an event is pending or due depends on the range's
-// replicated current time.
+// States is a bit set of event states. An event changes from pending to due when the range's
+// replicated clock reaches its due time.
 type States uint8
 
 // States of events.
 const (
 	Pending   States = 1 << iota // not due yet
 	Due                          // the range's replicated time has reached the due time
-	Cancelled                    // add to Due to make a Filter also match due events that were cancelled
+	Cancelled                    // in a Filter, combine with Due to include cancelled events whose due time has passed
 )
 
-// Filter selects events of partitions.
+// Filter selects events by state, due time, message ID, ordering key and headers.
 type Filter struct {
 	States States
 	// FromMS and ToMS select the due times in [FromMS, ToMS), in Unix milliseconds. 0 means no
@@ -33,8 +33,8 @@ type Filter struct {
 	Headers      []Header // the event must have all of these headers
 }
 
-// All reports whether the filter matches all events within its range of due times. Such a filter
-// can be applied without decoding the events.
+// All reports whether the filter selects events by due time alone. Such a filter can be applied
+// without decoding the events.
 func (f *Filter) All() bool {
 	return f.States&(Due|Cancelled) != Due && f.IDPrefix == "" && len(f.OrderingKey) == 0 && len(f.Headers) == 0
 }
@@ -58,12 +58,14 @@ func (f *Filter) bounds(clockMS int64) (after, upTo base.Position) {
 	return after, endOf(last)
 }
 
-// SelectsDue reports whether the filter matches e, which must be a due event.
+// SelectsDue reports whether the filter matches the event e. The caller must pass only events that
+// are already due.
 func (f *Filter) SelectsDue(e *Event) bool {
 	return e.Position.DueMS >= f.FromMS && (f.ToMS == 0 || e.Position.DueMS < f.ToMS) && f.selects(e)
 }
 
-// selects reports whether the filter matches e, which must lie within the filter's bounds.
+// selects reports whether the filter matches e, without checking e's due time. The caller must
+// already have checked that.
 func (f *Filter) selects(e *Event) bool {
 	return (f.States&Cancelled != 0 || !e.Flags.Withdrawn()) && strings.HasPrefix(e.MessageID, f.IDPrefix) &&
 		(len(f.OrderingKey) == 0 || bytes.Equal(e.OrderingKey, f.OrderingKey)) &&
@@ -90,14 +92,14 @@ func (a Place) Compare(b Place) int {
 	return cmp.Or(cmp.Compare(a.DueMS, b.DueMS), cmp.Compare(a.Partition, b.Partition), cmp.Compare(a.Seq, b.Seq))
 }
 
-// next returns the immediate successor of a.
+// next returns the smallest Place that sorts after the receiver.
 func (a Place) next() Place {
 	a.Seq++ // cannot overflow: no event has the maximum sequence number
 	return a
 }
 
-// before returns the highest event position in partition p that sorts before the place a in a
-// listing.
+// before converts the listing position a into a position within partition p. It returns the highest
+// position in p that sorts before a.
 func (a Place) before(p base.Partition) base.Position {
 	switch {
 	case p < a.Partition:
@@ -108,7 +110,7 @@ func (a Place) before(p base.Partition) base.Position {
 	return base.Position{DueMS: a.DueMS, Seq: a.Seq - 1}
 }
 
-// Listed is an event in a listing across partitions.
+// Listed is one entry of an event listing. The listing can include several partitions.
 type Listed struct {
 	Partition base.Partition
 	Size      int    // encoded size of the event in bytes
@@ -126,12 +128,12 @@ func stateAt(clockMS int64, pos base.Position) States {
 	return Due
 }
 
-// List is a request for one page of the events of some partitions.
+// List is a request for one page of an event listing. The listing can include several partitions.
 type List struct {
 	Filter
-	From   Place // start of the page, inclusive
+	From   Place // where the page starts; an event at exactly this Place is included
 	Events int   // maximum number of events; capped at MaxPageEvents
-	Bytes  int   // soft size limit, which the last event may exceed; capped at MaxPageBytes
+	Bytes  int   // size limit of the page, at most MaxPageBytes; the last event can overshoot it
 	Bare   bool  // omit ordering keys, headers and payloads
 }
 
@@ -145,13 +147,13 @@ const (
 type Page struct {
 	Events []Listed
 	Next   Place // start of the next page; EndOfList if this is the last page
-	// GoneMS is non-zero if the page is missing its oldest events because retention has deleted
-	// them. The value is the due time of the last deleted event.
+	// GoneMS is set if retention has deleted events that would have been at the start of this page.
+	// It is the due time of the last deleted event, or 0 if none are missing.
 	GoneMS int64
 }
 
-// maxListScans is the number of events that one page may scan, summed over its partitions. If the
-// filter matches few events, the page can reach this limit before it is full.
+// maxListScans is the maximum number of events that are examined to fill one page, over all
+// partitions. With a selective filter, the scan can hit this limit before the page is full.
 const maxListScans = 100_000
 
 // ReadPage returns one page of the events in the partitions [from, to) of a topic. clockMS is the
@@ -160,10 +162,9 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	page, clamped := Page{Next: EndOfList}, *l
 	l = &clamped
 	l.Events, l.Bytes = min(max(l.Events, 1), MaxPageEvents), min(max(l.Bytes, 1), MaxPageBytes)
-	// Start with the partition in which the previous page ended, because that partition probably
-	// has the most events in this time span. Its events fill the page soonest, which fixes an early
-	// end position for the page. The other partitions then need to be read only up to that
-	// position.
+	// Read first the partition in which the previous page ended, because it probably has the most
+	// events here. Once its events fill the page, the page's end is known. The other partitions
+	// then need to be read only up to that end.
 	n, first := to-from, base.Partition(0)
 	if from <= l.From.Partition && l.From.Partition < to {
 		first = l.From.Partition - from
@@ -181,8 +182,8 @@ func ReadPage(r storage.Reader, t base.TopicID, from, to base.Partition, clockMS
 	return page, nil
 }
 
-// run returns one partition's matching events that sort before page.Next. If a scan limit or size
-// limit stops it early, it moves page.Next back to the place where it stopped.
+// run scans one partition, and returns the matching events that sort before page.Next. If the scan
+// stops early at a limit, run shortens the page by lowering page.Next to where the scan stopped.
 func (page *Page) run(
 	r storage.Reader, id base.PartitionID, clockMS int64, l *List, scans int,
 ) (run []Listed, err error) {
@@ -219,7 +220,8 @@ func (page *Page) run(
 		if l.selects(&e) {
 			if l.Bare {
 				e.OrderingKey, e.Headers, e.Payload = nil, nil, nil
-			} else if e, err = decodeEvent(w.at, bytes.Clone(value)); err != nil { // the iterator reuses value
+			} else if e, err = decodeEvent(w.at, bytes.Clone(value)); err != nil {
+				// copy the bytes, because the iterator reuses its buffer
 				return nil, err
 			}
 			run = append(run, Listed{

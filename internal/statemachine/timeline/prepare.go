@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Preparation is the prewrite phase of a transaction's event operations (items) in the partitions
-// of one range. Call AlreadyApplied, Locked, Rejected and Mark, in that order.
+// Preparation runs the first phase (prewrite) of a two-phase commit for the event operations in one
+// range. Call its methods in this order: AlreadyApplied, Locked, Rejected, Mark.
 type Preparation struct {
 	view    storage.View
 	clock   base.Timestamp
@@ -24,12 +24,12 @@ type Preparation struct {
 type target struct {
 	event    base.Position // the existing event, pending or due; zero if there is none
 	mutable  bool          // the event can still be cancelled, moved or replaced
-	lockKeys [][]byte      // keys of the other locks: on message IDs, ordering keys and acks
+	lockKeys [][]byte      // additional locks that the item needs, on message IDs, ordering keys and acks
 }
 
-// Prepare looks up the events and locks that a transaction's items need. The caller must sort the
-// items by partition. Prepare writes nothing. The parameter `clock` is the range clock (the range's
-// replicated current time). Every error is fatal.
+// Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
+// they need. It writes nothing. The caller must sort the items by partition. The argument `clock`
+// is the range's replicated current time. Every error is fatal.
 func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, items []Item) (*Preparation, error) {
 	t := &Preparation{view: v, clock: clock, policy: policy, items: items, targets: make([]target, len(items))}
 	var p *partition
@@ -60,9 +60,9 @@ func (t *Preparation) each(f func(*partition, []Item, []target) error) error {
 	return nil
 }
 
-// AlreadyApplied returns the commit timestamp of an earlier attempt of the request, or 0 if none
-// has committed. If an item of an earlier attempt was rejected, it returns that rejection, so that
-// all later attempts fail in the same way.
+// AlreadyApplied checks whether an earlier attempt of the request has been decided. If that attempt
+// committed, it returns the commit timestamp. If one of that attempt's items was rejected, it
+// returns the same rejection again. Otherwise it returns 0 and no error.
 func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err error) {
 	if id == (base.RequestID{}) {
 		return 0, nil
@@ -147,8 +147,8 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	return a, err
 }
 
-// ref returns the reference to the event of a publish, cancel or move item. For a publish, it also
-// returns the ordering key.
+// ref identifies the event that the item publishes, cancels or reschedules. For a publish, it also
+// returns the event's ordering key.
 func (it *Item) ref() (ref *Ref, key []byte) {
 	switch {
 	case it.Publish != nil:
@@ -199,8 +199,8 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 }
 
 // validatePartition validates a transaction's items in one partition, and returns the first
-// rejection or nil. To do so, it runs the checks of the equivalent non-transactional commands
-// against a storage view that discards writes.
+// rejection or nil. It does so with a dry run: it applies each item as a standalone command would,
+// but discards the writes.
 func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
@@ -282,8 +282,9 @@ func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 	return nil, nil
 }
 
-// validateAcks validates a transaction's acks in one batch per group, as a Settle command would. It
-// returns the first rejection, or nil. The storage view v must discard writes.
+// validateAcks checks a transaction's acks in the same way as a Settle command, which records acks
+// outside transactions. It checks the acks of each group together, and returns the first rejection
+// or nil. The caller must pass a storage view that discards writes.
 func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []Item) (*fault.Error, error) {
 	for _, batch := range acksOf(id, items) {
 		out := make([]Outcome, batch.Len())
@@ -306,7 +307,8 @@ var ackRejections = map[Outcome]string{
 	Expired:  "the delivery has expired: the event was redelivered or the group was reset",
 }
 
-// ackBatch holds the acks of one group in one partition, and the item that each ack came from.
+// ackBatch holds a transaction's acks for one consumer group in one partition. For each ack, it
+// also records the Item that contained it.
 type ackBatch struct {
 	SettleBatch
 	items []*Item
@@ -334,8 +336,8 @@ func acksOf(id base.PartitionID, items []Item) (list []*ackBatch) {
 	return list
 }
 
-// rejection returns the fault.ItemRefused error for the item. result is the outcome that the
-// equivalent non-transactional command would return. cause may be nil.
+// rejection builds the fault.ItemRefused error for the item. The argument `result` is the outcome
+// that the operation would have had outside a transaction. The argument `cause` is optional.
 func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.Error {
 	f := fault.New(fault.ItemRefused, "%s", text)
 	f.Item = &fault.Item{Index: it.Index, Result: result}
@@ -358,7 +360,7 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
 			if !targets[i].mutable {
-				continue // the item has no pending event to lock; it adds an event, acks an event or does nothing
+				continue // no pending event needs a lock: the item adds an event, acks one, or does nothing
 			}
 			in.items[i].at = at
 			marks = append(marks, p.eventLockKey(at))

@@ -11,27 +11,27 @@ import (
 // Sum holds the totals of a set of events.
 type Sum struct {
 	Events  uint64
-	Bytes   uint64 // total size of their encoded values
-	Indexed uint64 // events that may be in the index of ordering keys or the index of rescheduled events
+	Bytes   uint64 // total size of the encoded events
+	Indexed uint64 // upper bound on how many of the events are indexed by ordering key or as rescheduled
 }
 
 func (s *Sum) add(t Sum) {
 	s.Events, s.Bytes, s.Indexed = s.Events+t.Events, s.Bytes+t.Bytes, s.Indexed+t.Indexed
 }
 
-// sub subtracts t, which must be the Sum of a subset of the events in s.
+// sub subtracts the totals t from s. Every event that t counts must also be counted in s.
 func (s *Sum) sub(t Sum) {
 	s.Events, s.Bytes, s.Indexed = s.Events-t.Events, s.Bytes-t.Bytes, s.Indexed-t.Indexed
 }
 
-// Stats is a partition's meta record, which holds its counters.
+// Stats holds the counters of one partition. It is stored as the partition's metadata record.
 type Stats struct {
 	NextSeq uint64        // sequence number for the next event
-	Sum                   // totals of the events in the timeline, pending and due
+	Sum                   // totals of all stored events, both pending and due
 	Gone    Sum           // totals of the events that retention has deleted
-	Floor   base.Position // retention floor: all events up to here have been deleted
-	Minute  uint64        // Unix minute of the last cleanup of request records and message IDs
-	Buckets buckets       // the storage buckets that may hold message IDs for deduplication
+	Floor   base.Position // retention has deleted all events up to this position
+	Minute  uint64        // when old request records and message IDs were last purged, in minutes since 1970
+	Buckets buckets       // which storage buckets might hold this partition's message IDs (for deduplication)
 }
 
 func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
@@ -43,8 +43,8 @@ func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
 	return s, err == nil, err
 }
 
-// firstUnder returns the first key with the given prefix, without that prefix. It returns nil if
-// there is no such key.
+// firstUnder finds the first key that starts with the given prefix, and returns the rest of that
+// key. It returns nil if there is no such key.
 func firstUnder(r storage.Reader, prefix []byte) (suffix []byte, err error) {
 	prefix = bytes.Clone(prefix)
 	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
@@ -58,7 +58,8 @@ func firstUnder(r storage.Reader, prefix []byte) (suffix []byte, err error) {
 	return bytes.Clone(it.Key()[len(prefix):]), nil
 }
 
-// ReadGroup returns a group's record in a partition; ok is false if it has none there.
+// ReadGroup returns the record of consumer group g in partition p. The second result is false if
+// the group does not exist there or was deleted.
 func ReadGroup(r storage.Reader, p base.PartitionID, g base.GroupID) (rec Group, ok bool, err error) {
 	rec, ok, err = newPartition(p).readGroup(r, g)
 	return rec, ok && !rec.Deleted(), err
@@ -127,8 +128,8 @@ func ReadEvent(r storage.Reader, p base.PartitionID, pos base.Position) (e Event
 	return e, err == nil, err
 }
 
-// NextDue returns the due time of a partition's first pending event, in milliseconds
-// since 1970; ok is false if none is pending.
+// NextDue returns the time at which the partition's next pending event falls due, in ms since 1970.
+// The second result is false if no event is pending.
 func NextDue(r storage.Reader, p base.PartitionID, clockMS int64) (dueMS int64, ok bool, err error) {
 	w, err := newPartition(p).events(r, endOf(max(clockMS, 0)), endOf(math.MaxInt64))
 	if err != nil {
@@ -138,9 +139,9 @@ func NextDue(r storage.Reader, p base.PartitionID, clockMS int64) (dueMS int64, 
 	return w.at.DueMS, w.ok, nil
 }
 
-// AckedAbove calls fn, in position order, for each of a group's out-of-order acks in the interval
-// (from, to]. It stops when fn returns false. An out-of-order ack is stored only for an event above
-// the group's cursor.
+// AckedAbove passes fn the positions in (from, to] that the group has acked out of order. An ack is
+// out of order if its event lies beyond the group's cursor. The positions come in ascending order,
+// and the scan stops when fn returns false.
 func AckedAbove(
 	r storage.Reader, p base.PartitionID, g base.GroupID, from, to base.Position,
 	fn func(base.Position) bool,

@@ -9,8 +9,8 @@ import (
 // Like CheckRecord, each function takes a record as three arguments: its key family, the rest of
 // its key, and its value. The caller must first validate the record with CheckRecord.
 
-// GroupOf returns the group that a record belongs to, or 0 if it belongs to none. tombstone is set
-// if the record only marks the group as deleted.
+// GroupOf returns the consumer group that a record belongs to, or 0 if there is none. The second
+// result is true if the record is the tombstone of a deleted group.
 func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bool) {
 	if f != keys.FamilyGroup && f != keys.FamilyAcked && f != keys.FamilyRetry && f != keys.FamilyDead {
 		return 0, false
@@ -23,9 +23,10 @@ func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bo
 	return base.GroupID(n), tombstone
 }
 
-// EditGuard calls the function `edit` if a record contains an event that has a guard (a condition
-// on keys). The record may be an event, a dead letter or a retry entry. The guard's bytes are a
-// subslice of `value`, so `edit` can change the record in place.
+// EditGuard lets the caller modify the guard (the condition on keys) of an event inside a record.
+// The record can be an event, a dead letter or a retry entry. If the event has a guard, EditGuard
+// passes the guard's bytes to the callback `edit`. Those bytes alias `value`, so the callback
+// changes the record in place.
 func EditGuard(f keys.Family, suffix, value []byte, edit func(guard []byte, decided bool)) error {
 	visit := func(e Event, err error) error {
 		if err == nil && len(e.OnlyIf) > 0 {

@@ -7,25 +7,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// Check validates the read set of a transaction: no key in Reads may have a version in the interval
-// (Snapshot, At]. The check returns no data. It fails with Conflict if there is such a version, and
-// with Compacted if Snapshot is below the GC threshold.
+// Check validates the read set of a transaction, and returns no data. It fails with Conflict if a
+// key in Reads has a version in the interval (Snapshot, At]. It fails with Compacted if Snapshot is
+// below the GC threshold.
 //
-// Tombstones count as versions. Suppose that a key is created after the snapshot, and one attempt
-// of a request reports a conflict on it. If the key is then deleted, a delayed attempt of the same
-// request must still report the conflict.
+// Tombstones count as versions, so that all attempts of a request get the same result. Suppose that
+// a key is created after the snapshot, and one attempt reports a conflict on it. A delayed attempt
+// must report the same conflict, even if the key has been deleted by then.
 type Check struct {
 	Reads        []base.Span
 	Snapshot, At base.Timestamp
 }
 
-// Queries returns the two reads that validate one span of the read set. The span must lie within
-// one range. The caller runs the reads at c.At and passes the results to Verify. The second read
-// fails if the snapshot is below the GC threshold.
+// Queries returns the two reads that validate one span of a transaction's read set. The span must
+// lie within one range. The caller runs the reads at c.At and passes the results to Verify. The
+// second read fails if c.Snapshot is below the GC threshold.
 //
-// Set legacy if the cluster's feature level is below command.ChangedLevel, because older nodes
-// cannot search for tombstones. The reads then compare the keys at c.Snapshot with the keys at
-// c.At. That comparison misses a key that was created and deleted in between.
+// Pass true for `legacy` if the cluster's feature level is below command.ChangedLevel, because
+// older nodes cannot search for tombstones. The reads then compare the keys at c.Snapshot with the
+// keys at c.At. That comparison misses a key that was created and deleted in between.
 func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	now, then = mvcc.Op{Kind: mvcc.OpRange, Span: span}, mvcc.Op{Kind: mvcc.OpRange, Span: span}
 	if legacy {
@@ -35,13 +35,14 @@ func (c *Check) Queries(span base.Span, legacy bool) (now, then mvcc.Op) {
 	}
 	now.Range = mvcc.RangeOptions{Changed: true, MinMod: c.Snapshot + 1}
 	then.Span, then.Range = base.PointSpan(span.Start), now.Range
-	// this read returns no keys; its only purpose is to fail if the snapshot is below the GC
-	// threshold
+	// The second read returns no keys. Its only purpose is to fail if c.Snapshot is below the GC
+	// threshold.
 	then.Range.At = c.Snapshot
 	return now, then
 }
 
-// Verify returns a Conflict if the results of Queries show that the span has changed.
+// Verify takes the results of the two reads from Queries. It returns a Conflict error if they show
+// that the span has changed since the snapshot.
 func (c *Check) Verify(span base.Span, now, then mvcc.RangeResult) error {
 	if len(now.KVs) > 0 {
 		return mvcc.Conflict(now.KVs[0].Key, now.KVs[0].ModRevision, c.Snapshot)
