@@ -80,9 +80,10 @@ func (g *Groups) Delete(ctx context.Context, topic, group string) error {
 // DeadLetters inspects, redrives and purges the dead-letter queue of a consumer group.
 type DeadLetters struct{ c *Client }
 
-// List iterates over the dead letters that s selects, sorted by partition and dead letter number. A
-// positive limit is the maximum number of dead letters. If a node fails, List resumes on another
-// node. If the iteration fails, it yields the error and stops.
+// List iterates over the dead letters that match the selection s. They are sorted by partition, and
+// then by their number in the dead-letter queue. If limit is positive, List yields at most that
+// many. If a node fails, List resumes on another node. If the iteration fails, List yields the
+// error and stops.
 func (d *DeadLetters) List(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, limit int,
 ) iter.Seq2[*almanacv1.DeadLetter, error] {
@@ -98,7 +99,7 @@ func (d *DeadLetters) List(
 			for _, l := range piece.GetLetters() {
 				if last != nil && cmp.Or(cmp.Compare(l.GetPartition(), last.GetPartition()),
 					cmp.Compare(l.GetNumber(), last.GetNumber())) <= 0 {
-					continue // an earlier attempt already yielded it
+					continue // already yielded before the retry
 				}
 				if last, n = l, n+1; !yield(l, nil) || n == limit {
 					return false
@@ -117,7 +118,7 @@ func (d *DeadLetters) List(
 	}
 }
 
-// Get returns the dead letter that s selects by partition and number.
+// Get returns one dead letter. The selection s must specify its partition and its number.
 func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection) (*almanacv1.DeadLetter, error) {
 	response := new(almanacv1.DeadLettersGetResponse)
 	if err := d.c.unary(ctx, idempotent, almanacv1.DeadLetters_Get_FullMethodName,
@@ -127,10 +128,11 @@ func (d *DeadLetters) Get(ctx context.Context, s *almanacv1.DeadLetterSelection)
 	return response.GetLetter(), nil
 }
 
-// Redrive delivers the selected dead letters to the group again. A positive rate is the maximum
-// number per second. Redrive waits while the group's retry list is full. It calls the progress
-// function with the number of dead letters redriven so far. After an error, call Redrive again to
-// continue with the remaining dead letters.
+// Redrive delivers the selected dead letters to the group again. If rate is positive, it redrives
+// at most that many per second. It waits while the group's retry list is full.
+//
+// The callback `progress` receives the number of dead letters redriven so far. After an error, call
+// Redrive again to continue with the remaining dead letters.
 func (d *DeadLetters) Redrive(
 	ctx context.Context, s *almanacv1.DeadLetterSelection, rate int, progress func(done uint64),
 ) error {

@@ -2,13 +2,13 @@ package client
 
 import "fmt"
 
-// nodeMessageBytes is the size limit of a node's gRPC server. The server rejects a larger message
-// without reading it.
+// nodeMessageBytes is the largest message that a node's gRPC server accepts. The server rejects a
+// larger message without reading it.
 const nodeMessageBytes = 32 << 20
 
 // explainTooLarge rewrites gRPC's error for an oversized request, so that it states the node's
-// request limits. gRPC's own message is misleading: it states the transport's limit, which is
-// higher than the node's limits.
+// request limits. The original message is misleading, because it states gRPC's message size limit,
+// which is higher.
 func (e *Error) explainTooLarge() {
 	var size, limit int
 	_, err := fmt.Sscanf(e.Message, "grpc: received message larger than max (%d vs. %d)", &size, &limit)

@@ -82,8 +82,8 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	return nil
 }
 
-// changed returns a conflict reply if a key in the read set has changed since the snapshot, and
-// otherwise nil. mu is held.
+// changed returns a conflict reply if a key that the transaction read has changed since its
+// snapshot. Otherwise it returns nil. The caller must hold s.mu.
 func (s *Server) changed(reads []*almanacv1.RangeRequest, snapshot uint64) *almanacv1.StreamReply {
 	for _, read := range reads {
 		for key, versions := range s.space(read.GetKeyspace()) {
@@ -97,7 +97,8 @@ func (s *Server) changed(reads []*almanacv1.RangeRequest, snapshot uint64) *alma
 	return nil
 }
 
-// commit applies a transaction at the newest revision, unless its read set has changed. mu is held.
+// commit applies a transaction at the newest revision, unless a key that it read has changed. The
+// caller must hold s.mu.
 func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	if changed := s.changed(r.GetReads(), r.GetSnapshot()); changed != nil {
 		return changed

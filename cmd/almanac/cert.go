@@ -119,7 +119,7 @@ func showCerts(a *cli.App, files ...string) error {
 	return a.List(records)
 }
 
-// showNewCert prints the result of creating the certificate in file.
+// showNewCert prints the details of a certificate that has just been written to the given file.
 func showNewCert(a *cli.App, file string) error {
 	records, err := certRecords(file)
 	if err != nil {

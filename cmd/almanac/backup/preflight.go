@@ -15,9 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
-// chooseBackup returns the named backup, or the latest backup if name is empty. A name is required
-// if the location holds backups of several clusters. Otherwise the user could accidentally restore
-// a recent backup of the empty replacement cluster.
+// chooseBackup returns the named backup, or the most recent backup if name is empty. A name is
+// required if the archive holds backups of several clusters. After a disaster, the most recent
+// backup could be one of the new, empty cluster, and the user could restore it by accident.
 func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*archive.Manifest, error) {
 	if name != "" {
 		return from.Read(ctx, strings.TrimSuffix(name, ".json")) // also accept the manifest's file name
@@ -31,7 +31,7 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 		if len(entries) > 0 {
 			name = entries[len(entries)-1].Name
 		}
-		return from.Read(ctx, name) // with an empty name, Read reports that there is no backup
+		return from.Read(ctx, name) // if name is still empty, Read fails with a "no backup" error
 	}
 	choices := make([]string, len(clusters))
 	for _, e := range entries {
@@ -47,8 +47,8 @@ func chooseBackup(ctx context.Context, from *archive.Archive, name string) (*arc
 			" or ")+"; `almanac backup list` shows all backups")
 }
 
-// check verifies that everything can be restored, before anything is changed. A dry run also reads
-// all chunks.
+// check verifies that the whole restore can succeed, before any data is changed. In a dry run, it
+// also reads all chunks.
 func (w *restoreRun) check(ctx context.Context, dry bool) error {
 	request := w.step(w.all()...)
 	if request.Check = true; w.users {
@@ -69,8 +69,8 @@ func (w *restoreRun) check(ctx context.Context, dry bool) error {
 	return w.checkGuards(ctx)
 }
 
-// checkChunks verifies that all chunks needed for the restore exist. If the argument read is true,
-// it also reads the chunks to verify their integrity.
+// checkChunks verifies that all chunks needed for the restore exist. If `read` is true, it also
+// reads them to verify their integrity.
 func (w *restoreRun) checkChunks(ctx context.Context, read bool) error {
 	var needed []*archive.Chunk
 	for _, t := range w.targets {
@@ -94,8 +94,8 @@ func (w *restoreRun) checkChunks(ctx context.Context, read bool) error {
 	return reads.Wait()
 }
 
-// confirmErasure warns if the restore would erase key history that the backup does not contain, and
-// asks for confirmation on a terminal.
+// confirmErasure warns if the restore would erase existing versions of keys that the backup does
+// not contain. On a terminal, it also asks the user to confirm.
 func (w *restoreRun) confirmErasure(skipPrompt bool) error {
 	for _, t := range w.targets {
 		if t.ErasesUntil == 0 {

@@ -217,8 +217,8 @@ type point struct {
 	// share is the write rate as a fraction of the chain's maximum write rate. Only the experiments
 	// "mixed" and "split" set it.
 	share float64
-	// writeGap and readGap are the longest intervals without a successful write and without a
-	// successful read, since the node was killed. Only the experiment "failure" sets them.
+	// Only the experiment "failure" sets writeGap and readGap. writeGap is the longest time without
+	// a successful write after a node was killed, and readGap is the same for reads.
 	writeGap, readGap time.Duration
 }
 

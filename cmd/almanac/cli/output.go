@@ -75,15 +75,16 @@ func (r *Record) Flag(name string, v bool) *Record {
 	return r.add(name, text, member(name, strconv.FormatBool(v)))
 }
 
-// Revision adds a revision. JSON output repeats the revision as a string in <name>_str, because
-// many JSON parsers use float64, which cannot represent a revision exactly.
+// Revision adds a revision. JSON output has it twice: as a number, and as a string under
+// <name>_str. The string is for JSON parsers that use float64, which cannot represent a revision
+// exactly.
 func (r *Record) Revision(name string, v uint64) *Record {
 	s := strconv.FormatUint(v, 10)
 	return r.add(name, s, member(name, s), member(name+"_str", `"`+s+`"`))
 }
 
-// Bytes adds v as a string. If v is not valid UTF-8, JSON output has it in base64, under
-// <name>_base64.
+// Bytes adds v as a string. If v is not valid UTF-8, JSON output encodes it in base64 and names the
+// member <name>_base64.
 func (r *Record) Bytes(name string, v []byte) *Record {
 	if utf8.Valid(v) {
 		return r.add(name, Printable(v), member(name, jsonString(string(v))))
@@ -126,7 +127,8 @@ func (r *Record) List(name string, ids []uint64) *Record {
 	return r.add(name, strings.Join(parts, " "), member(name, "["+strings.Join(parts, ",")+"]"))
 }
 
-// Texts adds a list of strings.
+// Texts adds a list of strings. In text output, the strings are joined with the separator
+// `between`.
 func (r *Record) Texts(name string, list []string, between string) *Record {
 	encoded := make([]string, len(list))
 	for i, s := range list {
@@ -154,7 +156,8 @@ func (r *Record) Headers(headers []client.Header) *Record {
 	return r.add("headers", strings.Join(texts, " "), members...)
 }
 
-// Objects adds a list of records. Text output shows only the given text.
+// Objects adds a list of nested records. Only JSON output includes the list; text output shows the
+// string `text` instead.
 func (r *Record) Objects(name, text string, list []*Record) *Record {
 	encoded := make([]string, len(list))
 	for i, o := range list {
@@ -184,7 +187,8 @@ func (r *Record) appendJSON(b []byte) []byte {
 	return append(b, '}', '\n')
 }
 
-// jsonString encodes a string. It replaces bytes that are not UTF-8.
+// jsonString encodes s as a JSON string. Invalid UTF-8 bytes become the Unicode replacement
+// character.
 func jsonString(s string) string {
 	var b bytes.Buffer
 	e := json.NewEncoder(&b)
@@ -202,7 +206,8 @@ func Printable(v []byte) string {
 	return strconv.Quote(s)
 }
 
-// EnumText formats a protobuf enum value for output: without its prefix, in lower case.
+// EnumText formats a protobuf enum value for output. It removes the prefix and converts the rest to
+// lower case.
 func EnumText(value fmt.Stringer, prefix string) string {
 	return strings.ToLower(strings.TrimPrefix(value.String(), prefix))
 }
@@ -213,8 +218,8 @@ func (a *App) EmitJSON(r *Record) error {
 	return err
 }
 
-// Emit writes one result to w as a single line. It writes the record r in JSON mode, and the given
-// text otherwise.
+// Emit writes one result to w as a single line. In JSON mode the line is the record r; otherwise it
+// is the string `text`.
 func (a *App) Emit(w io.Writer, r *Record, text string) error {
 	var line []byte
 	if a.JSON() {
@@ -245,9 +250,9 @@ func (a *App) List(records []*Record) error {
 	return err
 }
 
-// Changed writes the result of a command that created or altered something. On a terminal it prints
-// a one-line confirmation, made from format and args. For a pipe or in JSON mode it writes the
-// records as [App.List] does, because scripts parse the records.
+// Changed writes the result of a command that created or altered something. On a terminal, it
+// prints a one-line confirmation, as Printf would. If the output is a pipe or JSON, it writes the
+// records with [App.List] instead, so that scripts can parse them.
 func (a *App) Changed(records []*Record, format string, args ...any) error {
 	if a.JSON() || !a.TerminalOut && !IsTerminal(a.Out) {
 		return a.List(records)

@@ -13,7 +13,8 @@ type ProtocolChange struct {
 	WaitFlags
 }
 
-// Flags adds --protocol and the flags that control waiting for the change.
+// Flags adds the --protocol flag to cmd, along with the flags for waiting until the switch is
+// complete.
 func (p *ProtocolChange) Flags(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&p.To, "protocol", "",
 		"switch to this replication protocol: \"raft\" or \"chain\" (chain replication)")
@@ -28,7 +29,7 @@ type ProtocolProgress struct {
 }
 
 // Show prints the progress of the protocol change until all ranges have switched, and then prints
-// the result. The argument `now` is the initial progress, and the poll function fetches updates.
+// the result. It starts with the progress in `now`, and calls `poll` for updates.
 func (p *ProtocolChange) Show(
 	ctx context.Context, a *App, kind, name string, now ProtocolProgress,
 	poll func(context.Context) (ProtocolProgress, error),

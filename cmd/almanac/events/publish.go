@@ -146,7 +146,8 @@ almanac event publish reminders --file events.jsonl`,
 	return cmd
 }
 
-// template returns the event that the flags describe, and the time zone of --tz.
+// template builds an event from the command-line flags. It also returns the time zone that the --tz
+// flag selects.
 func (f *publishFlags) template(cmd *cobra.Command, keyspace string) (client.NewEvent, *time.Location, error) {
 	e, zone, err := f.event(cmd)
 	if err != nil {
@@ -195,10 +196,10 @@ type publisher struct {
 	atomic        bool
 	printRejected bool // print a result line for rejected events too
 
-	keyspace string // keyspace for the guards (delivery conditions on keys) of events that come from a file
+	keyspace string // the keyspace that delivery conditions in the input file refer to
 
 	batch           []client.NewEvent
-	lineNumbers     []int // the line in the file of each event in batch
+	lineNumbers     []int // lineNumbers[i] is the input line of batch[i]
 	bytes           int
 	published       int       // number of events that the topic has accepted so far
 	firstRejection  error     // error of the first rejected event
@@ -206,8 +207,8 @@ type publisher struct {
 	cancelledNotice sync.Once // warns once that an event reuses the message ID of a cancelled event
 }
 
-// add appends an event to the batch. If the batch is full, add sends the batch first. The argument
-// line is the event's line number in the file, or 0 if there is no file.
+// add appends an event to the batch. If the batch is full, it sends the batch first. `line` is the
+// event's line number in the input file, or 0 if there is no file.
 func (p *publisher) add(ctx context.Context, e client.NewEvent, line int) error {
 	size := eventWeight(&e)
 	if !p.atomic && (len(p.batch) == maxPublishEvents || len(p.batch) > 0 && p.bytes+size > maxPublishBytes) {
@@ -237,10 +238,9 @@ func (p *publisher) send(ctx context.Context) error {
 	cancelled := p.cancelled(ctx, results)
 	out := bufio.NewWriter(p.Out)
 	var failed error
-	// The variable `next` is the line number of the first event that failed, where the user can
-	// resume. The variable `twice` is set if resuming there could publish an event twice. That is
-	// the case if an event at or after that line has no message ID and may already have been
-	// published.
+	// `next` is the line of the first event that failed; the user can resume from there. `twice` is
+	// set if resuming could publish a duplicate. That can happen if an event from that line onward
+	// has no message ID and might already have been published.
 	next, twice := 0, false
 	for i := range results {
 		r := &results[i]
@@ -294,8 +294,8 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 			return results
 		}
 		if len(late) > 1 {
-			// Wait at least a second. The rate limit has then built up enough allowance to admit a
-			// full second's worth of events in one request.
+			// Wait at least a second, so that the rate limiter has enough tokens to accept a full
+			// second's worth of events in one request.
 			wait = max(wait, time.Second)
 		}
 		p.rateNotice.Do(func() {
@@ -312,9 +312,9 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 	}
 }
 
-// cancelled reports, for each event of the batch, whether the event has the same message ID as an
-// earlier event that was cancelled. The new event is then dropped as a duplicate, so neither of the
-// two events is ever delivered.
+// cancelled finds the events in the batch that were dropped as duplicates of a cancelled event. In
+// that case, neither the original nor the duplicate is ever delivered. The result has one flag per
+// event of the batch.
 func (p *publisher) cancelled(ctx context.Context, results []client.Published) []bool {
 	var lookups errgroup.Group
 	lookups.SetLimit(64)
@@ -326,8 +326,9 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 		lookups.Go(func() error {
 			id := client.EventRef{MessageID: p.batch[i].MessageID, OrderingKey: p.batch[i].OrderingKey}
 			e, _, err := p.c.Events.Get(ctx, p.topic, id)
-			// If the original event is missing and its due time is in the future, it was cancelled.
-			// If its due time has passed, retention may have deleted it instead.
+			// If the original event is missing although it is not due yet, it must have been
+			// cancelled. Once its due time has passed, we cannot tell, because retention could have
+			// deleted it.
 			gone := client.ReasonOf(err) == client.ReasonNotFound && r.Position.DueMS > time.Now().UnixMilli()
 			cancelled[i] = gone || err == nil && e.State == client.EventCancelled
 			if cancelled[i] {
@@ -339,7 +340,8 @@ func (p *publisher) cancelled(ctx context.Context, results []client.Published) [
 			return nil
 		})
 	}
-	// The lookups return no errors. If one fails, its event is printed as an ordinary duplicate.
+	// Wait always returns nil here. If a lookup fails, its event is printed as an ordinary
+	// duplicate.
 	_ = lookups.Wait()
 	return cancelled
 }
@@ -369,8 +371,8 @@ func (p *publisher) print(out io.Writer, e *client.NewEvent, result *client.Publ
 	return p.Emit(out, r, text)
 }
 
-// copies publishes the given number of copies of the template event. If numbered is true, it
-// appends -1, -2 and so on to their payloads and message IDs.
+// copies publishes `count` copies of the event `template`. If `numbered` is true, it appends -1, -2
+// and so on to their payloads and message IDs.
 func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count int, numbered bool) error {
 	for i := range count {
 		e := *template
@@ -388,8 +390,9 @@ func (p *publisher) copies(ctx context.Context, template *client.NewEvent, count
 	return p.end(ctx)
 }
 
-// lines publishes the events in a file, starting at the given line number. It sends a partial batch
-// whenever no more input is buffered, so that events from a slow pipe are not delayed.
+// lines reads events from a file and publishes them, starting at line number `from`. Whenever its
+// input buffer runs empty, it sends the current batch even if that batch is not full. Events from a
+// slow pipe are therefore not delayed.
 func (p *publisher) lines(ctx context.Context, file *eventFile, from int, template *client.NewEvent) error {
 	for {
 		line, err := file.next()
@@ -432,8 +435,8 @@ func (p *publisher) stopAtBadLine(ctx context.Context, err error, line int) erro
 	return p.partialError(err, line, false)
 }
 
-// partialError extends err with the number of events that were published, and with the line at
-// which to resume. Set the argument `twice` if resuming at that line may publish an event twice.
+// partialError adds two facts to err: how many events were published, and at which line of the file
+// the user should resume. If `twice` is true, it also warns that resuming could publish duplicates.
 func (p *publisher) partialError(err error, line int, twice bool) error {
 	if line == 0 || p.published == 0 && !twice {
 		return err

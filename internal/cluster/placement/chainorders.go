@@ -9,8 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// order carries out a user's request to change a chain, one step at a time, and responds when it is
-// complete. A change that may lose acknowledged writes requires the user's explicit consent.
+// order carries out a user's request to change a replication chain. It works one step at a time,
+// and responds when the change is complete. A change that could lose acknowledged writes requires
+// the user's explicit consent.
 func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 	if !t.complete(r) {
 		return nil
@@ -59,10 +60,11 @@ func (t *chains) show(r *request, id base.RangeID, loses string) {
 	r.respond(&wire.PlacementReply{Chains: []allocator.ChainState{c}, Loses: loses}, err)
 }
 
-// warnDataLoss responds with a description of the data that the request may lose. In a dry run, the
-// description is a normal result. Otherwise it is returned as an error. For the description,
-// warnDataLoss first asks the node named in the request up to which revision its replica has all
-// writes.
+// warnDataLoss tells the user which data the requested change could lose. In a dry run, the warning
+// is a normal response; otherwise it is an error.
+//
+// It first queries the replica on the node that the request names. The warning then includes the
+// revision up to which that replica has all writes.
 func (t *chains) warnDataLoss(r *request, o *allocator.ChainOrder, loses string) {
 	req := wire.ReadRequest{Local: true}
 	t.opts.Peers.Call(o.Nodes[0], wire.MethodRead, o.Range, req.Append(nil), confirmTimeout,

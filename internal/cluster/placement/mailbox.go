@@ -7,15 +7,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
-// maxRequests is the mailbox length at which new requests are rejected. Responses to the placement
-// service's own calls count toward the length, but are never rejected.
+// maxRequests limits the length of the mailbox. When the mailbox holds this many items, it rejects
+// new requests. It still accepts responses to calls that the placement service has made, although
+// they count toward the length.
 const maxRequests = 4096
 
 // mailbox queues functions to run in the next iteration of the placement service's event loop. Any
 // goroutine may post to it.
 type mailbox struct {
-	signal chan struct{} // capacity 1
-	done   chan struct{} // closed when run has returned
+	signal chan struct{} // wakes up the event loop; has capacity 1
+	done   chan struct{} // closed when the event loop has exited
 
 	mu     sync.Mutex
 	mail   []func()
@@ -66,8 +67,8 @@ func (b *mailbox) pending() bool {
 	return len(b.mail) > 0
 }
 
-// run calls the function `iterate` in a loop until the mailbox is closed. Each call returns a
-// wake-up time. Before the next call, run waits until that time, or until a function is posted to
+// run is the event loop. It calls the function `iterate` repeatedly until the mailbox is closed.
+// Between calls, it sleeps until the time that `iterate` returned, or until a function is posted to
 // the mailbox.
 func (b *mailbox) run(now clock.Clock, iterate func() clock.Mono) {
 	defer close(b.done)

@@ -50,8 +50,8 @@ func (t *owners) createTopic(r *request, req *wire.CreateTopic) error {
 	return nil
 }
 
-// alterTopic changes the policy of a topic. Later planning passes bring its ranges in line with the
-// new policy.
+// alterTopic changes the policy of a topic. The allocator adjusts the topic's ranges to the new
+// policy later, in its regular planning passes.
 func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 	if err := req.Check(); err != nil {
 		return err
@@ -111,8 +111,8 @@ func (t *owners) topicReady(r *request, ready *catalogue.Topic) error {
 		put(catalogue.TopicKey(topic.Name), catalogue.TopicTable.Encode(&topic)))
 }
 
-// complete reports whether the placement service already knows which nodes are alive. If not,
-// complete schedules the request r to be submitted again after a short delay.
+// complete reports whether the placement service has learned which nodes are alive. If it has not,
+// the request r is resubmitted after a short delay.
 func (t *term) complete(r *request) bool {
 	if t.view.Complete(t.now) {
 		return true

@@ -13,7 +13,7 @@ import (
 // leader appends them.
 
 // Retire notifies the replica that its node is about to stop. From then on, the replica declines
-// leadership. If the replica runs the timestamp oracle, it also prepares the oracle to move to
+// leadership. If the replica runs the timestamp oracle, it also prepares the oracle for a move to
 // another node.
 type Retire struct{ notice }
 
@@ -41,11 +41,12 @@ func (p PeerGone) deliver(r *Replica, now clock.Mono) {
 type Transfer struct {
 	notice
 	To base.ReplicaID // the new leader; 0 means any suitable replica
-	// Prepared applies only to the system range, whose leader runs the timestamp oracle. The oracle
-	// persists an upper bound on the timestamps that it may issue, and the next leader's oracle
-	// must wait until that bound has passed (T3). To shorten that wait, Prepared delays the
-	// transfer until the bound is close to the current time. The delay is at most one election
-	// timeout.
+	// Prepared delays the transfer so that the new leader can issue timestamps sooner. It applies
+	// only to the system range, whose leader runs the timestamp oracle.
+	//
+	// The oracle persists an upper bound on the timestamps that it issues. The next leader must
+	// wait until its clock passes that bound (T3). If Prepared is set, the transfer waits until the
+	// bound is close to the current time, but for at most one election timeout.
 	Prepared bool
 }
 
@@ -58,6 +59,7 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 		return
 	}
 	r.machine.Notice(now, replication.HandOver{To: t.To})
-	// a nonzero Successor makes this replica queue new writes, starting now
+	// Update Successor right away. While it is nonzero, this replica queues new writes instead of
+	// appending them.
 	r.status.Successor = r.machine.Status().Successor
 }

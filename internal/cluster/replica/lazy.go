@@ -9,11 +9,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// lazyQueue delays lazy commands. A lazy command resolves a transaction whose client already knows
-// the outcome, so no client waits for it. The leader appends the queued commands just before the
-// next write, or before a read of their keys. They can then share a replication message and a log
-// write with other commands. Without the delay, a client's next transaction would have to wait for
-// the log write that resolves its previous transaction.
+// lazyQueue delays lazy commands, so that they can share a replication message and a log write with
+// other commands. A lazy command resolves the locks of a transaction whose client already knows the
+// outcome, so no client waits for it.
+//
+// The leader appends the queued commands just before the next write, or before a read of their
+// keys. If it appended them at once, their log write would delay the client's next transaction.
 type lazyQueue struct {
 	list     []*Proposal
 	deadline clock.Mono // the time by which the leader must append the commands; 0 if the queue is empty
@@ -29,8 +30,8 @@ func (l *lazyQueue) add(now clock.Mono, p *Proposal) {
 	l.list = append(l.list, p)
 }
 
-// affects reports whether any deferred command may affect a read of the given spans. An empty list
-// means all keys.
+// affects reports whether any of the queued commands could change the result of reading the given
+// spans. An empty list of spans means all keys.
 func (l *lazyQueue) affects(read []base.Span) bool {
 	return slices.ContainsFunc(l.list, func(p *Proposal) bool {
 		writes, all := command.Changes(p.Envelope)
@@ -38,11 +39,11 @@ func (l *lazyQueue) affects(read []base.Span) bool {
 	})
 }
 
-// mayDeferLazy reports whether the leader may delay lazy commands, which are commands that no
-// client waits for. The leader must append them immediately in these cases:
+// mayDeferLazy reports whether the leader is allowed to delay lazy commands, which are commands
+// that no client waits for. It must append them immediately in these cases:
 //   - The range's writes are paused.
 //   - A write is waiting for a lock.
-//   - The range stores events, so consumers may be waiting for the command.
+//   - The range stores events. Consumers might be waiting for events that a lazy command commits.
 func (l *leaderState) mayDeferLazy() bool {
 	return !l.r.holds() && len(l.lockWaiters) == 0 && l.events == nil
 }
@@ -56,10 +57,11 @@ func (l *leaderState) appendLazy() {
 	}
 }
 
-// appendWithoutTimestamp appends a command that needs no timestamp from the oracle. Such a command
-// may still commit transactions that already have commit timestamps. The function raises
-// lastTimestamp to the highest of those timestamps. Otherwise the leader could append a later write
-// with a lower timestamp, which the state machine would reject.
+// appendWithoutTimestamp appends a command that needs no new timestamp from the oracle.
+//
+// Such a command can still commit transactions, at timestamps that they obtained earlier.
+// l.lastTimestamp must therefore rise to the highest of those timestamps. Otherwise the leader
+// could append a later write with a lower timestamp, and the state machine would reject that write.
 func (l *leaderState) appendWithoutTimestamp(p *Proposal) {
 	l.append(p, 0)
 	l.lastTimestamp = max(l.lastTimestamp, command.CommitsUpTo(p.Envelope))

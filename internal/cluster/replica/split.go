@@ -10,21 +10,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// A split (R2, R4) narrows this range and writes the initial state of the new range in one batch.
+// A split (R2, R4) shrinks this range and writes the new range's initial state, both in one batch.
 // The new range's replica then starts on its own worker.
 //
-// The new range may elect a leader on another node before this leader has applied the split. That
-// is safe for reads and writes, because the log orders them: those that follow the split see the
-// narrower span. Event deliveries do not go through the log, so both leaders could deliver the same
-// events. This leader therefore stops delivering when it appends the split, and resumes after
+// The new range can elect a leader on another node before this leader has applied the split. That
+// is safe for reads and writes, because the log orders them: any that come after the split see the
+// smaller range. Event deliveries bypass the log, so the two leaders could deliver the same events.
+// To prevent that, this leader stops delivering when it appends the split, and resumes after
 // applying it.
 
 // split describes the split that the applier is currently applying.
 type split struct {
-	// the ID of the new range, which claimSplit has reserved on this node; 0 if there is no split
+	// right is the ID of the new range, which claimSplit has reserved on this node. It is 0 if no
+	// split is being applied.
 	right   base.RangeID
 	removed bool           // this node's replica of the new range has already been removed
-	first   *command.State // initial state of the new range's replica; nil if none is created
+	first   *command.State // initial state of this node's replica of the new range; nil if there will be no replica
 }
 
 func isSplit(e base.Entry) bool { return kindOf(e) == command.KindSplit }
@@ -41,19 +42,19 @@ func kindOf(e base.Entry) command.Kind {
 	return h.Kind
 }
 
-// claimSplit reserves the range that a split will create, so that no other operation on this node
-// creates it concurrently. It returns false if another operation currently holds a conflicting
-// reservation.
+// claimSplit reserves the ID of the range that a split will create, so that no other operation on
+// this node creates that range concurrently. It returns false if another operation holds a
+// conflicting reservation.
 func (a *applier) claimSplit(e *base.Entry) bool {
 	c, err := command.Decode(e.Data)
 	if err != nil {
-		return true // continue: the same decoding error is reported when the entry is applied
+		return true // let the entry proceed; applying it will report this decoding error
 	}
 	body := c.Body.(*command.Split)
 	removed, ok := a.r.env.ClaimSplit(a.r.id, body)
 	if ok {
 		a.split = split{right: body.Right, removed: removed}
-		// Copy on write: other goroutines read the published descriptor.
+		// Modify a copy of the state, because other goroutines read the descriptor in the original.
 		state := *a.r.state
 		a.r.state = &state
 	}
@@ -70,8 +71,8 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	if err != nil {
 		return err
 	}
-	// If the new range already has a state record, the split is being replayed after a crash. Keep
-	// that record, because the new range may have advanced since.
+	// If the new range already has a state record, this split is being applied again after a crash.
+	// Keep the record, because the new range might have made progress since it was created.
 	if here {
 		a.split.first, err = command.DecodeState(record)
 		return err
@@ -82,8 +83,9 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 	return batch.Set(key, command.EncodeState(nil, a.split.first))
 }
 
-// endSplit starts the new range's replica. Call it once the split's batch is visible. If this
-// replica is the leader, the new replica campaigns immediately.
+// endSplit starts the new range's replica. Call it after the batch that applies the split has
+// become visible. If this replica leads the parent range, the new replica starts an election
+// immediately.
 func (a *applier) endSplit(now clock.Mono) {
 	r, s := a.r, a.split
 	a.split = split{}
@@ -101,8 +103,8 @@ func (l *leaderState) splitting() bool {
 	return l.r.state.Applied.Index < l.lastSplit
 }
 
-// beginSplit records an appended split and ends all delivery sessions, as a change of leader does
-// (E7).
+// beginSplit records that the leader has appended a split command. It also ends all event delivery
+// sessions, just as a change of leader would (E7).
 func (l *leaderState) beginSplit(at base.LogMark) {
 	l.lastSplit = at.Index
 	if l.events != nil {

@@ -27,23 +27,25 @@ type incoming struct {
 	id         uint64
 	from       base.NodeID
 	mark       base.LogMark
-	lastFileAt clock.Mono     // when the latest file arrived; guarded by arrivals.mu
+	lastFileAt clock.Mono     // when the most recent file arrived; guarded by arrivals.mu
 	state      *command.State // nil until the final file has arrived; guarded by arrivals.mu
 
-	// adding is locked while a file is being staged. The lock is needed because a sender whose call
-	// timed out may concurrently resend the file or restart the snapshot.
+	// The mutex `adding` is held while a received file is staged. Calls can overlap: a sender whose
+	// call has timed out might resend the file or restart the snapshot while the first call is
+	// still running.
 	adding sync.Mutex
 	files  *statestore.Installer
 }
 
-// add stages a file.
+// add writes a received file to the snapshot's staging area.
 func (in *incoming) add(f statestore.File) error {
 	in.adding.Lock()
 	defer in.adding.Unlock()
 	return in.files.Add(f)
 }
 
-// Install makes the snapshot and the state record visible and durable, atomically.
+// Install atomically installs the snapshot's data and the range's state record, and makes both
+// durable.
 func (in *incoming) Install(stateRecord []byte) error { return in.files.Install(stateRecord) }
 
 // Abort drops the staged files. If a file is being staged, Abort first waits for that to finish.
@@ -53,9 +55,11 @@ func (in *incoming) Abort() {
 	in.files.Abort()
 }
 
-// begin returns the incoming snapshot that a file belongs to, or nil if the snapshot's first file
-// was never received. A range has at most one incoming snapshot. begin aborts the range's existing
-// one if the file starts a new snapshot or belongs to a different snapshot.
+// begin returns the incoming snapshot that the file m belongs to. It returns nil if that snapshot's
+// first file was never received.
+//
+// A range can receive only one snapshot at a time. If another transfer is in progress, or if m
+// restarts the current one, begin aborts the old transfer.
 func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.NodeID, m *wire.SnapshotFile) *incoming {
 	b.mu.Lock()
 	in := b.ranges[m.Range]
@@ -78,7 +82,7 @@ func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.Nod
 	return in
 }
 
-// drop aborts the incoming snapshots for which the predicate returns true.
+// drop aborts each incoming snapshot for which the function `which` returns true.
 func (b *arrivals) drop(which func(base.RangeID, *incoming) bool) {
 	b.mu.Lock()
 	var dropped []*incoming
@@ -105,8 +109,8 @@ func (s *Snapshots) Tidy() {
 	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.lastFileAt.Add(abandonTimeout) < now })
 }
 
-// take removes and returns a range's fully received snapshot for the given log position. It returns
-// nil if there is no such snapshot.
+// take removes and returns the snapshot of range r that was taken at log position `mark`. It
+// returns nil unless that snapshot has been received completely.
 func (b *arrivals) take(r base.RangeID, mark base.LogMark) *incoming {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -118,9 +122,9 @@ func (b *arrivals) take(r base.RangeID, mark base.LogMark) *incoming {
 	return in
 }
 
-// expect checks that this node can create the replica that a snapshot is meant for, to avoid
-// transferring a snapshot that cannot be used. The check runs only for the first file, and only if
-// the replica does not exist yet.
+// expect checks that this node is able to create the replica for an incoming snapshot. This avoids
+// transferring a snapshot that cannot be used. The check runs only for the snapshot's first file,
+// and only if the replica does not exist yet.
 func (s *Snapshots) expect(m *wire.SnapshotFile) error {
 	if s.store.Replica(m.Range) != nil || m.Seq > 0 {
 		return nil
@@ -140,9 +144,9 @@ func (s *Snapshots) receive(from base.NodeID, c *wire.Call) error {
 	if err == nil {
 		err = s.takeFile(from, &m)
 	}
-	// Keep the staged files after an Invalid error, because the transfer may still succeed. The
-	// error may come from a delayed duplicate of an earlier file. The sender ignores the response
-	// to such a duplicate, and continues the transfer.
+	// Discard the staged files after any error except Invalid. An Invalid error can come from a
+	// delayed duplicate of an earlier file. The sender ignores the response to that duplicate, so
+	// the transfer can still succeed.
 	if err != nil && fault.KindOf(err) != fault.Invalid {
 		s.incoming.drop(func(r base.RangeID, in *incoming) bool {
 			return r == m.Range && in.from == from && in.id == m.ID
@@ -151,7 +155,7 @@ func (s *Snapshots) receive(from base.NodeID, c *wire.Call) error {
 	return err
 }
 
-// takeFile stages a file of a snapshot.
+// takeFile adds a received file to the staging area of its snapshot.
 func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 	if err := s.expect(m); err != nil {
 		return err
@@ -182,9 +186,9 @@ func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 	return nil
 }
 
-// Arrived handles the replication message that follows the files of a snapshot. It passes the
-// snapshot to the range's replica. If this node has no such replica, Arrived creates the replica
-// from the snapshot.
+// Arrived handles the replication message that completes a snapshot transfer, after all files have
+// been received. It passes the snapshot to the range's replica. If this node has no such replica,
+// Arrived creates one from the snapshot.
 func (s *Snapshots) Arrived(m *replication.Message) {
 	in := s.incoming.take(m.Range, m.Snapshot.Mark)
 	if in == nil {

@@ -15,8 +15,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// ReadEvents evaluates an event query on one engine snapshot of the local replica. The caller must
-// first wait for the replica to apply up to a read index; see AwaitReadIndex.
+// ReadEvents runs an event query against a consistent snapshot of the local replica's storage. The
+// caller must first wait until the replica has applied the log up to a read index; see
+// AwaitReadIndex.
 func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventReadReply, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
@@ -27,8 +28,8 @@ func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventRead
 	return reply, s.redirect(err, r, req.Span())
 }
 
-// Survey returns the number of pending events in a topic's range and the lag of its consumer
-// groups, according to the local replica.
+// Survey returns two statistics of a topic's range: the number of pending events, and the lag of
+// the consumer groups. It reads them from the local replica.
 func (s *Store) Survey(r base.RangeID) (timeline.Survey, error) {
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
@@ -64,7 +65,7 @@ func readEvents(
 	if req.From >= req.To || !st.Descriptor.Span.Contains(req.Span()) {
 		return nil, fault.New(fault.WrongRange, "range %d does not own all of the requested partitions", r).OnRange(r)
 	}
-	if st.Locks > 0 { // a lock may belong to a committed transaction whose events are not visible yet
+	if st.Locks > 0 { // a committed transaction might still hold locks on events that are not visible yet
 		if err := timeline.Intended(snapshot, []base.Span{req.Span()}, cmp.Or(req.At, base.MaxTimestamp)); err != nil {
 			return nil, err
 		}
@@ -119,7 +120,8 @@ func readEvents(
 		WithRemedy("run the same version on every node")
 }
 
-// readEvents serves an event query for a node that has no replica of the range.
+// readEvents serves an event query that another node has sent because it has no replica of the
+// range.
 func (h handlers) readEvents(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.EventRead)
 	if err := req.Decode(c.Body); err != nil {

@@ -22,10 +22,10 @@ type pendingMessages struct {
 	ranges map[base.RangeID]pendingMessage
 }
 
-// pendingMessage is the most recent replication message for a range whose replica does not exist on
+// pendingMessage holds the most recent replication message for a replica that does not exist on
 // this node yet.
 type pendingMessage struct {
-	message *replication.Message // nil if the message had entries, which are large and will be resent
+	message *replication.Message // nil if the message had log entries; they are too large to keep, and will be resent
 	at      clock.Mono
 	since   clock.Mono // when the first message arrived, or a snapshot was last requested
 }
@@ -33,16 +33,18 @@ type pendingMessage struct {
 const (
 	// maxPendingRanges limits the number of ranges in pendingMessages.
 	maxPendingRanges = 1024
-	// maxGapFactor defines when a run of messages for a missing replica has been interrupted. If no
-	// message arrives for maxGapFactor times the messages' TTL, the node restarts the timer that
-	// decides when the replica is overdue. That period must be longer than the pause of a candidate
-	// that lost an election, which retries after up to two election timeouts.
+	// maxGapFactor sets how long messages for a missing replica can pause before the node stops
+	// counting the replica as overdue. After a pause of maxGapFactor times the message TTL, the
+	// node starts its wait for the replica again.
+	//
+	// The pause that this allows must be longer than two election timeouts. A candidate that has
+	// lost an election can stay silent for that long before it retries.
 	maxGapFactor = 4
 )
 
-// keep buffers a message for the duration ttl. It returns true if messages for the range have been
-// arriving for longer than ttl, which means that the replica should exist by now. For each range,
-// it returns true at most once per ttl.
+// keep buffers a message for the duration ttl. It returns true if the replica is overdue, which
+// means that messages for it have been arriving for longer than ttl. For each range, it returns
+// true at most once in each period of ttl.
 func (e *pendingMessages) keep(now clock.Mono, m *replication.Message, ttl time.Duration) (overdue bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -84,13 +86,14 @@ func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration
 	return last.message
 }
 
-// missingReplica handles a message for a replica that does not exist on this node. It first allows
-// one election timeout for a split to create the replica. After that, the node asks the sender for
-// a snapshot and creates the replica from it.
+// missingReplica handles a message for a replica that does not exist on this node. A split might be
+// about to create the replica, so the node first waits for one election timeout. After that, it
+// asks the sender for a snapshot and creates the replica from the snapshot.
 //
-// A replica can stay missing for two reasons. This node's replica of the parent range may have
-// caught up from a snapshot, and so never applied the split. Or the request to create the range may
-// have arrived too late.
+// There are two reasons why the replica might never appear otherwise:
+//   - This node's replica of the parent range caught up from a snapshot, and so never applied the
+//     split.
+//   - The request to create the range arrived too late.
 func (h handlers) missingReplica(m *replication.Message) {
 	s := h.store
 	if !s.pending.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
@@ -134,7 +137,8 @@ func (h snapshotStore) claimFor(st *command.State, id base.ReplicaID) error {
 	if err := h.spans.claim(d.Range, d.Span); err != nil {
 		return err
 	}
-	if err := h.mayBegin(d.Range, id); err != nil { // the claim prevents a removal during this check
+	// holding the claim keeps the replica from being removed during this check
+	if err := h.mayBegin(d.Range, id); err != nil {
 		h.spans.release(d.Range)
 		return err
 	}
@@ -160,9 +164,9 @@ func (h snapshotStore) Begin(st *command.State, id base.ReplicaID, files replica
 	h.begin(&first, false)
 }
 
-// prepareLog creates an empty log for a range. It must run before the range's state is installed.
-// Otherwise a crash could leave a state without a log, which recovery would interpret as a lost log
-// store.
+// prepareLog creates an empty log for a range. The caller must call it before installing the
+// range's state. Otherwise a crash could leave the range with a state but no log, and recovery
+// would conclude that the log store was lost.
 func (h snapshotStore) prepareLog(r base.RangeID) error {
 	log := h.opts.Log.Log(r)
 	if log.Exists() {

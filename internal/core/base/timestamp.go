@@ -10,10 +10,11 @@ type Timestamp uint64
 // LogicalBits is the number of low bits of a Timestamp that hold its logical counter.
 const LogicalBits = 18
 
-// MaxTimestamp is the highest timestamp that is a positive int64, which the etcd API needs.
+// MaxTimestamp is the highest valid timestamp. The etcd API requires that timestamps fit into a
+// positive int64.
 const MaxTimestamp = Timestamp(1<<63 - 1)
 
-// TimestampAt returns the first timestamp of a millisecond.
+// TimestampAt returns the lowest timestamp within the millisecond ms, which is counted from 1970.
 func TimestampAt(ms int64) Timestamp { return Timestamp(ms) << LogicalBits }
 
 // Millis returns the milliseconds since 1970.
@@ -22,5 +23,5 @@ func (t Timestamp) Millis() int64 { return int64(t >> LogicalBits) }
 // Logical returns the timestamp's logical counter, which orders timestamps within one millisecond.
 func (t Timestamp) Logical() uint32 { return uint32(t & (1<<LogicalBits - 1)) }
 
-// String returns milliseconds and counter, for logs.
+// String formats the timestamp for logs, as MILLISECONDS.COUNTER.
 func (t Timestamp) String() string { return fmt.Sprintf("%d.%d", t.Millis(), t.Logical()) }

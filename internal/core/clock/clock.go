@@ -1,5 +1,5 @@
-// Package clock provides the time. Packages in the layers below the API gateways get a Clock from
-// their caller, so that tests can run a whole cluster with a Manual clock.
+// Package clock abstracts the system clock. Every package below the API gateways receives a Clock
+// from its caller, so that tests can run a whole cluster on a Manual clock.
 package clock
 
 import (
@@ -17,13 +17,13 @@ func (m Mono) Add(d time.Duration) Mono { return m + Mono(d) }
 // Sub returns m − n.
 func (m Mono) Sub(n Mono) time.Duration { return time.Duration(m - n) }
 
-// Clock provides monotonic time and wall time. Only the timestamp oracle uses wall time. The oracle
-// takes a wall time as its starting point, and advances from there with monotonic time.
+// Clock provides monotonic time and wall time. Only the timestamp oracle uses wall time, and only
+// as a starting point. From there, the oracle measures elapsed time with the monotonic clock.
 type Clock interface {
 	Mono() Mono
-	// Coarse returns monotonic time more cheaply than Mono, and is accurate enough for request
-	// deadlines. If the machine was suspended after the last call of Mono, the result may not
-	// include the suspended time. Do not use Coarse for leases.
+	// Coarse is a cheaper alternative to Mono, and is accurate enough for request deadlines. It can
+	// miss time during which the machine was suspended, until Mono is called again. Do not use
+	// Coarse for leases.
 	Coarse() Mono
 	WallMS() int64 // milliseconds since 1970; may jump in either direction
 }
@@ -35,8 +35,8 @@ type System struct {
 	start time.Time
 }
 
-// NewSystem returns a System clock whose monotonic time starts at one second. Mono therefore never
-// returns 0, so callers can use 0 to mean "never".
+// NewSystem returns a System clock whose monotonic time starts at one second. The monotonic time is
+// therefore never 0, and callers can use 0 to mean "never".
 func NewSystem() *System { return &System{start: time.Now().Add(-time.Second)} }
 
 // Mono implements Clock.
@@ -50,15 +50,16 @@ func (c *System) Mono() Mono {
 // Coarse implements Clock.
 func (c *System) Coarse() Mono { return Mono(time.Since(c.start)) }
 
-// Both returns the monotonic time, and the offset of wall time from monotonic time.
+// Both reads the monotonic clock and the wall clock together. It returns the monotonic time, and
+// wall time minus monotonic time.
 func (c *System) Both() (now Mono, ahead time.Duration) {
 	t := time.Now()
 	now = Mono(t.Sub(c.start))
 	return now, time.Duration(t.UnixNano()) - time.Duration(now)
 }
 
-// Ahead returns wall time minus monotonic time. Pass the result to Compare to detect a pause of the
-// machine.
+// Ahead returns wall time minus monotonic time. Pass the result to Compare to detect whether the
+// machine was suspended.
 func (c *System) Ahead() time.Duration {
 	_, ahead := c.Both()
 	if was := time.Duration(c.ahead.Load()); (ahead - was).Abs() > leapTolerance {
@@ -78,7 +79,8 @@ type Manual struct {
 	wallNS int64
 }
 
-// NewManual returns a manual clock whose monotonic time is one second.
+// NewManual returns a manual clock. Its wall time starts at wallMS, and its monotonic time starts
+// at one second.
 func NewManual(wallMS int64) *Manual {
 	return &Manual{mono: Mono(time.Second), wallNS: wallMS * 1e6}
 }

@@ -8,7 +8,7 @@ import (
 const (
 	wheelBits   = 6
 	wheelSlots  = 1 << wheelBits
-	wheelLevels = 11 // 11 levels of 6 bits cover the whole range of Mono
+	wheelLevels = 11 // 11 levels of 6 bits each can represent any Mono value
 )
 
 // Handle identifies an item in a Wheel until the item fires or is cancelled. 0 is not a valid
@@ -16,20 +16,20 @@ const (
 type Handle uint64
 
 // Wheel is a hierarchical timing wheel, which holds items until their deadlines. Add and Cancel
-// take constant time. As its deadline approaches, an item moves to lower levels, at most ten times.
-// The Wheel reuses its memory but never shrinks. It is not safe for concurrent use.
+// take constant time. An item moves to a lower level as its deadline approaches, and does so at
+// most ten times. The Wheel reuses its memory but never shrinks. It is not safe for concurrent use.
 //
-// The Wheel measures time in ticks. It treats a tick count as a base-64 number, with one level for
-// each digit. To place an item, the Wheel finds the highest digit in which the item's deadline
-// differs from the current time. The position of that digit selects the level, and its value
-// selects the slot. All items of a lower level are therefore due before those of a higher level,
-// and within a level the lowest slot is due first.
+// The Wheel measures time in ticks. It treats a tick count as a number in base 64, and has one
+// level for each digit. To place an item, it compares the item's deadline with the current time,
+// and finds the highest digit that differs. The position of that digit selects the level, and the
+// deadline's digit selects the slot. Items on lower levels are therefore due first. Within a level,
+// lower slots are due first.
 type Wheel[T any] struct {
 	tick   time.Duration
 	now    uint64 // the current tick; no item is due earlier
 	firing bool
 	levels [wheelLevels]wheelLevel
-	nodes  []wheelNode[T] // index 0 is unused, so that it can mean none
+	nodes  []wheelNode[T] // index 0 is reserved to mean "no node"
 	free   uint32         // head of the list of unused nodes
 	count  int
 }
@@ -50,8 +50,8 @@ type wheelNode[T any] struct {
 	item       T
 }
 
-// NewWheel returns an empty wheel that starts at now. tick is its resolution and must be
-// positive.
+// NewWheel returns an empty timing wheel whose current time is `now`. The duration `tick` is the
+// wheel's resolution, and must be positive.
 func NewWheel[T any](tick time.Duration, now Mono) *Wheel[T] {
 	return &Wheel[T]{
 		tick: tick, now: uint64(max(0, now)) / uint64(tick),
@@ -96,9 +96,9 @@ func (w *Wheel[T]) Cancel(h Handle) bool {
 	return true
 }
 
-// Advance moves the wheel to the time now, and calls fire for exactly the items whose deadlines
-// have passed. Items fire in tick order. Items of the same tick fire in the order in which they
-// were added. The callback may call Add and Cancel, but not Advance.
+// Advance sets the wheel's time to `now`, and passes each item whose deadline has passed to the
+// callback `fire`. Items fire in order of their ticks, and within one tick in the order in which
+// they were added. The callback may call Add and Cancel, but not Advance.
 func (w *Wheel[T]) Advance(now Mono, fire func(item T)) {
 	target := uint64(max(0, now)) / uint64(w.tick)
 	for {
@@ -116,9 +116,11 @@ func (w *Wheel[T]) Advance(now Mono, fire func(item T)) {
 	w.now = max(w.now, target)
 }
 
-// NextDeadline returns when to call Advance next, or false if the wheel is empty. The result is
-// never after the earliest deadline, rounded up to a tick. It may be earlier, because items with
-// distant deadlines must first cascade to lower levels.
+// NextDeadline returns the time at which the caller should next call Advance. It returns false if
+// the wheel is empty.
+//
+// The time is at most the earliest item's deadline, rounded up to a tick. It can be earlier,
+// because Advance must also move items from the wheel's higher levels to its lower ones.
 func (w *Wheel[T]) NextDeadline() (Mono, bool) {
 	_, _, at, ok := w.next()
 	if !ok {
@@ -131,7 +133,7 @@ func (w *Wheel[T]) NextDeadline() (Mono, bool) {
 	return Mono(at * uint64(w.tick)), true
 }
 
-// ticksUp returns the first tick at or after m.
+// ticksUp converts m to ticks, rounding up.
 func (w *Wheel[T]) ticksUp(m Mono) uint64 {
 	if m <= 0 {
 		return 0
@@ -158,7 +160,8 @@ func (w *Wheel[T]) next() (level, slot int, at uint64, ok bool) {
 	return 0, 0, 0, false
 }
 
-// cascade moves the items of a slot that begins at the current tick to lower levels.
+// cascade redistributes the items of a slot to the wheel's lower levels. It is called when the
+// current tick reaches the start of that slot.
 func (w *Wheel[T]) cascade(level, slot int) {
 	l := &w.levels[level]
 	i := l.slots[slot].first
@@ -171,8 +174,8 @@ func (w *Wheel[T]) cascade(level, slot int) {
 	}
 }
 
-// fire passes each item in a slot of the lowest level to the callback. An item is removed from the
-// slot's list only when its turn comes, so the callback can still cancel the remaining items.
+// fire empties one slot of the wheel's lowest level, and passes each item to the callback. It
+// removes the items one at a time, so that the callback can still cancel those that remain.
 func (w *Wheel[T]) fire(slot int, fire func(item T)) {
 	w.firing = true
 	defer func() { w.firing = false }()

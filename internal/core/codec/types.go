@@ -17,10 +17,10 @@ func (r *Reader) Spans() []base.Span {
 	return List(r, 2, func(r *Reader, s *base.Span) { *s = r.Span() })
 }
 
-// AppendSpan appends a span in one of two forms, where n is the length of the start key:
-//   - A span of a single key: the varint 2n+1, the start key, and a zero byte. The zero byte lets a
-//     Reader return Start and End as slices of the same input bytes.
-//   - Any other span: the varint 2n, the start key, and the length-prefixed end key.
+// AppendSpan appends a span in one of two forms. In both, n is the length of the start key.
+//   - For a single key: the varint 2n+1, the key, and a zero byte. The key plus the zero byte is
+//     the span's end, so a Reader can return Start and End without copying.
+//   - For any other span: the varint 2n, the start key, and the length-prefixed end key.
 func AppendSpan(b []byte, s base.Span) []byte {
 	n := uint64(len(s.Start)) << 1
 	if s.IsPoint() {
@@ -65,7 +65,8 @@ func AppendPosition(b []byte, p base.Position) []byte {
 // Position reads an event's position.
 func (r *Reader) Position() base.Position { return base.Position{DueMS: r.Varint(), Seq: r.Uvarint()} }
 
-// AppendRequest appends a request ID as 16 bytes that sort by client, then by request number.
+// AppendRequest appends a request ID as 16 bytes. Encoded IDs sort by client, and then by request
+// number.
 func AppendRequest(b []byte, id base.RequestID) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, id.Client), id.Number)
 }
@@ -86,7 +87,8 @@ func AppendMark(b []byte, m base.LogMark) []byte {
 // Mark reads the index and term of a log entry.
 func (r *Reader) Mark() base.LogMark { return base.LogMark{Index: r.Uvarint(), Term: r.Uvarint()} }
 
-// AppendRange appends a range descriptor. Term and Target are encoded only for chains.
+// AppendRange appends a range descriptor. It encodes the fields Term and Target only if the range
+// uses chain replication.
 func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
 	b = AppendSpan(binary.AppendUvarint(b, uint64(d.Range)), d.Span)
 	b = AppendNumbers(b, d.SpanEpoch, d.ConfigEpoch)
@@ -99,8 +101,8 @@ func AppendRange(b []byte, d *base.RangeDescriptor) []byte {
 	return b
 }
 
-// Range reads a range descriptor, which takes at least MinRange bytes. It fails if a replica's role
-// is not valid under the range's replication protocol.
+// Range decodes a range descriptor, whose encoding is at least MinRange bytes long. It fails if a
+// replica has a role that the range's replication protocol does not allow.
 func (r *Reader) Range(d *base.RangeDescriptor) {
 	d.Range = base.RangeID(r.Uvarint())
 	d.Span = r.Span()
@@ -124,13 +126,14 @@ func AppendReplica(b []byte, d *base.ReplicaDescriptor) []byte {
 	return append(binary.AppendUvarint(b, uint64(d.Replica)), byte(d.Role))
 }
 
-// Replica reads a replica descriptor, which takes at least MinReplica bytes.
+// Replica decodes a replica descriptor, whose encoding is at least MinReplica bytes long.
 func (r *Reader) Replica(d *base.ReplicaDescriptor) {
 	d.Node, d.Instance = base.NodeID(r.Uvarint()), r.Instance()
 	d.Replica, d.Role = base.ReplicaID(r.Uvarint()), base.Role(r.Byte())
 }
 
-// These are the minimum encoded sizes of descriptors in bytes, for use with List.
+// These are the minimum encoded sizes of descriptors, in bytes. Pass them to List when decoding a
+// list of descriptors.
 const (
 	MinRange   = 10
 	MinReplica = 11
@@ -155,7 +158,7 @@ func AppendNode(b []byte, n *base.NodeDescriptor) []byte {
 	return AppendNumbers(b, n.Incarnation.Directory, n.Incarnation.Starts, n.Incarnation.Process)
 }
 
-// Node reads a node descriptor, which takes at least MinNode bytes.
+// Node decodes a node descriptor, whose encoding is at least MinNode bytes long.
 func (r *Reader) Node(n *base.NodeDescriptor) {
 	n.Node = base.NodeID(r.Uvarint())
 	n.Address, n.Peer, n.HTTP, n.Version = r.Text(), r.Text(), r.Text(), r.Text()
@@ -189,7 +192,7 @@ func AppendFault(b []byte, f *fault.Error) []byte {
 	return b
 }
 
-// Fault reads an error. It returns nil if nil was encoded.
+// Fault decodes an error that AppendFault encoded. The result is nil if the original error was nil.
 func (r *Reader) Fault() *fault.Error {
 	form := r.Byte() // 0: no error, 1: plain error, 2: with a Holder, 3: with an Item
 	switch {
@@ -240,7 +243,7 @@ func (r *Reader) Holder(h *base.Holder) {
 	h.At, h.First, h.Last, h.Key = base.Timestamp(r.Uvarint()), r.Bytes(), r.Bytes(), r.Bytes()
 }
 
-// AppendTopicPolicy appends the policy that the ranges of a topic enforce.
+// AppendTopicPolicy encodes a topic's policy and appends it to b.
 func AppendTopicPolicy(b []byte, p *base.TopicPolicy) []byte {
 	b = binary.AppendVarint(AppendNumbers(b, p.Version, p.MaxEventBytes), p.MaxHorizonMS)
 	b = AppendBool(binary.AppendVarint(b, p.DedupWindowMS), p.KeyIndex)
@@ -248,7 +251,7 @@ func AppendTopicPolicy(b []byte, p *base.TopicPolicy) []byte {
 	return AppendNumbers(b, p.QuotaBytes, p.RateEvents, p.RateBytes, uint64(p.Partitions))
 }
 
-// TopicPolicy reads the policy that the ranges of a topic enforce.
+// TopicPolicy decodes a topic's policy, which AppendTopicPolicy encoded.
 func (r *Reader) TopicPolicy(p *base.TopicPolicy) {
 	p.Version, p.MaxEventBytes, p.MaxHorizonMS = r.Uvarint(), r.Uvarint(), r.Varint()
 	p.DedupWindowMS, p.KeyIndex = r.Varint(), r.Bool()

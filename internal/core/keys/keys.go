@@ -21,13 +21,13 @@ import (
 // the key.
 type Family byte
 
-// These are the key families. The keys of FamilyRangeState contain a range ID. The keys of all
-// other families contain a logical key, followed by the suffix that is described here. Families
-// marked † are reserved for features in docs/reference/roadmap.md.
+// These are the key families. A key in FamilyRangeState contains a range ID. A key in any other
+// family contains a logical key and then a suffix, which the family's comment describes. A † marks
+// a family that is reserved for a planned feature (see docs/reference/roadmap.md).
 const (
 	FamilyRangeState Family = 0x01 // state record of a range
 	FamilyVersion    Family = 0x10 // MVCC versions of keys; the key suffix is the inverted timestamp
-	FamilyLock       Family = 0x11 // locks of transactions over several ranges
+	FamilyLock       Family = 0x11 // locks held by multi-range transactions
 	FamilyTxn        Family = 0x12 // records of multi-range transactions; the key suffix is the attempt ID
 	FamilyPartition  Family = 0x20 // metadata record of a partition
 	FamilyTimeline   Family = 0x21 // events; the key suffix is the event's position (due time and sequence)
@@ -42,37 +42,38 @@ const (
 	FamilyAcked  Family = 0x25
 	FamilyRetry  Family = 0x26 // events awaiting redelivery; the key suffix is group ID and event position
 	FamilyDead   Family = 0x27 // dead-letter queues; the key suffix is group ID and entry number
-	FamilyIntent Family = 0x29 // event operations that transactions have prewritten, and their locks
+	FamilyIntent Family = 0x29 // transactions' uncommitted event operations, and their locks
 	FamilyTimer  Family = 0x2a // † reserved for timers
-	// FamilyRequest records publish requests, to deduplicate their retries. The key suffix has four
-	// parts: the request's time in minutes, the request ID, the first event that the record covers,
-	// and the number of events.
+	// FamilyRequest records publish requests, so that their retries can be deduplicated. Each
+	// record describes consecutive events of one request. The key suffix consists of the request's
+	// time in minutes, the request ID, the index of the first event, and the number of events.
 	FamilyRequest Family = 0x2b
-	// FamilyCountCheckpoint holds checkpoints for counting events. A checkpoint stores how many
-	// events a partition has up to a certain position. The key suffix is that position. A position
-	// gets a checkpoint only after the range clock (the range's replicated current time) has
-	// reached its due time.
+	// FamilyCountCheckpoint holds checkpoints that speed up counting events. A checkpoint stores
+	// how many events a partition has up to a certain position. The key suffix is that position.
+	// Checkpoints are written only for positions that are already due, according to the range's
+	// replicated clock.
 	FamilyCountCheckpoint Family = 0x2c
 	FamilyKeyIndex        Family = 0x2d // index of events by ordering key and sequence, if the topic enables it
-	// events whose guard (delivery condition) is not evaluated yet; the key suffix is the position
+	// FamilyGuard lists the events whose guard (delivery condition) has not been evaluated yet. The
+	// key suffix is the event's position.
 	FamilyGuard Family = 0x2e
 )
 
-// SpanFamilies lists, in key order, the key families whose keys contain a logical key. A range owns
-// its span of logical keys in each of these families.
+// SpanFamilies lists the key families whose keys contain a logical key, in sort order. In each of
+// these families, a range owns the keys whose logical key is within the range's span.
 var SpanFamilies = []Family{
 	FamilyVersion, FamilyLock, FamilyTxn, FamilyPartition, FamilyTimeline, FamilyMessageID,
 	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead,
 	FamilyIntent, FamilyTimer, FamilyRequest, FamilyCountCheckpoint, FamilyKeyIndex, FamilyGuard,
 }
 
-// PersistentFamilies is SpanFamilies without the three key families that hold only the state of
-// transactions in progress.
+// PersistentFamilies lists the same key families as SpanFamilies, except for the three that hold
+// only the state of transactions in progress.
 var PersistentFamilies = slices.DeleteFunc(slices.Clone(SpanFamilies), func(f Family) bool {
 	return f == FamilyLock || f == FamilyTxn || f == FamilyIntent
 })
 
-// These are the first bytes of logical keys.
+// A logical key starts with one of these tag bytes.
 const (
 	tagKeyspace = 0x02
 	tagTopic    = 0x03
@@ -106,7 +107,7 @@ func DecodeOrdered(b []byte) (n uint64, rest []byte, err error) {
 	return n, b[1+l:], nil
 }
 
-// User returns the logical key of a key in a keyspace.
+// User returns the logical key for a user's key, by prefixing it with the keyspace ID.
 func User(ks base.KeyspaceID, key []byte) []byte {
 	b := make([]byte, 0, 11+len(key))
 	b = AppendOrdered(append(b, tagKeyspace), uint64(ks))
@@ -123,9 +124,9 @@ func DecodeUser(logical []byte) (ks base.KeyspaceID, key []byte, err error) {
 	return base.KeyspaceID(n), rest, err
 }
 
-// UserKey extracts the user's key from a logical key that User returned. The result shares memory
-// with the argument. UserKey does not validate the argument, so the result is meaningless for any
-// other kind of logical key.
+// UserKey strips the keyspace prefix from a logical key, and returns the user's key. The result
+// shares memory with the argument. The caller must pass a key that the function User produced,
+// because UserKey does not validate it.
 func UserKey(logical []byte) []byte {
 	if len(logical) < 2 {
 		return nil
@@ -154,7 +155,7 @@ func UserSpan(ks base.KeyspaceID, start, end []byte) base.Span {
 // Partition returns the logical key of a partition.
 func Partition(p base.PartitionID) []byte { return AppendPartition(make([]byte, 0, PartitionSize), p) }
 
-// PartitionSize is the length of the longest logical key of a partition.
+// PartitionSize is the maximum length of a partition's logical key, in bytes.
 const PartitionSize = 1 + 9 + 5
 
 // AppendPartition appends the logical key of a partition.
@@ -186,9 +187,9 @@ func PartitionSpan(t base.TopicID, from, to base.Partition) base.Span {
 	}
 }
 
-// In a physical key, each 0x00 byte of the logical key is escaped as 0x00 0xff, and 0x00 0x01
-// terminates the logical key. This preserves the sort order, and ensures that no encoded logical
-// key is a prefix of another.
+// appendEscaped appends the logical key s to a physical key, and escapes each 0x00 byte as 0x00
+// 0xff. The pair 0x00 0x01 is reserved for terminating the logical key. This encoding preserves the
+// sort order, and ensures that no terminated logical key is a prefix of another.
 
 func appendEscaped(b, s []byte) []byte {
 	for {
@@ -202,8 +203,8 @@ func appendEscaped(b, s []byte) []byte {
 	}
 }
 
-// spareCapacity is the number of extra bytes that are allocated for the escapes and the suffix of a
-// new key.
+// spareCapacity is the number of extra bytes that are allocated for a new key, to leave room for
+// escape bytes and a suffix.
 const spareCapacity = 20
 
 // AppendPrefix appends the beginning of a physical key: the family byte, the escaped logical key
@@ -214,7 +215,8 @@ func AppendPrefix(b []byte, f Family, logical []byte) []byte {
 	return append(b, 0, 1)
 }
 
-// prefixLen returns the length of a physical key without its suffix, or -1 if k has no terminator.
+// prefixLen returns the length of the physical key k without its suffix. It returns -1 if k lacks
+// the terminator that ends the logical key.
 func prefixLen(k []byte) int {
 	for i := 1; i < len(k); {
 		j := bytes.IndexByte(k[i:], 0)
@@ -230,8 +232,8 @@ func prefixLen(k []byte) int {
 	return -1
 }
 
-// Split returns the length of the key prefix that the storage engine's Bloom filters use. For an
-// MVCC version, the prefix is the physical key without its timestamp. For other records, it is the
+// Split returns the length of the prefix of k that the storage engine puts into its Bloom filters.
+// For an MVCC version, that prefix is the key without its timestamp. For other records, it is the
 // whole key.
 func Split(k []byte) int {
 	if len(k) > 0 && Family(k[0]) == FamilyVersion {
@@ -242,7 +244,8 @@ func Split(k []byte) int {
 	return len(k)
 }
 
-// OfOneKey reports whether all physical keys in [lower, upper) are versions of one logical key.
+// OfOneKey reports whether the physical key interval [lower, upper) can contain only MVCC versions
+// of a single logical key.
 func OfOneKey(lower, upper []byte) bool {
 	if len(lower) == 0 || Family(lower[0]) != FamilyVersion {
 		return false
@@ -251,9 +254,9 @@ func OfOneKey(lower, upper []byte) bool {
 	return n > 0 && len(upper) == n && bytes.Equal(lower[:n-1], upper[:n-1]) && upper[n-1] == lower[n-1]+1
 }
 
-// Sequence identifies series of keys that are mostly written in ascending order, such as the events
-// of one partition. It returns the length of the prefix that k shares with all other keys of its
-// series, or 0 if k belongs to no series.
+// Sequence returns the length of the prefix that identifies the series to which k belongs, or 0 if
+// k belongs to no series. A series is a set of keys that are mostly written in ascending order,
+// such as the events of one partition.
 func Sequence(k []byte) int {
 	if len(k) == 0 || Family(k[0]) != FamilyTimeline {
 		return 0
@@ -262,8 +265,8 @@ func Sequence(k []byte) int {
 }
 
 // Decode splits a physical key into its family, logical key and suffix. The key's family must be
-// one of SpanFamilies. The returned suffix shares memory with k. So does the logical key, unless it
-// had to be unescaped.
+// one of SpanFamilies. The returned suffix shares memory with k. The logical key also shares memory
+// with k, unless it contained escaped bytes.
 func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 	n := prefixLen(k)
 	if n < 0 {
@@ -286,8 +289,8 @@ func Decode(k []byte) (f Family, logical, suffix []byte, err error) {
 	return Family(k[0]), logical, k[n:], nil
 }
 
-// FamilySpan returns the bounds [lower, upper) of the physical keys that key family f has for the
-// logical span s.
+// FamilySpan converts the logical span s to the interval [lower, upper) of physical keys in family
+// f.
 func FamilySpan(f Family, s base.Span) (lower, upper []byte) {
 	b := make([]byte, 0, 2+len(s.Start)+len(s.End)+spareCapacity)
 	b = appendEscaped(append(b, byte(f)), s.Start)
@@ -305,7 +308,8 @@ func AppendVersion(b, logical []byte, ts base.Timestamp) []byte {
 	return AppendVersionSuffix(AppendPrefix(b, FamilyVersion, logical), ts)
 }
 
-// AppendVersionSuffix appends the inverted timestamp that ends the physical key of an MVCC version.
+// AppendVersionSuffix appends the timestamp at the end of an MVCC version's physical key. It
+// inverts the timestamp's bits, so that newer versions sort first.
 func AppendVersionSuffix(b []byte, ts base.Timestamp) []byte {
 	return binary.BigEndian.AppendUint64(b, ^uint64(ts))
 }
@@ -337,7 +341,8 @@ func DecodePosition(b []byte) (base.Position, []byte, error) {
 	}, b[16:], nil
 }
 
-// AppendRangeLocal appends a physical key that contains a range ID instead of a logical key.
+// AppendRangeLocal appends to b the storage key of a per-range record. The key consists of the
+// family byte and the range ID.
 func AppendRangeLocal(b []byte, f Family, r base.RangeID) []byte {
 	return binary.BigEndian.AppendUint64(append(b, byte(f)), uint64(r))
 }

@@ -25,8 +25,8 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 )
 
-// Format is the version of the manifests and chunks that this binary writes. It can read this
-// version and all earlier ones.
+// Format is the format version of the manifests and chunks that this binary writes. The binary can
+// also read all earlier versions.
 const Format = 1
 
 // Manifest describes the contents of a backup. It is written last, so an interrupted backup has no
@@ -41,15 +41,17 @@ type Manifest struct {
 	Ranges   []Range   `json:"ranges"`
 	Users    [][]byte  `json:"users,omitempty"` // Users and Roles are encoded as in the API
 	Roles    [][]byte  `json:"roles,omitempty"`
-	// Omitted lists the keyspaces and topics that the backup excludes, by name and, if known, ID.
+	// Omitted lists the keyspaces and topics that the backup excludes. Each entry has a name, and
+	// also an ID if the ID is known.
 	Omitted []Owner `json:"omitted,omitempty"`
 	// Complete is set if the backup excludes nothing. Manifests from older releases have neither
 	// Complete nor Omitted.
 	Complete bool `json:"complete,omitempty"`
 }
 
-// Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set. The
-// fields Record and Groups hold its settings and its consumer groups, in the API's encoding.
+// Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
+// Record holds the settings of the keyspace or topic, and Groups holds a topic's consumer groups.
+// Both are encoded as in the API.
 type Owner struct {
 	Keyspace string   `json:"keyspace,omitempty"`
 	Topic    string   `json:"topic,omitempty"`
@@ -61,7 +63,7 @@ type Owner struct {
 	FormerIDs []uint64 `json:"former_ids,omitempty"`
 }
 
-// String returns the kind and the name, for messages.
+// String returns a description for messages, such as `topic "orders"`.
 func (o *Owner) String() string {
 	if o.Topic != "" {
 		return fmt.Sprintf("topic %q", o.Topic)
@@ -79,21 +81,21 @@ type Range struct {
 	Keyspace  uint64  `json:"keyspace,omitempty"` // the keyspace's ID; 0 if the range belongs to a topic
 	Topic     uint64  `json:"topic,omitempty"`
 	Horizon   uint64  `json:"horizon,omitempty"`
-	Start     []byte  `json:"start,omitempty"`     // the range's first key, if it belongs to a keyspace
+	Start     []byte  `json:"start,omitempty"`     // the range's first key; set only for a range of a keyspace
 	Partition uint32  `json:"partition,omitempty"` // the range's first partition, if it belongs to a topic
 	Gaps      []Gap   `json:"gaps,omitempty"`
 	Chunks    []Chunk `json:"chunks"`
 }
 
-// Gap is an interval between two revisions for which a range has no history, because the range was
-// restored from a backup.
+// Gap is a period that is missing from a range's history, because the range was restored from a
+// backup. It lies between the revisions After and Before.
 type Gap struct {
 	After  uint64 `json:"after"`
 	Before uint64 `json:"before"`
 }
 
-// Chunk identifies a file of compressed records. The file's path consists of the name of the backup
-// that wrote the file and the SHA-256 of the records.
+// Chunk identifies a file of compressed records. The file's path is built from two fields: Backup
+// names the backup that wrote the file, and Sum is the SHA-256 of the records.
 type Chunk struct {
 	Backup string `json:"backup"`
 	Sum    string `json:"sum"`
@@ -149,11 +151,11 @@ func openFiles(location string) (files, error) {
 	return &dir{path}, err
 }
 
-// maxChunkBytes limits the decompressed size of a chunk, so that a corrupt one cannot exhaust
-// memory. A single record can be as large as a request.
+// maxChunkBytes limits the decompressed size of a chunk, so that a corrupt chunk cannot exhaust
+// memory. The limit is high because a single record can be as large as a whole client request.
 const maxChunkBytes = 64 << 20
 
-// Name returns the name of a backup that starts at the given time. Names sort chronologically. The
+// Name returns the name for a backup whose start time is `at`. Names sort chronologically. The
 // parameter `number` distinguishes backups that start in the same millisecond.
 func Name(at time.Time, number uint16) string {
 	return strings.Replace(at.UTC().Format("20060102-150405.000"), ".", "-", 1) + fmt.Sprintf("-%04x", number)
@@ -205,7 +207,8 @@ func encode(m *Manifest) []byte {
 	return append(append(text, '\n'), hex.EncodeToString(sum[:])+"\n"...)
 }
 
-// List returns the names of all backups in lexical order. Use Entries to order them by revision.
+// List returns the names of all backups in lexical order. To get the backups in order of revision,
+// use Entries.
 func (a *Archive) List(ctx context.Context) ([]string, error) {
 	files, err := a.ownFiles(ctx, manifests)
 	var names []string
@@ -262,7 +265,8 @@ func decode(name string, text []byte) (*Manifest, error) {
 			WithRemedy("use the version that created the backup, or a later one")
 	}
 	for c := range m.Chunks() {
-		// Both fields become part of a file path, which must not lead outside the archive.
+		// Reject path characters. Both fields become part of a file path, and that path must stay
+		// inside the archive.
 		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") {
 			return nil, corrupt
 		}

@@ -55,8 +55,8 @@ func loadS3Config() (c s3Config, err error) {
 	return c, nil
 }
 
-// s3EndpointKey is a key in the map that loadProfile returns. Its value is the S3 endpoint from the
-// profile's services section.
+// s3EndpointKey is the map key under which loadProfile returns the S3 endpoint. The endpoint comes
+// from the "services" section of the AWS profile.
 const s3EndpointKey = "s3.endpoint_url"
 
 // loadProfile returns the settings of an AWS profile, merged from the AWS config and credentials
@@ -97,9 +97,9 @@ func loadProfile(name string) (profile map[string]string, err error) {
 	return profile, nil
 }
 
-// loadAWSFile reads the AWS config or credentials file. The path comes from the given environment
-// variable, and defaults to ~/.aws/<name>. A missing file counts as empty. An unreadable file is an
-// error only if that variable or AWS_PROFILE is set.
+// loadAWSFile reads the AWS config or credentials file. It takes the path from the environment
+// variable named by `variable`; the default is ~/.aws/<name>. A missing file counts as empty. An
+// unreadable file is an error only if that environment variable or AWS_PROFILE is set.
 func loadAWSFile(variable, name string) (*ini.File, error) {
 	path := os.Getenv(variable)
 	optional := path == "" && os.Getenv("AWS_PROFILE") == ""

@@ -16,16 +16,15 @@ const (
 	// FirstFormat is the data format of the first release. Convert upgrades a directory from this
 	// format.
 	FirstFormat = 1
-	// lastPebbleLogFormat is the last data format that kept the log store in Pebble, in the
-	// directory that Dir.OldLog returns. Later formats use package journal instead; see
-	// Dir.ReplaceLog.
+	// lastPebbleLogFormat is the last data format in which the log store was a Pebble database,
+	// located in Dir.OldLog. Later formats use package journal instead; see Dir.ReplaceLog.
 	lastPebbleLogFormat = 8
 )
 
 const (
 	convertingDir   = "converting" // holds the new data directory while Convert writes it
 	convertedDir    = "converted"  // convertingDir is renamed to this once the new data directory is complete
-	formerDirPrefix = "format-"    // "format-N" keeps the old data directory, of format N, after a conversion
+	formerDirPrefix = "format-"    // a conversion from format N keeps the old files in "format-N"
 )
 
 // OldLog returns the directory that held the log store before format 9.
@@ -35,8 +34,9 @@ func (d *Dir) OldLog() string { return filepath.Join(d.path, "log") }
 var pebbleFile = regexp.MustCompile(
 	`^(\d{6,}\.(log|sst)|(MANIFEST|OPTIONS)-\d+|marker\.[a-z-]+\.\d+\..+|LOCK|staging)$`)
 
-// isPebbleStore reports whether a directory contains a Pebble store, even a corrupt one. It returns
-// false for an empty mount point, and for a directory in which an administrator keeps text logs.
+// isPebbleStore reports whether a directory contains a Pebble store, even a corrupt one. It looks
+// for Pebble's manifest, so an empty mount point or an unrelated directory of log files does not
+// count.
 func isPebbleStore(path string) bool {
 	entries, _ := os.ReadDir(path)
 	return slices.ContainsFunc(entries, func(e os.DirEntry) bool {
@@ -48,8 +48,8 @@ func isPebbleStore(path string) bool {
 func (d *Dir) HasOldLog() bool { return isPebbleStore(d.OldLog()) }
 
 // checkOldLog fails if an old-format data directory has a state store but no log store, for example
-// because a disk is not mounted. Converting that directory would create an empty log store. If the
-// real log store reappeared later, the node would ignore it.
+// because a disk is not mounted. A conversion would create an empty log store in that case, and the
+// node would ignore the real one when it reappeared.
 func (d *Dir) checkOldLog() error {
 	if d.format > lastPebbleLogFormat || d.HasOldLog() || exists(d.Log()) || !exists(d.State()) {
 		return nil
@@ -60,8 +60,10 @@ func (d *Dir) checkOldLog() error {
 }
 
 // Upgrade writes the current format number to the FORMAT file, so that earlier releases reject the
-// directory. Call Upgrade before opening the journal. If the old log store still has to be
-// converted but is missing, Upgrade changes nothing and fails with Corrupt.
+// directory. Call Upgrade before opening the journal.
+//
+// If the directory's format requires an old log store and that store is missing, Upgrade changes
+// nothing and returns a Corrupt error.
 func (d *Dir) Upgrade() error {
 	if err := d.checkOldLog(); err != nil || d.format == Format {
 		return err
@@ -73,12 +75,12 @@ func (d *Dir) Upgrade() error {
 	return nil
 }
 
-// ReplaceLog installs a converted log store (a journal) and deletes the old Pebble log store. The
-// parameter `from` is the directory of the converted store. The caller must have made that
-// directory durable, and must have checked that any existing journal is empty.
+// ReplaceLog installs a converted log store, called the journal, and deletes the old Pebble log
+// store. `from` is the directory of the converted store. The caller must first make that directory
+// durable, and check that any existing journal is empty.
 //
-// After a crash, the data directory has either the complete converted journal or an empty one. If
-// the journal is empty, the next startup repeats the conversion.
+// After a crash, the journal is either complete or empty. If it is empty, the next startup repeats
+// the conversion.
 //
 // Only ReplaceLog deletes the old log store, because no other code can be sure that the store is
 // obsolete.
@@ -103,8 +105,8 @@ var (
 	ownFile     = regexp.MustCompile(`^(` + lockFile + `|` + formatFile + `)$`)
 )
 
-// removeFiles removes the files in dir whose names match the pattern. If dir is then empty, it
-// removes dir too.
+// removeFiles removes the files in dir whose names match the regular expression. If that leaves dir
+// empty, it removes dir too.
 func removeFiles(dir string, names *regexp.Regexp) error {
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, os.ErrNotExist) {
@@ -136,10 +138,9 @@ func exists(path string) bool {
 // (FirstFormat). In that case, call Convert before using the stores.
 func (d *Dir) Outdated() bool { return d.format == FirstFormat }
 
-// Convert upgrades a data directory of FirstFormat to the current format. It calls the function
-// write to create new stores and a new identity file in an empty directory, and then moves these
-// into place. The old files move to the directory that Former returns, which the old release can
-// still open.
+// Convert upgrades a data directory from FirstFormat to the current format. The callback `write`
+// must create the new stores and identity file in the empty directory `to`. Convert then moves them
+// into place. It moves the old files to Dir.Former, where the old release can still open them.
 //
 // If a crash interrupts Convert, the next Open either completes the conversion or leaves the
 // directory in the old format.
@@ -174,19 +175,20 @@ func (d *Dir) Convert(write func(to *Dir) error) error {
 	return d.finishConversion()
 }
 
-// Former returns the directory in which Convert keeps the old stores and identity.
+// Former returns the directory in which Convert preserves the node's old-format stores and
+// identity.
 func (d *Dir) Former() string {
 	return filepath.Join(d.path, formerDirPrefix+strconv.Itoa(FirstFormat))
 }
 
 // finishConversion completes a conversion by moving the new files from convertedDir into the data
 // directory. It does nothing if no conversion is in progress. It updates the FORMAT file first, so
-// that the old release rejects a partly converted directory.
+// that the old release will refuse to open a partly converted directory.
 func (d *Dir) finishConversion() error {
 	from := filepath.Join(d.path, convertedDir)
 	former := &Dir{path: d.Former()}
-	// Do nothing unless a conversion is in progress. If convertedDir exists at any other time,
-	// Convert did not create it, so it must be left alone.
+	// Do nothing unless a conversion is in progress. If none is, a directory with the name
+	// convertedDir was not created by Convert, and must be left alone.
 	if !exists(filepath.Join(from, formatFile)) || !d.Outdated() && !exists(former.path) {
 		return nil
 	}

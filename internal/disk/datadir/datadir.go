@@ -15,16 +15,17 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Format is the version of the data directory format that this binary reads and writes. It covers
-// the files in the directory, and the keys and records of both stores. It never decreases.
+// Format is the version of the data directory format that this binary reads and writes. The format
+// defines the files in the directory, and the keys and records of the log store and the state
+// store. The version never decreases.
 //
 // Increment Format with every change that an older binary would misread. Also provide a conversion
-// from every released format, which so far means 1, 8 and 9 (see convert.go). Each record starts
-// with its own format version. An old record therefore needs no conversion as long as its decoder
-// supports that version.
+// from every released format; so far these are 1, 8 and 9 (see convert.go). Each record starts with
+// its own format version, so an old record needs no conversion as long as its decoder still
+// supports it.
 //
-// Format does not cover the commands in a range's log. The range's feature level determines which
-// commands may be used (K12).
+// The commands in a range's log are versioned separately. The range's feature level determines
+// which commands it accepts (K12).
 const Format = 10
 
 const (
@@ -85,7 +86,7 @@ func (d *Dir) Log() string { return filepath.Join(d.path, "journal") }
 func (d *Dir) State() string { return filepath.Join(d.path, "state") }
 
 // Certs returns the default directory for a node's certificates, within the data directory dir. An
-// operator may put certificates there before the first start.
+// administrator can put certificates there before the node first starts.
 func Certs(dir string) string { return filepath.Join(dir, certsDir) }
 
 // Close unlocks the directory. Close the stores in it first.
@@ -205,7 +206,7 @@ func (d *Dir) Instance() (base.InstanceID, error) {
 
 func formatText(format uint64) string { return formatPrefix + strconv.FormatUint(format, 10) + "\n" }
 
-// parseFormat parses the content of FORMAT.
+// parseFormat extracts the format number from the contents of the FORMAT file.
 func parseFormat(s string) (format uint64, ok bool) {
 	text, ok := strings.CutPrefix(strings.TrimSuffix(s, "\n"), formatPrefix)
 	format, err := strconv.ParseUint(text, 10, 32)

@@ -17,14 +17,15 @@ import (
 
 // A crash can leave a torn write at the end of Pebble's manifest or of its newest write-ahead log.
 // When Pebble finds a chunk with a bad checksum in one of these files, it assumes a torn write and
-// ignores the rest of the file. A flipped bit could therefore undo synced writes without any error.
+// ignores the rest of the file. A flipped bit could therefore silently discard synced writes.
 //
-// checkFiles runs before Pebble opens the store, and distinguishes corruption from a torn write. A
-// bad chunk is corrupt if later data shows that the chunk had been synced.
+// To prevent that, checkFiles runs before Pebble opens the store, and distinguishes corruption from
+// a torn write. A bad chunk is corrupt if later data in the file proves that the chunk had been
+// synced.
 //
 // Both files consist of 32 KiB blocks, which contain chunks. A chunk header has a masked CRC32C,
-// the payload length and a type. In a write-ahead log, the header also has the log's number. In
-// newer log formats, it also records how far the log had been synced when the chunk was written.
+// the payload length and a type. In a write-ahead log, the header also has the log's file number.
+// Newer log formats add the offset up to which the log had been synced when the chunk was written.
 
 const (
 	frameBlock     = 32 << 10
@@ -43,7 +44,7 @@ func (p *Pebble) checkFiles(dir string) error {
 	fs := p.fs
 	desc, err := pebble.Peek(dir, fs)
 	if err != nil || !desc.Exists {
-		return nil // pebble.Open reports any problem with a better error
+		return nil // leave it to pebble.Open, which gives a better error message
 	}
 	if desc.OptionsFilename != "" {
 		if err := p.checkOptions(dir, fs.PathJoin(dir, fs.PathBase(desc.OptionsFilename))); err != nil {
@@ -70,13 +71,15 @@ func (p *Pebble) checkFiles(dir string) error {
 	return checkFile(fs, dir, fmt.Sprintf("%06d.log", newest), uint32(newest))
 }
 
-// checkOptions checks Pebble's newest OPTIONS file for corruption. At startup, Pebble compares some
-// options with this file. Almanac never changes those options, so a mismatch means corruption,
-// although Pebble would report a configuration error. Corruption elsewhere in the file is harmless.
+// checkOptions checks Pebble's newest OPTIONS file for corruption.
+//
+// At startup, Pebble compares some of its options with this file, and reports a mismatch as a
+// configuration error. Almanac never changes those options, so a mismatch really means that the
+// file is corrupt. Corruption in the rest of the file is harmless.
 func (p *Pebble) checkOptions(dir, path string) error {
 	f, err := p.fs.Open(path)
 	if err != nil {
-		return nil // pebble.Open reports the problem with a better error
+		return nil // leave it to pebble.Open, which gives a better error message
 	}
 	defer f.Close()
 	b, err := io.ReadAll(f)
@@ -89,12 +92,12 @@ func (p *Pebble) checkOptions(dir, path string) error {
 	return nil
 }
 
-// checkFile checks a Pebble write-ahead log or manifest for corruption. For a write-ahead log,
-// number is the log's file number, which each chunk repeats. For a manifest, number must be 0.
+// checkFile checks a Pebble write-ahead log or manifest for corruption. For a write-ahead log, pass
+// its file number in `number`; every chunk header must contain that number. For a manifest, pass 0.
 func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	f, err := fs.Open(fs.PathJoin(dir, name))
 	if err != nil {
-		return nil // pebble.Open reports the problem with a better error
+		return nil // leave it to pebble.Open, which gives a better error message
 	}
 	defer f.Close()
 	b, err := io.ReadAll(f)
@@ -108,14 +111,15 @@ func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 	return fault.New(fault.Corrupt, "file %s is corrupt at offset %d of %d", fs.PathJoin(dir, name), bad, len(b))
 }
 
-// chunk describes one chunk (a checksummed fragment of a Pebble log file) whose checksum is valid.
+// chunk describes one fragment of a Pebble log file. The fragment's checksum has been verified.
 type chunk struct {
 	end    int
 	kind   byte
-	synced uint64 // offset up to which the log had been synced; 0 in older formats
+	synced uint64 // how far the log had been synced when this chunk was written; 0 in older formats
 }
 
-// chunkAt reads the chunk at an offset. ok is false if its checksum is wrong.
+// chunkAt reads the chunk at offset `at`. The second result is false if the chunk's checksum is
+// wrong.
 func chunkAt(b []byte, at int, number uint32) (c chunk, ok bool) {
 	block := min(len(b), (at/frameBlock+1)*frameBlock)
 	if at+headerLegacy > block {
@@ -154,7 +158,7 @@ func firstBadChunk(b []byte, number uint32) int {
 			at = c.end
 			continue
 		}
-		// The end of a block is padded with zeros if it is too short for another chunk.
+		// If too little of a block remains to hold another chunk, Pebble pads the block with zeros.
 		block := min(len(b), (at/frameBlock+1)*frameBlock)
 		if block-at >= headerSynced || len(bytes.Trim(b[at:block], "\x00")) > 0 {
 			return at
@@ -169,8 +173,8 @@ func firstBadChunk(b []byte, number uint32) int {
 func wasSynced(b []byte, bad int, number uint32) bool {
 	for at := bad + 1; at < len(b); at++ {
 		c, ok := chunkAt(b, at, number)
-		// Pebble syncs each manifest edit before it writes the next one. So if a manifest has a
-		// valid chunk after the invalid one, the invalid chunk must have been synced.
+		// For a manifest (number == 0), any later valid chunk proves that the bad chunk was synced.
+		// Pebble syncs each manifest edit before it writes the next one.
 		if ok && (number == 0 || c.synced > uint64(bad)) {
 			return true
 		}
@@ -178,9 +182,10 @@ func wasSynced(b []byte, bad int, number uint32) bool {
 	return number == 0 && isCompleteLastChunk(b, bad)
 }
 
-// isCompleteLastChunk reports whether the invalid chunk at the given offset is the manifest's last
-// chunk and was written completely. Such a chunk is corrupt rather than torn by a crash. A torn
-// chunk would be too short, or would contain sectors of zeros.
+// isCompleteLastChunk helps to tell corruption from a write that was torn by a crash. It examines
+// the invalid chunk at offset `at`, and reports whether that chunk ends the manifest and was
+// written completely. If so, the chunk is corrupt. A torn chunk would be too short, or would
+// contain sectors of zeros.
 func isCompleteLastChunk(b []byte, at int) bool {
 	if at+headerLegacy > len(b) || at+headerLegacy+int(binary.LittleEndian.Uint16(b[at+4:])) != len(b) {
 		return false

@@ -10,29 +10,30 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// memtableFilter is a Bloom filter of the keys that may be in Pebble's memtables. It covers the
-// keys written since the second most recent flush. If a key is not in the filter, a lookup can skip
-// the memtables. This saves time because memtables, unlike SSTables, have no Bloom filters of their
-// own.
+// memtableFilter is a Bloom filter of the keys that might be in Pebble's memtables. If a key is not
+// in the filter, a lookup can skip the memtables. This saves time because memtables, unlike
+// SSTables, have no Bloom filters of their own. The filter contains the keys that were written
+// since the flush before the last one.
 //
-// Keys cannot be removed from a Bloom filter, so two filters alternate. Before a flush starts,
-// rotate retires the active filter and directs later writes to the other filter. When the flush has
+// Keys cannot be removed from a Bloom filter, so two filters take turns. Before a flush starts, the
+// method rotate retires the active filter, and later writes go to the other one. When the flush has
 // completed, the retired filter is cleared. A memtableFilter is safe for concurrent use.
 type memtableFilter struct {
-	// mu is read-locked while a batch commits, so that no commit is in progress during a rotation.
+	// A batch holds a read lock on mu while it commits. This prevents the two filters from being
+	// swapped during a commit.
 	mu           sync.RWMutex
-	rotations    atomic.Uint64 // number of filter swaps; the lowest bit is the index of the active filter
+	rotations    atomic.Uint64 // number of filter swaps; rotations&1 is the index of the active filter
 	retiredInUse bool          // the retired filter has not been cleared yet
-	flushPending bool          // a flush is in progress that will clear the retired filter
+	flushPending bool          // a flush is running; the retired filter is cleared when it ends
 	epoch        atomic.Uint64
 	blooms       [2]bloomFilter
 }
 
-// bloomFilter is a Bloom filter of keys, without their MVCC version suffixes. It also records which
-// key families have had a range deletion.
+// bloomFilter is a Bloom filter of keys, without their MVCC version suffixes. It also records the
+// key families in which a span of keys was deleted (a Pebble range deletion).
 type bloomFilter struct {
-	// The bit array takes 128 KiB. A busy node writes about 60,000 keys in three seconds, which
-	// gives a false positive rate of about 1%.
+	// The bit array takes 128 KiB. With 60,000 keys, its false positive rate is about 1%. A busy
+	// node writes that many keys in about three seconds.
 	bits     [1 << 14]atomic.Uint64
 	families atomic.Uint64
 }
@@ -54,8 +55,8 @@ func (f *bloomFilter) reset() {
 }
 
 // rotate prepares for a memtable flush by swapping the active and the retired Bloom filter. It
-// skips the swap if the retired filter has not been cleared yet. If rotate returns true, the caller
-// must call s.flushed with the outcome of its flush.
+// skips the swap if the retired filter has not been cleared yet. If the result is true, the caller
+// must call s.flushed when the flush ends.
 func (s *memtableFilter) rotate() (mustReport bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -70,14 +71,14 @@ func (s *memtableFilter) rotate() (mustReport bool) {
 	return true
 }
 
-// flushed must be called when a memtable flush has ended. If the flush succeeded, all writes from
-// before the last filter swap are in SSTables, and flushed clears the retired filter.
+// flushed handles the end of a memtable flush. If the flush succeeded, it clears the retired
+// filter, because all keys in that filter are now in SSTables.
 func (s *memtableFilter) flushed(ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.flushPending = false; ok {
-		// Increment the epoch counter before clearing the filter. Open batches notice the new value
-		// and stop using the filter. Otherwise they could wrongly conclude that a cleared key was
+		// Increment s.epoch before clearing the filter, so that open batches stop using the filter.
+		// Otherwise a batch could miss a key in the cleared filter, and conclude that the key was
 		// never written.
 		s.epoch.Add(1)
 		s.blooms[(s.rotations.Load()+1)&1].reset()
@@ -85,10 +86,11 @@ func (s *memtableFilter) flushed(ok bool) {
 	}
 }
 
-// batchFilter is one batch's reference to the memtableFilter. When flushed keys are cleared from
-// the filter, the filter's epoch counter increases, and the batch must stop using the filter. The
-// reason is that the batch's iterator may be too old to see the new SSTables that hold those keys.
-// From then on, the batch always searches the memtables.
+// batchFilter gives one batch access to the memtableFilter.
+//
+// After a flush, the filter forgets the flushed keys and increments its epoch counter. A batch that
+// began earlier might have an iterator that cannot see the new SSTables with those keys. Such a
+// batch therefore stops using the filter, and always searches the memtables.
 type batchFilter struct {
 	s                *memtableFilter
 	rotations, epoch uint64 // values of these memtableFilter counters when the batch was created
@@ -112,13 +114,14 @@ func (b batchFilter) add(key []byte) {
 	}
 }
 
-// commit ensures that the batch's keys stay in the filter until the keys are flushed. The caller
-// must then commit the batch, and finally call the returned function.
+// commit prepares for the commit of a batch. It ensures that the batch's keys stay in the filter
+// until they are flushed. The caller must then commit the batch, and afterwards call the returned
+// function.
 func (b batchFilter) commit(batch *pebble.Batch) (done func()) {
 	b.s.mu.RLock()
-	// If the filters have rotated since the batch began, the batch's keys are in the retired
-	// filter. That filter may be cleared before the keys are flushed, so add the keys to the active
-	// filter too.
+	// If the two filters were swapped after the batch began, the batch added its keys to what is
+	// now the retired filter. That filter could be cleared before those keys are flushed, so add
+	// them to the active filter too.
 	if rotations := b.s.rotations.Load(); rotations != b.rotations {
 		b.rotations = rotations
 		r := batch.Reader()
@@ -149,9 +152,8 @@ func families(lower, upper []byte) (set uint64) {
 	return set
 }
 
-// onlyFlushed reports whether a lookup of key needs to search only the SSTables. It returns true
-// only if it is certain that neither a memtable nor this batch contains a write or delete of the
-// key.
+// onlyFlushed reports whether a lookup of key can skip the memtables and this batch, and search
+// only the SSTables. It returns true only if they certainly contain no write or delete of the key.
 func (b batchFilter) onlyFlushed(key []byte) bool {
 	if !isFiltered(key) {
 		return false

@@ -19,8 +19,8 @@ type iterSource interface {
 // belongs to a batch, Close returns it to the batch for reuse by the next NewIter call.
 type pebbleIter struct {
 	*pebble.Iterator
-	b           *pebbleBatch // the batch that reuses the iterator after Close, or nil
-	version     uint64       // Pebble.version when the iterator was created
+	b           *pebbleBatch // if not nil, Close gives the iterator back to this batch for reuse
+	version     uint64       // the value of Pebble.version when the iterator was created
 	flushedOnly bool         // the iterator reads only SSTables, not the memtables or the batch
 }
 
@@ -75,7 +75,7 @@ type pebbleBatch struct {
 	spare        *pebbleIter // a closed iterator that the next NewIter reuses
 	filter       batchFilter
 	spareFlushed *pebbleIter // like spare, for iterators that read only SSTables
-	last         *sequence   // the write counter that the latest write updated, cached to save a map lookup
+	last         *sequence   // the write counter that was updated most recently; saves a map lookup
 }
 
 // NewBatch implements Engine.
@@ -139,9 +139,9 @@ func (b *pebbleBatch) readable() error {
 	return b.p.acquire()
 }
 
-// Get prefers Pebble's point lookup to the batch's reusable iterator. An iterator seeks in every
-// level of the LSM tree, whereas a point lookup stops at the first level that has the key. Commands
-// mostly read recently written records, which are in the top levels.
+// Get uses Pebble's point lookup rather than the batch's reusable iterator, because it is cheaper.
+// An iterator seeks in every level of the LSM tree, whereas a point lookup stops at the first level
+// that has the key. Commands mostly read recently written records, which are in the top levels.
 func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 	if err := b.readable(); err != nil {
 		return nil, false, err
@@ -170,8 +170,9 @@ func (b *pebbleBatch) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	return it, nil
 }
 
-// iter returns an iterator over the batch and the engine. If the engine has not changed, iter
-// reuses the iterator that was closed last. Reuse costs a third as much as creating an iterator.
+// iter returns an iterator that sees both the batch's writes and the engine's data. If the engine
+// has not changed, it reuses the most recently closed iterator. That costs only a third as much as
+// creating a new one.
 func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 	if err := b.readable(); err != nil {
 		return nil, err
@@ -200,8 +201,8 @@ func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
 	return it, nil
 }
 
-// flushedIter returns an iterator that reads only SSTables. It may be used only for keys that are
-// neither in a memtable nor in the batch. Successive calls reuse one Pebble iterator.
+// flushedIter returns an iterator that reads only SSTables. The caller must know that the keys it
+// looks up are neither in a memtable nor in the batch. Successive calls reuse one Pebble iterator.
 func (b *pebbleBatch) flushedIter(lower, upper []byte) (*pebbleIter, error) {
 	o := iterOptions(lower, upper)
 	o.OnlyReadGuaranteedDurable = true
@@ -267,8 +268,8 @@ func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
 		p.fail(err)
 		return err
 	}
-	// If Pebble cannot write to its write-ahead log, it calls the logger's Fatalf but returns no
-	// error. Return any failure that was reported in that way.
+	// When Pebble cannot write to its write-ahead log, it returns no error and only calls the
+	// logger's Fatalf. p.err returns any failure that was logged in that way.
 	return p.err()
 }
 

@@ -1,8 +1,11 @@
-// Package logstore stores the replication logs of all ranges of a node in one storage engine, and
-// defines the key layout of that engine. With each log, it stores the replica's hard state, the
-// log's truncation point, the range's initial state and the protocol epoch. It also stores the
-// node's identity (the node record) and the tombstones of removed replicas. It does not interpret
-// entries, and is independent of the replication protocol.
+// Package logstore stores the replication logs of all of a node's ranges in one storage engine, and
+// defines that engine's key layout.
+//
+// Next to each log, it stores the replica's hard state, the log's truncation point, the range's
+// initial state and the protocol epoch. It also stores the tombstones of removed replicas, and the
+// node record, which holds the node's identity.
+//
+// The package does not interpret log entries, and is independent of the replication protocol.
 package logstore
 
 import (
@@ -26,8 +29,9 @@ type Store struct {
 	failed error // error of the first failed write; all later writes return it (S6)
 }
 
-// Open opens the log store on the engine e, and verifies the checksum of every log entry. A synced
-// commit to e must be durable. The caller remains responsible for closing e.
+// Open opens the log store on the engine e, and verifies the checksum of every log entry. The
+// engine must guarantee that synced commits are durable. The caller remains responsible for closing
+// e.
 func Open(e engine.KV) (*Store, error) {
 	s := &Store{e: e, logs: map[base.RangeID]*Log{}}
 	var l *Log
@@ -57,8 +61,8 @@ func (s *Store) Log(r base.RangeID) *Log {
 	return l
 }
 
-// Has reports whether the store has any record of a range. It must not be called while a worker
-// uses the range's log.
+// Has reports whether the store holds any data for a range. It must not be called while a worker is
+// using the range's log.
 func (s *Store) Has(r base.RangeID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -66,8 +70,8 @@ func (s *Store) Has(r base.RangeID) bool {
 	return l != nil && l.published.exists
 }
 
-// release forgets the Log object of a deleted log. Otherwise the store would keep one such object
-// for every range that it has ever held.
+// release removes a deleted log from the store's map of Log objects. Otherwise the map would keep
+// an entry for every range that the node has ever held.
 func (s *Store) release(l *Log) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -132,8 +136,8 @@ func (s *Store) HasTombstone(t Tombstone) (bool, error) {
 	return ok, err
 }
 
-// Forgotten returns the timestamp that the latest call of Batch.ForgetTombstones stored. It returns
-// 0 if there has been no such call.
+// Forgotten returns the timestamp that was passed to the most recent call of
+// Batch.ForgetTombstones, or 0 if there has been no such call.
 func (s *Store) Forgotten() (asOf base.Timestamp, err error) {
 	key := []byte{keyForgotten}
 	v, ok, err := s.e.Get(key)

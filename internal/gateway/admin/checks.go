@@ -27,8 +27,8 @@ func (s *Server) Checks() *Checks {
 	return &Checks{Server: health.NewServer(), notReadyReasons: s.notReadyReasons}
 }
 
-// refresh re-evaluates readiness unless the cached result is still fresh. All callers share the
-// result, so the evaluation ignores the cancellation of ctx.
+// refresh checks again whether the node is ready, unless the cached result is still fresh. The
+// check continues even if ctx is cancelled, because other callers share its result.
 func (c *Checks) refresh(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

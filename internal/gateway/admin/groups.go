@@ -57,7 +57,7 @@ func (h *groupHours) add(name groupName, delivered, acked int, late time.Duratio
 }
 
 // finishMinute records the statistics of the minute that has just ended, and starts a new minute.
-// The argument lags has each group's backlog at the end of the finished minute.
+// The slice `lags` holds the current backlog of each group.
 func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -71,7 +71,7 @@ func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 	}
 	passed := minute - h.minute // more than 1 if the machine was suspended
 	if passed < 1 || passed > minutesPerHour {
-		passed = minutesPerHour // first sample, or the clock was corrected: discard older points
+		passed = minutesPerHour // first sample, or the clock jumped: discard the whole history
 	}
 	for name, g := range h.byName {
 		copy(g.ended[:], g.ended[passed:])
@@ -86,8 +86,8 @@ func (h *groupHours) finishMinute(minute int64, lags []events.Backlog) {
 
 func clampUint32(n int64) uint32 { return uint32(min(max(0, n), math.MaxUint32)) }
 
-// GroupHour returns this node's statistics for the last hour of one consumer group. If the request
-// names no group, it returns the aggregate over all groups of the topic.
+// GroupHour returns the statistics that this node has collected for a consumer group during the
+// last hour. If the request names no group, it returns the totals for all groups of the topic.
 func (s *Server) GroupHour(of *wire.GroupHourRequest) *wire.GroupHour {
 	h := &s.groups
 	h.mu.Lock()

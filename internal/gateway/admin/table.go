@@ -24,8 +24,8 @@ type metric struct {
 	bounds      []float64 // bucket boundaries of a histogram
 }
 
-// chart specifies what each point in a metric's dashboard chart represents. Each node keeps the
-// points of the last hour.
+// chart specifies what the points in a metric's dashboard chart measure. Each node keeps the points
+// for the last hour.
 type chart uint8
 
 const (
@@ -34,7 +34,8 @@ const (
 	chartMax            // the longest duration observed during the interval
 )
 
-// table lists all metrics, in the order of docs/reference/metrics.md, which is generated from it.
+// table lists all metrics. The file docs/reference/metrics.md is generated from it, in the same
+// order.
 var table []*metric
 
 // counted defines a metric that is updated as things happen, rather than read at scrape time.
@@ -44,14 +45,14 @@ func counted(name string, kind kind, unit string, labels []string, help string) 
 	return m
 }
 
-// measured defines a histogram.
+// measured defines a histogram metric with the given bucket boundaries.
 func measured(name string, bounds []float64, unit string, labels []string, help string) *metric {
 	m := counted(name, histogram, unit, labels, help)
 	m.bounds = bounds
 	return m
 }
 
-// read defines a metric whose value is read at scrape time.
+// read defines a metric whose value is computed when Prometheus scrapes it.
 func read(name string, kind kind, unit string, labels []string, help string) *metric {
 	m := counted(name, kind, unit, labels, help)
 	m.desc = prometheus.NewDesc(name, help, labels, nil)
@@ -65,8 +66,8 @@ func (m *metric) draw(c chart, labels ...string) *metric {
 	return m
 }
 
-// These are the metric definitions. Only the consumer group metrics have label values that users
-// choose. Options.Groups limits the cardinality of those metrics.
+// These are the metric definitions. The consumer group metrics are the only ones whose labels
+// contain user-chosen names. Options.Groups limits their cardinality.
 var (
 	nodeInfo = read("almanac_node_info", gauge, "", []string{"version"},
 		"Always 1. The label `version` holds the node's version of Almanac.")

@@ -10,8 +10,8 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
-// point converts a raw sample of a series to the API's unit: a rate per second for a counter, or
-// seconds for a duration.
+// point converts the raw sample n to the unit that the API uses. A counter becomes a rate per
+// second, and a duration is converted to seconds.
 func point(s *wire.Series, n uint64) float64 {
 	if s.IsMax {
 		return (time.Duration(n) * time.Millisecond).Seconds()
@@ -19,7 +19,7 @@ func point(s *wire.Series, n uint64) float64 {
 	return float64(n) / wire.SeriesStep.Seconds()
 }
 
-// latest returns the newest point of each series of a node.
+// latest returns the most recent value of each metric in a node's statistics.
 func latest(f *wire.Stats) map[string]float64 {
 	now := make(map[string]float64)
 	for i := range f.Series {
@@ -30,14 +30,13 @@ func latest(f *wire.Stats) map[string]float64 {
 	return now
 }
 
-// charts combines the metric series of all nodes into cluster-wide series. The argument end
-// identifies the latest sampling interval that any node has reported, in the unit of
-// wire.Stats.Step.
+// charts combines the metric series of all nodes into cluster-wide series. `end` is the number of
+// the newest sampling interval, which is the highest wire.Stats.Step of any node.
 func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	for _, f := range of {
-		// This node responded just before it took its sample for the latest interval. The
-		// cluster-wide total for that interval would be incomplete, so drop the interval for all
-		// nodes.
+		// This node responded just before it sampled the most recent interval. The cluster-wide
+		// total for that interval would lack this node's share, so omit the interval from the
+		// charts.
 		if f.Step == end-1 {
 			end--
 			break
@@ -62,9 +61,9 @@ func charts(of map[base.NodeID]*wire.Stats, end int64) []*almanacv1.Series {
 	return list
 }
 
-// addPoints merges one node's series into the cluster-wide series `sum`, which is ordered newest
-// first. Rates are added up; for durations, the maximum is kept. The argument late is the number of
-// sampling intervals by which the node's newest point lags behind sum[0].
+// addPoints merges one node's series s into the cluster-wide series `sum`, which is ordered newest
+// first. It adds rates, and takes the maximum of durations. The newest point of s is `late`
+// sampling intervals older than sum[0].
 func addPoints(sum []float64, s *wire.Series, late int64) []float64 {
 	const maxPoints = int64(time.Hour / wire.SeriesStep)
 	for i, n := range s.Points {

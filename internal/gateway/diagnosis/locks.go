@@ -20,15 +20,15 @@ type HeldLocks struct {
 	Unresponsive []base.NodeID // nodes that did not respond, and whose locks are therefore missing
 }
 
-// HeldLock describes one transaction lock. It includes the lock's age, and the transaction's state
-// as recorded in the primary range, which decides the transaction's outcome.
+// HeldLock describes one transaction lock, with its age and the state of its transaction. The state
+// comes from the transaction's primary range, which decides whether the transaction commits.
 type HeldLock struct {
 	wire.Lock
 	Held         time.Duration
 	PrimaryRange base.RangeID // 0 if the keyspace of the transaction's primary key was deleted
 	State        string
-	// WaitsFor lists the ranges that take part in the transaction but did not respond. It is set
-	// only if the lock's age is at least oldLockAge.
+	// WaitsFor lists the transaction's ranges that did not respond to a status query. It is set
+	// only if the lock is at least oldLockAge old.
 	WaitsFor []base.RangeID
 }
 
@@ -96,14 +96,14 @@ func queryNodes[T any](
 	return responses, unresponsive
 }
 
-// txnProber looks up the records that ranges keep about transactions. It batches the lookups and
-// caches their results.
+// txnProber fetches transaction records from ranges. It batches the lookups and caches their
+// results.
 type txnProber struct {
 	s      *Inspector
 	ctx    context.Context
 	nodes  []wire.NodeReport
 	queued []twophase.Probe
-	known  map[string]wire.Part // results by probeKey; Part.Range is 0 if no range responded
+	known  map[string]wire.Part // results by probeKey; a result has Range 0 if the lookup got no response
 }
 
 func probeKey(of base.Attempt, anchor []byte) string { return fmt.Sprintf("%x %s", of.Random, anchor) }
@@ -140,9 +140,9 @@ func (k *txnProber) flush() {
 	k.queued = nil
 }
 
-// explain fills in the state of the transaction that holds lock l, as recorded in the transaction's
-// primary range. If the lock's age is at least oldLockAge, explain also lists the participating
-// ranges that did not respond.
+// explain sets l.State to the state of the transaction that holds the lock. It takes that state
+// from the transaction's primary range. If the lock is at least oldLockAge old, explain also lists
+// the transaction's ranges that did not respond.
 func (k *txnProber) explain(l *HeldLock) error {
 	primary := k.result(l.Attempt, l.Primary)
 	l.PrimaryRange, l.State = primary.Range,
@@ -171,8 +171,8 @@ func (k *txnProber) explain(l *HeldLock) error {
 	return nil
 }
 
-// oldLocks returns a problem if any lock has been held for longer than oldLockAge. The text
-// includes the likely cause.
+// oldLocks reports a problem if any lock has been held for longer than oldLockAge. The problem's
+// description includes the likely cause.
 func (s *Inspector) oldLocks(ctx context.Context, nodes []wire.NodeReport) []wire.Problem {
 	now := s.Node.OracleTime()
 	if now == 0 {
@@ -182,7 +182,7 @@ func (s *Inspector) oldLocks(ctx context.Context, nodes []wire.NodeReport) []wir
 		Spans: []base.Span{{}}, Before: base.TimestampAt(now - oldLockAge.Milliseconds()), Limit: MaxLocks,
 	})
 	if err != nil || len(found.List) == 0 {
-		return nil // an unreadable catalogue is reported as a separate problem
+		return nil // the failure to read the catalogue is reported elsewhere
 	}
 	var in, waitsFor []base.RangeID
 	for i := range found.List {

@@ -23,20 +23,19 @@ import (
 const (
 	// minOverviewTTL is the minimum time for which an overview is cached.
 	minOverviewTTL = time.Second
-	// MaxOverviewGroups limits the consumer groups in an overview.
+	// MaxOverviewGroups is the maximum number of consumer groups that the cluster overview lists.
 	MaxOverviewGroups = 20
-	// MaxOverviewTopics limits the topics in an overview.
+	// MaxOverviewTopics is the maximum number of topics that the cluster overview lists.
 	MaxOverviewTopics = 8
-	// MaxOverviewNodes limits the nodes in an overview.
+	// MaxOverviewNodes is the maximum number of nodes that the cluster overview lists.
 	MaxOverviewNodes = 200
-	// MaxOverviewProblems limits the problems in an overview.
+	// MaxOverviewProblems is the maximum number of problems that the cluster overview lists.
 	MaxOverviewProblems = 200
 	// maxConcurrentQueries limits how many consumer groups are queried in parallel.
 	maxConcurrentQueries = 8
-	// These factors limit how much time a large cluster spends on monitoring: the longer a result
-	// takes to compute, the longer it is cached. If inspecting the cluster took time T, the
-	// overview is cached for surveyTTLFactor × T. In the same way, countsTTLFactor applies to event
-	// counts.
+	// These factors limit how much time a large cluster spends on monitoring. The longer a result
+	// takes to compute, the longer it is cached. An overview that took time T to compute is cached
+	// for surveyTTLFactor × T. Event counts that took time T are cached for countsTTLFactor × T.
 	surveyTTLFactor = 4
 	countsTTLFactor = 30
 	// defaultCountsWait is how long an overview waits for event counts. Counts that take longer
@@ -46,7 +45,7 @@ const (
 	countsTimeout = 20 * time.Second
 )
 
-// overviewCache holds the latest overview, which all callers share.
+// overviewCache caches the most recent cluster overview, so that all callers can share it.
 type overviewCache struct {
 	mu    sync.Mutex
 	last  *almanacv1.OverviewResponse
@@ -72,7 +71,7 @@ type counts struct {
 type topicCounts struct {
 	all          timeline.Step   // all pending events
 	hours        [24]uint64      // pending events per hour, starting with the current hour
-	due, pending []timeline.Step // event counts per minute: due covers the past hour, and pending the next hour
+	due, pending []timeline.Step // events per minute: `due` for the past hour, `pending` for the next hour
 	nextMS       int64           // due time of the next event; 0 if there is none
 	failed       error           // why counting failed; the other fields are then incomplete
 }
@@ -94,8 +93,8 @@ func (s *Inspector) Overview(ctx context.Context) *almanacv1.OverviewResponse {
 	return o.last
 }
 
-// overview builds an overview, and returns the minimum time for which to cache it. The caller must
-// hold o.mu.
+// overview builds a cluster overview. The second result is the minimum time for which the overview
+// should be cached. The caller must hold o.mu.
 func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.OverviewResponse, time.Duration) {
 	begun := s.Now()
 	state := s.inspect(ctx)
@@ -133,7 +132,8 @@ func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.
 	return resp, ttl
 }
 
-// withRemedy returns the text of an error, followed by its remedy if it has one.
+// withRemedy returns an error's message, followed by its advice on fixing the problem, if it has
+// any.
 func withRemedy(err error) string {
 	if f := apimsg.AsFault(err); f.Remedy != "" {
 		return f.Error() + "; " + f.Remedy
@@ -179,12 +179,13 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 	state.groups = s.mostLagging(ctx, state.lags)
 }
 
-// addNodes adds the nodes and their charts to an overview. The caller must hold o.mu.
+// addNodes adds a summary of each node, and the metric charts, to the overview in resp. The caller
+// must hold o.mu.
 func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResponse) {
 	found, responses, failed := state.found, state.stats, state.failed
 	known, end := make(map[base.NodeID]*wire.Stats), int64(0)
 	var unresponsive []base.NodeID
-	var lastErr error // error of the last node whose query failed
+	var lastErr error // the most recent error from querying a node
 	for i := range found.Nodes {
 		id, n := found.Nodes[i].Node.Node, &almanacv1.NodeOverview{Node: apimsg.Node(&found.Nodes[i])}
 		resp.Nodes = append(resp.Nodes, n)
@@ -220,8 +221,9 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 	o.stats, resp.Series = known, charts(known, end)
 }
 
-// mostLagging returns up to MaxOverviewGroups consumer groups that have a backlog, with their
-// states. The group whose oldest event has waited longest comes first.
+// mostLagging returns the consumer groups that are furthest behind, with their states. It returns
+// at most MaxOverviewGroups groups, and omits those without a backlog. The group whose oldest event
+// has waited longest comes first.
 func (s *Inspector) mostLagging(
 	ctx context.Context, lags map[groupName]timeline.Backlog,
 ) (groups []*almanacv1.GroupOverview) {
@@ -258,7 +260,8 @@ func (s *Inspector) mostLagging(
 	return groups
 }
 
-// groupProblems describes the groups that have events waiting and make no progress.
+// groupProblems returns a problem for each consumer group that has a backlog but is making no
+// progress.
 func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	for _, g := range state.groups {
 		if reason := stallReasons[g.State]; reason != "" {
@@ -267,9 +270,9 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 			})
 		}
 	}
-	// Only the groups that lag the most were checked. The same stalled groups can fill that list
-	// permanently, and so hide other stalled groups. Report how many groups with a backlog were not
-	// checked.
+	// Only the groups with the largest lag were checked for stalls. If those groups stay stalled,
+	// they remain at the top of the list, and other stalled groups are never checked. Tell the user
+	// how many groups have a backlog but were not checked.
 	unchecked := -len(state.groups)
 	for _, b := range state.lags {
 		if b.Lag > 0 {
@@ -284,7 +287,7 @@ func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	return problems
 }
 
-// stallReasons describes each state in which a consumer group makes no progress.
+// stallReasons has a description for each state in which a consumer group makes no progress.
 var stallReasons = map[almanacv1.GroupState]string{
 	almanacv1.GroupState_GROUP_STATE_PAUSED: "is paused",
 	almanacv1.GroupState_GROUP_STATE_RETRY_FULL: "receives no new events, because its retry list is full of " +
@@ -308,9 +311,9 @@ func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 	return order[max(slices.Index(order, a), slices.Index(order, b))]
 }
 
-// countTopics adds event counts to the overview, for up to MaxOverviewTopics topics. It selects
-// topics with a problem first, and then the largest topics. If the cached counts have expired or
-// cover different topics, countTopics starts counting again in the background.
+// countTopics adds the event counts of up to MaxOverviewTopics topics to the overview. It prefers
+// topics with a problem, and then the largest topics. If the cached counts have expired or are for
+// other topics, it starts a new count in the background.
 func (s *Inspector) countTopics(
 	ctx context.Context, o *overviewCache, found *Survey, lags map[groupName]timeline.Backlog,
 	resp *almanacv1.OverviewResponse,
@@ -320,7 +323,7 @@ func (s *Inspector) countTopics(
 		return err
 	}
 	resp.TopicsTotal = uint32(len(all))
-	quiet := func(t *catalogue.Topic) int { // 1 if the topic has no problem, so that it sorts last
+	quiet := func(t *catalogue.Topic) int { // sort key: 0 for a topic with problems, 1 for a healthy topic
 		if slices.ContainsFunc(resp.Problems, func(p *almanacv1.Problem) bool { return p.Topic == t.Name }) {
 			return 0
 		}

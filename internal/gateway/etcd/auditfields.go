@@ -6,9 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// auditFields lists the request fields that the audit log records, for each method that requires
-// the manage or admin permission. Never list a field that can contain values, passwords or password
-// hashes.
+// auditFields lists the request fields that the audit log records. It has an entry for each method
+// that requires the "manage" or "admin" permission. Never list a field that can contain values,
+// passwords or password hashes.
 var auditFields = map[string]auth.AuditFields{
 	pb.KV_Compact_FullMethodName: {"revision", "physical"},
 

@@ -29,14 +29,16 @@ func (s *Server) span(key, rangeEnd []byte) base.Span {
 	}
 	sp := keys.UserSpan(s.keyspace, key, rangeEnd)
 	if string(sp.End) < string(sp.Start) {
-		sp.End = sp.Start // an inverted span is empty
+		sp.End = sp.Start // if the end is before the start, the span is empty
 	}
 	return sp
 }
 
-// upperRevision converts a read revision or an upper bound on revisions to a timestamp. 0 means
-// that the revision is not set. Timestamps cannot be negative, so a negative revision becomes 1.
-// The effect is the same, because revision 1 is older than every key and every GC threshold.
+// upperRevision converts an etcd revision to a timestamp. The revision is either the one to read at
+// or the upper bound of a filter, and 0 means that it is not set.
+//
+// Timestamps cannot be negative, so a negative revision becomes 1. This has the same effect,
+// because revision 1 is older than every key and every GC threshold.
 func upperRevision(revision int64) base.Timestamp {
 	if revision < 0 {
 		return 1
@@ -85,7 +87,8 @@ func (s *Server) deleteOp(r *pb.DeleteRangeRequest) mvcc.Op {
 	return mvcc.Op{Kind: mvcc.OpDelete, Span: s.span(r.Key, r.RangeEnd), PrevKV: r.PrevKv}
 }
 
-// txn converts a request that has passed checkTxn.
+// txn converts an etcd transaction to an mvcc.Txn. The caller must first validate the request with
+// checkTxn.
 func (s *Server) txn(r *pb.TxnRequest) *mvcc.Txn {
 	t := &mvcc.Txn{Then: s.ops(r.GetSuccess()), Else: s.ops(r.GetFailure())}
 	if len(r.GetCompare()) > 0 {
@@ -117,8 +120,9 @@ func (s *Server) ops(reqs []*pb.RequestOp) []mvcc.Op {
 	return ops
 }
 
-// compare converts an etcd compare to an mvcc.Compare. An operand that does not match the compare's
-// target is treated as zero. An example is a version operand with the target VALUE.
+// compare converts an etcd comparison to an mvcc.Compare. If the operand has the wrong type for the
+// comparison's target, it is treated as zero. This happens, for example, if the target is VALUE but
+// the operand is a version.
 func (s *Server) compare(c *pb.Compare) mvcc.Compare {
 	m := mvcc.Compare{
 		Span:     s.span(c.Key, c.RangeEnd),

@@ -1,7 +1,7 @@
-// Package etcd serves the keys, users and roles of etcd's v3 API. It validates requests as etcd
-// does, and translates messages, keys, revisions and errors. An etcd revision is an Almanac
-// timestamp. Locating keys, replicating them and obtaining timestamps are left to the router and
-// the layers below it.
+// Package etcd serves etcd's v3 API for keys, users and roles. It validates requests as etcd does,
+// and translates messages, keys, revisions and errors. An etcd revision is an Almanac timestamp.
+// The package relies on the router and the lower layers to locate keys, replicate writes and obtain
+// timestamps.
 package etcd
 
 import (
@@ -22,10 +22,10 @@ import (
 const (
 	MaxRequestBytes = 3 << 19 // default size limit of a write request: 1.5 MiB
 	MaxKeyBytes     = 4 << 10 // default size limit of a written key: 4 KiB
-	MaxTxnOps       = 128     // maximum operations on one execution path of a transaction
+	MaxTxnOps       = 128     // maximum number of operations that one transaction can execute
 
-	// MaxReceiveBytes is the message size that the gRPC server must accept. It exceeds
-	// MaxRequestBytes so that an oversized request fails with etcd's error instead of gRPC's.
+	// MaxReceiveBytes is the largest message that the gRPC server must accept. It is larger than
+	// MaxRequestBytes, so that a slightly oversized request gets etcd's error instead of gRPC's.
 	MaxReceiveBytes = MaxRequestBytes + 512<<10
 )
 
@@ -36,8 +36,8 @@ const APIVersion = "3.6.0"
 // Options are the settings of a Server.
 type Options struct {
 	Keyspace base.KeyspaceID // 0 means the default keyspace
-	// MaxKey limits the size of a written key, and MaxRequest the size of a write request, in
-	// bytes. A value of 0 selects the default, MaxKeyBytes or MaxRequestBytes.
+	// MaxKey is the maximum size of a written key, in bytes; 0 means MaxKeyBytes. MaxRequest is the
+	// maximum size of a write request, in bytes; 0 means MaxRequestBytes.
 	MaxKey, MaxRequest int
 	// Timeout limits the duration of each request. 0 means 7 s, as in etcd. A negative value
 	// disables this timeout. The caller's deadline and any timeouts within the Keys and Node
@@ -54,7 +54,7 @@ type Server struct {
 	keys       Keys
 	node       Node
 	keyspace   base.KeyspaceID
-	prefixLen  int // length of the keyspace prefix that precedes the user's key in a logical key
+	prefixLen  int // length of the keyspace prefix at the start of each logical key
 	timeout    time.Duration
 	authorizer *auth.Authorizer
 	access     Access
@@ -62,7 +62,8 @@ type Server struct {
 	maxKey, maxRequest int // size limits in bytes
 }
 
-// New returns a server that uses k and n.
+// New returns an etcd API server. It reads and writes keys through k, and gets information about
+// the node from n.
 func New(k Keys, n Node, o Options) *Server {
 	if o.Keyspace == 0 {
 		o.Keyspace = base.DefaultKeyspace
@@ -99,7 +100,8 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	register(r, pb.Auth_ServiceDesc, &authServer{Server: s})
 }
 
-// header returns a response header. Pass 0 for a response that has no revision.
+// header returns an etcd response header with the given revision. Pass 0 if the response has no
+// revision.
 func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
 	id := s.node.ClusterID()
 	return &pb.ResponseHeader{

@@ -31,8 +31,8 @@ var unimplemented = map[string]unimplementedMethod{
 	"Downgrade":       {purpose: "prepares the cluster for an older version"},
 }
 
-// unimplementedMethod holds the texts for the error message of an unimplemented method. The field
-// advice may be empty.
+// unimplementedMethod holds the parts of the error message for an unimplemented method: what the
+// method is for, and optional advice on what to use instead.
 type unimplementedMethod struct{ purpose, advice string }
 
 // statusError returns the gRPC error for a call to the unimplemented method.
@@ -44,9 +44,9 @@ func (m unimplementedMethod) statusError(name string) error {
 	return status.Error(codes.Unimplemented, text)
 }
 
-// register adds a gRPC service to r. The service implementation embeds etcd's generated stub, whose
-// methods all fail with a generic Unimplemented error. For each method listed in the variable
-// `unimplemented`, register returns a more descriptive error instead.
+// register adds a gRPC service to r. By default, a method that Almanac does not implement fails
+// with a generic error from etcd's generated stub. register substitutes a more helpful error for
+// each method in the map `unimplemented`.
 func register(r grpc.ServiceRegistrar, d grpc.ServiceDesc, server any) {
 	d.Methods, d.Streams = slices.Clone(d.Methods), slices.Clone(d.Streams)
 	for i, m := range d.Methods {

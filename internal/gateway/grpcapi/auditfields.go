@@ -5,9 +5,10 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// auditFields lists the request fields that the audit log records, for each method that requires
-// the manage or admin permission. List only names, keys and settings. Never list a field that can
-// contain values, payloads, passwords, password hashes or tokens.
+// auditFields lists the request fields that the audit log records. It has an entry for each method
+// that requires the "manage" or "admin" permission. List only fields that hold names, keys or
+// settings. Never list a field that can contain values, payloads, passwords, password hashes or
+// tokens.
 var auditFields = map[string]auth.AuditFields{
 	almanacv1.Events_CreateTopic_FullMethodName: {
 		"name", "partitions", "replicas", "retention_ms", "if_not_exists", "in", "leaders_in", "max_event_bytes",

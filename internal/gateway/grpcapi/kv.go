@@ -13,9 +13,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// kvServer is the KV service. It embeds UnsafeKVServer rather than UnimplementedKVServer, so that
-// the compiler reports missing methods when the API grows. The unexported methods of kvServer serve
-// both unary calls and calls on a stream. They return *fault.Error values instead of gRPC statuses.
+// kvServer implements the gRPC service KV. It embeds UnsafeKVServer rather than
+// UnimplementedKVServer, so that a missing method is a compile error.
+//
+// Unary calls and calls on a stream share the unexported methods of kvServer. Those methods return
+// *fault.Error values instead of gRPC statuses.
 type kvServer struct {
 	almanacv1.UnsafeKVServer
 	*errorEncoder
@@ -24,7 +26,7 @@ type kvServer struct {
 	authorizer *auth.Authorizer
 	memory     *admission.MemoryLimiter
 	stopping   context.Context
-	// A KV stream also carries publish and transaction calls, which these services handle.
+	// publisher and txns handle the publish and transaction calls that arrive on a KV stream.
 	publisher *eventsServer
 	txns      *transactionsServer
 }
@@ -88,9 +90,9 @@ func getResponse(req *wire.ReadRequest, reply *wire.ReadReply, err error) (*alma
 	return resp, nil
 }
 
-// beginGet starts a get without blocking. It later calls the callback done exactly once, with the
-// response. The callback must not block. If beginGet returns false, nothing was started, and the
-// caller must use the blocking method kvServer.get.
+// beginGet starts a get without blocking. When the get finishes, the callback `done` is called
+// exactly once with the response. The callback must not block. If beginGet returns false, it has
+// started nothing, and the caller must use the blocking method kvServer.get instead.
 func (s *kvServer) beginGet(
 	ctx context.Context, timeout time.Duration, r *almanacv1.GetRequest, done func(*almanacv1.GetResponse, error),
 ) bool {
@@ -124,9 +126,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	req.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
 	reply, err := s.keys.Read(ctx, req)
 	if err == nil && req.Newest && reply.At < max(1, reply.GCThreshold) {
-		// A read of the newest versions reports the revision of the range's last write. Here that
-		// revision is below the GC threshold, so the caller could not use it for further reads.
-		// Read again at a fresh timestamp, to return a usable revision.
+		// A read in Newest mode returns the revision of the range's last write. That revision is
+		// below the GC threshold here, so the client could not read at it later. Repeat the read at
+		// a fresh timestamp, which gives the client a usable revision.
 		req.Newest, req.Age, req.Behind = false, 0, 0
 		reply, err = s.keys.Read(ctx, req)
 	}
@@ -139,10 +141,10 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	return resp, nil
 }
 
-// singleResult returns the result of the only read in a reply, and the revision of that read. A
-// read of the newest versions has no timestamp from the oracle to use as its revision. singleResult
-// therefore returns the higher of two values: the range's last timestamp (reply.At), and the
-// revision of the newest version found.
+// singleResult extracts the result and its revision from the reply to a single read. A read in
+// Newest mode does not get a timestamp from the oracle that could serve as the revision. The
+// revision is therefore the maximum of the range's last timestamp (reply.At) and the revisions of
+// the returned keys.
 func singleResult(reply *wire.ReadReply, err error) (mvcc.RangeResult, base.Timestamp, error) {
 	if err != nil {
 		return mvcc.RangeResult{}, 0, err
@@ -170,7 +172,7 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 	return putResponder(r, txn)(s.keys.Txn(ctx, by, txn))
 }
 
-// beginPut starts a put without blocking, with the same contract as beginGet.
+// beginPut starts a put without blocking. Its callback and its result work as in beginGet.
 func (s *kvServer) beginPut(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error),
 ) bool {
@@ -227,8 +229,9 @@ func attemptOf(id *almanacv1.RequestId) (base.RequestAttempt, error) {
 	return base.RequestAttempt{Request: base.RequestID{Client: id.ClientId, Number: id.Number}, IsRetry: id.Again}, nil
 }
 
-// putResponder returns a function that converts the result of a put's transaction to a response. A
-// failed condition becomes a fault.CompareFailed error.
+// putResponder returns a function that builds a PutResponse from the result of txn, the transaction
+// that performs the put. If the put's condition was false, the function returns a
+// fault.CompareFailed error.
 func putResponder(
 	r *almanacv1.PutRequest, txn *mvcc.Txn,
 ) func(*mvcc.TxnResult, base.Timestamp, error) (*almanacv1.PutResponse, error) {
@@ -327,8 +330,8 @@ func (s *kvServer) commit(
 	return res, revision, err
 }
 
-// checkResultShape checks that a result has one entry per operation of the branch that was
-// executed.
+// checkResultShape checks that res has one result for each operation in the executed branch (Then
+// or Else) of txn.
 func checkResultShape(txn *mvcc.Txn, res *mvcc.TxnResult) error {
 	ops := txn.Then
 	if res != nil && !res.Succeeded {

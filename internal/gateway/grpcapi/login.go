@@ -25,14 +25,16 @@ const (
 	defaultLoginLifetime = time.Hour
 	maxLoginLifetime     = 8 * time.Hour
 	// secretRotationInterval is how long one secret is used to sign login tokens. It is much longer
-	// than a token's lifetime, so a token expires long before the secret has been rotated twice.
+	// than a token's lifetime, so every token expires long before its secret is dropped at the
+	// second rotation.
 	secretRotationInterval = 24 * time.Hour
 
-	// renewTimeout bounds how long a login waits for a new signing secret. Without this timeout,
-	// the placement service would wait up to a minute for a node that is down.
+	// renewTimeout limits how long a login waits for the placement service to store a new signing
+	// secret. If a node is down, the placement service can take up to a minute to respond.
 	renewTimeout = 1500 * time.Millisecond
 
-	// maxPasswordBytes is bcrypt's input limit. bcrypt ignores further bytes when it compares.
+	// maxPasswordBytes is the longest password that bcrypt supports. When bcrypt checks a password,
+	// it ignores any further bytes.
 	maxPasswordBytes = 72
 
 	// After a wrong password, further logins of that user from the same host are rejected for a
@@ -70,7 +72,8 @@ func newPasswords() *passwords {
 	}
 }
 
-// acquire waits for a free slot to run bcrypt. The caller must call done to release the slot.
+// acquire waits for a free slot to run bcrypt. The caller must call the returned function to
+// release the slot.
 func (p *passwords) acquire(ctx context.Context) (done func(), err error) {
 	select {
 	case p.slots <- struct{}{}:
@@ -98,8 +101,8 @@ func (p *passwords) hash(ctx context.Context, password string) ([]byte, error) {
 	return bcrypt.GenerateFromPassword([]byte(password), bcrypt.DefaultCost)
 }
 
-// checkBackoff returns a rate-limit error if this user and host are still in backoff after a wrong
-// password.
+// checkBackoff returns a rate-limit error if the user recently sent a wrong password from the same
+// host, and the backoff period has not ended yet.
 func (p *passwords) checkBackoff(by loginSource, now time.Time) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -114,8 +117,8 @@ func (p *passwords) checkBackoff(by loginSource, now time.Time) error {
 	return e
 }
 
-// check verifies a user's password and updates the backoff state. u is nil if the user does not
-// exist.
+// check verifies a user's password, and updates the backoff for failed logins. The caller passes
+// nil for u if the user does not exist.
 func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, password string, now time.Time) error {
 	// No user can have such a long name. Reject it early, so that it is not stored in p.backoffs.
 	if len(by.user) > rbac.MaxNameBytes {
@@ -129,7 +132,8 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 		return err
 	}
 	defer done()
-	// Check again, because concurrent attempts may have failed while this one waited for a slot.
+	// Check the backoff again. Other logins might have failed while this one waited for its turn to
+	// run bcrypt.
 	if err := p.checkBackoff(by, now); err != nil {
 		return err
 	}
@@ -137,9 +141,8 @@ func (p *passwords) check(ctx context.Context, u *rbac.User, by loginSource, pas
 	if u != nil && len(u.Password) > 0 {
 		hash = u.Password
 	}
-	// Accept a hash of the password with or without a leading byte order mark. The command-line
-	// tool now strips that mark from a password file. Release 2026-12-25 did not, so a stored hash
-	// may include the mark.
+	// Also try the password with a byte order mark in front. Release 2026-12-25 did not strip that
+	// mark when it read a password file, so the stored hash might include the mark.
 	wrong := !matches(hash, password) && !matches(hash, "\uFEFF"+password)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -183,8 +186,8 @@ func (s *accessServer) Login(ctx context.Context, r *almanacv1.LoginRequest) (*a
 	return &almanacv1.LoginResponse{Token: token, LastsMs: lifetime.Milliseconds()}, s.status(err)
 }
 
-// LogInForAnHour calls LogIn with the default token lifetime. It is for APIs such as etcd's, in
-// which clients cannot request a lifetime.
+// LogInForAnHour calls LogIn with the default token lifetime. Use it for APIs that do not let
+// clients choose a lifetime, such as the etcd API.
 func (s *accounts) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
 	return s.LogIn(ctx, user, password, defaultLoginLifetime)
 }
@@ -214,9 +217,8 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 		return "", err
 	}
 	now := cmp.Or(s.node.OracleTime(), s.now().UnixMilli())
-	// Sign the token with the user record that was used to check the password, not with a newer
-	// one. If the password has changed in the meantime, the token is then invalid, like the old
-	// password.
+	// Sign the token using the same user record that the password was checked against. If the
+	// password has been changed since that check, the token must be invalid too.
 	checked := *snapshot
 	if checked.Rules.Secrets, err = s.loginSecrets(ctx, snapshot.Rules, now); err != nil {
 		return "", err
@@ -224,10 +226,11 @@ func (s *accounts) logIn(ctx context.Context, user, password string, lifetime ti
 	return auth.Sign(&checked, user, now, lifetime)
 }
 
-// loginRecords returns the access control records against which to check a password. While access
-// control is enabled, it returns the node's local copy of the records. This lets root log in
-// without a quorum. It also prevents an unauthenticated caller from making the cluster read all
-// records.
+// loginRecords returns the access control records that a login's password is checked against.
+//
+// While access control is enabled, it returns this node's cached copy, for two reasons. The user
+// root can then log in even if the cluster has no quorum. And an unauthenticated caller cannot
+// force the cluster to read all records.
 func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	if s.authorizer.Open() {
 		return s.catalogue.Access(ctx)
@@ -235,10 +238,10 @@ func (s *accounts) loginRecords(ctx context.Context, user string) (*rbac.Snapsho
 	return s.authorizer.Records(ctx, user)
 }
 
-// loginSecrets returns the secrets for auth.Sign. If the cluster's signing secret is older than
-// secretRotationInterval, loginSecrets also rotates it. The current login is still signed with the
-// old secret, because other nodes may not have the new secret yet. A failed rotation is therefore
-// harmless, and the next login retries the rotation.
+// loginSecrets returns the secrets with which auth.Sign signs a login token. If the newest secret
+// is older than secretRotationInterval, loginSecrets also adds a new one. The current login still
+// uses the old secret, because other nodes might not know the new one yet. A failure to add the
+// secret is therefore harmless, and the next login tries again.
 func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64) ([]rbac.Secret, error) {
 	old := rules.Secrets
 	if len(old) > 0 && now-old[0].MadeMS <= secretRotationInterval.Milliseconds() {
@@ -253,8 +256,8 @@ func (s *accounts) loginSecrets(ctx context.Context, rules rbac.Rules, now int64
 	if len(old) > 0 {
 		return old, nil
 	}
-	// The cluster had no signing secret until now. This happens at the first login after an
-	// upgrade, because earlier releases stored passwords without creating a secret.
+	// This login has just tried to create the cluster's first signing secret. That happens at the
+	// first login after an upgrade from a release that stored passwords but no secret.
 	if err == nil {
 		return to.Rules.Secrets, nil
 	}

@@ -142,8 +142,8 @@ func (s *eventsServer) list(
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	// Reserve memory for one page of events. The page exists in several copies: the results of the
-	// reads, the merged list, and the response message.
+	// Reserve memory for several copies of one page of events. The page is held in the read
+	// results, in the merged list and in the response message.
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil {
 		return err
 	}
@@ -186,8 +186,8 @@ func eventFilter(f *almanacv1.EventFilter) (timeline.Filter, error) {
 	return to, nil
 }
 
-// resumeToken encodes a position in a list of events as a token, with which a client can resume the
-// listing. It returns nil at the end of the list.
+// resumeToken encodes a position in a list of events as a continuation token for the client. It
+// returns nil at the end of the list.
 func resumeToken(m events.Mark) []byte {
 	if m.Place == timeline.EndOfList {
 		return nil
@@ -241,7 +241,7 @@ func (s *eventsServer) cancel(
 	return resp, nil
 }
 
-// cancelRefs validates a cancel request and returns references to the events to cancel.
+// cancelRefs validates a cancel request, and returns the list of events that the request names.
 func (s *eventValidator) cancelRefs(r *almanacv1.EventsCancelRequest) ([]events.Ref, error) {
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
 		return nil, err
@@ -343,7 +343,8 @@ func (s *eventsServer) reschedule(
 	return &almanacv1.EventsRescheduleResponse{Result: eventChange(&c)}, nil
 }
 
-// moveOf validates a reschedule request, and returns the event reference and the change to apply.
+// moveOf validates a reschedule request. It returns which event to reschedule, and the change to
+// apply.
 func (s *eventValidator) moveOf(r *almanacv1.EventsRescheduleRequest) (ref events.Ref, to timeline.Move, err error) {
 	if err = catalogue.CheckName("topic", r.Topic); err != nil {
 		return ref, to, err

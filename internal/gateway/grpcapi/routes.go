@@ -15,13 +15,14 @@ import (
 const (
 	// routePollInterval is how often a Routes stream checks for changed routes.
 	routePollInterval = time.Second
-	// refreshDelayPerRange, multiplied by the number of ranges, is the minimum time between two
-	// refreshes of the route table. Refreshes are expensive in a large cluster: the leader of the
-	// system range sends about 120 bytes per range to each node that refreshes. A stale route only
-	// costs the client an extra hop through another node.
+	// refreshDelayPerRange slows down refreshes of the route table in large clusters. The minimum
+	// time between two refreshes is this delay times the number of ranges.
+	//
+	// A refresh is expensive, because the leader of the system range sends about 120 bytes per
+	// range to the node. A stale route is cheap, because it only costs the client an extra hop.
 	refreshDelayPerRange = time.Millisecond
-	// maxRoutesPerResponse limits the number of routes in a response, and maxRouteKeyBytes is the
-	// approximate limit on the total size of their boundary keys.
+	// maxRoutesPerResponse limits the number of routes in one response. maxRouteKeyBytes limits,
+	// approximately, the total size of the start and end keys of those routes.
 	maxRoutesPerResponse = 1000
 	maxRouteKeyBytes     = 1 << 20
 )
@@ -32,8 +33,9 @@ type routeTable struct {
 	mu       sync.Mutex
 	loadedAt time.Time
 	err      error // error of the last refresh
-	// The routes are sorted by key, and the nodes by ID. A refresh reuses unchanged routes and
-	// unchanged slices, so that watchers can detect changes by comparing pointers.
+	// The routes are sorted by key, and the nodes by ID. If a route or a whole slice has not
+	// changed, a refresh keeps the same object. Watchers can therefore detect changes by comparing
+	// pointers.
 	routes []*almanacv1.Route
 	nodes  []*almanacv1.Node
 }
@@ -47,8 +49,8 @@ func (t *routeTable) load(ctx context.Context, s *clusterServer) ([]*almanacv1.R
 		return t.routes, t.nodes, t.err
 	}
 	v, err := s.view(ctx, catalogue.RangesSpan(), 0)
-	// Cache the result, even if it is an error. The exception is a cancelled context, which
-	// concerns only this caller.
+	// Cache the result, even if it is an error. Do not cache it if ctx was cancelled, because that
+	// error does not apply to other callers.
 	if t.err = err; ctx.Err() == nil {
 		t.loadedAt = time.Now()
 	}
@@ -104,8 +106,9 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 		if err != nil && watcher.nodes == nil {
 			return s.status(err)
 		}
-		// Ignore errors after the first response. They mean that the system range has no leader,
-		// and the client can keep using the routes that it already has.
+		// After the first response, ignore errors from loading the routes. Such an error means that
+		// the system range has no leader, and the client can keep using the routes that it already
+		// has.
 		if err == nil {
 			if err := watcher.sendChanges(s.visibleRoutes(stream.Context(), routes), nodes, stream.Send); err != nil {
 				return err
@@ -124,12 +127,13 @@ func (s *clusterServer) Routes(r *almanacv1.RoutesRequest, stream almanacv1.Clus
 // routeWatcher is the state of one client's Routes stream.
 type routeWatcher struct {
 	keyspace string                      // send only the routes of this keyspace; empty means all routes
-	known    map[uint64]*almanacv1.Route // routes that were sent to the client, by range ID
+	known    map[uint64]*almanacv1.Route // the routes that the client already has, by range ID
 	nodes    []*almanacv1.Node
 	routes   []*almanacv1.Route // the routing table that sendChanges last processed
 }
 
-// sendChanges sends the difference between the current table and the routes that the client has.
+// sendChanges compares the given routes and nodes with those that the client already has, and sends
+// the differences.
 func (f *routeWatcher) sendChanges(
 	routes []*almanacv1.Route, nodes []*almanacv1.Node, send func(*almanacv1.RoutesResponse) error,
 ) error {
@@ -145,8 +149,9 @@ func (f *routeWatcher) sendChanges(
 				continue
 			}
 			there[r.RangeId] = true
-			// Comparing pointers is not enough, so compare the contents too. A route that is
-			// trimmed to the keys that the client may access is a new object on every refresh.
+			// Different pointers can hold equal routes, so compare the contents too. If the client
+			// may access only some keys of a range, each refresh creates a new, trimmed copy of the
+			// route.
 			if old := f.known[r.RangeId]; old == r || proto.Equal(old, r) {
 				continue
 			}

@@ -12,9 +12,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/auth"
 )
 
-// Uninitialized serves the API on a node that does not belong to a cluster yet. It can form a
-// cluster, join one, and report the node's status. It rejects all other calls with an error that
-// names the commands to form or join a cluster. It is safe for concurrent use.
+// Uninitialized serves the API on a node that does not belong to a cluster yet. It accepts the
+// calls that form a cluster, join one, or report the node's status. Every other call gets an error
+// that tells the user how to form or join a cluster. It is safe for concurrent use.
 type Uninitialized struct {
 	// Node describes this node; it may be nil. Set it before you call Register.
 	Node Node
@@ -26,8 +26,8 @@ type Uninitialized struct {
 	address      string
 }
 
-// NewUninitialized returns a server for a node that has not joined a cluster. The second argument
-// is the node's client address, which appears in the commands that errors suggest.
+// NewUninitialized returns a server for a node that has not joined a cluster. `address` is the
+// node's client address. Error messages include it in the commands that they suggest to the user.
 func NewUninitialized(f Bootstrapper, address string) *Uninitialized {
 	return &Uninitialized{bootstrapper: f, address: address, Authorizer: auth.New(auth.Options{})}
 }
@@ -78,9 +78,9 @@ func (u *Uninitialized) fault() *fault.Error {
 			u.address, u.address)
 }
 
-// Reject rejects calls to services that are not registered; use it with grpc.UnknownServiceHandler.
-// It appends the remedy to the error message, because clients of other APIs, such as etcd's, show
-// only the message.
+// Reject is the handler for calls to unregistered services; pass it to grpc.UnknownServiceHandler.
+// It returns an error whose message includes the advice on what to do. Clients of other APIs, such
+// as etcd's, would not show that advice otherwise.
 func (u *Uninitialized) Reject(any, grpc.ServerStream) error {
 	f := u.fault()
 	f.Text += "; " + f.Remedy
@@ -94,8 +94,8 @@ func (u *Uninitialized) Status(_ context.Context, err error) error {
 
 func (u *Uninitialized) rejection() error { return (*errorEncoder)(nil).status(u.fault()) }
 
-// uninitializedCluster implements the methods of the Cluster service that work on a node without a
-// cluster.
+// uninitializedCluster is the gRPC service Cluster on a node that has not joined a cluster yet. It
+// implements only the methods that work on such a node.
 type uninitializedCluster struct {
 	u *Uninitialized
 	almanacv1.UnimplementedClusterServer

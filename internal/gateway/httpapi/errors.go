@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// httpError attaches an explicit HTTP status to an error. The status overrides the default for the
-// error's kind.
+// httpError is an error with an explicit HTTP status. Other errors get a default status that
+// depends on their kind.
 type httpError struct {
 	status int
 	error
@@ -29,7 +29,7 @@ type code struct {
 	http int
 }
 
-// statusCodes is indexed by gRPC status code.
+// statusCodes maps each gRPC status code to its Connect name and its HTTP status.
 var statusCodes = [...]code{
 	codes.Canceled:           {"canceled", 499},
 	codes.Unknown:            {"unknown", 500},

@@ -12,26 +12,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// maxProposalEvents is the approximate maximum number of events that are acked or nacked in one
-// proposal to a range's log.
+// maxProposalEvents limits, approximately, how many events one proposal can ack or nack.
 const maxProposalEvents = 20_000
 
 // acker commits a subscriber's acks and nacks, batched by range. While a proposal for a range is in
 // flight, later acks for that range queue up and form the next proposal.
 //
-// Options.MaxPendingAcks limits the number of events whose acks await a response. At the limit,
-// acker.add blocks, which applies backpressure to the client's stream.
+// At most Options.MaxPendingAcks events can have acks in progress. At that limit, acker.add blocks,
+// which applies backpressure to the client's stream.
 type acker struct {
 	ctx        context.Context
 	subscriber *subscriber
 
-	work sync.WaitGroup // one goroutine per range with a proposal in flight
+	work sync.WaitGroup // tracks the goroutines that propose acks, at most one per range
 
 	acks coalesce.Queue[base.RangeID, ack]
 
 	mu      sync.Mutex
 	changed sync.Cond // signalled when a.pending decreases or a.closed is set
-	pending int       // events whose acks await a response; an empty ack counts as one
+	pending int       // number of events whose acks are in progress; an ack without events counts as one
 	closed  bool      // acker.finish has been called
 }
 
@@ -65,8 +64,8 @@ func (a *acker) finish() {
 	a.work.Wait()
 }
 
-// ack accepts an ack from the client, which receives the response asynchronously. It returns an
-// error if the stream is broken.
+// ack queues an ack from the client. The response is sent to the client later. The method returns
+// an error if the stream is broken.
 func (a *acker) ack(m *almanacv1.Ack) error {
 	if err := apimsg.CheckAttempts(m); err != nil {
 		return a.reject(m.GetAckId(), err)
@@ -87,7 +86,7 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 	return a.add(one, m.GetPartition())
 }
 
-// nack accepts a nack from the client, which receives the response asynchronously. It returns an
+// nack queues a nack from the client. The response is sent to the client later. nack returns an
 // error if the stream is broken.
 func (a *acker) nack(m *almanacv1.Nack) error {
 	failures, err := apimsg.Failures(m)
@@ -99,8 +98,8 @@ func (a *acker) nack(m *almanacv1.Nack) error {
 		m.GetPartition())
 }
 
-// add fills in the partition and group of an ack or nack, and queues it for its range. It blocks
-// while too many acks are pending.
+// add fills in the partition and consumer group of an ack or nack. It then queues the ack or nack
+// for the range that holds the partition. It blocks while too many acks are pending.
 func (a *acker) add(one ack, partition uint32) error {
 	topic := a.subscriber.sub.Topic()
 	if partition >= topic.Partitions {
@@ -129,8 +128,8 @@ func (a *acker) add(one ack, partition uint32) error {
 	return nil
 }
 
-// restoreUnsettled handles a cumulative ack (up_to) that failed for some or all of its events. It
-// puts those events back into the set of unacked deliveries, so that the client can retry the ack.
+// restoreUnsettled lets the client retry a cumulative ack (up_to) that has failed, in whole or in
+// part. It puts the affected events back into the set of unacked deliveries.
 func (a *acker) restoreUnsettled(one *ack, outcomes []timeline.Outcome) {
 	if one.upTo {
 		a.subscriber.unacked.restore(&one.batch, outcomes)
@@ -149,8 +148,8 @@ func (a *acker) commit(where base.RangeID) {
 		for i := range batch {
 			events += batch[i].weight()
 		}
-		// Ignore a send error. The receiving goroutine will detect the broken stream, and the
-		// queued acks must be committed in the meantime.
+		// Ignore a send error, and continue to commit the queued acks. The goroutine that reads
+		// from the stream will notice that it is broken.
 		_ = a.respond(results)
 		a.mu.Lock()
 		a.pending -= events

@@ -10,8 +10,8 @@ import (
 )
 
 // Form waits until all nodes of a new cluster accept connections, and then initializes the cluster.
-// It calls dial to open a client, and returns that client. The client retries long enough to
-// outlast a leader election.
+// It opens a client with the function `dial`, and returns that client. The client is configured to
+// keep retrying for longer than a leader election takes.
 func (c *Cluster) Form(
 	ctx context.Context, dial func(context.Context, client.Options) (*client.Client, error),
 ) (*client.Client, error) {
@@ -41,8 +41,8 @@ func (c *Cluster) Form(
 	return cl, nil
 }
 
-// Until calls the function ok repeatedly until ok returns true or an error, or until ctx is done.
-// The string argument describes the awaited condition for the timeout error.
+// Until polls the function `ok` until it returns true or an error, or until ctx is done. The text
+// `what` describes the condition, and appears in the timeout error.
 func Until(ctx context.Context, what string, ok func() (bool, error)) error {
 	for {
 		done, err := ok()

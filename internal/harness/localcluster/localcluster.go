@@ -24,12 +24,12 @@ type Options struct {
 	Nodes  int      // default 3
 	Memory string   // --memory of each node; default 512MiB
 	Args   []string // additional flags for every node
-	// BasePort is the client port of the first node. The next two ports are its peer and HTTP
-	// ports, and each further node's ports are 10 higher. If BasePort is 0 or a port is taken,
-	// New chooses free ports.
+	// BasePort is the client port of the first node. That node uses BasePort+1 for peers and
+	// BasePort+2 for HTTP. The second node starts at BasePort+10, and so on. If BasePort is 0 or
+	// one of the ports is in use, New chooses free ports.
 	BasePort int
-	// Hosts lists the host address of each node. Each node then listens on the default ports. If
-	// Hosts is empty, all nodes listen on the loopback address, on ports derived from BasePort.
+	// Hosts has one host address per node. If it is set, each node listens on the default ports of
+	// its host. Otherwise all nodes listen on the loopback address, on ports derived from BasePort.
 	Hosts []string
 }
 
@@ -76,8 +76,8 @@ func New(o Options) (*Cluster, error) {
 
 const loopback = "127.0.0.1"
 
-// addNode adds a node that listens on host. The first three ports are its client, peer and HTTP
-// ports.
+// addNode adds a node that listens on host. It uses ports[0] for clients, ports[1] for peers and
+// ports[2] for HTTP.
 func (c *Cluster) addNode(host string, ports []int) *Node {
 	addr := func(n int) string { return net.JoinHostPort(host, strconv.Itoa(ports[n])) }
 	index := len(c.Nodes) + 1
@@ -168,7 +168,8 @@ func allFree(ports []int) bool {
 	return true
 }
 
-// Endpoints returns the client addresses in the form of --endpoints.
+// Endpoints returns the client addresses of all nodes, formatted as a value for the --endpoints
+// flag.
 func (c *Cluster) Endpoints() string {
 	list := make([]string, len(c.Nodes))
 	for i, n := range c.Nodes {

@@ -2,6 +2,7 @@ package localcluster
 
 import "syscall"
 
-// Attributes returns attributes that put a child into its own process group, so that Ctrl-C in the
-// terminal reaches only the parent. On macOS, the child survives if the parent is killed.
+// Attributes returns process attributes that put a child process into its own process group. Ctrl-C
+// in the terminal then reaches only the parent. On macOS, the child keeps running if the parent is
+// killed.
 func Attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }

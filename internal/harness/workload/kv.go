@@ -52,13 +52,13 @@ type Keys struct {
 	Values Filler
 	// Timeout limits each request.
 	Timeout time.Duration
-	// Conflicts, if not nil, counts the transactions retried because another transaction changed
-	// their read set.
+	// Conflicts, if not nil, counts how often a transaction was retried because another transaction
+	// changed a key that it had read.
 	Conflicts *atomic.Int64
 }
 
-// conflictCounter returns a function that counts the retries of one transaction in n. The
-// transaction must call the function at the start of each attempt. If n is nil, nothing is counted.
+// conflictCounter returns a callback for one transaction to call at the start of each attempt. The
+// callback increments n for every attempt except the first. If n is nil, nothing is counted.
 func conflictCounter(n *atomic.Int64) (onAttempt func()) {
 	isRetry := false
 	return func() {
@@ -69,8 +69,8 @@ func conflictCounter(n *atomic.Int64) (onAttempt func()) {
 	}
 }
 
-// Request returns the function that sends the requests of the given client. It is meant for
-// Load.Request.
+// Request returns the function that sends requests on behalf of the client with the given index.
+// Assign this method to Load.Request.
 func (k Keys) Request(client int) Request {
 	store := k.Stores[client%len(k.Stores)]
 	return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
@@ -100,8 +100,8 @@ func (k Keys) Request(client int) Request {
 	}
 }
 
-// Fill writes every key once, so that reads find data. The argument batch is the number of keys per
-// request. For a Scan workload, Fill writes nothing if all keys already exist.
+// Fill writes every key once, so that reads find data. Each request writes `batch` keys. For a Scan
+// workload, Fill writes nothing if all keys already exist.
 func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 	if k.Op == Scan {
 		if n, err := k.Stores[0].Scan(ctx, Key(0), Key(k.Number)); err != nil || n == k.Number {
@@ -125,14 +125,14 @@ func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 	return err
 }
 
-// Key returns the ith key.
+// Key returns the workload's key number i.
 func Key(i int) []byte {
 	return strconv.AppendInt([]byte("bench/"), int64(1_000_000_000+i), 10)
 }
 
-// randomKeys picks n of the workload's keys, starting at a random key. The picked keys are
-// distinct, because a transaction must not write a key twice. n must not exceed the total number of
-// keys.
+// randomKeys picks n distinct keys from the workload's key set, starting at a random key. They must
+// be distinct because a transaction cannot write a key twice. The argument `keys` is the size of
+// the set, and n must not exceed it.
 func randomKeys(random *rand.Rand, keys, n int) [][]byte {
 	picked := make([][]byte, 0, n)
 	if n == 1 {

@@ -22,9 +22,9 @@ type credentials struct {
 	cached     atomic.Pointer[cachedAuth]
 }
 
-// cachedAuth is the result of authenticating credentials. It is valid only as long as its
-// accessState is current. The Authorizer replaces the accessState whenever it installs new access
-// control records.
+// cachedAuth is a cached result of authenticating credentials. It is valid only while the
+// Authorizer still uses the same accessState. The Authorizer creates a new accessState whenever the
+// access control records change.
 type cachedAuth struct {
 	state  *accessState
 	caller *rbac.Caller
@@ -32,8 +32,8 @@ type cachedAuth struct {
 
 type credentialsKey struct{}
 
-// certificateHolder gives access to a client's certificate, if there is one. The remote address of
-// a connection implements it.
+// certificateHolder gives access to a client's TLS certificate, if there is one. The value that a
+// connection's RemoteAddr method returns implements this interface.
 type certificateHolder interface {
 	CommonName() string
 	CertificateMade() time.Time
@@ -80,8 +80,9 @@ func Token(ctx context.Context) string {
 	return ""
 }
 
-// bearer returns the token in a header's value. It returns "" for another scheme, such as the Basic
-// credentials that a browser sends to a reverse proxy.
+// bearer extracts the bearer token from an Authorization header. It returns "" if the header uses
+// another scheme. For example, a browser might send Basic credentials that are meant for a reverse
+// proxy.
 func bearer(value string) string {
 	scheme, token, two := strings.Cut(value, " ")
 	switch {
@@ -93,8 +94,8 @@ func bearer(value string) string {
 	return ""
 }
 
-// WithHeader returns a context that carries the token of an HTTP request as gRPC metadata. The
-// token comes from the Authorization header or else from the session cookie.
+// WithHeader copies the token from an HTTP request's headers into the gRPC metadata of a new
+// context. It uses the Authorization header if that has a token, and otherwise the session cookie.
 func WithHeader(ctx context.Context, h http.Header) context.Context {
 	header := h.Get("Authorization")
 	if c, err := (&http.Request{Header: h}).Cookie(SessionCookie); bearer(header) == "" && err == nil {
@@ -109,7 +110,8 @@ func WithHeader(ctx context.Context, h http.Header) context.Context {
 // SessionCookie is the name of the cookie in which a browser stores its login token.
 const SessionCookie = "almanac-session"
 
-// callerKey is the key of a cached caller. At most one field is set.
+// callerKey is the key in the cache of authenticated callers. It holds a token, a certificate's
+// common name, or neither.
 type callerKey struct{ token, name string }
 
 // authenticate returns the caller that the credentials identify. A token takes precedence over a

@@ -13,11 +13,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// loginClaims is the payload of a login token, which is a JWT. The registered claims hold the user
-// and the expiry time.
+// loginClaims is the payload of a login token, which is a JWT. The standard claims in
+// RegisteredClaims hold the user name and the expiry time.
 type loginClaims struct {
 	jwt.RegisteredClaims
-	Made     uint64 `json:"made"`     // the number of the latest access control change when the token was issued
+	Made     uint64 `json:"made"`     // the access control change counter at the time the token was issued
 	Password string `json:"password"` // see passwordFingerprint
 }
 
@@ -25,21 +25,21 @@ type loginClaims struct {
 // that contain a dot.
 func isLogin(token string) bool { return strings.Contains(token, ".") }
 
-// passwordFingerprint returns a short digest of a password hash, so that changing the password
-// invalidates the logins that used the old one. The digest reveals nothing about the password.
+// passwordFingerprint returns a short digest of a password hash. A login token carries this digest,
+// so changing the password invalidates the token. The digest reveals nothing about the password.
 func passwordFingerprint(hash []byte) string {
 	sum := sha256.Sum256(hash)
 	return hex.EncodeToString(sum[:8])
 }
 
-// secretDelay is how long nodes keep signing login tokens with the previous secret after a new
-// secret was added. The delay gives all nodes time to learn the new secret. A node that has not
-// learned it by then has stopped serving users, because its cached access control records are
-// stale.
+// secretDelay is how long nodes wait before they sign login tokens with a new secret. Until then,
+// they use the previous secret, so that all nodes have time to learn the new one. A node that still
+// lacks the new secret after this delay has stale access control records, and has therefore stopped
+// serving users.
 const secretDelay = 5 * time.Minute
 
-// Sign returns a login token for a user who has presented the correct password. The token expires
-// after the duration validity, or as soon as the user's password changes.
+// Sign returns a login token for a user who has presented the correct password. `validity` is the
+// token's lifetime. The token also becomes invalid if the user's password changes.
 func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (string, error) {
 	now := time.UnixMilli(nowMS)
 	t := jwt.NewWithClaims(jwt.SigningMethodHS256, &loginClaims{
@@ -56,7 +56,7 @@ func Sign(b *rbac.Snapshot, user string, nowMS int64, validity time.Duration) (s
 	return t.SignedString(secret.Key[:])
 }
 
-// verifyLogin verifies a login token and returns its caller.
+// verifyLogin verifies a login token and returns the caller that the token identifies.
 func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, error) {
 	claims := &loginClaims{}
 	_, err := jwt.ParseWithClaims(token, claims, func(t *jwt.Token) (any, error) {

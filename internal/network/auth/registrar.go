@@ -10,11 +10,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// Rule returns the grants (permissions) that a request needs. If it returns an error, the problem
-// lies in the request itself. The error does not mean that the caller lacks a permission.
+// Rule returns the grants (permissions) that a request needs. An error from a Rule means that the
+// request is invalid, not that permission is denied.
 type Rule func(ctx context.Context, request any) ([]rbac.Grant, error)
 
-// Needs adapts a function for one request type to a Rule.
+// Needs converts f to a Rule. The Rule must be used only for requests of type R.
 func Needs[R any](f func(R) ([]rbac.Grant, error)) Rule {
 	return func(_ context.Context, request any) ([]rbac.Grant, error) { return f(request.(R)) }
 }
@@ -24,20 +24,20 @@ func Always(grants ...rbac.Grant) Rule {
 	return func(context.Context, any) ([]rbac.Grant, error) { return grants, nil }
 }
 
-// The rules Public and Authenticated return these sentinel errors, because a list of grants cannot
-// express what they require. The Authorizer never returns these errors to a client.
+// The rules Public and Authenticated cannot be expressed as a list of grants, so they return these
+// sentinel errors instead. The Authorizer never passes these errors to a client.
 var (
 	errPublic        = errors.New("the call needs no credentials")
 	errAuthenticated = errors.New("the call needs valid credentials")
 )
 
-// Public is the rule of unary calls that need no credentials. Invalid credentials are ignored,
-// because a client that logs in again may still send its expired token.
+// Public is the Rule for unary calls that need no credentials. It ignores invalid credentials,
+// because a client that is logging in again might still send its expired token.
 func Public(context.Context, any) ([]rbac.Grant, error) { return nil, errPublic }
 
-// Authenticated is the rule of calls that need valid credentials but no particular grant. If the
-// user "anonymous" has any grant, callers without credentials are accepted too. See
-// rbac.Caller.Admitted.
+// Authenticated is the Rule for calls that need valid credentials but no particular permission. It
+// also accepts callers without credentials if the user "anonymous" has been granted any permission.
+// See rbac.Caller.Admitted.
 func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, errAuthenticated }
 
 // Registrar registers gRPC services so that an Authorizer checks each of their calls.
@@ -116,8 +116,8 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 	}
 }
 
-// stream wraps a client's stream to authorize it. The first message determines which grants the
-// stream needs. Those grants are checked again whenever permissions change.
+// stream wraps a gRPC stream to authorize the client. The client's first message determines which
+// grants the client needs. Those grants are checked again whenever permissions change.
 type stream struct {
 	grpc.ServerStream
 	registrar *Registrar

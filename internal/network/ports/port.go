@@ -16,9 +16,9 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
 
-// firstBytesTimeout is how long a new connection may take to send its first bytes. A connection is
-// passed to a server only after those bytes arrive, because the server allocates memory for each
-// connection, such as 64 KiB of buffers.
+// firstBytesTimeout is how long a new connection can take to send its first bytes. Until those
+// bytes arrive, the port does not pass the connection to a server. This saves memory, because a
+// server allocates 64 KiB of buffers and more for each connection.
 const firstBytesTimeout = 5 * time.Second
 
 // Port is a listening socket that a node keeps open for its whole lifetime. Several servers use the
@@ -32,9 +32,9 @@ const firstBytesTimeout = 5 * time.Second
 type Port struct {
 	Address string // the address that is advertised to clients and other nodes
 
-	name       string // for the log
+	name       string // identifies the port in log messages
 	limit      int
-	rejection  []byte // the bytes that the port sends on a connection that it rejects
+	rejection  []byte // the message that is sent to a rejected connection
 	listener   *observe.Listener
 	tcp        *net.TCPListener
 	tls        *tlsconn.Layer // nil if connections are not encrypted
@@ -66,13 +66,14 @@ func (p *Port) Local() bool { return p.tcp.Addr().(*net.TCPAddr).IP.IsLoopback()
 // Limit returns the maximum number of open connections.
 func (p *Port) Limit() int { return p.limit }
 
-// Listener returns a listener for the next server. The previous server must have closed its
-// listener.
+// Listener returns a new listener on the port. Only one server at a time can use the port, so the
+// previous listener must be closed first.
 func (p *Port) Listener() net.Listener { return p.newListener(nil) }
 
-// PeerListener is like Listener, but for the gRPC server on the peer port. A connection of the
-// node-to-node transport, recognized by its first bytes, bypasses the gRPC server. The listener
-// passes it to the given callback, on a new goroutine.
+// PeerListener is like Listener, but is meant for the peer port, which gRPC shares with the
+// node-to-node transport. The listener tells the two apart by a connection's first bytes. It
+// returns gRPC connections from Accept, and passes each transport connection to the callback
+// `peers` on a new goroutine.
 func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.newListener(peers) }
 
 func (p *Port) newListener(peers func(net.Conn)) *portListener {
@@ -135,8 +136,8 @@ func (p *Port) count() int {
 	return p.open
 }
 
-// portListener is the net.Listener through which one server uses a port. Closing it stops accepting
-// connections, but leaves the port open.
+// portListener is the net.Listener that a Port gives to one server. Closing the listener stops that
+// server from accepting connections, but the port's socket stays open.
 type portListener struct {
 	port    *Port
 	peers   func(net.Conn) // handles node-to-node transport connections; nil on other ports
@@ -144,7 +145,7 @@ type portListener struct {
 	failed  chan error // holds the error that ended the accept loop
 	closing sync.Once
 	done    chan struct{}
-	work    sync.WaitGroup // counts the goroutines that accept, await first bytes, or run the peers callback
+	work    sync.WaitGroup // tracks all goroutines that the listener has started
 }
 
 // Addr implements net.Listener.
@@ -161,8 +162,8 @@ func (u *portListener) Accept() (net.Conn, error) {
 	}
 }
 
-// Close implements net.Listener. It closes the idle connections, and waits until every call of the
-// callback u.peers has returned.
+// Close implements net.Listener. It closes the idle connections, and waits for all running calls to
+// u.peers to return.
 func (u *portListener) Close() error {
 	var err error
 	u.closing.Do(func() {
@@ -252,8 +253,8 @@ func (u *portListener) dispatch(c *conn) {
 	}
 }
 
-// awaitFirstBytes waits for the first bytes of a connection. The server can still read those bytes
-// afterwards. The first result is true if the bytes begin a connection of the node-to-node
+// awaitFirstBytes waits until a connection has sent its first bytes. The server can still read
+// those bytes afterwards. The result `peer` is true if they identify the connection as node-to-node
 // transport.
 func (u *portListener) awaitFirstBytes(c *conn) (peer, ok bool) {
 	switch {

@@ -7,9 +7,9 @@ import (
 )
 
 // zeroWindowWatch keeps the kernel from dropping the connection to a peer that is slow but alive.
-// Such a peer advertises a zero receive window. Linux applies TCP_USER_TIMEOUT in that case too, as
-// if the peer were dead. The watch therefore polls the socket, and raises the timeout to
-// Options.Stall while the window is zero.
+// Such a peer advertises a TCP receive window of zero. If that lasts longer than TCP_USER_TIMEOUT,
+// Linux drops the connection as if the peer were dead. The watch therefore polls the socket, and
+// raises that timeout to Options.Stall while the window is zero.
 type zeroWindowWatch struct {
 	conn  *net.TCPConn
 	stall time.Duration
@@ -18,8 +18,8 @@ type zeroWindowWatch struct {
 	timer *time.Timer // nil once the watch has been stopped
 }
 
-// watchZeroWindow starts a zeroWindowWatch on a connection that keepAlive has configured. The
-// caller must call the returned function to stop it.
+// watchZeroWindow starts a zeroWindowWatch on conn, which must already have been set up with
+// keepAlive. The caller must call the returned function to stop the watch.
 func watchZeroWindow(conn net.Conn, stall time.Duration) (stop func()) {
 	c := tcpOf(conn)
 	if c == nil {

@@ -13,30 +13,30 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// PermissionsValidity is how long a node may use its cached permissions after a heartbeat has
-// confirmed that they are current. The period starts when the node sends that heartbeat. Clocks may
-// run at different rates, so each side leaves a margin. The node stops using the permissions after
-// nine tenths of the period, and the placement service assumes that the node uses them for the full
-// period.
+// PermissionsValidity is how long a node can use its cached permissions after a heartbeat has
+// confirmed that they are current. The period starts when the node sends that heartbeat.
+//
+// To allow for clock drift, the node stops using the permissions after 90% of the period. The
+// placement service assumes that the node uses them for the full period.
 var PermissionsValidity, _ = time.ParseDuration(permissionsValidity)
 
-// permissionsValidity can be overridden by the linker, so that tests with real processes need not
-// wait for a minute.
+// permissionsValidity is a string so that tests can shorten it with a linker flag. Tests that run
+// real processes would otherwise have to wait for a minute.
 var permissionsValidity = "1m"
 
-// ChangeAccess is an optimistic update of the access control records. The update fails if any
-// access control record has changed since the caller read the records.
+// ChangeAccess is a request to update the access control records, with optimistic concurrency
+// control. It fails if any of those records has changed since the caller read them.
 type ChangeAccess struct {
-	Rules  rbac.Rules // the new rules; Changes must be one more than the value that the caller read
+	Rules  rbac.Rules // the new rules; the caller must increment Rules.Changes by exactly one
 	Put    []catalogue.Record
 	Delete [][]byte // keys of the records to delete
 }
 
-// AddUser creates a user. Credentials that were issued to a deleted user of the same name stay
+// AddUser creates a user. If a deleted user had the same name, that user's credentials stay
 // invalid.
 //
-// The user root is special, because it exists even without a record. Adding a record for root
-// therefore does not change which of root's credentials are valid.
+// The user "root" is special, because it exists even without a record. When a record is added for
+// root, its valid credentials stay valid.
 func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
@@ -58,7 +58,8 @@ func (x *ChangeAccess) AddRole(b *rbac.Snapshot, r *rbac.Role) error {
 	return checkCanAdd(b.Roles, "role", r.Name)
 }
 
-// AddToken creates a token.
+// AddToken adds the creation of token t to the change. It fails if the name is in use or there are
+// too many tokens.
 func (x *ChangeAccess) AddToken(b *rbac.Snapshot, t *rbac.Token) error {
 	t.CreatedAtChange = x.Rules.Changes
 	x.Put = append(x.Put, catalogue.Record{Key: catalogue.TokenKey(t.Name), Value: catalogue.TokenTable.Encode(t)})
@@ -90,8 +91,8 @@ func (x *ChangeAccess) PutRole(r *rbac.Role) {
 
 // DeleteUser deletes a user and the user's tokens, and revokes the user's certificates.
 //
-// The user root always exists, so deleting root removes only its password and roles. That does not
-// change which of root's credentials are valid.
+// The user "root" is special, because it always exists. Deleting it removes only its password and
+// roles. Its valid tokens and certificates stay valid.
 func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 	u, _ := b.User(name)
 	former := rbac.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}
@@ -110,9 +111,9 @@ func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 	}
 }
 
-// PutDeleted stores tombstones for deleted users. If there are then more than rbac.MaxUsers
-// tombstones, it deletes the oldest. It never deletes root's tombstone, or a record that x already
-// overwrites.
+// PutDeleted stores tombstones for deleted users. If the number of tombstones then exceeds
+// rbac.MaxUsers, it deletes the oldest ones. It never deletes the tombstone of the user "root", or
+// one that this change already overwrites.
 func (x *ChangeAccess) PutDeleted(b *rbac.Snapshot, users ...*rbac.User) {
 	replaced := make(map[string]bool)
 	for _, r := range x.Put {
@@ -146,7 +147,7 @@ func (x *ChangeAccess) DeleteRole(b *rbac.Snapshot, name string) {
 	}
 }
 
-// ApplyTo returns the snapshot that results from applying the change to b.
+// ApplyTo applies the change x to a copy of the access control records in b, and returns the copy.
 func (x *ChangeAccess) ApplyTo(b *rbac.Snapshot) (*rbac.Snapshot, error) {
 	m := catalogue.NewMemory()
 	all := []catalogue.Record{{Key: catalogue.RulesKey(), Value: catalogue.RulesTable.Encode(&x.Rules)}}

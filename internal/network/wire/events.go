@@ -17,16 +17,15 @@ import (
 type EventRead struct {
 	Topic       base.TopicID
 	From, To    base.Partition
-	Find        *timeline.Ref // looks up one event, in the partition numbered From
+	Find        *timeline.Ref // looks up one event in one partition, given by the field From
 	List        *timeline.List
 	Count       *timeline.Count
-	Status      base.GroupID    // queries the progress of this consumer group; 0 if not requested
-	Reset       *timeline.Start // if set, the Status query previews resetting the group to this start
-	DeadLetters *DeadLetters    // lists dead letters of the partition numbered From
-	// At, if not 0, raises the range's read watermark (its highest read timestamp) to this value
-	// (K4). All later writes to the range then get higher timestamps. As a result, no event that is
-	// due before At can be added after the response. The field requires feature level
-	// command.FollowLevel.
+	Status      base.GroupID    // the consumer group whose progress to return; 0 for other queries
+	Reset       *timeline.Start // if set, a Status query previews a reset of the group to this position
+	DeadLetters *DeadLetters    // asks for the dead letters of one partition, given by the field From
+	// At, if not 0, tells the range to treat this timestamp as read (K4). All later writes to the
+	// range then get higher timestamps. Once the query has been answered, no event with a due time
+	// before At can be added. The field requires feature level command.FollowLevel.
 	At base.Timestamp
 }
 
@@ -42,17 +41,17 @@ type EventReadReply struct {
 	Found *timeline.Found // the result of Find; nil if there is no such event
 	Page  *timeline.Page
 	Steps []timeline.Step // the result of Count
-	// Status is the result of a Status query. It has one entry for each partition in which the
+	// Status answers the query EventRead.Status. It has one entry for each partition in which the
 	// consumer group exists.
 	Status      []timeline.GroupStatus
 	DeadLetters *timeline.DeadLetterPage
-	Resets      []timeline.ResetEffect // the result of a Reset preview, with one entry per partition
+	Resets      []timeline.ResetEffect // the preview that EventRead.Reset asked for, with one entry per partition
 }
 
 // Scans reports whether the query may read many events.
 func (x *EventRead) Scans() bool { return x.List != nil || x.Count != nil || x.DeadLetters != nil }
 
-// Span returns the smallest span that holds the keys of the partitions.
+// Span returns the smallest key span that contains all of the queried partitions.
 func (x *EventRead) Span() base.Span {
 	key := func(p base.Partition) []byte { return keys.Partition(base.PartitionID{Topic: x.Topic, Partition: p}) }
 	return base.Span{Start: key(x.From), End: base.PointSpan(key(x.To - 1)).End}
@@ -169,8 +168,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 	return d.End("EventReadReply")
 }
 
-// flags packs two booleans into a byte. Nodes below feature level command.OutcomesLevel understand
-// only the first boolean.
+// flags packs two booleans into a byte. A node understands the second boolean only if its feature
+// level is at least command.OutcomesLevel.
 func flags(first, second bool) (b byte) {
 	if first {
 		b = 1
@@ -189,7 +188,8 @@ func readFlags(d *codec.Reader, first, second *bool) {
 	*first, *second = b&1 != 0, b&2 != 0
 }
 
-// appendSome appends an optional value.
+// appendSome appends a flag that tells whether x is present. If x is not nil, it then encodes x
+// with the function `one`.
 func appendSome[T any](b []byte, x *T, one func([]byte, *T) []byte) []byte {
 	if b = codec.AppendBool(b, x != nil); x != nil {
 		b = one(b, x)

@@ -10,23 +10,23 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// ReadRequest holds one or more reads of a single range, which are all served at the same
-// timestamp. By default the reads are linearizable and use a fresh timestamp. The fields At, Newest
-// and Local select other consistency modes (K7).
+// ReadRequest holds one or more reads from a single range. All of them are served at the same
+// timestamp. By default, they are linearizable and use a fresh timestamp. The fields At, Newest and
+// Local select other consistency modes (K7).
 type ReadRequest struct {
-	Newest  bool // a linearizable read of the newest versions in a single range; needs no timestamp
-	Local   bool // reads whatever state the replica has applied, which may be stale
+	Newest  bool // read the newest versions in one range, linearizably and without a timestamp
+	Local   bool // read the replica's applied state, which can be stale
 	Explain bool // requests a ReadInfo in the response
-	// Behind and Age allow bounded staleness in a read of the newest versions. Behind is the
-	// maximum number of recent writes to the keys that the result may miss. Age is the maximum time
-	// by which the result may be out of date. The result has to satisfy only one of the two bounds.
-	// A replica that can guarantee neither contacts other replicas, as for a linearizable read.
+	// Behind and Age let a read of the newest versions return a stale result, within bounds. The
+	// result can miss up to Behind recent writes to the keys, or be out of date by up to Age. It
+	// only has to satisfy one of the two bounds. If a replica can guarantee neither, it contacts
+	// other replicas, as it would for a linearizable read.
 	Behind uint32
 	Age    time.Duration
 	At     base.Timestamp // reads the state at exactly this timestamp
-	// From is the node whose replica must serve the read. That replica obtains a read index from
-	// other replicas if necessary. With 0, any replica may serve the read, but a follower rejects a
-	// read that needs the leader.
+	// From, if not 0, is the node whose replica must serve the read. That replica obtains a read
+	// index from other replicas if necessary. If From is 0, the read can go to any replica, but a
+	// follower rejects it if it needs the leader.
 	From  base.NodeID
 	Reads []Read
 }
@@ -45,14 +45,15 @@ func (x *ReadRequest) Scans() bool {
 	return slices.ContainsFunc(x.Reads, func(r Read) bool { return !r.Span.IsPoint() || r.Options.History })
 }
 
-// Read is a read of one span of logical keys.
+// Read asks for the keys and values in one span of logical keys.
 type Read struct {
 	Span    base.Span
 	Options mvcc.RangeOptions
 }
 
-// ReadReply is the response to a ReadRequest, with the results in the order of the reads. A Reply
-// with a Compacted error also carries a ReadReply, to report the GC threshold.
+// ReadReply is the response to a ReadRequest. Its results are in the same order as the reads. A
+// response with a Compacted error includes a ReadReply too, so that the caller learns the GC
+// threshold.
 type ReadReply struct {
 	At          base.Timestamp // the timestamp at which the reads were served
 	GCThreshold base.Timestamp // the range rejects reads below this timestamp (K8)
@@ -64,28 +65,28 @@ type ReadReply struct {
 type ReadInfo struct {
 	Node   base.NodeID // the node whose replica served the read; 0 if several did
 	Path   ReadPath
-	Age    time.Duration // upper bound of the staleness of the result; -1 if it is unknown
-	Behind uint32        // number of recent writes of the keys that the result is known to lack
+	Age    time.Duration // the result is at most this stale; -1 if unknown
+	Behind uint32        // the result is known to miss this many recent writes to the keys
 	Epoch  uint64        // the version of the range's membership (ConfigEpoch)
 }
 
-// ReadPath specifies which other replica, if any, a replica consulted before it served a read. The
-// values are the same as in the public API.
+// ReadPath tells whether the replica that served a read had to contact another replica first, and
+// which one. The values are the same as in the public API.
 type ReadPath uint8
 
-// These are the read paths.
+// These are the values of ReadPath.
 const (
-	// consulted no other replica, because the serving replica knew of every write that might be
-	// committed
+	// PathClean means that the replica contacted no other replica, because it already knew of every
+	// write that could have been committed.
 	PathClean  ReadPath = 1
-	PathTail   ReadPath = 2 // consulted the chain's tail, which is the first to learn of commits
+	PathTail   ReadPath = 2 // the replica asked the chain's tail, which learns of commits first
 	PathLeader ReadPath = 3
-	PathLocal  ReadPath = 4 // consulted no replica, and the result may be stale
+	PathLocal  ReadPath = 4 // the replica contacted no other replica, so the result can be stale
 
 	ReadPaths = 5 // number of values, including 0
 )
 
-// String returns the path's label value in metrics.
+// String returns the name of the path, for use as a metric label.
 func (p ReadPath) String() string {
 	return [ReadPaths]string{"unknown", "clean", "tail", "orderer", "local"}[p]
 }
@@ -98,8 +99,8 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Reads, func(b []byte, r *Read) []byte {
 		return mvcc.AppendRangeOptions(codec.AppendSpan(b, r.Span), &r.Options)
 	})
-	// Encode the version options only if a read uses them, because nodes below feature level
-	// command.HistoryLevel cannot decode them.
+	// Encode the options History, Changed and Writer only if a read uses them. Nodes below feature
+	// level command.HistoryLevel cannot decode them.
 	if slices.ContainsFunc(x.Reads, usesVersionOptions) {
 		for i := range x.Reads {
 			o := &x.Reads[i].Options

@@ -12,7 +12,8 @@ import (
 
 // Abort discards the data of all unfinished restores, and returns the affected keyspaces and
 // topics. It deletes the keyspaces and topics that those restores created. The default keyspace
-// cannot be deleted, so Abort discards its partly restored data and makes it available again.
+// cannot be deleted, so Abort only removes the partly restored data and reopens the keyspace to
+// clients.
 func (b *Backups) Abort(ctx context.Context) (aborted []Owner, err error) {
 	owners, err := b.Catalogue(ctx, 0)
 	if err != nil {
@@ -47,10 +48,10 @@ func (b *Backups) delete(ctx context.Context, o *Owner) error {
 	return err
 }
 
-// reopen aborts the restore of a keyspace that cannot be deleted. For each range that is still
-// being restored, it proposes a Load command without records, which empties the range and makes it
-// available again. Ranges that are already available keep their keys, because clients may have
-// written to them.
+// reopen aborts the restore of a keyspace that cannot be deleted. It sends an empty Load command to
+// each range that is still being restored. That command clears the range and makes it available
+// again. Ranges that are already available keep their keys, because clients might have written to
+// them.
 func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents) error {
 	name, err := b.opts.Router.FreshTimestamp(ctx)
 	if err != nil {
@@ -63,9 +64,9 @@ func (b *Backups) reopen(ctx context.Context, k *catalogue.Keyspace, c *contents
 		}
 	}
 	origin := catalogue.Origin{Keyspace: k.ID, Name: k.Name}
-	// origin.Opened is the time at which the keyspace was opened to clients. Record it only if the
-	// keyspace has never been written. If there were earlier writes, the next restore must still
-	// detect them, so that it can report that it erases their history.
+	// Record when the keyspace was opened to clients, but only if it has never been written to.
+	// Recording that time would hide any earlier writes from the next restore. That restore must
+	// see them, so that it can warn that it erases their history.
 	if c.lastWrite == 0 {
 		origin.Opened = name
 	}

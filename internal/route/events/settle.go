@@ -12,8 +12,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// RangeOf returns the range that holds a partition according to this node's route cache. Acks for
-// the same range can share one call to Settle.
+// RangeOf looks up a partition's range in this node's route cache. Callers use it to batch the acks
+// for one range into a single call to Settle.
 func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error) {
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
@@ -21,10 +21,11 @@ func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID
 	return rt.Desc.Range, err
 }
 
-// Settle applies acks and delivery failures, and returns the outcome of each, in order. All batches
-// normally go into one command. If a split has put their partitions into different ranges, each
-// batch gets its own command. If the call contains only acks, they are merged into one command with
-// the acks of other subscribers.
+// Settle applies acks and delivery failures, and returns the outcome of each, in order.
+//
+// All batches normally go into one command. If a split has put their partitions into different
+// ranges, each batch gets its own command. A call without delivery failures can share its command
+// with the acks of other subscribers.
 func (g *Gateway) Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	span := base.PointSpan(keys.Partition(batches[0].Partition))
 	for i := range batches[1:] {
@@ -41,9 +42,9 @@ func (g *Gateway) settle(
 	ctx context.Context, span base.Span, batches []timeline.SettleBatch,
 ) ([]timeline.Outcome, error) {
 	body := &timeline.Settle{Batches: batches}
-	// A command that records failed deliveries needs the current time from the timestamp oracle.
-	// Propose it separately instead of merging it with other callers' acks, so that those acks do
-	// not wait for the oracle.
+	// A command that includes failed deliveries needs the current time from the timestamp oracle.
+	// Propose such a command on its own, so that other callers' acks do not have to wait for the
+	// oracle.
 	if h := command.SettleHeader(body); h.Timed {
 		res, err := g.router.Propose(ctx, span, h, body)
 		if err == nil {
@@ -86,8 +87,8 @@ func (p *ackPart) weight() (n int) {
 	return n
 }
 
-// proposeAcks proposes one command with the acks of several Settle calls (parts), and gives each
-// call its outcomes.
+// proposeAcks combines the acks of several Settle calls into one command, and proposes it. Each
+// call then receives the outcomes of its own acks.
 func proposeAcks(parts []*ackPart) {
 	body, order := joinAcks(parts)
 	res, err := proposeShared(parts[0].gateway, parts, command.KindSettle, body)
@@ -115,8 +116,8 @@ func proposeAcks(parts []*ackPart) {
 	}
 }
 
-// take stores the outcomes of one attempt to commit the acks. On a retry, take replaces only the
-// stored outcomes that are timeline.Locked, and keeps the others.
+// take stores the outcomes of one attempt to commit the acks. After a retry, it updates only the
+// acks whose earlier outcome was timeline.Locked.
 func (p *ackPart) take(outcomes []timeline.Outcome) {
 	if p.outcomes == nil {
 		p.outcomes = outcomes
@@ -129,8 +130,8 @@ func (p *ackPart) take(outcomes []timeline.Outcome) {
 	}
 }
 
-// locked returns a fault.Locked error if any outcome is timeline.Locked, which makes the router
-// retry.
+// locked returns a fault.Locked error if any outcome is timeline.Locked. That error makes the
+// router retry.
 func locked(outcomes []timeline.Outcome) error {
 	if !slices.Contains(outcomes, timeline.Locked) {
 		return nil
@@ -146,12 +147,12 @@ type ackBatchKey struct {
 	generation uint64
 }
 
-// joinAcks merges the acks of several callers (parts) into one command, with one batch per group,
-// partition and generation. The members of a group usually ack adjacent events. Merging their acks
-// lets the cursor pass those events at once, without storing out-of-order acks.
+// joinAcks merges the acks of several callers into one command, with one batch per group, partition
+// and generation. The members of a group usually ack adjacent events. If those acks arrive in one
+// batch, the group's cursor can advance at once, and no out-of-order acks need to be stored.
 //
-// The result `order` maps the merged acks back to their callers. Number the acks of all parts
-// consecutively, in their original order. Then order[i] is the number of the command's i-th ack.
+// The second result, `order`, maps the merged acks back to their callers. If the acks of all parts
+// were concatenated into one list, the command's i-th ack would be at index order[i] in that list.
 func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	body = &timeline.Settle{}
 	var from [][]int
@@ -178,8 +179,8 @@ func joinAcks(parts []*ackPart) (body *timeline.Settle, order []int) {
 	return body, slices.Concat(from...)
 }
 
-// settleEach settles each batch separately, because a split has put their partitions in different
-// ranges.
+// settleEach proposes a separate command for each batch. It is used when a split has put the
+// batches' partitions into different ranges.
 func (g *Gateway) settleEach(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	var all []timeline.Outcome
 	for i := range batches {

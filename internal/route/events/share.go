@@ -16,23 +16,24 @@ import (
 // to that range wait, and then share the next command. Each caller gets only the results of its own
 // events, and cancelling one caller does not affect the others.
 
-// commandBytes is the approximate size of the events in one command. It is large enough to amortize
-// the cost of a command, and small enough not to delay other requests.
+// commandBytes is the approximate limit on the total size of the events in one command. It is large
+// enough to amortize the cost of a command, and small enough not to delay other requests.
 const commandBytes = 512 << 10
 
-// sendNextAfter is the longest time that a command waits for the previous command to the same range
-// to complete. The limit is needed because the previous command may never complete if the node that
-// it was sent to fails.
+// sendNextAfter is how long a command waits for the previous command to the same range. After that,
+// it is sent anyway. Without this limit, a command that was sent to a failed node could block the
+// queue forever.
 const sendNextAfter = 100 * time.Millisecond
 
-// publishPart holds the events of one publish that go to one range in one command.
+// publishPart is the portion of a publish request that is sent to one range. Its events are all
+// proposed in the same command.
 type publishPart struct {
 	router.Request
 	gateway *Gateway
 	id      base.RequestID
 	atomic  bool
 	events  []plannedEvent
-	first   [1]plannedEvent      // inline backing array for events; most publishes have one event
+	first   [1]plannedEvent      // backing array for p.events; avoids an allocation if there is only one event
 	bytes   int                  // approximate total size of the events
 	results []timeline.Published // valid once the request has completed without an error
 	done    func(error)          // completion callback; set only by BeginPublish
@@ -42,7 +43,7 @@ type publishPart struct {
 type plannedEvent struct {
 	id     base.PartitionID
 	index  int
-	begins bool // the event starts a new timeline.Part (the unit of deduplication)
+	begins bool // the event starts a new timeline.Part, a run of events that is deduplicated as a unit
 	event  *timeline.NewEvent
 }
 
@@ -62,9 +63,9 @@ func (p *publishPart) Send(*router.Request) {
 // Done implements router.Task.
 func (p *publishPart) Done(err error) { p.done(err) }
 
-// storeResults copies the results of p's events into the results of the whole publish request. The
-// parameter `failed` is the error with which p failed, or nil. That error is reported for each
-// event that has no result of its own.
+// storeResults copies the results of p's events into `results`, which belongs to the whole publish
+// request. If p failed, the caller passes the error in `failed`. Each event that has no result of
+// its own then gets that error.
 func (p *publishPart) storeResults(results []Published, failed error) {
 	for i := range p.events {
 		to := &results[p.events[i].index]
@@ -79,9 +80,9 @@ func (p *publishPart) storeResults(results []Published, failed error) {
 	}
 }
 
-// decided reports whether event i has a valid result even though p as a whole failed. This can
-// happen when an attempt runs into a lock in one partition. The attempt still publishes its events
-// in the other partitions, and those events stay published even if the retry fails.
+// decided reports whether event i has a valid result even though p as a whole failed. For example,
+// an attempt might be blocked by a lock in one partition but publish its events in the other
+// partitions. Those events stay published even if the retry fails.
 func (p *publishPart) decided(i int, failed error) bool {
 	switch kind := fault.KindOf(failed); {
 	case p.results == nil:
@@ -100,16 +101,17 @@ type sharer interface{ request() *router.Request }
 
 func (p *publishPart) request() *router.Request { return &p.Request }
 
-// share queues a request for the next command to its range, and starts a sender goroutine if the
-// range has none.
+// share queues a request, to be sent with the next command to the request's range. It starts a
+// goroutine to send that range's commands, unless one is already running.
 func share[P sharer](waiting *coalesce.Queue[base.RangeID, P], p P, order func([]P)) {
 	if to := p.request().Route().Desc.Range; waiting.Add(to, p) {
 		go sendShared(waiting, to, order)
 	}
 }
 
-// sendShared proposes the queued requests of a range, one command at a time. If a command takes
-// longer than sendNextAfter, a new goroutine takes over the queue.
+// sendShared proposes the requests that are queued for one range, with one command in flight at a
+// time. If a command takes longer than sendNextAfter, a new goroutine starts sending the rest of
+// the queue.
 func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.RangeID, order func([]P)) {
 	for parts := waiting.Take(to); parts != nil; parts = waiting.Take(to) {
 		late := time.AfterFunc(sendNextAfter, func() {
@@ -151,8 +153,8 @@ func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any)
 	return res, err
 }
 
-// proposePublishes proposes one command with the events of all parts, and gives each part its
-// results.
+// proposePublishes combines the events of several publishParts into one command, and proposes it.
+// Each publishPart then receives the results of its own events.
 func (g *Gateway) proposePublishes(parts []*publishPart) {
 	c := compose(parts)
 	res, err := proposeShared(g, parts, command.KindPublish, &c.body)
@@ -175,9 +177,9 @@ func (g *Gateway) proposePublishes(parts []*publishPart) {
 	}
 }
 
-// locked returns a fault.Locked error if a transaction's lock has blocked one of p's events. This
-// error makes the router retry p. If p has no request ID, it cannot be retried, and locked always
-// returns nil.
+// locked returns a fault.Locked error if one of the events was blocked by a transaction's lock.
+// That error makes the router retry the publish. A publish without a request ID cannot be retried,
+// so in that case the result is always nil.
 func (p *publishPart) locked() error {
 	for i := range p.results {
 		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Idempotent {
@@ -204,8 +206,8 @@ type sharedCommand struct {
 	from  [][]origin // from[i][j] is the origin of event j in batch i of body
 }
 
-// origin identifies where an event in a sharedCommand came from: the index of its publishPart, and
-// its index within that publishPart.
+// origin maps an event in a sharedCommand back to its source. The event is number `event` in
+// publishPart number `part`.
 type origin struct{ part, event int }
 
 // compose combines the events of several publishParts into one command. The command has one batch

@@ -17,9 +17,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// The key layout of a format 1 log store. The key keyNode holds the node record. Other keys consist
-// of keyRange, a range ID and a record kind. Each value starts with a checksum of the key and the
-// value.
+// These constants define the key layout of a format 1 log store. The node record is stored under
+// keyNode. Every other key consists of keyRange, a range ID and a record kind. Each value starts
+// with a checksum, which is computed over the key and the rest of the value.
 const (
 	keyNode  = 0x01
 	keyRange = 0x03
@@ -48,7 +48,8 @@ func verifyChecksum(key, value []byte) ([]byte, error) {
 	return value[checksumSize:], nil
 }
 
-// logRecord holds the fields of a range's log store record that the conversion needs.
+// logRecord is a decoded record from the old log store. It has only the fields that the conversion
+// needs.
 type logRecord struct {
 	rangeID base.RangeID
 	kind    byte
@@ -58,12 +59,12 @@ type logRecord struct {
 	writes bool   // the entry may be a client's write
 }
 
-// internalKinds lists the kinds of commands that the conversion may discard without any effect on
-// clients. They are:
-//   - the no-op
-//   - the command that advances the range clock (the range's replicated current time)
-//   - the command that sets the timestamp oracle's upper bound
-//   - the command that sets the feature level
+// internalKinds lists the kinds of commands that the conversion can discard without affecting
+// clients. These commands do the following, in the order listed:
+//   - Nothing (a no-op).
+//   - Advance the range's replicated clock.
+//   - Set the timestamp oracle's upper bound.
+//   - Set the feature level.
 var internalKinds = []byte{1, 4, 8, 9}
 
 const entryCommand = 1
@@ -99,9 +100,9 @@ func decodeLogRecord(key, value []byte) (rec logRecord, err error) {
 	return rec, nil
 }
 
-// instanceOf returns the instance ID (the ID of a node's stored state) that the format conversion
-// assigns to node n. The result is deterministic, because every node must compute the same ID for
-// n.
+// instanceOf returns the instance ID that node n gets during the format conversion. An instance ID
+// identifies one incarnation of a node's stored data. The result is deterministic, because every
+// node must compute the same ID for n.
 func instanceOf(cluster base.ClusterID, n base.NodeID) base.InstanceID {
 	return max(1, base.InstanceID(binary.BigEndian.Uint64(cluster[:])+uint64(n)))
 }
@@ -111,9 +112,8 @@ func completeNode(cluster base.ClusterID, n *base.NodeDescriptor) {
 	n.Incarnation = base.Incarnation{Directory: 1, Starts: 1}
 }
 
-// completeRange fills in the fields of a range descriptor that format 1 lacks. It derives them from
-// the current replica list. That is possible because the release that wrote format 1 never changed
-// a range's replicas.
+// completeRange fills in the range descriptor fields that format 1 lacks. It can derive them from
+// the replica list, because a range's replicas never changed in the release that wrote format 1.
 func completeRange(cluster base.ClusterID, d *base.RangeDescriptor) {
 	d.NextReplica = 1
 	for i := range d.Replicas {
@@ -153,8 +153,8 @@ func decodeIdentity(value []byte) (*bootstrap.Identity, error) {
 	}, nil
 }
 
-// decodeState decodes the state record of a range. Only its descriptor field differs from the
-// current encoding.
+// decodeState decodes a range's state record from format 1. That format differs from the current
+// one only in the encoding of the range descriptor.
 func decodeState(value []byte, cluster base.ClusterID) (*command.State, error) {
 	const format, tagDescriptor = 1, 1
 	r := codec.NewReader(value)
@@ -235,8 +235,8 @@ func decodeRecord(key, version []byte, cluster base.ClusterID) ([]byte, error) {
 	return slices.Concat(head, record), err
 }
 
-// recode converts a JSON catalogue record of format 1 to the current encoding. Before encoding, it
-// calls the function `complete` to fill in the fields that format 1 lacks.
+// recode converts a catalogue record from format 1, which used JSON, to the current encoding. The
+// callback `complete` fills in the fields that format 1 lacks.
 func recode[T any](value []byte, table *catalogue.Table[T], complete func(*T)) ([]byte, error) {
 	record, err := decodeJSON[T](value)
 	complete(&record)

@@ -5,8 +5,8 @@ import (
 	"sync/atomic"
 )
 
-// failure records the first fatal error of the node, for example that a store can no longer be
-// trusted (S6). It is safe for concurrent use.
+// failure records the node's first fatal error, such as a corrupt store (S6). It is safe for
+// concurrent use.
 type failure struct {
 	logger *slog.Logger
 	errs   chan error // receives the error once, or nil for a clean exit

@@ -28,9 +28,11 @@ func (s *stores) upgradeLog() error {
 	return nil
 }
 
-// journalInUse reports whether the journal (the current log store) holds any record. If it does,
-// the old log store is obsolete. It is not enough to check that the journal exists: the release
-// with data format 9 created an empty journal if the old log store was not mounted.
+// journalInUse reports whether the journal holds any record. The journal is the log store in the
+// current format, so if it has records, the old log store is obsolete.
+//
+// The journal's existence alone proves nothing. The release with data format 9 created an empty
+// journal if the old log store was not mounted.
 func (s *stores) journalInUse() (bool, error) {
 	if _, err := os.Stat(s.dir.Log()); errors.Is(err, os.ErrNotExist) {
 		return false, nil
@@ -50,8 +52,8 @@ func (s *stores) journalInUse() (bool, error) {
 	return false, errors.Join(err, j.Close())
 }
 
-// convertLog copies the log store of a format 8 data directory to a journal. If it is interrupted,
-// the next start repeats it from the beginning.
+// convertLog copies the log store of a format 8 data directory into the current log store, the
+// journal. If the copy is interrupted, the node repeats it from the beginning at its next start.
 func (s *stores) convertLog() error {
 	old, fresh, began := s.dir.OldLog(), s.dir.Log()+".new", time.Now()
 	s.logger.Info("converting the log store to a new format; this needs free space equal to its current size",
@@ -68,8 +70,8 @@ func (s *stores) convertLog() error {
 		err = errors.Join(copyAll(from, to), to.Close())
 	}
 	if err := errors.Join(err, from.Close()); err != nil {
-		// Remove the partial copy now. The next conversion would also remove it, but there will be
-		// no next conversion if the old store is corrupt.
+		// Remove the partial copy now. We cannot leave that to the next conversion, because if the
+		// old store is corrupt, there will not be one.
 		_ = os.RemoveAll(fresh)
 		return fault.Wrap(fault.KindOf(err), err, "cannot convert the log store")
 	}
@@ -80,7 +82,7 @@ func (s *stores) convertLog() error {
 	return nil
 }
 
-// copyBytes is the batch size at which copyAll commits.
+// copyBytes is how many bytes copyAll writes to a batch before it commits the batch.
 const copyBytes = 1 << 20
 
 // copyAll copies every key from one store to another, and syncs the result.

@@ -8,10 +8,11 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// recovered returns the decision to restart the chain from the data of the replica on the node
-// `on`. The restart waits until no other replica can serve reads. Every other replica in the
-// argument `all` becomes an orphan: it keeps its data but is no longer part of the chain. The
-// result `loses` is a message that tells the user which log entries may be lost.
+// recovered plans a restart of the chain from a single replica, the one on node `on`. The restart
+// waits until no other replica can serve reads. The other replicas in `all` become orphans: they
+// keep their data but leave the chain.
+//
+// The second result, `loses`, is a message that tells the user which log entries could be lost.
 func (c *Chain) recovered(
 	d *base.RangeDescriptor, on base.NodeID, all []Member,
 ) (next Decision, loses string, err error) {
@@ -53,9 +54,9 @@ func (c *Chain) recovered(
 	return c.afterRelease(record, fmt.Sprintf("a user requested recovery from the data of node %d", on)), loses, nil
 }
 
-// discarded returns the decision to remove an orphaned replica from the chain's catalogue record.
-// An orphan still has its data but is no longer part of the chain (see Chain.Orphans). After the
-// removal, the replica's node destroys the data.
+// discarded plans the removal of an orphan from the chain's catalogue record. An orphan is a
+// replica that has left the chain but still has its data (see Chain.Orphans). The argument `on` is
+// the orphan's node, which destroys the data after the removal.
 func (c *Chain) discarded(d *base.RangeDescriptor, on base.NodeID) (next Decision, loses string, err error) {
 	i := slices.IndexFunc(c.Orphans, func(m Member) bool { return m.Node == on })
 	if r, there := d.ReplicaOn(on); !there {

@@ -8,20 +8,20 @@ import (
 )
 
 const (
-	// maxAutoHistoryMS is the longest time for which HistoryAuto keeps old versions, in
+	// maxAutoHistoryMS is the longest time for which the HistoryAuto policy keeps old versions, in
 	// milliseconds.
 	maxAutoHistoryMS = 24 * 3600 * 1000
-	// minOldAllowance is the smallest size budget that a range gets for old versions, in bytes. The
-	// budget is normally ten times the size of the range's live data. If old versions exceed the
-	// budget, the HistoryAuto policy keeps them for a shorter time.
+	// Each range has a size budget for old versions, normally ten times the size of its live data.
+	// minOldAllowance is the minimum budget, in bytes. If old versions exceed the budget, the
+	// HistoryAuto policy keeps them for a shorter time.
 	minOldAllowance = 64 << 20
-	// minGarbageBytes is the minimum size of old versions that justifies raising the GC threshold.
-	// Old versions must also make up a quarter of the range's data.
+	// minGarbageBytes is how many bytes of old versions a range must have before its GC threshold
+	// is raised. Old versions must also make up at least a quarter of the range's data.
 	minGarbageBytes = 1 << 20
 )
 
-// Aged is a range whose leader should raise the GC threshold, so that old versions can be
-// garbage-collected.
+// Aged describes a range that holds too much MVCC history. Its leader should raise the GC
+// threshold, so that old versions can be deleted.
 type Aged struct {
 	*base.RangeDescriptor
 	Leader base.NodeID
@@ -29,8 +29,8 @@ type Aged struct {
 }
 
 // Aged returns the ranges in this planning pass that hold more MVCC history than their keyspace's
-// policy requires. A range is included only if raising its GC threshold would drop at least a
-// quarter of its history. This minimum avoids repeated updates to idle ranges.
+// policy requires. It omits a range if less than a quarter of the range's history could be dropped.
+// Otherwise the GC threshold of an idle range would be updated over and over.
 func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
 		k := p.Catalogue.Keyspace(d.Keyspace)
@@ -49,10 +49,10 @@ func (p *Pass) Aged(nowMS int64) (list []Aged) {
 	return list
 }
 
-// autoKeeps returns how long the HistoryAuto policy keeps old versions, in milliseconds. If the
-// size of the old versions exceeds their budget, the time shrinks in proportion. For example, it is
-// halved if they take twice their budget. If `crowded` is set, a disk is nearly full, and the
-// result is catalogue.MinHistory.
+// autoKeeps returns how long the HistoryAuto policy keeps old versions, in milliseconds. Each range
+// has a size budget for old versions, and the time shrinks in proportion when they exceed it. For
+// example, the time is halved if they take twice the budget. If a disk is nearly full (`crowded`),
+// the result is catalogue.MinHistory.
 func autoKeeps(old, live uint64, crowded bool) int64 {
 	if crowded {
 		return int64(catalogue.MinHistory)
@@ -61,9 +61,9 @@ func autoKeeps(old, live uint64, crowded bool) int64 {
 	return max(int64(maxAutoHistoryMS*min(1, float64(may)/float64(old))), int64(catalogue.MinHistory))
 }
 
-// crowded reports whether any node of the range has a nearly full disk. The GC threshold must rise
-// before the disk is full, because a replica on a full disk accepts no log entries and would never
-// learn the new threshold.
+// crowded reports whether any replica of the range is on a nearly full disk. The range must then
+// raise its GC threshold soon. Once the disk is full, the replica accepts no log entries, so it
+// would never learn of a new threshold.
 func (v *View) crowded(d *base.RangeDescriptor) bool {
 	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
 		n := v.Nodes[r.Node]

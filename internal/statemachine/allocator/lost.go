@@ -15,8 +15,9 @@ func (v *View) instance(id base.NodeID) base.InstanceID {
 	return 0
 }
 
-// Bind ties each replica of the newly created ranges to its node's current stores. It does so by
-// recording the node's current instance ID in the replica's descriptor.
+// Bind records each node's current instance ID in the replica descriptors of newly created ranges.
+// This ties a replica to the data that its node has now, so that a later loss of that data can be
+// detected.
 func (v *View) Bind(ranges []base.RangeDescriptor) {
 	for _, d := range ranges {
 		for i := range d.Replicas {
@@ -25,20 +26,20 @@ func (v *View) Bind(ranges []base.RangeDescriptor) {
 	}
 }
 
-// Lost reports whether a replica is permanently gone. That is the case if its node lost its stores
-// and rejoined with a new instance ID.
+// Lost reports whether a replica is permanently gone, because its node has lost its data. Such a
+// node rejoins the cluster with a new instance ID.
 func (v *View) Lost(r base.ReplicaDescriptor) bool {
 	n := v.Catalogue.Node(r.Node)
 	return n != nil && n.Instance != r.Instance
 }
 
-// withoutLost returns a range's member list without its lost replicas (those whose node has lost
-// its stores), and the reason for the change. It returns nil if no replica is lost, or if the range
-// is in a joint configuration.
+// withoutLost returns a range's member list without the replicas whose nodes have lost their data.
+// It also returns the reason for the change. The list is nil if no replica is lost, or if the range
+// is in a Raft joint configuration.
 //
-// Lost replicas are removed before replacements are added, because the replacements may need the
-// same nodes. Removing them first does not weaken fault tolerance: a lost voter counts toward the
-// quorum size but can never vote.
+// Lost replicas are removed before replacements are added, because a replacement might have to go
+// on the same node. This order does not weaken fault tolerance, because a lost voter counts toward
+// the quorum size but can never vote.
 func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(d.Replicas, v.Lost)
 	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {

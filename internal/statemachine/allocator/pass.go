@@ -10,58 +10,61 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Pass is one planning pass over all nodes and a subset of the ranges. Each decision in a pass
-// assumes that the changes planned earlier in the same pass have completed. The placement service
-// creates a Pass in one iteration of its event loop, and must not use it in a later iteration.
+// Pass is one round of placement planning. It examines all nodes and a subset of the ranges. Each
+// decision assumes that the changes planned earlier in the same pass have completed. A Pass is
+// valid only during the iteration of the placement service's event loop that created it.
 type Pass struct {
 	*View
 	now    clock.Mono
 	busy   []visitedRange // Raft ranges that need a membership change or a user-requested transfer
-	steady []visitedRange // Raft ranges in this pass that need no membership change or user-requested transfer
+	steady []visitedRange // the other Raft ranges in this pass
 	chains []visitedRange
-	// switching holds the ranges that are switching to another replication protocol, and have
-	// already appended the final entry of their old log (the seal). No other change is planned for
-	// these ranges until the switch is complete.
+	// switching holds the ranges that are changing their replication protocol and have already
+	// ended their old log with a seal entry. The pass plans no other change for such a range until
+	// the switch is complete.
 	switching []visitedRange
 	hosts     map[base.NodeID]*host // all nodes except removed ones
 	moves     map[base.RangeID]catalogue.Move
-	// number of nodes that are neither being decommissioned nor being replaced by a new node
+	// stayingNodes is the number of nodes that are not being decommissioned or replaced.
 	stayingNodes int
 	spares       []*host        // nodes that can accept another replica now
-	lowestCache  map[area]*host // caches the results of lowest
+	lowestCache  map[area]*host // caches the results of the method Pass.lowest
 
 	minNearness map[replicaShape]int64 // caches the results of bestNearness
 	searched    int                    // number of ranges for which diversityMove has searched all nodes
 
 	oracle *host // the node that leads the system range; nil if unknown
 
-	// slack is the tolerated difference between the replica counts of two nodes. slackLeaders is
-	// the tolerated difference between their leader counts.
+	// The replica counts of two nodes can differ by up to `slack` without causing a rebalance.
+	// slackLeaders is the same tolerance for leader counts.
 	slack, slackLeaders int
 }
 
-// visitedRange is a range in a pass, together with its leader's report.
+// visitedRange is a range that a planning pass examines, together with the status that its leader
+// has reported.
 type visitedRange struct {
 	*base.RangeDescriptor
 	leader *report // valid only during the current iteration of the placement service's event loop
 }
 
-// host is the state of a node during a pass, including the changes planned so far.
+// host is the allocator's view of one node during a planning pass. It includes the effects of the
+// changes that the pass has planned so far.
 type host struct {
 	id          base.NodeID
 	instance    base.InstanceID
 	at          base.Locality
 	around      []base.Locality // the wider failure domains that contain the node's locality
 	alive       bool
-	leaveReason string // why its replicas should be replaced; empty if they should not
+	leaveReason string // why replicas should move off this node; empty if they can stay
 	mayLead     bool   // it is eligible to receive range leadership
 	replicas    int
-	arriving    int // number of its replicas that have not caught up yet
+	arriving    int // number of replicas on this node that are still catching up
 	leaders     int // number of ranges that it leads, excluding the system range
 }
 
-// Pass starts a planning pass. The pass covers all nodes and all ranges that are marked dirty
-// because they may need work. It also covers a batch of the other ranges, chosen round-robin.
+// Pass starts a planning pass. The pass examines all nodes, and every range that has been marked
+// dirty because it might need work. It also examines a batch of the other ranges, chosen
+// round-robin.
 func (v *View) Pass(now clock.Mono) *Pass {
 	p := &Pass{View: v, now: now, hosts: make(map[base.NodeID]*host), moves: make(map[base.RangeID]catalogue.Move)}
 	p.lowestCache, p.minNearness = make(map[area]*host), make(map[replicaShape]int64)
@@ -144,10 +147,9 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	return h
 }
 
-// NextTimeout returns the earliest time at which a node that is now alive would count as dead, if
-// no more heartbeats arrived. Read leases need no separate timeout, because a node's lease expires
-// at the moment when the node starts to count as dead. This also holds for leases that the previous
-// placement leader granted.
+// NextTimeout returns the earliest time at which a live node will count as dead, unless another
+// heartbeat arrives from it. Read leases need no separate timeout, because a node's lease expires
+// at that same moment. This also holds for leases that the previous placement leader granted.
 func (p *Pass) NextTimeout() clock.Mono {
 	next := p.now.Add(p.DeadAfter) + 1
 	for _, n := range p.Nodes {
@@ -161,8 +163,9 @@ func (p *Pass) NextTimeout() clock.Mono {
 	return next
 }
 
-// countTransfers updates the nodes' leader counts as if the recently requested leadership transfers
-// had completed. It forgets requests that are older than transferInterval.
+// countTransfers adjusts each node's leader count as if all recently requested leadership transfers
+// had completed. It discards the record of any transfer that was requested more than
+// transferInterval ago.
 func (p *Pass) countTransfers() {
 	for id, m := range p.Moved {
 		d := p.Catalogue.Range(id)
@@ -202,9 +205,9 @@ func (p *Pass) leaveReason(d *base.RangeDescriptor, r base.ReplicaDescriptor) st
 	}
 }
 
-// wanted returns the target number of voters for a range (R6). Unless a user has set a target, the
-// target grows as nodes join the cluster. Once a range has three replicas, this default target
-// stays at three or more even if nodes leave.
+// wanted returns the target number of voters for a range (R6). A user can set this number. The
+// default grows as nodes join the cluster. Once a range has three replicas, the default never drops
+// below three, even if nodes leave.
 func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	switch t, k := p.Catalogue.Topic(d.Topic), p.Catalogue.Keyspace(d.Keyspace); {
 	case d.Target > 0:
@@ -221,15 +224,15 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 	return catalogue.DefaultReplicas(p.stayingNodes)
 }
 
-// accepts reports whether a node may get a new replica of a range. The node must satisfy the
-// range's placement constraint, and must hold no replica of the range. A removed replica that the
-// node has not destroyed yet also disqualifies the node.
+// accepts reports whether node h is eligible for a new replica of range d. The node must satisfy
+// the range's placement constraint, and must not hold a replica of the range already. A replica
+// that was removed from the range still counts until the node has destroyed it.
 func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
 	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)
 }
 
-// arrive counts a newly planned replica on a node.
+// arrive updates the counts of node h after the pass has planned a new replica on it.
 func (p *Pass) arrive(h *host) {
 	h.replicas++
 	if h.arriving++; h.arriving >= p.Arrivals {
@@ -238,6 +241,6 @@ func (p *Pass) arrive(h *host) {
 	maps.DeleteFunc(p.lowestCache, func(_ area, lowest *host) bool { return lowest == h })
 }
 
-// slack returns the tolerated difference between the counts of two nodes: 5 % of the average per
-// node, and at least 1.
+// slack returns how much the counts of two nodes can differ without causing a rebalance. The result
+// is 5% of the average count per node, and at least 1.
 func slack(total, nodes int) int { return max(1, total/max(nodes, 1)/20) }

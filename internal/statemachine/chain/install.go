@@ -6,62 +6,64 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// place holds all of a replica's state for one chain configuration (epoch). That includes its
-// position in the chain and its replication progress with its neighbours. The replica creates a new
-// place whenever it installs a new configuration.
+// place holds a replica's state within one configuration of the chain: its position in the chain,
+// and its replication progress with each neighbour. The replica creates a new place whenever it
+// installs a new configuration.
 type place struct {
 	self       base.ReplicaID
 	config     replication.Configuration
 	active     bool // the replica participates in this configuration of the chain
 	role       base.Role
 	head, tail base.ReplicaID
-	// the replica that sends log entries to this replica; zero if this replica is the head
+	// predecessor is the replica that sends log entries to this one. It is zero if this replica is
+	// the head of the chain.
 	predecessor base.ReplicaDescriptor
 	links       []link // the replicas to which this one sends the log
 
-	verified      uint64 // the log is known to match the head's up to this index
+	verified      uint64 // this log is known to match the chain head's log up to this index
 	upstreamSaved uint64 // all predecessors have persisted the log up to this index
 	tailCommit    uint64 // the tail's commit index; used only while this replica is catching up from the tail
 
-	// matched is true once an append from the predecessor has matched the local log. The field
-	// `verified` is valid only from then on. At the head, matched is always true.
+	// matched becomes true when the local log first matches an append message from the predecessor.
+	// The field `verified` is valid only after that. At the head of the chain, matched is always
+	// true.
 	matched    bool
-	helloSince clock.Mono // when the replica began requesting entries with hello messages; 0 if it is not waiting
-	// invited is set once the predecessor has asked this replica for a hello message. The
-	// predecessor repeats that request until it receives a hello.
+	helloSince clock.Mono // when the replica started asking its predecessor for entries; 0 if it is not asking
+	// invited is set once the predecessor has prompted this replica to send a hello message, which
+	// requests log entries. The predecessor repeats the prompt until it receives a hello.
 	invited bool
-	hello   bool // the next Ready must send a hello message, which requests entries
+	hello   bool // the next Ready must ask the predecessor for entries (a hello message)
 	reply   bool // the next Ready must send an acknowledgement
 	lastAck ackState
 
 	down, up rounds
-	// roundWanted is set if a new confirmation round (see rounds.go) must start as soon as the
-	// round in flight has completed.
+	// roundWanted is set if another confirmation round must start as soon as the current one
+	// completes. See rounds.go.
 	roundWanted bool
 
-	saved bool // the epoch is durable
-	// publishing is set while the host is publishing the first replica status that shows this epoch
-	// as durable. It stays set for one iteration of the host's worker loop.
+	saved bool // the replica has persisted this configuration's epoch
+	// publishing is set for one iteration of the host's worker loop, after the epoch has become
+	// durable. During that iteration, the host publishes the first replica status that reports the
+	// epoch as durable.
 	publishing bool
-	// publishedAt is a time at which the host had certainly published a replica status that shows
-	// this epoch as durable. It is 0 until the host has published such a status. Heartbeats sent
-	// after publishedAt are certain to report that this replica is active in the epoch. Earlier
-	// heartbeats may not.
+	// publishedAt is a time by which the host had published a replica status that reports this
+	// epoch as durable. It is 0 until then. Only heartbeats that are sent after this time are
+	// guaranteed to report the replica as active in the epoch.
 	publishedAt clock.Mono
 }
 
-// ackState is the content of an acknowledgement to the predecessor. The replica sends a new
-// acknowledgement whenever this content changes.
+// ackState is what this replica reports to its predecessor in an acknowledgement. Whenever one of
+// these values changes, the replica sends a new acknowledgement.
 type ackState struct {
 	verified uint64 // set only by a replica that is still catching up from the tail (RoleSyncing)
 	commit   uint64
 	rounds   rounds
 }
 
-// newPlace returns the initial state of replica self in a configuration.
+// newPlace returns the initial state of the replica `self` in the chain configuration c.
 func newPlace(c replication.Configuration, self base.ReplicaID) place {
 	p := place{self: self, config: c}
-	var last base.ReplicaDescriptor // the last write-path member seen so far
+	var last base.ReplicaDescriptor // the previous member of the chain's write path
 	own, _ := c.Member(self)
 	p.role = own.Role
 	p.active = p.role.Writes() || p.role == base.RoleSyncing
@@ -111,8 +113,8 @@ func (m *Machine) install(c replication.Configuration) {
 		p.requestAppend(m.now)
 		return
 	}
-	// Each term must have a single head, and a head that has restarted must not resume its term.
-	// Otherwise, two different entries could get the same index and term.
+	// Each term must have exactly one head, and a head must not continue its old term after a
+	// restart. Otherwise two different entries could get the same index and term.
 	if c.Term != c.Epoch && !continues {
 		p.active = false
 		return
@@ -123,8 +125,8 @@ func (m *Machine) install(c replication.Configuration) {
 	}
 }
 
-// fence stops this replica from participating in the chain configuration with the given epoch
-// number, and in all earlier configurations.
+// fence stops this replica from taking part in any chain configuration up to and including the
+// given epoch.
 func (m *Machine) fence(epoch uint64) {
 	if epoch < m.epoch || epoch >= limit {
 		return

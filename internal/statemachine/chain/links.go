@@ -8,13 +8,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// link is this replica's replication state for one downstream neighbour. The neighbour is either
-// the next replica in the chain, or a replica that is catching up (syncing) from the tail.
+// link tracks replication from this replica to one downstream neighbour. The neighbour is normally
+// the next replica in the chain. If this replica is the tail, the neighbour is a replica that is
+// catching up (syncing).
 type link struct {
 	to base.ReplicaDescriptor
 
-	// greeted is set once the neighbour has requested entries with a hello message. That message
-	// also supplies the next two fields: `end` is the neighbour's last log entry, and `from` is its
+	// greeted is set once the neighbour has asked for entries by sending a hello message. The next
+	// two fields come from that message. `end` is the neighbour's last log entry, and `from` is its
 	// commit index.
 	greeted bool
 	end     base.LogMark
@@ -28,7 +29,7 @@ type link struct {
 	commit   uint64 // the neighbour's commit index
 	lastSent body   // the body of the last message sent to the neighbour
 
-	invited      bool       // no need to ask the neighbour for a hello message now, e.g. because it was just asked
+	invited      bool       // the neighbour needs no prompt to send a hello message now, e.g. because it just got one
 	probe        bool       // the next message must request a reply
 	ticks        int        // ticks since the neighbour's last response or the last probe
 	waitingSince clock.Mono // when the wait for the neighbour's response began; 0 if not waiting
@@ -38,14 +39,14 @@ type link struct {
 	snapshotCooldown int  // ticks until another snapshot may be sent
 }
 
-// flight describes an append that has not been acknowledged yet.
+// flight describes an append message that has been sent but not acknowledged yet.
 type flight struct {
 	end   uint64
 	bytes int
 }
 
-// snapshotInstallTicks is how long a neighbour has to install a received snapshot before another
-// snapshot may be sent to it.
+// snapshotInstallTicks is how many ticks this replica waits for a neighbour to install a snapshot,
+// before it can send another one.
 const snapshotInstallTicks = 20
 
 // probeTicks is the number of ticks without a response after which a neighbour is probed.
@@ -53,8 +54,8 @@ const probeTicks = 2
 
 func (l *link) syncs() bool { return l.to.Role == base.RoleSyncing }
 
-// greet resets a link after the neighbour has requested entries with a hello message. The argument
-// `end` is the last entry of the neighbour's log, and `from` is the neighbour's commit index.
+// greet resets the link when the neighbour asks for entries with a hello message. `end` is the last
+// entry of the neighbour's log, and `from` is the neighbour's commit index.
 func (l *link) greet(end base.LogMark, from uint64) {
 	was := *l
 	*l = link{
@@ -71,16 +72,18 @@ func (l *link) greet(end base.LogMark, from uint64) {
 	}
 }
 
-// begin determines the index from which to send the log to a neighbour, and reports whether sending
-// can proceed. Sending can start only when this replica knows that its own log matches the head's
-// log, at least up to the neighbour's commit index. A neighbour that is catching up gets a snapshot
-// instead if it needs entries that were already truncated.
+// begin chooses the log index from which to start sending to a neighbour, and reports whether
+// sending can proceed.
+//
+// This replica must first know that its log matches the chain head's log, at least up to the
+// neighbour's commit index. If the neighbour is catching up and needs entries that were already
+// truncated, begin sends it a snapshot instead.
 func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	p := &m.place
 	if l.begun && l.next >= m.log.before() {
 		return true
 	}
-	if l.begun { // this replica has truncated entries that the slow neighbour has not been sent
+	if l.begun { // the neighbour is so slow that its next entries were already truncated
 		*l = link{to: l.to, waitingSince: l.waitingSince}
 	}
 	if !l.greeted || !p.matched || p.verified < l.from {
@@ -106,8 +109,8 @@ func (m *Machine) begin(l *link, out *replication.Ready) bool {
 	return true
 }
 
-// feed sends a neighbour the entries and progress updates that it lacks, within the flow-control
-// window.
+// feed sends a neighbour the log entries and progress updates that it lacks. It sends only as much
+// as the flow-control window allows.
 func (m *Machine) feed(l *link, out *replication.Ready) {
 	p := &m.place
 	if !m.begin(l, out) {
@@ -134,16 +137,16 @@ func (m *Machine) feed(l *link, out *replication.Ready) {
 	}
 }
 
-// emptyAppend returns an append message without entries. Its Prev field shows that the log has been
-// sent up to l.next, so that the neighbour can detect missing entries.
+// emptyAppend returns an append message without entries. The message's Prev field identifies the
+// last entry sent (l.next), so the neighbour can tell whether it has missed any entries.
 func (m *Machine) emptyAppend(l *link, content *body) replication.Outgoing {
 	msg := m.message(l.to, content)
 	msg.Message.Prev = m.log.mark(l.next)
 	return msg
 }
 
-// hasUpdate reports whether the message body `content` has progress information that the neighbour
-// lacks. If so, the body must be sent even if there are no new entries.
+// hasUpdate reports whether the message body `content` would tell the neighbour anything new about
+// replication progress. If so, the message must be sent even if there are no new entries.
 func (l *link) hasUpdate(content *body) bool {
 	if l.syncs() {
 		return content.commit > l.lastSent.commit
@@ -153,8 +156,8 @@ func (l *link) hasUpdate(content *body) bool {
 
 // noteSent records that the message body `content` was sent to the neighbour.
 func (l *link) noteSent(content *body) {
-	// Never lower lastSent.saved. Machine.announce may already have queued a message with a higher
-	// saved index, which is sent once the log write has completed.
+	// Never lower lastSent.saved. Machine.announce might already have queued a message with a
+	// higher value, to be sent when the current log write completes.
 	saved := max(l.lastSent.saved, content.saved)
 	l.lastSent, l.probe = *content, false
 	l.lastSent.saved = saved
@@ -170,8 +173,8 @@ func (l *link) sent(list []base.Entry) {
 	l.inFlight += f.bytes
 }
 
-// arrived records that the neighbour has the log up to index, and frees that part of the
-// flow-control window.
+// arrived records that the neighbour has received the log up to the given index. Those entries no
+// longer count against the flow-control window.
 func (l *link) arrived(index uint64) {
 	l.acked = max(l.acked, index)
 	n := 0
@@ -186,8 +189,8 @@ func (l *link) responseDue(commit uint64) bool {
 	switch {
 	case !l.begun:
 		return !l.greeted || l.stranded
-	// Expect an acknowledgement of all sent entries, even if they are already committed. The
-	// flow-control window may be full, and only an acknowledgement frees it.
+	// Wait until the neighbour has acknowledged every entry that was sent, even a committed one.
+	// The flow-control window might be full, and only an acknowledgement makes room in it.
 	case l.acked < l.next:
 		return true
 	case l.syncs():
@@ -196,8 +199,8 @@ func (l *link) responseDue(commit uint64) bool {
 	return commit < l.next
 }
 
-// tick schedules a probe if the neighbour's response is overdue, and reports whether there is
-// something to send.
+// tick advances the link's timers. If the neighbour's response is overdue, it schedules a probe,
+// which asks the neighbour to reply. It reports whether there is something to send.
 func (l *link) tick(now clock.Mono, commit uint64) bool {
 	l.snapshotCooldown = max(0, l.snapshotCooldown-1)
 	switch owes := l.responseDue(commit); {
@@ -216,8 +219,8 @@ func (l *link) tick(now clock.Mono, commit uint64) bool {
 	return true
 }
 
-// snapshotSent records the result of a snapshot transfer. After a failure, a new transfer starts
-// when the neighbour next requests entries with a hello message.
+// snapshotSent records the result of a snapshot transfer. A failed transfer is retried the next
+// time that the neighbour asks for entries.
 func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	for i := range m.place.links {
 		if l := &m.place.links[i]; l.to.Replica == n.To && l.sending {
@@ -229,11 +232,14 @@ func (m *Machine) snapshotSent(n replication.SnapshotSent) {
 	}
 }
 
-// tick retransmits the messages that may have been lost. These are hellos (requests for entries),
-// probes (requests for a reply), and the messages of a confirmation round.
+// tick retransmits messages that might have been lost. There are three kinds:
+//   - Hello messages, which request entries.
+//   - Probes, which request a reply.
+//   - The messages of the current confirmation round (see rounds.go).
 func (m *Machine) tick() {
 	p := &m.place
-	m.pending = m.pending || m.diskStalledSince() != 0 // force an update, so that the caller reports the disk stall
+	// if the disk is stalled, produce a Ready so that the host reports it
+	m.pending = m.pending || m.diskStalledSince() != 0
 	if !p.active || !p.saved {
 		return
 	}
@@ -249,15 +255,15 @@ func (m *Machine) tick() {
 	}
 }
 
-// quiescent reports whether a tick would have nothing to retransmit.
+// quiescent reports whether the replica has no messages that a tick might need to retransmit.
 func (p *place) quiescent(commit uint64) bool {
 	own, echo := p.ownRound()
 	return p.saved && p.helloSince == 0 && (own == nil || *own <= echo) &&
 		!slices.ContainsFunc(p.links, func(l link) bool { return !l.begun || l.responseDue(commit) })
 }
 
-// keep returns the first log index that the successor in the write path may still need, or 0 if
-// there is no successor.
+// keep returns the first log index that the next replica in the chain might still need. It returns
+// 0 if this replica has no successor that takes part in writes.
 func (p *place) keep() uint64 {
 	if len(p.links) == 0 || p.links[0].syncs() {
 		return 0
@@ -266,9 +272,10 @@ func (p *place) keep() uint64 {
 }
 
 // waitsFor returns the neighbour whose response this replica is waiting for, and when the wait
-// began. If this replica's disk is stalled, waitsFor returns the replica's own ID. The replica must
-// report that stall itself, because it still responds to messages and so looks healthy to its
-// neighbours.
+// began.
+//
+// If this replica's own disk is stalled, it returns its own ID instead. Its neighbours cannot
+// detect such a stall, because the replica still responds to their messages.
 func (m *Machine) waitsFor() (base.ReplicaID, clock.Mono) {
 	p := &m.place
 	if since := m.diskStalledSince(); since != 0 {

@@ -10,8 +10,8 @@ import (
 func encodeCancel(c *timeline.Cancel) (p parts) {
 	p.partition(c.Partition)
 	p.body = codec.AppendList(nil, c.Events, timeline.AppendRef)
-	// Omit the field First if it is 0. Nodes below feature level ChangeOnceLevel cannot decode a
-	// command that contains the field.
+	// Encode c.First only if it is nonzero. Nodes below feature level ChangeOnceLevel cannot decode
+	// a command that contains this field.
 	if c.First != 0 {
 		p.body = codec.AppendNumbers(p.body, uint64(c.First))
 	}
@@ -62,12 +62,12 @@ func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
 		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, m)
 		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
-			// assume that the event has a guard (a condition on keys)
+			// Assume that the event has a guard (a delivery condition), instead of checking.
 			moved := NewEvents{Partition: m.Partition, Guarded: true}
 			moved.add(c.Position.DueMS, a.state.Clock.Millis())
 			a.Effects.Published = append(a.Effects.Published, moved)
-			// The rescheduled event may have been waiting for its guard (its condition on keys) to
-			// be evaluated, and blocking the delivery of later events. Let delivery resume.
+			// The rescheduled event might have been blocking later events while it waited for its
+			// guard to be evaluated. Let the partition resume delivery.
 			a.Effects.Released = append(a.Effects.Released, m.Partition)
 		}
 		return []timeline.Changed{c}, err

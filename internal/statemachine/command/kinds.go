@@ -30,39 +30,43 @@ const (
 	KindCountLive      Kind = 16
 	KindOpenGroup      Kind = 17
 	KindSweep          Kind = 18
-	KindSettleSparing  Kind = 19 // a KindSettle that includes a failure of the kind FailureUntaken
-	KindUpdate         Kind = 20
-	KindPrewrite       Kind = 21
-	KindResolve        Kind = 22
-	KindProbe          Kind = 23
-	KindSweepAttempts  Kind = 24
-	KindClose          Kind = 25
-	KindLoad           Kind = 35
+	// like KindSettle, but includes a delivery that never reached the application (FailureUntaken)
+	KindSettleSparing Kind = 19
+	KindUpdate        Kind = 20
+	KindPrewrite      Kind = 21
+	KindResolve       Kind = 22
+	KindProbe         Kind = 23
+	KindSweepAttempts Kind = 24
+	KindClose         Kind = 25
+	KindLoad          Kind = 35
 )
 
-// kind describes one kind of command. It is a row of the kinds table.
+// kind holds the properties and handlers of one command type. The table `kinds` has one such entry
+// for each type.
 type kind struct {
 	name           string
 	needsTimestamp bool   // the leader assigns the command a commit timestamp (K3)
-	raisesClock    bool   // Header.Timestamp and Header.Time advance the range's replicated time (E2)
+	raisesClock    bool   // the times in the command's header advance the range's replicated clock (E2)
 	gated          bool   // the command is a client write, subject to admission control
-	unlocks        bool   // the command finishes transactions, so it may run while a backup pauses the range
+	unlocks        bool   // the command finishes transactions; allowed even while a backup has paused the range
 	loads          bool   // the command is allowed while the range is being restored from a backup
-	internal       bool   // the leader may propose the command for its own range without a SpanEpoch (0)
-	level          uint32 // the feature level that the range must have reached
+	internal       bool   // the range's own leader can propose the command with SpanEpoch left at 0
+	level          uint32 // the minimum feature level at which a range accepts the command
 	changedAt      uint32 // the feature level at which the command's semantics changed
 
 	// grows reports whether a command with this body stores new data, and so needs free disk space.
 	// grows is nil for kinds that never store new data.
 	grows func(body any) bool
 
-	// These functions handle the body, which is a pointer to the kind's body type, or nil.
+	// These functions encode, decode and apply the command's body. The body is passed as a pointer,
+	// or as nil if this kind of command has no body.
 	encode func(body any) (p parts, ok bool) // ok is false if body has the wrong type
 	decode func(bodyDecoder) (any, error)
 	apply  func(application, any) (Result, error)
 }
 
-// kinds is indexed by Kind. A row without a name is an unused kind number.
+// kinds describes each kind of command, and is indexed by Kind. Unused kind numbers have an entry
+// without a name.
 var kinds = [...]kind{
 	KindNoop:    withoutBody(kind{name: "no-op"}),
 	KindAdvance: withoutBody(kind{name: "advance", raisesClock: true, internal: true}),
@@ -94,8 +98,8 @@ var kinds = [...]kind{
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
 	KindSetGCThreshold: withBody(kind{name: "GC threshold", raisesClock: true},
 		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
-	// Unlike most commands, SetBound has no commit timestamp and no current time in its header
-	// (T3).
+	// The header of a SetBound command carries neither a commit timestamp nor the current time,
+	// unlike the headers of most commands (T3).
 	KindSetBound: withBody(kind{name: "oracle bound", internal: true},
 		encodeSetBound, decodeSetBound, applySetBound),
 	KindRaiseFeature: withBody(kind{name: "feature level", raisesClock: true, internal: true, loads: true},
@@ -110,8 +114,9 @@ var kinds = [...]kind{
 		applyCancel),
 	KindMove: withBody(kind{name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always},
 		encodeMove, decodeMove, applyMove),
-	// A prewrite bypasses admission control, because its transaction may already hold locks in
-	// other ranges. Instead, the coordinator acquires one admission slot for the whole transaction.
+	// A prewrite bypasses admission control, because it must not be delayed while its transaction
+	// holds locks in other ranges. Instead, the coordinator goes through admission control once for
+	// the whole transaction.
 	KindPrewrite: withBody(kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
 		level: TwophaseLevel, changedAt: CancelIfPendingLevel,
@@ -132,8 +137,7 @@ var kinds = [...]kind{
 		decodeNothing[twophase.Close], applyClose),
 }
 
-// withBody adds the encode, decode and apply functions to k. Use it for a kind of command whose
-// body has the type *T.
+// withBody completes k with the functions that encode, decode and apply a command body of type *T.
 func withBody[T any](
 	k kind, encode func(*T) parts, decode func(bodyDecoder) (*T, error), apply func(application, *T) (Result, error),
 ) kind {
@@ -149,8 +153,8 @@ func withBody[T any](
 	return k
 }
 
-// withoutBody adds the encode, decode and apply functions to k, for a kind that has no body. Such a
-// command can only advance the range clock.
+// withoutBody is like withBody, for a kind of command that has no body. The only effect that such a
+// command can have is to advance the range's replicated clock.
 func withoutBody(k kind) kind {
 	k.encode = func(body any) (parts, bool) { return parts{}, body == nil }
 	k.decode = func(d bodyDecoder) (any, error) { return nil, d.finish() }
@@ -183,7 +187,8 @@ func (k Kind) NeedsTimestamp() bool { return k.row().needsTimestamp }
 // admission control.
 func (k Kind) Gated() bool { return k.row().gated }
 
-// Unlocks reports whether commands of this kind serve to finish a two-phase commit.
+// Unlocks reports whether commands of this kind help to finish a two-phase commit and release its
+// locks.
 func (k Kind) Unlocks() bool { return k.row().unlocks }
 
 // Loads reports whether a range accepts commands of this kind while it is being restored from a

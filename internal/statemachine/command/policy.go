@@ -6,8 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// SetPolicy is the command that sets the topic policy of a range. It takes effect only if Policy
-// has a higher version than the range's current policy, so the command is idempotent.
+// SetPolicy is the command that gives a range its topic's policy. The range ignores the command
+// unless the new policy has a higher version than its current one. This makes the command
+// idempotent.
 type SetPolicy struct {
 	Span   base.Span // a span of partitions within the range
 	Policy base.TopicPolicy

@@ -9,9 +9,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// A state record consists of a format version and a sequence of fields, each encoded as tag, length
-// and value. Fields with a zero value are omitted. The tags are stored on disk and must never be
-// renumbered.
+// A state record starts with a format version, which is followed by a sequence of fields. Each
+// field is encoded as tag, length and value. Fields with a zero value are omitted. The tags are
+// stored on disk and must never be renumbered.
 const (
 	stateFormat = 1
 
@@ -37,7 +37,7 @@ const (
 	lastTag          = tagGaps
 )
 
-// EncodeState appends a state record.
+// EncodeState encodes the state of a range and appends it to b.
 func EncodeState(b []byte, st *State) []byte {
 	b = append(b, stateFormat, tagDescriptor)
 	b = appendSized(b, func(b []byte) []byte { return codec.AppendRange(b, &st.Descriptor) })

@@ -38,7 +38,7 @@ func (r *reader) history(key []byte, o *RangeOptions) (res RangeResult, err erro
 		last := len(res.KVs) - 1
 		switch {
 		case live && kv.ModRevision != ts:
-			continue // skip a copy of the previous version that was written only to record a request ID
+			continue // this version only records a request ID; its value is a copy of the previous one
 		case !live && last >= 0 && res.KVs[last].Version == 0:
 			res.KVs[last].ModRevision = ts // merge consecutive tombstones into one, with the oldest revision
 			continue

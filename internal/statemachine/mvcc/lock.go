@@ -10,11 +10,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// The prewrite of a two-phase commit locks the keys that it will write. The lock record is a write
-// intent: it contains the write that takes effect if the attempt commits. A key has at most one
-// lock.
+// In the first phase of a two-phase commit, a transaction locks the keys that it will write. Each
+// lock is a write intent: it contains the write that takes effect if the transaction commits. A key
+// has at most one lock.
 
-// Lock is the lock on a key, together with the write that its holder intends.
+// Lock is a transaction's lock on a key. It also holds the write to apply if the transaction
+// commits.
 type Lock struct {
 	base.Holder
 	Value  []byte
@@ -35,7 +36,7 @@ func appendLock(b []byte, l *Lock) []byte {
 	return append(codec.AppendHolder(b, &holder), l.Value...)
 }
 
-// decodeLock decodes a lock record into l, which then aliases b.
+// decodeLock decodes a lock record into l. The slices in l then share memory with b.
 func decodeLock(b []byte, l *Lock) error {
 	r := codec.NewReader(b)
 	flags := r.Byte()
@@ -90,9 +91,9 @@ func VisitLocks(r storage.Reader, span base.Span, f func(*Lock) bool) (err error
 	return it.Error()
 }
 
-// Locked returns an error of kind Locked if the spans contain a lock whose transaction may commit
-// at or below the timestamp `at`. The error identifies the transaction that holds the first such
-// lock.
+// Locked checks whether a lock in the spans blocks a read at the timestamp `at`. A lock blocks the
+// read if its transaction could still commit at or below that timestamp. For the first such lock,
+// Locked returns a fault.Locked error that identifies the transaction.
 func Locked(r storage.Reader, spans []base.Span, at base.Timestamp) error {
 	for _, span := range spans {
 		var by *base.Holder
@@ -122,16 +123,17 @@ func CountLocks(r storage.Reader, span base.Span) (n uint64, err error) {
 	return n, err
 }
 
-// AlreadyApplied returns the timestamp at which an earlier attempt of the request committed the
-// update, or 0 if none did.
+// AlreadyApplied checks whether an earlier attempt of the same request has committed the update. It
+// returns that attempt's commit timestamp, or 0 if there is none.
 func AlreadyApplied(v storage.View, u *Update, c Commit) (base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
 	return a.alreadyApplied(u)
 }
 
-// LockUpdate validates an update in the same way as ApplyUpdate, but then locks the keys instead of
-// writing them. The parameter by identifies the holder of the locks; by.Key is ignored.
+// LockUpdate validates an update as ApplyUpdate does, but then locks the keys instead of writing
+// them. The argument `by` identifies the transaction that holds the locks. Its Key field is
+// ignored.
 func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	a := c.applier(v)
 	defer a.end()
@@ -152,9 +154,9 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 // Unlock releases the locks that a commit attempt holds in a span, and returns how many it
 // released.
 //
-// If committed is true, the write in each lock becomes a version at the commit timestamp, c.At. As
-// with ApplyUpdate, the version carries the request ID. Locks with a timestamp above c.At then stay
-// in place, because an attempt cannot commit below the timestamp of its own locks.
+// If `committed` is true, each lock's pending write becomes a version at the commit timestamp,
+// c.At. The version carries the request ID, as in ApplyUpdate. A commit skips any lock whose
+// timestamp is above c.At, because an attempt cannot commit below the timestamp of its own locks.
 func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c Commit) (n uint64, err error) {
 	var locks []Lock
 	err = VisitLocks(v, span, func(l *Lock) bool {

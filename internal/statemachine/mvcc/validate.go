@@ -8,22 +8,22 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Limits on the nesting depth of a transaction and on its total number of compares and operations,
-// including nested ones. Gateways may enforce lower limits.
+// MaxDepth limits how deeply transactions can be nested. MaxOps limits the total number of
+// comparisons and operations in a transaction, including nested ones. Gateways may enforce lower
+// limits.
 const (
 	MaxDepth = 16
 	MaxOps   = 8192
 )
 
-// Validate rejects a transaction that can never be applied, with an error of kind Invalid or
-// TooLarge. It checks for:
+// Validate rejects a transaction that can never be applied. The error is of kind Invalid or
+// TooLarge. Validate checks for:
 //   - Malformed operations.
 //   - A nesting depth above MaxDepth, or a size above MaxOps.
-//   - A put of a key that another put or a delete in the same execution also writes.
+//   - A key that is put twice, or both put and deleted, in either order.
 //
-// The last check is etcd's duplicate key rule, applied regardless of the order of the operations.
-// Deletes may overlap each other. Then and Else may write the same key, because only one of them
-// runs.
+// The last check is etcd's duplicate key rule. Deletes may overlap each other. The branches Then
+// and Else may write the same key, because only one of them runs.
 func Validate(txn *Txn) error {
 	n := 0
 	if err := txn.validate(1, &n); err != nil {
@@ -95,14 +95,14 @@ func (op *Op) wellFormed() error {
 	return nil
 }
 
-// writeSet holds the keys and spans that operations may write.
+// writeSet holds the keys that a list of operations might put, and the spans that it might delete.
 type writeSet struct {
 	puts map[string]struct{}
 	dels []base.Span
 }
 
-// writes returns the combined write set of both branches, after checking each branch for duplicate
-// keys.
+// writes returns the keys that either branch of the transaction writes. It fails if one branch
+// writes a key twice.
 func (t *Txn) writes() (writeSet, error) {
 	all, err := branchWrites(t.Then)
 	if err != nil {
@@ -116,7 +116,8 @@ func (t *Txn) writes() (writeSet, error) {
 	return all, nil
 }
 
-// branchWrites returns the write set of ops, or an error if two operations write the same key.
+// branchWrites returns the keys that one branch of a transaction writes. It fails if two of the
+// branch's operations write the same key.
 func branchWrites(ops []Op) (writeSet, error) {
 	var all writeSet
 	for i := range ops {

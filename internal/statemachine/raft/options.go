@@ -16,9 +16,9 @@ import (
 
 // Options holds a replica's identity, persisted state and limits.
 //
-// Before a restart, a replica may have granted a vote lease (a promise not to help elect another
-// leader). A restarted replica therefore neither votes nor campaigns for voteLeaseDuration after
-// the process starts. A sole voter does not wait.
+// After a restart, a replica neither votes nor campaigns for voteLeaseDuration, counted from the
+// start of the process. The reason is that it might have granted a vote lease before the restart.
+// Such a lease is a promise not to help elect another leader. A range's only voter does not wait.
 type Options struct {
 	replication.Start
 
@@ -26,7 +26,7 @@ type Options struct {
 	Cache          entrycache.Share // memory budget shared by the entry caches of all ranges; nil means unlimited
 	CacheBytes     int              // limit on this range's entry cache; 0 means 1 MiB
 
-	MaxMessageBytes     int // limit on entry bytes per message and per Ready; 0 means 1 MiB
+	MaxMessageBytes     int // maximum size of the entries in one message or one Ready; 0 means 1 MiB
 	MaxInflightMessages int // limit on unacknowledged appends to one follower; 0 means 256
 	MaxInflightBytes    int // limit on unacknowledged bytes to one follower; 0 means 16 MiB
 
@@ -91,8 +91,9 @@ func validReplica(id base.ReplicaID) bool {
 	return uint64(id) != etcdraft.None && uint64(id) < limit
 }
 
-// checkConfiguration rejects a configuration that has an invalid or duplicate replica, or has no
-// voters. An empty configuration is valid: it belongs to a replica that is waiting for a snapshot.
+// checkConfiguration returns an error if a configuration has an invalid replica, a duplicate
+// replica, or no voters. An empty configuration is valid, because a replica has no configuration
+// while it waits for a snapshot.
 func checkConfiguration(c replication.Configuration) *fault.Error {
 	voters := 0
 	for i, member := range c.Members {

@@ -17,7 +17,7 @@ type storage struct {
 	hard    replication.HardState // the hard state loaded at startup
 	vote    uint64                // the vote loaded at startup
 	members members
-	applied base.LogMark // the last applied entry, at which a snapshot would be taken
+	applied base.LogMark // the last applied entry, which is the position of any new snapshot
 
 	recent entrycache.Cache[*pb.Entry]
 	idle   int // ticks since the last entry was saved
@@ -29,19 +29,19 @@ func newRecent(share entrycache.Share, maxBytes int) entrycache.Cache[*pb.Entry]
 	return entrycache.New(share, maxBytes, func(e *pb.Entry) int { return len(e.Data) })
 }
 
-// idleTicks is the number of ticks without a new entry after which the cache is emptied, so that
-// idle ranges free their cache memory. By then, each follower either has the cached entries or lags
-// so far that its entries are read from disk anyway.
+// idleTicks is how many ticks a range can pass without a new log entry before its entry cache is
+// emptied to free memory. By then, followers no longer need the cache. A follower either has those
+// entries already, or is so far behind that the leader must read from disk anyway.
 const idleTicks = 50
 
-// tick empties the cache of an idle range.
+// tick empties the entry cache once the range has been idle for idleTicks ticks.
 func (s *storage) tick() {
 	if s.idle++; s.idle == idleTicks {
 		s.recent.Forget()
 	}
 }
 
-// saved caches entries that the host has persisted.
+// saved adds entries to the cache after the host has persisted them.
 func (s *storage) saved(entries []*pb.Entry) {
 	if len(entries) > 0 {
 		s.idle = 0

@@ -7,8 +7,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// These functions encode and decode the access control records. Package catalogue adds the format
-// versions.
+// These functions encode and decode the access control records. They do not write a format version;
+// package catalogue adds that.
 
 // AppendRules appends the encoding of a Rules record.
 func AppendRules(b []byte, r *Rules) []byte {
@@ -81,7 +81,7 @@ func readGrants(d *codec.Reader) []Grant {
 	list := codec.List(d, 3, func(d *codec.Reader, g *Grant) {
 		if g.Action = Action(d.Byte()); g.Action == 0 || g.Action >= See {
 			d.Fail("a grant has the unknown action %d", g.Action)
-			g.Action = Read // use a valid action, so that String does not panic
+			g.Action = Read // placeholder, because String panics on an invalid action
 		}
 		g.Keyspace, g.Span = d.Text(), d.Span()
 	})

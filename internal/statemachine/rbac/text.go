@@ -24,8 +24,8 @@ import (
 // Reserved characters and unprintable bytes in names and keys are percent-encoded, as in a URL.
 func (g Grant) String() string {
 	switch {
-	// Users cannot grant the action See directly. Show `view` instead, which includes See and gives
-	// no access to data.
+	// The action See has no name that users can write in a grant. Show the action View instead,
+	// which includes See and gives no access to data.
 	case g.Action == See:
 		return View.String()
 	case g.Action.onCluster():
@@ -36,8 +36,8 @@ func (g Grant) String() string {
 	return g.Action.String() + ":" + escapeSlashes(escape([]byte(g.Keyspace))) + "/" + pattern(g.Span)
 }
 
-// escapeSlashes percent-encodes the slashes in a name. In a grant, an unencoded slash would end the
-// keyspace name.
+// escapeSlashes percent-encodes the slashes in a name. This is needed because the text form of a
+// grant uses a slash to separate the keyspace name from the key.
 func escapeSlashes(name string) string { return strings.ReplaceAll(name, "/", "%2F") }
 
 func pattern(s base.Span) string {
@@ -50,7 +50,8 @@ func pattern(s base.Span) string {
 	return "[" + escape(s.Start) + "," + escape(s.End) + ")"
 }
 
-// special are the characters that have a meaning in a grant.
+// special lists the characters that are part of a grant's syntax, and so must be escaped in names
+// and keys.
 const special = "%*[],()"
 
 func escape(b []byte) string {
@@ -80,7 +81,7 @@ func unescape(s string) ([]byte, error) {
 	b := []byte(before)
 	for encoded {
 		if len(rest) < 2 {
-			rest = "??" // fails in the hex decoder below
+			rest = "??" // truncated escape; make the hex decoder below fail
 		}
 		c, err := hex.DecodeString(rest[:2])
 		if err != nil {
@@ -93,12 +94,13 @@ func unescape(s string) ([]byte, error) {
 	return b, nil
 }
 
-// exampleGrants is the remedy for a grant whose intent is unclear.
+// exampleGrants is the advice in an error message when a grant is too malformed to suggest a
+// correction.
 const exampleGrants = "write it like read:shop/orders/*, publish:mail or manage:shop/*"
 
-// suggest returns the remedy (the advice in an error) for a malformed grant. The remedy shows a
-// corrected version of the grant. If the keyspace or the keys are also malformed, the remedy shows
-// general examples instead.
+// suggest returns advice for the error message about a malformed grant. The advice shows a
+// corrected version of the grant. If the keyspace or the keys are malformed too, it shows general
+// examples instead.
 func suggest(a Action, keyspace, keys, meaning string) string {
 	_, badName := unescape(keyspace)
 	if _, badKeys := span(keys); badName != nil || badKeys != nil {
@@ -144,8 +146,8 @@ func Parse(text string) (Grant, error) {
 			"for the keyspace named default, if the keys begin with a slash"),
 			"it names no keyspace")
 	case slash && keyspace == "":
-		// reject this, because a grant with an empty Keyspace would be interpreted as a grant on
-		// topics
+		// Reject an empty keyspace name. In a Grant, an empty Keyspace field means that the grant
+		// applies to topics.
 		return reject(suggest(g.Action, "default", "*", "for the keyspace named default"), "it names no keyspace")
 	case slash && strings.Contains(keyspace, "*"):
 		return reject("use one grant for each keyspace, like "+verb+":shop/*",
@@ -165,7 +167,8 @@ func Parse(text string) (Grant, error) {
 	return g, err
 }
 
-// span parses a single name or key, a prefix followed by *, or an interval [FIRST,END).
+// span parses text in one of three forms: a single name or key, PREFIX*, or the interval
+// [FIRST,END).
 func span(text string) (base.Span, error) {
 	if inner, ok := strings.CutPrefix(text, "["); ok {
 		first, end, two := strings.Cut(inner, ",")
@@ -205,9 +208,9 @@ func span(text string) (base.Span, error) {
 	return base.PointSpan(key), nil
 }
 
-// ParseAll parses each text as one grant. It rejects white space, which is ambiguous: a space could
-// be part of a key, or could separate two grants. For example, "read:shop/site admin" must never
-// grant `admin`.
+// ParseAll parses each text as one grant. It rejects white space, because a space could either be
+// part of a key or separate two grants. For example, "read:shop/site admin" must never be read as
+// granting the admin permission.
 func ParseAll(texts []string) ([]Grant, error) {
 	var grants []Grant
 	for _, text := range texts {
@@ -226,8 +229,8 @@ func ParseAll(texts []string) ([]Grant, error) {
 	return Sorted(grants), nil
 }
 
-// Sorted sorts grants in place and removes duplicates. Stored records require their grants in this
-// order.
+// Sorted sorts grants in place and removes duplicates. Call it before storing grants in a record,
+// because stored grants must be sorted.
 func Sorted(grants []Grant) []Grant {
 	slices.SortFunc(grants, compare)
 	return slices.CompactFunc(grants, func(a, b Grant) bool { return compare(a, b) == 0 })

@@ -3,7 +3,7 @@ package replication
 // Bodies is an arena for encoded message bodies, so that many bodies share one allocation.
 type Bodies struct{ chunk []byte }
 
-// bodiesChunk is the size of one allocation in bytes, enough for about twenty messages.
+// bodiesChunk is how many bytes Bodies allocates at a time. One chunk holds about twenty messages.
 const bodiesChunk = 512
 
 // Room returns an empty slice with capacity for n bytes. The caller appends an encoded message body
@@ -15,8 +15,9 @@ func (e *Bodies) Room(n int) []byte {
 	return e.chunk[len(e.chunk):]
 }
 
-// Keep marks the memory of an encoded body as used, so that later bodies do not overwrite it, and
-// returns the body. The body must have been appended to the slice that Room returned last.
+// Keep reserves the memory of an encoded message body, so that later bodies do not overwrite it. It
+// returns the body. The caller must have built the body in the slice from the most recent call to
+// Room.
 func (e *Bodies) Keep(body []byte) []byte {
 	e.chunk = e.chunk[:len(e.chunk)+len(body)]
 	return body[:len(body):len(body)]

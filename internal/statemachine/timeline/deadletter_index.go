@@ -10,18 +10,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// A dead letter contains a copy of its event, and can outlive the original event. Cancelling an
-// event must therefore mark the copy as cancelled too. Otherwise no record of the cancellation
-// would remain after retention has deleted the original.
+// A dead letter contains a copy of its event, and can outlive the original. Cancelling an event
+// must therefore mark the copy as cancelled too. Otherwise the cancellation would be forgotten once
+// retention deleted the original.
 //
-// To find the copies without a scan, each group has an index that maps an event's sequence number
-// to the numbers of the dead letters that contain the event. The index is stored under the same key
-// prefix as the dead letters. Rescheduling an event gives it a new sequence number, so a
-// rescheduled event is indexed under both its current and its original sequence number.
+// Each group has an index for finding these copies without a scan. The index maps an event's
+// sequence number to the numbers of its dead letters. It is stored under the same key prefix as the
+// dead letters. A rescheduled event has a new sequence number, so it is indexed under both its
+// current number and its original one.
 
-// byEvent is a marker byte in the keys of the dead letter index, where it follows the group ID. The
-// key of a dead letter has the length of the encoded dead letter number in that place. That length
-// is never 0xff, so the two kinds of key cannot collide.
+// byEvent distinguishes the keys of the dead letter index from the keys of the dead letters
+// themselves. In an index key, it is the byte after the group ID. In a dead letter's key, that byte
+// is the length of an encoded number, which is never 0xff.
 const byEvent = 0xff
 
 func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
@@ -29,8 +29,8 @@ func (p *partition) copiesKey(g base.GroupID, seq uint64) []byte {
 	return p.buf
 }
 
-// copies looks up the group's dead letters that contain a copy of the event with the sequence
-// number seq. It returns their dead letter numbers.
+// copies returns the numbers of the dead letters in group g that hold a copy of one event. The
+// event is identified by its sequence number, seq.
 func (p *partition) copies(r storage.Reader, g base.GroupID, seq uint64) ([]uint64, error) {
 	value, ok, err := r.Get(p.copiesKey(g, seq))
 	if !ok || err != nil {
@@ -49,8 +49,8 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 	return numbers, nil
 }
 
-// indexCopy adds a dead letter to the index that maps events to their dead letters. If the last
-// argument is false, it removes the dead letter from that index instead.
+// indexCopy updates the index that maps each event to its dead letters. It adds the dead letter
+// with the given number if `there` is true, and removes it otherwise.
 func (p *partition) indexCopy(v storage.View, g base.GroupID, number uint64, e *Event, there bool) error {
 	for _, seq := range e.sequences() {
 		numbers, err := p.copies(v, g, seq)
@@ -86,9 +86,9 @@ func (e *Event) sequences() []uint64 {
 	return []uint64{e.Position.Seq, e.Handle.Seq}
 }
 
-// copyOf checks whether the group has a deliverable copy of an event in its retry list or
-// dead-letter queue. The argument pos is either the event's current position or its handle (its
-// original position). If there is a copy, copyOf returns the event's position.
+// copyOf checks whether an event is in the group's retry list or dead-letter queue, and could still
+// be delivered from there. `pos` is the event's current or original position. If the event is
+// found, copyOf returns its position and true.
 func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at base.Position, ok bool, err error) {
 	if g.Retrying > 0 {
 		if _, ok, err = p.readRetry(r, g.Group, pos); ok || err != nil {
@@ -99,8 +99,9 @@ func (p *partition) copyOf(r storage.Reader, g *Group, pos base.Position) (at ba
 	return at, ok, err
 }
 
-// eachCopy calls fn for each of the group's dead letters that contains a given event. pos is the
-// event's current or original position. Dead letters whose event is already cancelled are skipped.
+// eachCopy passes each dead letter of group g that contains a given event to the callback fn. `pos`
+// is the event's current or original position. It skips dead letters whose event is already
+// cancelled.
 func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn func(*DeadLetter) error) error {
 	if g.Dead == 0 {
 		return nil
@@ -117,8 +118,8 @@ func (p *partition) eachCopy(r storage.Reader, g *Group, pos base.Position, fn f
 	return err
 }
 
-// cancelCopies sets FlagCancelled on the copies of an event in the group's dead letters. The dead
-// letters remain, and their encoded size does not change.
+// cancelCopies finds the group's dead letters that hold a copy of the event at pos, and sets
+// FlagCancelled on each copy. It does not delete the dead letters or change their encoded size.
 func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) error {
 	return p.eachCopy(v, g, pos, func(d *DeadLetter) error {
 		d.Event.Flags |= FlagCancelled
@@ -127,7 +128,7 @@ func (p *partition) cancelCopies(v storage.View, g *Group, pos base.Position) er
 }
 
 // IndexDeadLetters builds the dead letter index for the partitions in span. It runs when a range is
-// raised to feature level 3; ranges below that level have no index.
+// upgraded to feature level 3, which introduced the index.
 func IndexDeadLetters(v storage.View, span base.Span) error {
 	return fatal(partitions(v, span, func(id base.PartitionID) error {
 		p := newPartition(id)

@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// NextSweep returns the earliest time at which a Sweep (the command that deletes expired data) will
-// have work to do in a partition, in Unix milliseconds. It returns 0 if no Sweep is needed until
-// the partition changes. The argument level is the range's feature level.
+// NextSweep returns the time at which a partition next needs a Sweep, in Unix milliseconds. Sweep
+// is the command that deletes expired data. The result is 0 if no Sweep is needed until the
+// partition changes. `level` is the range's feature level.
 func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
@@ -34,23 +34,24 @@ func NextSweep(
 	return atMS, nil
 }
 
-// sweepProbe inspects a partition for NextSweep. Each method returns the earliest time at which one
-// kind of cleanup is possible, in Unix milliseconds, or 0 if there is none to do.
+// sweepProbe helps NextSweep to decide when a partition next needs cleanup. Each method checks one
+// kind of cleanup. It returns the earliest time at which that cleanup can run, in Unix
+// milliseconds, or 0 if there is nothing to clean up.
 type sweepProbe struct {
 	r       storage.Reader
 	p       *partition
-	old     bool // the range's feature level is below Level
+	old     bool // the range's feature level is below timeline.Level
 	policy  *base.TopicPolicy
 	clockMS int64
 	meta    Stats
 	groups  []Group
 }
 
-// requests returns the time at which the oldest request deduplication records expire.
+// requests returns the next time at which records for deduplicating publish requests expire.
 func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 
-// ids returns the time at which the oldest bucket of message ID deduplication entries expires,
-// rounded up to a whole minute.
+// ids returns the next time at which reserved message IDs expire, rounded up to a whole minute. The
+// IDs are stored in buckets, and the oldest bucket expires first.
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.meta.Buckets.each(func(level uint8) error {
 		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
@@ -67,7 +68,7 @@ func (l *sweepProbe) ids() (atMS int64, err error) {
 	return atMS, err
 }
 
-// deadLetters returns the earliest expiry time of any group's dead letters.
+// deadLetters returns the next time at which a dead letter of any group expires.
 func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	for i := range l.groups {
 		g := &l.groups[i]
@@ -88,9 +89,10 @@ func (l *sweepProbe) deadLetters() (atMS int64, err error) {
 	return atMS, nil
 }
 
-// cancelled returns the current time if a Sweep can advance some consumer group's cursor right now,
-// and 0 otherwise. A Sweep can do so if the group's next event will never be delivered, because it
-// was cancelled or its guard (its condition on keys) was false.
+// cancelled checks whether some consumer group's cursor is waiting at an event that will never be
+// delivered. Such an event was either cancelled, or skipped because its guard (delivery condition)
+// was false. A Sweep can move the cursor past that event immediately, so the result is then the
+// current time. Otherwise the result is 0.
 func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	for i := 0; i < len(l.groups) && !l.old; i++ {
 		next, err := l.p.events(l.r, l.groups[i].Cursor, endOf(l.clockMS))
@@ -111,14 +113,13 @@ func (l *sweepProbe) cancelled() (atMS int64, err error) {
 	return 0, nil
 }
 
-// maxSweepDelayMS is the longest time for which retention delays deleting an expired event in order
-// to batch it with later ones.
+// maxSweepDelayMS is how long the deletion of an expired event can be delayed, so that several
+// events are deleted together.
 const maxSweepDelayMS = 10_000
 
-// events returns the time at which the retention policy can delete the partition's oldest event. If
-// the event expires by age, the result includes a short delay, so that one Sweep deletes several
-// events. The result is 0 if a consumer group still needs the event, because the time then depends
-// on the group's progress.
+// events returns the time at which retention can delete the partition's oldest event. If the event
+// expires because of its age, a short delay is added, so that one Sweep can delete several events.
+// If a consumer group still needs the event, the time is not known yet, and the result is 0.
 func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
 	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {
@@ -143,8 +144,8 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
 }
 
-// checkpoint returns the time at which a Sweep should write the next count checkpoint, a record
-// that speeds up counting events.
+// checkpoint returns the time at which a Sweep should write the partition's next checkpoint. A
+// checkpoint stores a running total of events, which speeds up counting.
 func (l *sweepProbe) checkpoint() (int64, error) {
 	return l.p.nextCheckpointTime(l.r, &l.meta, l.clockMS)
 }

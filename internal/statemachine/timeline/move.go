@@ -12,17 +12,16 @@ type Move struct {
 	Partition base.PartitionID
 	Event     Ref
 	DueMS     int64  // new due time in Unix milliseconds; 0 to use DelayMS
-	DelayMS   int64  // delay from the range's replicated current time; used if DueMS is 0
+	DelayMS   int64  // delay from the range's current time; used if DueMS is 0
 	Payload   []byte // the new payload, if Replace is set
 	Replace   bool
-	// Marked is set if transactions may hold locks in the range. ApplyMove then checks whether the
-	// event is locked. The field is not encoded in the command.
+	// Marked is set if the range might contain transaction locks. Only then does ApplyMove check
+	// whether the event is locked. The field is not part of the command's encoding.
 	Marked bool
 }
 
-// ApplyMove reschedules an event and returns its new position. The argument clock is the range's
-// replicated current time, as advanced by this command. The argument revision becomes the event's
-// revision.
+// ApplyMove reschedules an event and returns its new position. `clock` is the range's replicated
+// current time, which this command has already advanced. `revision` is the event's new revision.
 //
 // If the new due time or payload violates the topic's limits, the command is rejected with
 // fault.Invalid or fault.TooLarge. If a transaction has locked the event, the command is rejected
@@ -55,7 +54,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	if err := p.move(&ev, size, &moved); err != nil {
 		return Changed{}, fatal(err)
 	}
-	if was.DueMS <= p.clockMS { // the event was due and waiting for its guard, so group cursors may have stopped at it
+	if was.DueMS <= p.clockMS { // the event was due but its guard was undecided, so it might have blocked group cursors
 		if err := p.releaseGroups([]base.Position{was}); err != nil {
 			return Changed{}, fatal(err)
 		}
@@ -63,7 +62,7 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	return Changed{ResultMoved, ev.Position}, fatal(p.close())
 }
 
-// apply returns the event with the move's due time and payload.
+// apply returns a copy of ev with the new due time and payload from m.
 func (m *Move) apply(ev *Event) NewEvent {
 	to := NewEvent{
 		MessageID:   ev.MessageID,
@@ -81,15 +80,15 @@ func (m *Move) apply(ev *Event) NewEvent {
 }
 
 // alreadyApplied reports whether the event already has the requested due time and payload. If so,
-// the command may be a retry whose first attempt succeeded but lost its response. Such a retry must
-// succeed even if the event has since fallen due.
+// the command could be a retry of an attempt that succeeded but whose response was lost. Such a
+// retry must succeed even if the event has fallen due in the meantime.
 func (m *Move) alreadyApplied(ev *Event) bool {
 	return m.DueMS == ev.Position.DueMS && (!m.Replace || bytes.Equal(m.Payload, ev.Payload))
 }
 
 // move deletes a pending event and writes it again with a new due time and payload. The event keeps
-// its handle (its original position). The deduplication entry of its message ID is updated to the
-// new position.
+// its handle, which is the position at which it was first published. If it has a message ID, move
+// also points the ID's deduplication entry at the new position.
 func (a *publisher) move(ev *Event, size int, to *NewEvent) error {
 	if err := a.remove(ev, size); err != nil {
 		return err

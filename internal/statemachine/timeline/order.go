@@ -5,9 +5,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// In ordered mode, an ack releases the next event with the same ordering key. An ack is therefore
-// accepted only if it is for the latest delivery of its event. Otherwise a stale ack could let one
-// member receive the next event while another member is still processing the earlier one.
+// In ordered mode, acking an event allows the next event with the same ordering key to be
+// delivered. An ack is therefore accepted only for the event's most recent delivery. A stale ack
+// could let one member receive the next event while another member is still processing the earlier
+// one.
 
 // OpenGroup is the command that a new leader must commit before it delivers events to groups in
 // ordered mode. It invalidates all deliveries that earlier leaders made, so that their acks are
@@ -16,14 +17,14 @@ type OpenGroup struct {
 	Partitions []GroupPartition
 }
 
-// GroupPartition identifies a group in one partition.
+// GroupPartition identifies a consumer group's state in one partition.
 type GroupPartition struct {
 	Partition base.PartitionID
 	Group     base.GroupID
 }
 
-// ApplyOpenGroup increments the generation number of each listed group, which invalidates the acks
-// of earlier deliveries. It skips groups that are deleted or not in ordered mode. Every error is
+// ApplyOpenGroup increments the generation number of each listed group, so that acks for earlier
+// deliveries are rejected. It skips groups that are deleted or not in ordered mode. Every error is
 // fatal.
 func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	for _, l := range o.Partitions {
@@ -40,9 +41,9 @@ func ApplyOpenGroup(v storage.View, o *OpenGroup) error {
 	return nil
 }
 
-// outdated reports whether an ack must be rejected as stale. This happens only in ordered mode,
-// when the ack is not for the event's latest delivery. The argument `recorded` is the number of
-// deliveries before the latest one, according to the event's retry entry.
+// outdated reports whether an ack is stale and must be rejected. An ack is stale if the group is in
+// ordered mode and the ack is not for the event's most recent delivery. The argument `recorded` is
+// the number of earlier deliveries, as stored in the event's retry entry.
 func (s *settler) outdated(w *settlement, recorded uint32) bool {
 	return s.g.Policy.Mode == Ordered && w.attempt != recorded+1 && !s.prevalidated
 }

@@ -10,23 +10,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// outcomes looks up the delivery state of a partition's events in all of its groups. Its iterators
-// only move forward, so events must be queried in position order.
+// outcomes looks up what each consumer group has done with an event, such as acking or retrying it.
+// It serves one partition. The caller must look up events in position order, because the underlying
+// iterators only move forward.
 type outcomes []outcome
 
-// outcome holds one group's cursor, and the iterators over its acked events and its retry list.
+// outcome tracks one consumer group's progress through a partition. It holds the group's cursor, an
+// iterator over the acked events, and an iterator over the retry list.
 type outcome struct {
 	cursor         base.Position
 	acked, retries *positions
 	dead           map[uint64]bool // sequence numbers of the dead-lettered events
 }
 
-// maxDeadSeen is the maximum number of dead-lettered events that outcomes loads per group and
+// maxDeadSeen limits how many dead letters the method partition.outcomes loads for each group in a
 // partition.
 const maxDeadSeen = 100_000
 
-// outcomes opens the iterators for the events with after < position ≤ upTo. The caller must close
-// the result.
+// outcomes prepares to look up the delivery states of events whose positions are in the interval
+// (after, upTo]. The caller must close the result.
 func (p *partition) outcomes(r storage.Reader, after, upTo base.Position) (list outcomes, err error) {
 	err = p.groups(r, func(g Group) error {
 		list = append(list, outcome{cursor: g.Cursor, acked: &positions{}, retries: &positions{}})
@@ -81,9 +83,9 @@ func (list outcomes) behind(pos base.Position) bool {
 	return slices.ContainsFunc(list, func(o outcome) bool { return o.cursor.Compare(pos) < 0 })
 }
 
-// classify updates the counts in `to` for the event at pos. The event counts as Waiting if some
-// group has yet to finish it, and as Dead if it is in some group's dead-letter queue. The argument
-// value is the event's encoded value.
+// classify adds the event at pos to the counts in `to`. The event counts as Waiting if some group
+// has not finished processing it. Otherwise it counts as Dead if it is in some group's dead-letter
+// queue. `value` is the event's stored encoding.
 func (list outcomes) classify(pos base.Position, value []byte, to *Step) error {
 	waits, dead := false, false
 	for i := range list {

@@ -16,16 +16,16 @@ import (
 // rejected as Busy, and can be retried after other transactions have finished.
 const MaxLocks = 1 << 16
 
-// Range is the state of the range to which a two-phase commit command is applied.
+// Range holds the parts of a range's state that the two-phase commit commands read and change.
 type Range struct {
 	mvcc.Commit   // parameters for writing keys
 	View          storage.View
 	Span          base.Span
 	Clock         base.Timestamp
 	LastTimestamp *base.Timestamp
-	Locks         *uint64           // number of key locks and prewritten event operations (intent records) in the range
-	Policy        *base.TopicPolicy // policy of the range's topic; nil if the range holds keys
-	Ended         []timeline.Ended  // output: what the resolved transactions did to events
+	Locks         *uint64           // number of locks in the range, on keys or on events
+	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
+	Ended         []timeline.Ended  // output: the event changes made by the transactions that this command resolved
 	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
 }
 
@@ -79,7 +79,8 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	}
 	*r.Locks += n
 	r.TxnTable.lock(&by, int(n))
-	// no transaction record is needed: the request ID deduplicates retries
+	// A one-phase commit needs no transaction record, because retries are deduplicated by their
+	// request ID.
 	if p.onePhase() && r.Request != (base.RequestID{}) {
 		done := Outcome{
 			Attempt:   p.Attempt,
@@ -92,19 +93,18 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	return r.write(part.First, p.Attempt, rec)
 }
 
-// onePhase reports whether the prewrite can commit immediately, without a second phase. That is
-// possible if the whole transaction consists of event operations in this one range. The case does
-// not arise for key writes: if a transaction writes only the keys of one range, it is sent as an
-// mvcc.Update instead of a Prewrite.
+// onePhase reports whether the prewrite can commit immediately, without a second phase. It can if
+// the whole transaction consists of event operations in this one range. A transaction that writes
+// only keys in one range never gets here, because it is sent as an mvcc.Update.
 func (p *Prewrite) onePhase() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
-// contents is a transaction's write set in one range: either keys or event operations.
+// contents is what a prewrite changes in one range: either keys or events.
 type contents interface {
-	// alreadyApplied returns the commit timestamp of an earlier attempt of the request, or 0 if
-	// none took effect.
+	// alreadyApplied checks whether an earlier attempt of the same request has committed. It
+	// returns that attempt's commit timestamp, or 0 if there is none.
 	alreadyApplied(*Range) (base.Timestamp, error)
-	// lock validates the write set and locks everything that it changes. It returns the number of
-	// lock records written, or an error that rejects the prewrite.
+	// lock validates the transaction's writes and locks the keys or events that they change. It
+	// returns the number of locks that it stored. An error rejects the prewrite.
 	lock(r *Range, by base.Holder) (uint64, error)
 }
 
@@ -171,18 +171,16 @@ func (r *Range) write(anchor []byte, of base.Attempt, rec Record) (Response, err
 	return Response{Record: rec}, r.View.Set(recordKey(anchor, of), appendRecord(nil, &rec))
 }
 
-// drop deletes the transaction record of a commit attempt. The argument anchor is the key under
-// which the record is stored.
+// drop deletes the transaction record of a commit attempt, which is stored under the key `anchor`.
 func (r *Range) drop(anchor []byte, of base.Attempt) error {
 	r.TxnTable.record(of, anchor, &Record{})
 	return r.View.Delete(recordKey(anchor, of))
 }
 
-// abortMissingPart handles a commit attempt for which this range has no transaction record. The
-// argument anchor is the key under which the record would be stored. abortMissingPart reports the
-// attempt as aborted. It also stores an abort record, so that the range rejects a prewrite that
-// arrives late. If the attempt has expired, no record is stored, because the range rejects its
-// prewrites anyway.
+// abortMissingPart aborts a commit attempt that has no transaction record in this range. It stores
+// an abort record under the key `anchor`, so that the range rejects a prewrite that arrives late.
+// An expired attempt needs no such record, because the range rejects its prewrites anyway. In both
+// cases, the response reports the attempt as aborted.
 func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, error) {
 	rec := Record{State: Aborted}
 	if r.Clock > of.Expires {
@@ -191,8 +189,8 @@ func (r *Range) abortMissingPart(anchor []byte, of base.Attempt) (Response, erro
 	return r.write(anchor, of, rec)
 }
 
-// Apply returns the attempt's transaction record in this range. If there is no record, Apply aborts
-// the attempt here, so that its prewrite can no longer succeed.
+// Apply returns this range's transaction record for the probed commit attempt. If there is no
+// record, Apply aborts the attempt in this range, so that a late prewrite cannot succeed.
 func (q *Probe) Apply(r *Range) (Response, error) {
 	rec, err := read(r.View, q.Anchor, q.Attempt)
 	if err == nil && rec.State == 0 {
@@ -206,7 +204,8 @@ func (q *Probe) Apply(r *Range) (Response, error) {
 // prewrite may still succeed later.
 func (q *Probe) Inspect(r storage.Reader) (Record, error) { return read(r, q.Anchor, q.Attempt) }
 
-// Apply applies each outcome to the range, and returns one response for each.
+// Apply commits or aborts each transaction attempt in s.Outcomes. It returns one response per
+// attempt.
 func (s *Resolve) Apply(r *Range) ([]Response, error) {
 	for i := range s.Outcomes {
 		if s.Outcomes[i].Committed > base.MaxTimestamp {
@@ -252,8 +251,8 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	}
 	switch {
 	case rec.State == Committed && (!rec.Primary || o.Last):
-		// Delete the record. A retry of the request can detect the commit without it, because the
-		// new versions carry the request ID.
+		// Delete the transaction record. The committed versions carry the request ID, so a retry of
+		// the request does not need the record to detect the commit.
 		return Response{Record: rec}, r.drop(o.Anchor, o.Attempt)
 	case was.State == rec.State:
 		return Response{Record: rec}, nil
@@ -261,8 +260,8 @@ func (o *Outcome) apply(r *Range) (Response, error) {
 	return r.write(o.Anchor, o.Attempt, rec)
 }
 
-// unlock resolves the attempt's locks: it turns them into versions if the attempt committed, and
-// deletes them otherwise.
+// unlock releases the locks of a commit attempt. If the attempt committed, each lock's pending
+// write becomes an MVCC version. Otherwise the write is discarded.
 func (o *Outcome) unlock(r *Range) error {
 	c := r.Commit
 	c.At = o.Committed
@@ -278,8 +277,8 @@ func (o *Outcome) unlock(r *Range) error {
 	return nil
 }
 
-// end commits or aborts the locks that a commit attempt holds in a span, and returns their number.
-// In a topic's range, it resolves the attempt's prewritten event operations (intents) instead.
+// end commits or aborts the locks that the attempt o holds in a span, and returns how many there
+// were. In a topic's range, the locks are prewritten event operations, called intents.
 func (r *Range) end(span base.Span, o *Outcome, c mvcc.Commit) (uint64, error) {
 	if r.Policy == nil {
 		return mvcc.Unlock(r.View, span, o.Attempt, o.Committed != 0, c)
@@ -312,9 +311,9 @@ func (*Sweep) Apply(r *Range) error {
 	return err
 }
 
-// Apply sets Response.InUse if transactions still depend on the range. That is the case if the
-// range has locks, or has a transaction record from which other ranges may need to learn an
-// outcome. The caller must first mark the range as closed.
+// Apply checks whether transactions still depend on the range, and sets Response.InUse if so. They
+// do if the range has locks, or has a transaction record that other ranges might still need to
+// read. The caller must first mark the range as closed.
 func (*Close) Apply(r *Range) (Response, error) {
 	a := Response{InUse: *r.Locks > 0}
 	err := visit(r.View, r.Span, func(_ base.Attempt, _ []byte, rec *Record) {

@@ -18,29 +18,29 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Part is the portion of a commit attempt that one range handles. First and Last are the lowest and
-// the highest logical key that the attempt writes there. First is called the anchor: the range
-// stores the part's transaction record under that key. The part with the lowest anchor is the
-// primary.
+// Part describes the keys that a commit attempt writes in one range. First is the lowest of those
+// logical keys, and Last is the highest. First is also called the anchor, because the range stores
+// its transaction record under that key. The part with the lowest anchor is the primary.
 type Part struct{ First, Last []byte }
 
-// Prewrite is the first phase of a two-phase commit in one range. In a keyspace's range, it locks
-// the keys that the transaction writes. In a topic's range, it locks the events that the
-// transaction changes. The attempt may commit only at or above the timestamp of the Prewrite
-// command.
+// Prewrite is the command for the first phase of a two-phase commit. It applies to one range. In a
+// keyspace's range, it locks the keys that the transaction writes. In a topic's range, it locks the
+// events that the transaction changes. The transaction's commit timestamp must be at least the
+// timestamp of this command.
 type Prewrite struct {
 	Attempt  base.Attempt
 	Primary  []byte         // the key under which the primary range stores its transaction record
 	Snapshot base.Timestamp // the client's read timestamp; 0 if it read nothing
-	// Reads lists the keys in Writes that the transaction has also read. The coordinator validates
-	// the rest of the read set later, with a Check request.
+	// Reads lists the keys that the transaction has read and that are also in Writes. The
+	// coordinator validates the transaction's other reads later, with a Check request.
 	Reads  []base.Span
 	Writes []mvcc.Write    // sorted by key
 	Items  []timeline.Item // sorted by partition
-	// Implicit selects a parallel commit: the attempt is committed as soon as all of its prewrites
-	// have succeeded. Implicit is set only in the primary's prewrite.
+	// Implicit selects a parallel commit, in which the transaction counts as committed as soon as
+	// all of its prewrites have succeeded. The field is set only in the prewrite for the primary
+	// range.
 	Implicit bool
-	Parts    []Part // all participants, starting with the primary; set only in the primary's prewrite
+	Parts    []Part // all participating ranges, primary first; set only in the prewrite for the primary
 }
 
 // Anchor returns the lowest key that the prewrite locks. The range stores the transaction record
@@ -68,23 +68,24 @@ func (p *Prewrite) Size() (n int) {
 	return n
 }
 
-// Resolve is the second phase of the commit. It delivers the outcomes of one or more attempts to a
-// range.
+// Resolve is the command for the second phase of a two-phase commit. It tells a range to commit or
+// abort one or more transaction attempts.
 type Resolve struct{ Outcomes []Outcome }
 
-// Outcome is the decision to commit or abort an attempt.
+// Outcome is the decision to commit or abort one attempt of a transaction.
 type Outcome struct {
 	Attempt base.Attempt
-	// Anchor is the key under which this range stores the attempt's transaction record. It is nil
-	// if the range has locks of the attempt but no record, which can happen after a split.
+	// Anchor is the key of the attempt's transaction record in this range. It is nil if the attempt
+	// has locks in this range but no record. That can happen after a split.
 	Anchor    []byte
 	Committed base.Timestamp // the commit timestamp; 0 means abort
-	Spans     []base.Span    // where the range may hold locks of the attempt
+	Spans     []base.Span    // the key spans in which the attempt might hold locks
 	Last      bool           // all ranges have resolved their locks, so the primary can delete its record
 }
 
-// Probe requests an attempt's transaction record from one range. If there is no record, the probe
-// aborts the attempt in that range, so that a delayed prewrite cannot succeed there.
+// Probe is the command that asks one range for the transaction record of a commit attempt. If there
+// is no record, the probe aborts the attempt in that range, so that a delayed prewrite cannot
+// succeed there.
 type Probe struct {
 	Attempt base.Attempt
 	Anchor  []byte
@@ -108,7 +109,7 @@ const (
 	Aborted
 )
 
-// Record is the transaction record that a participating range stores for a commit attempt.
+// Record is a transaction record. Each participating range stores one for each commit attempt.
 type Record struct {
 	State    State
 	At       base.Timestamp // the prewrite timestamp if prepared; the commit timestamp if committed
@@ -117,17 +118,18 @@ type Record struct {
 	Parts    []Part // all participants of the attempt; set only on the primary
 }
 
-// Response is a range's response to a Prewrite, a Probe, a Close, or one outcome of a Resolve.
+// Response is the result of a Prewrite, Probe or Close command. A Resolve command returns one
+// Response for each of its outcomes.
 type Response struct {
-	// Record is the transaction record after the command. If a prewrite arrives after its attempt
-	// has expired, no record is stored, but State is reported as Aborted.
+	// Record is the transaction record after the command was applied. A prewrite that arrives after
+	// its attempt has expired stores no record, but its response still has the State Aborted.
 	Record
-	// Done is set after a Prewrite if the request has already committed, at the timestamp At.
-	// Either an earlier attempt committed it, or this prewrite was a one-phase commit. The prewrite
-	// then leaves no locks.
+	// Done is set in the response to a Prewrite if the request has already committed, so that no
+	// locks remain. The field At then holds the commit timestamp. This happens if an earlier
+	// attempt committed the request, or if this prewrite was a one-phase commit.
 	Done bool
-	// NeverPrepared is set by the sender of a failed Prewrite, not by the range. It means that the
-	// prewrite has not taken effect, and that no copy of it is still in flight.
+	// NeverPrepared means that a failed Prewrite has not taken effect, and that no copy of it is
+	// still in flight. The sender of the Prewrite sets this field; the range never does.
 	NeverPrepared bool
-	InUse         bool // set in the response to a Close if transactions still depend on the range
+	InUse         bool // in the response to a Close command: transactions still depend on the range
 }

@@ -11,24 +11,24 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// TxnTable is a replica's in-memory index of the transaction attempts in its range. It lists an
-// attempt if the attempt holds locks in the range. It also lists an attempt if the range stores its
-// primary record (the record of its outcome), which other ranges may still need.
+// TxnTable is a replica's in-memory index of the transaction attempts in its range. It lists each
+// attempt that holds locks in the range. It also lists each attempt whose primary record is stored
+// here, because other ranges might still need to read the outcome from that record.
 //
 // The table is updated as commands are applied. Rebuild reloads it from the state store after a
 // restart, a split or a snapshot. The result of a command never depends on the table.
 type TxnTable struct {
 	entries map[base.Attempt]*txnEntry
 	lowest  base.Timestamp // cached minimum timestamp of all locks; 0 if it must be recomputed
-	// nextSweep is the earliest expiry time among the range's records of aborted transactions, or 0
-	// if there are none. After that time, the background Sweep command can delete the record.
+	// nextSweep is the time at which the range's first abort record expires, or 0 if there are no
+	// abort records. After that time, the background Sweep command can delete the record.
 	nextSweep base.Timestamp
 }
 
 type txnEntry struct {
 	base.Holder
 	locks  int
-	record bool // the range holds the attempt's primary record, which stores its outcome
+	record bool // this range stores the attempt's primary record, which decides the outcome
 }
 
 func (b *TxnTable) entry(id base.Attempt) *txnEntry {
@@ -43,7 +43,7 @@ func (b *TxnTable) entry(id base.Attempt) *txnEntry {
 	return h
 }
 
-// lock records that an attempt has acquired n more locks in the range.
+// lock records that the transaction attempt `by` has acquired n more locks in the range.
 func (b *TxnTable) lock(by *base.Holder, n int) {
 	if b == nil {
 		return
@@ -75,8 +75,8 @@ func (b *TxnTable) dropIfUnused(h *txnEntry) {
 	}
 }
 
-// record updates the table after a transaction record has changed. If rec.State is zero, the record
-// was deleted.
+// record updates the table after a transaction record has been written or deleted. For a deletion,
+// the caller passes a record whose State is zero.
 func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	if b == nil {
 		return
@@ -95,8 +95,8 @@ func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 	}
 }
 
-// Rebuild reloads the table from the locks, event intents (uncommitted event operations) and
-// transaction records stored in span.
+// Rebuild reloads the table from storage. It reads the key locks, the uncommitted event operations
+// and the transaction records in the given span.
 func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 	*b = TxnTable{}
 	if err := mvcc.VisitLocks(r, span, func(l *mvcc.Lock) bool { b.lock(&l.Holder, 1); return true }); err != nil {
@@ -112,8 +112,8 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 }
 
 // PreparedBefore returns the transaction attempts that were prepared in this range before the given
-// timestamp, oldest first. An entry with a nil Key is an attempt that has no locks left in the
-// range. It is listed because its transaction record still has to be deleted.
+// timestamp, oldest first. The list includes attempts that hold no more locks here, but whose
+// transaction record still has to be deleted. Their Key is nil.
 func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	var old []base.Holder
 	for h := range maps.Values(b.entries) {
@@ -127,10 +127,10 @@ func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	return old
 }
 
-// ClosedTimestamp returns the range's closed timestamp, at or below which no further write will
-// commit. The parameter last is the highest timestamp that the range has applied. The result is at
-// most last, and is below the timestamp of every lock, because a lock's transaction may still
-// commit at that timestamp.
+// ClosedTimestamp returns the range's closed timestamp: no further write will commit at or below
+// it. The argument `last` is the highest timestamp that the range has applied, and is an upper
+// bound on the result. The result is also below the timestamp of every lock, because the lock's
+// transaction could still commit at that timestamp.
 func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	if b.lowest == 0 {
 		b.lowest = base.MaxTimestamp
@@ -143,9 +143,9 @@ func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	return min(last, b.lowest-1)
 }
 
-// resetSweep clears nextSweep when the Sweep command starts to delete expired records of aborted
-// transactions. The command then passes each remaining such record to TxnTable.record, which
-// recomputes nextSweep.
+// resetSweep clears nextSweep so that it can be recomputed. The Sweep command calls it before
+// deleting expired abort records. The command then passes each remaining abort record to
+// TxnTable.record, which updates nextSweep.
 func (b *TxnTable) resetSweep() {
 	if b != nil {
 		b.nextSweep = 0
@@ -158,13 +158,14 @@ func (b *TxnTable) Holds(id base.Attempt) bool {
 	return h != nil && h.locks > 0
 }
 
-// Sweeps reports whether the background Sweep command has work to do here at the given time. That
-// is the case if a record of an aborted transaction has expired.
+// Sweeps reports whether the range has an abort record that has expired by the time `clock`. If so,
+// the background Sweep command should run to delete it.
 func (b *TxnTable) Sweeps(clock base.Timestamp) bool { return b.nextSweep != 0 && clock > b.nextSweep }
 
 // Needed reports whether a transaction still depends on the range, because it holds locks here or
 // because its outcome is recorded here.
 func (b *TxnTable) Needed() bool { return len(b.entries) > 0 }
 
-// Empty reports whether the range has no attempt to resolve and no abort record to delete.
+// Empty reports whether the range has no transaction cleanup left to do: there are no unresolved
+// commit attempts, and no abort records to delete.
 func (b *TxnTable) Empty() bool { return len(b.entries) == 0 && b.nextSweep == 0 }

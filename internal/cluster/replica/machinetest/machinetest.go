@@ -1,5 +1,6 @@
 // Package machinetest is a conformance suite for replication protocols. It uses only the
-// replica.Machine interface. To test a new protocol, call Run with a Protocol that constructs it.
+// replica.Machine interface. To test a new implementation, describe it in a Protocol value and pass
+// that to Run.
 package machinetest
 
 import (
@@ -27,12 +28,14 @@ const (
 	baseIndex = 10 // the first entry of every log follows this index
 )
 
-// Run drives three replicas through random schedules with crashes and with lost, duplicated and
-// delayed messages. It then stops injecting faults and requires progress.
+// Run tests a protocol with three replicas. It injects random crashes, and loses, duplicates and
+// delays messages. It then stops the faults and checks that the replicas make progress.
 //
-// It checks that all replicas apply the same entries, that each entry has the index and term that
-// Propose returned, and that a replica applies only entries that it has saved. Every read must see
-// all writes that were acknowledged before it began.
+// It checks these properties:
+//   - All replicas apply the same entries.
+//   - Each entry has the index and term that Propose returned.
+//   - A replica applies only entries that it has saved.
+//   - A read sees all writes that were acknowledged before it began.
 func Run(t *testing.T, p Protocol) {
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -65,17 +68,17 @@ func Run(t *testing.T, p Protocol) {
 	}
 }
 
-// group is three replicas that share a simulated network and clock.
+// group is a simulated replication group. Its three replicas share a network and a clock.
 type group struct {
 	*testing.T
 	protocol Protocol
 	rng      *rand.Rand
 	now      clock.Mono
-	config   replication.Configuration // the latest configuration, as placement would record it
+	config   replication.Configuration // the current configuration, as the placement service would record it
 	peers    []*peer
 	flights  []flight
 
-	entries      []base.Entry // the entries that any replica has applied, in log order
+	entries      []base.Entry // every entry that at least one replica has applied, in log order
 	proposed     map[base.LogMark]string
 	acknowledged uint64 // the highest log index whose write has been acknowledged
 	reads        int    // number of completed reads
@@ -86,7 +89,8 @@ type flight struct {
 	msg replication.Message
 }
 
-// peer is a replica together with its simulated host. Applied entries are durable immediately.
+// peer is a replica together with the simulated node that runs it. In the simulation, an entry is
+// durable as soon as it is applied.
 type peer struct {
 	id       base.ReplicaID
 	machine  replica.Machine // nil while the replica is down
@@ -98,13 +102,13 @@ type peer struct {
 	reads    []pendingRead
 }
 
-// pendingRead is a read that is waiting for the protocol to admit it.
+// pendingRead is a read that the replication protocol has not yet allowed to proceed.
 type pendingRead struct {
 	since    clock.Mono
 	minIndex uint64 // the read must see all entries up to this index
-	// lastIndex is set for a read that is admitted through Machine.Confirm. It is the leader's last
-	// log index when the read arrived. It is 0 for a read of the newest versions, which is admitted
-	// through Machine.Reads instead.
+	// lastIndex is the leader's last log index at the time when the read arrived. It is set for
+	// reads that wait for Machine.Confirm. It is 0 for reads of the newest versions, which use
+	// Machine.Reads instead.
 	lastIndex uint64
 }
 
@@ -128,8 +132,8 @@ func (g *group) start(p *peer, restarted bool) {
 	p.machine, p.proposed = m, make(map[base.LogMark]bool)
 }
 
-// configure announces a new configuration epoch, which a chain needs after a replica starts. Other
-// protocols ignore it.
+// configure sends the replicas a configuration with a new epoch. Chain replication needs one
+// whenever a replica has started. Other protocols ignore it.
 func (g *group) configure() {
 	g.config.Epoch++
 	g.config.Term = g.config.Epoch
@@ -210,8 +214,9 @@ func (g *group) work(p *peer, faults bool) {
 	p.reads = slices.DeleteFunc(p.reads, func(a pendingRead) bool { return g.checkRead(p, a) })
 }
 
-// checkRead asks the protocol to admit a read, and fails the test if the read would miss an
-// acknowledged write. It returns false if the read has to keep waiting.
+// checkRead asks the protocol whether a read can be served now, and returns false if the read must
+// keep waiting. It fails the test if the protocol allows a read that would miss an acknowledged
+// write.
 func (g *group) checkRead(p *peer, a pendingRead) bool {
 	m := p.machine
 	if a.lastIndex != 0 {
@@ -264,7 +269,7 @@ func (g *group) send(list []replication.Outgoing, faults bool) {
 	for _, out := range list {
 		copies := 1
 		if r := g.rng.IntN(20); faults && r < 2 {
-			copies = 2 * r // 0 copies drop the message, and 2 copies duplicate it
+			copies = 2 * r // 0 drops the message; 2 duplicates it
 		}
 		for range copies {
 			late := 1
@@ -290,7 +295,7 @@ func (g *group) deliver() {
 	}
 }
 
-// log is an in-memory log whose first entry follows baseIndex.
+// log is an in-memory replication log. Its first entry has the index baseIndex+1.
 type log struct {
 	term    uint64 // the term at baseIndex
 	entries []base.Entry
