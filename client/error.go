@@ -47,13 +47,13 @@ type Error struct {
 	Reason  Reason
 	Message string // a sentence that describes the failure
 	Remedy  string // a suggested action; may be empty
-	// RetryAfter is how long to wait before a retry. It is set with the reason "rate_limited".
+	// RetryAfter is how long to wait before a retry. It is set if Reason is "rate_limited".
 	RetryAfter time.Duration
 	// Refused identifies the event operation that caused a transaction to be rejected. It is set if
 	// Reason is ReasonItemRefused.
 	Refused *Refusal
 
-	leader  string // with ReasonNotLeader: the address of the leader, if known
+	leader  string // the leader's address, if it is known and Reason is ReasonNotLeader
 	notSent bool   // the request never left this process
 	lost    bool   // the connection broke before the response arrived
 	cause   error
@@ -72,16 +72,16 @@ func (e *Error) Error() string {
 	return e.Message
 }
 
-// Unwrap returns the cause; it may be nil.
+// Unwrap returns the underlying error, or nil if there is none.
 func (e *Error) Unwrap() error { return e.cause }
 
-// Is lets errors.Is match context.DeadlineExceeded or context.Canceled if the call failed because
-// the caller's context ended. It does not matter whether the client, gRPC or a server noticed that
-// first.
+// Is supports errors.Is. If the call failed because the caller's context ended, the error matches
+// context.DeadlineExceeded or context.Canceled. This holds whether the client, gRPC or a server
+// first noticed the end of the context.
 func (e *Error) Is(target error) bool { return e.ended != nil && target == e.ended }
 
-// ReasonOf returns the reason of err. It is empty if err is nil, and ReasonInternal if err is
-// not an *Error.
+// ReasonOf returns the Reason of an *Error. It returns "" if err is nil, and ReasonInternal if err
+// has any other type.
 func ReasonOf(err error) Reason {
 	if err == nil {
 		return ""
@@ -96,7 +96,8 @@ func ReasonOf(err error) Reason {
 	return e.Reason
 }
 
-// errClosed returns the error for a use after close. The argument names the closed object.
+// errClosed returns the error for using an object that has been closed. The argument `what` names
+// the object.
 func errClosed(what string) *Error {
 	return &Error{Reason: ReasonClosed, Message: what + " is closed"}
 }
@@ -129,12 +130,13 @@ func fromStatus(err error) *Error {
 	return e
 }
 
-// RemedyUnreachable is the Remedy text of the error for unreachable servers. A program that knows
-// how its endpoints were configured can replace this text with more specific advice.
+// RemedyUnreachable is the value of Error.Remedy when the client cannot reach any server. A program
+// that knows how its endpoints were configured can replace this text with more specific advice.
 const RemedyUnreachable = "check that a node is running at that address, and that each endpoint is a node's client " +
 	"address"
 
-// remedyOf returns the remedy for an error that gRPC generated itself, rather than a server.
+// remedyOf returns the suggested action for an error that came from the gRPC library rather than
+// from a server.
 func remedyOf(r Reason) string {
 	switch r {
 	case ReasonUnavailable:
@@ -174,10 +176,11 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 	return e
 }
 
-// attributeToDeadline makes an unknown-outcome error match context.DeadlineExceeded if the caller's
-// deadline is about to expire. This is needed because a server abandons a write slightly before the
-// deadline, so that its response still arrives in time. The server's margin is a tenth of the
-// caller's timeout, up to 100 ms.
+// attributeToDeadline handles an error that reports an unknown outcome. If the caller's deadline is
+// about to expire, it makes the error match context.DeadlineExceeded.
+//
+// A server abandons a write slightly before the deadline, so that its response still arrives in
+// time. The server's margin is a tenth of the caller's timeout, up to 100 ms.
 func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	if e == nil || e.Reason != ReasonUnknownOutcome || e.ended != nil || deadline.IsZero() {
 		return
@@ -189,7 +192,8 @@ func (e *Error) attributeToDeadline(started, deadline time.Time) {
 	}
 }
 
-// reasonOfCode returns the reason for an error without details, which gRPC generated itself.
+// reasonOfCode maps a gRPC status code to a Reason. It is used for errors that the gRPC library
+// generated, because those carry no error details.
 func reasonOfCode(c codes.Code) Reason {
 	switch c {
 	case codes.Unavailable:
@@ -222,11 +226,12 @@ func fromContext(err error) *Error {
 	return &Error{Reason: ReasonCancelled, Message: "the call was cancelled", cause: context.Canceled}
 }
 
-// contextError returns the error for a call whose context ended with err. The argument last is the
-// call's most recent failure, or nil. Its message is appended to the error.
+// contextError returns the error for a call whose context has ended with err. The argument `last`
+// is the call's most recent failure, or nil. If there was such a failure, its message is appended
+// to the result.
 func contextError(err error, last *Error) *Error {
 	e := fromContext(err)
-	// that failure is only the cancellation itself; use the one before it
+	// If the most recent failure is just the cancellation, report the failure that preceded it.
 	if last != nil && last.cause == context.Canceled {
 		last = last.before
 	}

@@ -32,10 +32,10 @@ const counterBits = 20
 
 // observeTime records the cluster's time, as reported by a server.
 //
-// Request numbers contain a timestamp and must increase. The reported time can be earlier than the
-// timestamp in the last number, for example if a different node reports it. To keep increasing, the
-// next numbers would need timestamps in the future, and those requests would have to wait. In that
-// case, the client instead picks a new client ID and restarts its numbering.
+// Each request number contains a timestamp, and the numbers must increase. However, the reported
+// time can go backwards, for example when a different node reports it. Further numbers would then
+// need timestamps in the future, and their requests would have to wait. To avoid that wait, the
+// client picks a new client ID and restarts its numbering.
 func (r *requestIDs) observeTime(ms int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -48,15 +48,16 @@ func (r *requestIDs) observeTime(ms int64) {
 	}
 }
 
-// now returns a lower bound on the cluster's current time, in milliseconds. mu is held.
+// now returns a lower bound on the cluster's current time, in milliseconds. The caller must hold
+// mu.
 func (r *requestIDs) now() int64 {
 	age := time.Since(r.at)
 	return r.ms + (age - age/500).Milliseconds() // subtract 0.2%, in case the local clock runs fast
 }
 
 // assign fills in the request ID, unless an earlier attempt has already done so. A request ID
-// contains the cluster's time. If no server has reported that time yet, assign waits for a report
-// on the stream m.
+// contains the cluster's time. If the client does not know that time yet, assign waits until a
+// server reports it on the stream m.
 func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id *almanacv1.RequestId) *Error {
 	if id.Number != 0 {
 		return nil

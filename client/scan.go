@@ -20,14 +20,16 @@ type ScanOptions struct {
 	Reverse  bool // scan in descending key order
 }
 
-// Scan iterates over all keys of a span in order, at one revision. It streams the keys, so the span
-// may have any size. If a node fails, the scan resumes on another node. If the iteration fails, it
-// yields the error and stops. Options.Timeout does not apply: only ctx limits the duration.
+// Scan iterates in order over all keys of a span, reading at a single revision. It streams the
+// keys, so the span can be arbitrarily large. If a node fails, the scan resumes on another node. If
+// the scan itself fails, the iterator yields the error and stops. Only ctx limits the duration;
+// Options.Timeout does not apply.
 func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return kv.scan(ctx, span, o, false)
 }
 
-// scan implements Scan. If snapshot is set, o.Revision is the snapshot of a transaction.
+// scan implements Scan. The argument `snapshot` is true if the scan is part of a transaction.
+// o.Revision is then that transaction's snapshot.
 func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		r := &almanacv1.ScanRequest{
@@ -51,9 +53,9 @@ func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool)
 	}
 }
 
-// scan makes one attempt of a scan. It narrows the request r to the keys that have not arrived yet,
-// so that a retry can resume. It returns a nil error if the span is exhausted or yield returns
-// false. found reports whether any keys arrived.
+// scan makes one attempt at a scan. As keys arrive, it removes them from the span of the request r,
+// so that a retry resumes where this attempt stopped. The result `found` is true if any keys
+// arrived. The error is nil if the scan reached the end of the span, or if yield returned false.
 func (s *server) scan(
 	ctx context.Context, r *almanacv1.ScanRequest, yield func(KeyValue, error) bool,
 ) (found bool, e *Error) {
@@ -70,7 +72,7 @@ func (s *server) scan(
 			// resumed scan must not continue in the new keyspace.
 			r.Revision, r.SameKeyspace = c.revision, true
 		}
-		// Record where to resume before calling yield, because yield may modify the keys.
+		// Record the resume point first, because the callback `yield` may modify the keys.
 		if n := len(c.kvs); n > 0 {
 			found = true
 			if last := c.kvs[n-1].Key; r.Reverse {
@@ -91,7 +93,8 @@ func (s *server) scan(
 	return found, fromStatus(err)
 }
 
-// bounds returns the first key of the span and its exclusive end. A nil end means no end.
+// bounds returns the span's inclusive start and exclusive end. A nil `end` means that the span has
+// no upper bound.
 func (s Span) bounds() (start, end []byte) {
 	switch {
 	case s.toEnd:

@@ -22,22 +22,23 @@ type Tx struct {
 	keyspace string
 }
 
-// transaction is the state of one attempt. The Tx values for different keyspaces share it.
+// transaction holds the state of one attempt to run a transaction. Tx.WithKeyspace returns further
+// Tx values that share this state.
 type transaction struct {
 	c            *Client
 	snapshot     uint64 // the read revision; 0 before the first read
 	reads        []*almanacv1.RangeRequest
-	partialScans []*almanacv1.RangeRequest // the full spans of scans that were stopped early
-	known        map[txKey]bool            // single keys that are in the read set
+	partialScans []*almanacv1.RangeRequest // the requested spans of scans that the caller stopped early
+	known        map[txKey]bool            // the individual keys that are already in the read set
 	writes       map[txKey]*almanacv1.TxnItem
 	eventOps     []txEventOp // buffered operations on events
-	holds        []func()    // functions that stop extending ack deadlines
+	holds        []func()    // each function stops the automatic extension of ack deadlines
 	invalid      *Error      // why the transaction cannot commit; nil if it can
 	readErr      error       // the error of the last failed read; see readFailed
 	ended        bool
 
-	request  *almanacv1.RequestId      // the request ID of its commit
-	first    *almanacv1.RequestId      // the request ID of the first attempt; nil if this is the first
+	request  *almanacv1.RequestId      // the request ID with which this attempt commits
+	first    *almanacv1.RequestId      // the request ID of the transaction's first attempt; nil during that attempt
 	reserved []*almanacv1.RangeRequest // the spans that the transaction has reserved
 }
 
@@ -81,7 +82,7 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		last = t
 		revision, err := t.run(ctx, f)
 		if err != nil && outdated(t.readErr) {
-			err = t.readErr // f may have replaced the read's error with its own
+			err = t.readErr // report the read's error, even if f returned a different one
 		}
 		if !outdated(err) {
 			return revision, err
@@ -98,8 +99,9 @@ func outdated(err error) bool {
 	return reason == ReasonConflict || reason == ReasonCompacted
 }
 
-// run makes one attempt: it calls f and commits. It then releases the key reservation and stops
-// extending ack deadlines. That cleanup also happens if f panics.
+// run makes one attempt of the transaction: it calls f and commits. Afterwards, it releases any
+// reserved keys and stops extending the ack deadlines of events. This cleanup runs even if f
+// panics.
 func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error) {
 	defer func() {
 		t.ended = true
@@ -114,8 +116,8 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 	return t.commit(ctx)
 }
 
-// Revision returns a revision that includes every write acknowledged before the call. All reads
-// [At] this revision see the same snapshot, on any node.
+// Revision returns a revision that includes every write acknowledged before the call. Reads that
+// pass this revision to [At] all see the same snapshot, on any node.
 func (c *Client) Revision(ctx context.Context) (uint64, error) {
 	reply, err := c.KV.roundTrip(ctx, nil, Auto, nil,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: &almanacv1.BeginRequest{}}})
@@ -123,11 +125,11 @@ func (c *Client) Revision(ctx context.Context) (uint64, error) {
 }
 
 // WithKeyspace returns a Tx that belongs to the same transaction but operates on another keyspace.
-// An empty name means the default keyspace. If you publish an event through the returned Tx, the
-// event's guard (its condition on keys) also uses this keyspace by default.
+// An empty name means the default keyspace. If you publish an event with a guard condition through
+// the returned Tx, the guard also reads this keyspace by default.
 func (tx *Tx) WithKeyspace(name string) *Tx {
 	if name == "default" {
-		name = "" // "default" and "" are the same keyspace, and the read and write sets need a single name for it
+		name = "" // use one name for the default keyspace, so that the read and write sets agree
 	}
 	return &Tx{tx.transaction, name}
 }
@@ -155,8 +157,8 @@ func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 	return kv, nil
 }
 
-// read reads a key at the transaction's snapshot. The first read also chooses the snapshot, which
-// saves a round trip.
+// read reads a key at the transaction's snapshot. If the transaction has no snapshot yet, the same
+// request obtains one, which saves a round trip.
 func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 	ctx, kv := transactional(ctx), tx.c.WithKeyspace(tx.keyspace)
 	if tx.snapshot != 0 {
@@ -173,13 +175,13 @@ func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
 	return nil, nil
 }
 
-// Scan iterates over all keys of a span in order, as the transaction sees them. o.Revision must be
-// 0. If the iteration fails, it yields the error and stops.
+// Scan iterates in order over all keys of a span, as the transaction sees them. o.Revision must be
+// 0. If the scan fails, the iterator yields the error and stops.
 //
-// The loop body may write keys. The scan returns each key's latest value, and skips deleted keys.
-// It does not return keys that the loop body creates, so it always ends. There is one exception: if
-// the transaction deleted a key before the scan and the loop body recreates that key, the scan
-// returns it.
+// The loop body is allowed to write keys. The scan returns each key's current value, and skips
+// deleted keys. It does not return keys that the loop body creates, so the loop always ends. As an
+// exception, it does return a key that the transaction deleted before the scan and that the loop
+// body recreates.
 func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		if o.Revision != 0 {
@@ -249,8 +251,8 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 	}
 }
 
-// Put buffers a write of a key, and copies key and value. It fails only if the transaction has
-// ended.
+// Put buffers a write until the commit. It copies the arguments `key` and `value`. It fails only if
+// the transaction has ended.
 func (tx *Tx) Put(key, value []byte) error {
 	return tx.write(key, &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Put{Put: &almanacv1.PutRequest{
 		Keyspace: tx.keyspace, Key: bytes.Clone(key), Value: bytes.Clone(value),
@@ -291,7 +293,7 @@ func (tx *Tx) write(key []byte, item *almanacv1.TxnItem) error {
 	return nil
 }
 
-// within returns the keys of a span that the transaction has put or deleted, in order.
+// within returns the keys in [start, end) that the transaction has put or deleted, in key order.
 func (tx *Tx) within(start, end []byte) (own []string) {
 	for k := range tx.writes {
 		if k.keyspace == tx.keyspace && k.key >= string(start) && (len(end) == 0 || k.key < string(end)) {
@@ -310,9 +312,9 @@ func written(w *almanacv1.TxnItem) *KeyValue {
 	return nil
 }
 
-// readFailed records the error of a read in t.readErr. There is one exception: if the read never
-// started because the context had already ended, readFailed does not overwrite an earlier error.
-// The earlier error may explain why the context timed out.
+// readFailed records the error of a read in t.readErr. It keeps an earlier error if this read never
+// started because the context had already ended. The earlier error is more useful, because it may
+// explain why the context timed out.
 func (t *transaction) readFailed(err error) {
 	if t.readErr == nil || !neverStarted(err) {
 		t.readErr = err
@@ -332,8 +334,8 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 	return err
 }
 
-// commit sends the read set and the buffered changes to the cluster. A read-only transaction needs
-// no commit, because its reads were consistent at its snapshot.
+// commit sends the read set and the buffered changes to the cluster. A read-only transaction sends
+// nothing, because all its reads came from one consistent snapshot.
 func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if t.invalid != nil {
 		return 0, t.invalid
@@ -354,9 +356,9 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 	if len(t.reads) > 0 {
 		r.Snapshot = t.snapshot
 	}
-	// Put the event operations first, so that each one has the same index in r.Items as in
-	// t.eventOps. If the server rejects an item, the index that it reports can then be used
-	// directly as Refusal.Call.
+	// Put the event operations first, so that their indexes in r.Items and t.eventOps match. If the
+	// server rejects an operation, it reports the index in r.Items. That index can then serve as
+	// Refusal.Call without conversion.
 	for i := range t.eventOps {
 		r.Items = append(r.Items, t.eventOps[i].item)
 	}

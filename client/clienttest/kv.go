@@ -19,7 +19,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Stream implements KV. Each call has its own goroutine.
+// Stream implements KV. It runs each call in the stream on a separate goroutine.
 func (s *Server) Stream(stream almanacv1.KV_StreamServer) error {
 	broken := s.broken()
 	requests := make(chan *almanacv1.StreamRequest)
@@ -100,7 +100,7 @@ func (s *Server) handleCall(call *almanacv1.StreamCall) *almanacv1.StreamReply {
 	return reply
 }
 
-// keyCall handles a call that reads or writes keys. mu is held.
+// keyCall handles a call that reads or writes keys. The caller must hold mu.
 func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, error) {
 	switch r := call.GetRequest().(type) {
 	case *almanacv1.StreamCall_Get:
@@ -141,7 +141,7 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 		return &almanacv1.StreamReply{
 			Response: &almanacv1.StreamReply_Begin{Begin: &almanacv1.BeginResponse{Snapshot: s.revision}},
 		}, nil
-	case *almanacv1.StreamCall_Turn: // the reservation is granted immediately and blocks no one
+	case *almanacv1.StreamCall_Turn: // a key reservation; this fake grants it immediately and never enforces it
 		if changed := s.changed(r.Turn.GetReads(), r.Turn.GetSnapshot()); changed != nil {
 			return changed, nil
 		}
@@ -164,9 +164,9 @@ func (s *Server) keyCall(call *almanacv1.StreamCall) (*almanacv1.StreamReply, er
 	return nil, invalid("the call has no request")
 }
 
-// write executes a write by calling the function do, and returns the reply. It deduplicates retries
-// by request ID. If invalidErr is not nil, write returns that error and executes nothing. mu is
-// held.
+// write executes a write by calling the callback `do`, and returns the reply. It deduplicates
+// retries by request ID. If invalidErr is not nil, write returns that error and executes nothing.
+// The caller must hold mu.
 func (s *Server) write(
 	id *almanacv1.RequestId, invalidErr error, do func(*almanacv1.StreamReply),
 ) (*almanacv1.StreamReply, error) {
@@ -180,11 +180,12 @@ func (s *Server) write(
 		do(reply)
 		return reply
 	})
-	return &almanacv1.StreamReply{Response: first.Response}, nil // a copy, because the caller sets its ID
+	// return a copy, because the caller modifies the reply's ID
+	return &almanacv1.StreamReply{Response: first.Response}, nil
 }
 
-// stateOf returns the revision at which to serve a read. Reads that allow a stale result get the
-// newest state.
+// stateOf returns the revision at which to serve a read. It chooses the newest revision even if the
+// read would accept a stale result.
 func (s *Server) stateOf(r interface {
 	GetConsistency() almanacv1.Consistency
 	GetRevision() uint64
@@ -299,7 +300,7 @@ func (s *Server) Scan(r *almanacv1.ScanRequest, stream almanacv1.KV_ScanServer) 
 	return nil
 }
 
-// space returns the named keyspace, and creates it on first use. mu is held.
+// space returns the named keyspace, and creates it on first use. The caller must hold mu.
 func (s *Server) space(name string) keyspace {
 	name = cmp.Or(name, "default")
 	if s.spaces[name] == nil {
@@ -308,10 +309,11 @@ func (s *Server) space(name string) keyspace {
 	return s.spaces[name]
 }
 
-// keyspace holds all versions of each key, oldest first. A deletion has Version 0.
+// keyspace maps each key to all its versions, oldest first. A deletion is stored as an entry whose
+// Version field is 0.
 type keyspace map[string][]*almanacv1.KeyValue
 
-// at returns the version that a key had at a revision; nil if there was none.
+// at returns the version of a key that was current at the given revision, or nil if there was none.
 func (k keyspace) at(key string, revision uint64) *almanacv1.KeyValue {
 	for _, kv := range slices.Backward(k[key]) {
 		if kv.GetModRevision() <= revision {
@@ -324,7 +326,7 @@ func (k keyspace) at(key string, revision uint64) *almanacv1.KeyValue {
 	return nil
 }
 
-// span returns the keys that a request selects, in order, as they were at a revision.
+// span returns the keys in the span of the request r, in order, as they were at the given revision.
 func (k keyspace) span(r spanned, revision uint64) (kvs []*almanacv1.KeyValue) {
 	for _, key := range slices.Sorted(maps.Keys(k)) {
 		if kv := k.at(key, revision); kv != nil && in(key, r) {
@@ -334,7 +336,7 @@ func (k keyspace) span(r spanned, revision uint64) (kvs []*almanacv1.KeyValue) {
 	return kvs
 }
 
-// spanned is a request that selects keys.
+// spanned is implemented by the requests that refer to a span of keys.
 type spanned interface {
 	GetKey() []byte
 	GetEnd() []byte
@@ -342,7 +344,7 @@ type spanned interface {
 	GetToEnd() bool
 }
 
-// in reports whether a request selects a key.
+// in reports whether the key lies in the span of the request r.
 func in(key string, r spanned) bool {
 	start, end := string(r.GetKey()), string(r.GetEnd())
 	switch {
@@ -356,10 +358,11 @@ func in(key string, r spanned) bool {
 	return key >= start && key < end
 }
 
-// maxKey is a node's default limit on the size of a key, in bytes.
+// maxKey is the maximum size of a key in bytes. It matches the default limit of a real node.
 const maxKey = 4 << 10
 
-// checkSpan rejects a request whose span is empty, too large or specified in more than one way.
+// checkSpan rejects a request if its span is empty or too large, or if the request specifies the
+// end of the span in more than one way.
 func checkSpan(r spanned) error {
 	ways := 0
 	for _, set := range []bool{len(r.GetEnd()) > 0, r.GetPrefix(), r.GetToEnd()} {
@@ -380,7 +383,7 @@ func checkSpan(r spanned) error {
 	return nil
 }
 
-// onlyKey adapts a request for a single key to the interface spanned.
+// onlyKey wraps a single-key request so that it implements the interface `spanned`.
 type onlyKey struct{ keyed }
 
 type keyed interface{ GetKey() []byte }

@@ -12,7 +12,7 @@ import (
 
 const (
 	demoReceipts = "receipts"
-	demoOrders   = 500 // far more than a node can commit before the demo kills it
+	demoOrders   = 500 // enough orders that the node is still committing them when the demo kills it
 )
 
 var errPartialOrder = errors.New("atomicity is violated: order")
@@ -42,8 +42,8 @@ func (d *demo) commitFirstOrder(ctx context.Context) error {
 	return err
 }
 
-// pay commits one order in a transaction: it marks the order as paid, publishes a receipt and
-// cancels the payment reminder.
+// pay processes one order in a single transaction. The transaction marks the order as paid,
+// publishes a receipt and cancels the payment reminder.
 func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 	_, err := c.Update(ctx, func(tx *client.Tx) error {
 		if err := tx.Put(fmt.Appendf(nil, "orders/%d", order), []byte("paid")); err != nil {
@@ -88,9 +88,9 @@ func (d *demo) checkOrder(ctx context.Context, order int) (bool, error) {
 	return paid, err
 }
 
-// killDuringOrders commits a series of orders through the node at the given address, and calls the
-// kill function while a commit is in progress. It then checks that the interrupted order was
-// committed completely or not at all.
+// killDuringOrders commits a series of orders through the node at the given address. While one
+// commit is in progress, it calls the callback `kill`. It then checks that the interrupted order
+// was committed completely or not at all.
 func (d *demo) killDuringOrders(ctx context.Context, address string, kill func() error) error {
 	c, err := d.dial(ctx, d.Options([]string{address}))
 	if err != nil {
@@ -116,8 +116,8 @@ func (d *demo) killDuringOrders(ctx context.Context, address string, kill func()
 	case err := <-ended:
 		return err
 	}
-	// Wait a random fraction of a commit's duration, so that the node can die in any phase of the
-	// commit.
+	// Wait for a random time, up to about the duration of one commit, so that the kill can hit any
+	// phase of the commit.
 	<-time.After(rand.N(5 * time.Millisecond))
 	if err := kill(); err != nil {
 		return err

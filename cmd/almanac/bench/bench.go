@@ -57,7 +57,7 @@ Failed operations are counted in two fields:
   refused  operations that an overloaded server kept rejecting until the client stopped retrying
   errors   operations that failed for any other reason`
 
-// workHelp describes each benchmark, by the name of its subcommand.
+// workHelp maps the name of each benchmark subcommand to its help text.
 var workHelp = map[string]string{
 	"kv": `The benchmark overwrites keys, so do not run it on a keyspace that holds important data. Before
 it measures reads, it creates any of its keys that do not exist yet. With --op scan, each key
@@ -99,8 +99,8 @@ func NewCommand(a *cli.App) *cobra.Command {
 	return bench
 }
 
-// newWorkCommand returns a subcommand of `almanac bench`. The argument work is the subcommand's
-// name. The subcommand calls the given benchmark function and prints its result.
+// newWorkCommand returns a subcommand of `almanac bench`. The argument `work` is the subcommand's
+// name. The subcommand runs the benchmark function `do` and prints its result.
 func newWorkCommand(
 	a *cli.App, work, short string, do func(context.Context, *cli.App, *benchFlags) (*cli.Record, error),
 ) *cobra.Command {
@@ -132,8 +132,8 @@ func newWorkCommand(
 	return cmd
 }
 
-// hiddenFlags lists, for each benchmark, the shared flags that do not apply to that benchmark.
-// These flags are hidden from the help but still accepted, because existing scripts may pass them.
+// hiddenFlags maps each benchmark to the shared flags that it does not use. The help hides these
+// flags. The benchmark still accepts them, because existing scripts may pass them.
 var hiddenFlags = map[string][]string{
 	"kv":    {"ids", "groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
 	"txn":   {"groups", "members", "nack-percent", "hold", "ordered", "over", "pending", "due-in"},
@@ -208,7 +208,7 @@ func (f *benchFlags) node() uint64 {
 	return id
 }
 
-// source returns the replica that serves reads, according to --target.
+// source returns the client.ReadSource that --target selects.
 func (f *benchFlags) source() client.ReadSource {
 	if f.target == "leader" {
 		return client.Leader
@@ -216,8 +216,8 @@ func (f *benchFlags) source() client.ReadSource {
 	return client.Node(f.node())
 }
 
-// dial opens one of the clients that generate the load. With `--target all`, the client connects
-// only to the given endpoint.
+// dial opens one of the clients that generate the load. If --target is "all", each client connects
+// only to the endpoint that it is given.
 func (f *benchFlags) dial(ctx context.Context, a *cli.App, endpoint string) (*client.Client, error) {
 	o := a.Options([]string{endpoint})
 	if f.target == "all" {
@@ -230,8 +230,8 @@ func (f *benchFlags) check(work string) error {
 	consumes := work == "txn" && f.op == "consume"
 	if f.batch == 0 {
 		f.batch = 1
-		// These benchmarks measure delivery, so publish in batches to keep publishing from being
-		// the bottleneck.
+		// These benchmarks measure delivery. Publish in batches, so that publishing is not the
+		// bottleneck.
 		if work == "timer" || consumes {
 			f.batch = 100
 		}

@@ -23,7 +23,7 @@ const (
 // fraction of the chain's maximum write rate.
 var writeShares = []float64{0, 0.25, 0.5, 0.75, 1}
 
-// fill writes n keys of a keyspace, so that reads find them.
+// fill writes n keys to a keyspace, so that the benchmark has data to read.
 func (c *chain) fill(ctx context.Context, keyspace string, n, size int) error {
 	keys := workload.Keys{
 		Stores:  []workload.Store{c.writer(keyspace)},
@@ -116,8 +116,8 @@ func (c *chain) compareAndSet(size int) func(int) workload.Request {
 	}
 }
 
-// compareThroughput estimates, from the CPU time per read, how read throughput would scale if each
-// member had its own machine.
+// compareThroughput estimates how read throughput would scale if each chain member ran on its own
+// machine. The estimate is based on the CPU time per read.
 func compareThroughput(points []*point) (lines []string) {
 	for _, one := range points {
 		if one.members != 1 || one.mode != "craq" {
@@ -135,8 +135,8 @@ func compareThroughput(points []*point) (lines []string) {
 	return lines
 }
 
-// mixed measures reads of a few hot keys while the write rate on those keys rises to the chain's
-// maximum.
+// mixed measures the read performance on a few hot keys under concurrent writes to the same keys.
+// It raises the write rate in steps, up to the chain's maximum.
 func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
 		return nil, err
@@ -181,7 +181,7 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 			if share > 0 {
 				p.writes, p.writeCPU = done[1].PerSecond(), alone
 				if p.readCPU -= alone * float64(done[1].Ops) / float64(done[0].Ops); p.readCPU <= 0 {
-					p.readCPU = math.NaN() // not positive due to noise: the machine was busy, or the run too short
+					p.readCPU = math.NaN() // the estimate is just noise: the machine was busy, or the run was too short
 				}
 			}
 			points = append(points, p)
@@ -190,8 +190,8 @@ func (c *chain) mixed(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// compareMixed summarizes how much concurrent writes reduce the number of reads served per CPU
-// second. It compares a run at half of the maximum write rate with a run without writes.
+// compareMixed summarizes how much concurrent writes slow down reads, measured in reads per CPU
+// second. It compares two runs: one without writes, and one at half of the maximum write rate.
 func compareMixed(points []*point) (lines []string) {
 	paper := map[string]string{"craq": "all members (the paper: 68 %)", "cr": "the tail alone (the paper: 34 %)"}
 	for _, half := range points {
@@ -207,9 +207,9 @@ func compareMixed(points []*point) (lines []string) {
 	return lines
 }
 
-// split counts clean and dirty reads while the write rate on the same keys rises. A clean read is
-// served locally, and a dirty read must query the tail. No reads are sent to the tail itself, where
-// every read is clean.
+// split counts clean and dirty reads at increasing write rates on the same keys. A replica serves a
+// clean read locally, but must query the chain's tail for a dirty read. The benchmark sends no
+// reads to the tail itself, because they would all be clean.
 func (c *chain) split(ctx context.Context, size int) (points []*point, err error) {
 	if err := c.fill(ctx, byChain, hotKeys, size); err != nil {
 		return nil, err
@@ -254,8 +254,8 @@ func (c *chain) split(ctx context.Context, size int) (points []*point, err error
 	return points, nil
 }
 
-// pathCounted returns a request generator that reads the hot keys. It counts each read as clean
-// (served locally) or dirty (the tail was queried).
+// pathCounted returns a request generator that reads the hot keys. It counts a read in `clean` if
+// the replica served it locally, and in `dirty` if the replica had to query the chain's tail.
 func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int) workload.Request {
 	return func(i int) workload.Request {
 		kv := readers[i%len(readers)].WithKeyspace(byChain)
@@ -274,8 +274,8 @@ func pathCounted(readers []*client.Client, clean, dirty *atomic.Int64) func(int)
 	}
 }
 
-// compareSplit summarizes what fraction of reads were clean (served without querying the tail) at
-// the maximum write rate.
+// compareSplit summarizes the fraction of clean reads at the maximum write rate. A read is clean if
+// a replica can serve it without querying the chain's tail.
 func compareSplit(points []*point) (lines []string) {
 	for _, p := range points {
 		if p.share == 1 {

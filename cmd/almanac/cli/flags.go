@@ -31,7 +31,7 @@ func Alias(flags *pflag.FlagSet, name, alias string) {
 	flags.AddFlag(&f)
 }
 
-// Given returns value if the user passed the named flag, and nil otherwise.
+// Given returns the pointer `value` if the user passed the named flag, and nil otherwise.
 func Given[T any](cmd *cobra.Command, flag string, value *T) *T {
 	if cmd.Flags().Changed(flag) {
 		return value

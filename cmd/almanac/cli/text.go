@@ -27,9 +27,9 @@ func DecodeText(b []byte) (string, error) {
 
 var errNotText = errors.New("the text is neither UTF-8 nor UTF-16")
 
-// UTF16Order reports whether a text that starts with these bytes is UTF-16, and in which byte
-// order. If there is no byte-order mark, it looks for a zero byte among the first two bytes. In
-// UTF-16, one of the two bytes of a basic Latin character is always zero.
+// UTF16Order detects UTF-16 from the first bytes of a text. It returns the byte order, and whether
+// the text is UTF-16. Without a byte-order mark, it checks whether one of the first two bytes is
+// zero. That is always the case for an ASCII character in UTF-16.
 func UTF16Order(start []byte) (unicode.Endianness, bool) {
 	switch {
 	case len(start) < 2:

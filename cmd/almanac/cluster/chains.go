@@ -324,8 +324,8 @@ func changeChain(
 	})
 }
 
-// changedRecord returns the output for a changed chain. It omits orphans, which are replicas that
-// are no longer members of the chain.
+// changedRecord returns the record to print after a chain was changed. It omits orphans, which are
+// replicas that are no longer members of the chain.
 func changedRecord(c *almanacv1.Chain) *cli.Record {
 	var members []uint64
 	for _, m := range c.GetMembers() {

@@ -26,9 +26,10 @@ const (
 	extendInterval = 10 * time.Second
 )
 
-// execute runs the --exec command for each event, one at a time. It returns after f.count events or
-// when the context `timed` ends, but always lets a running command finish. A signal cancels both
-// ctx and `timed`. The --timeout flag cancels only `timed`.
+// execute runs the --exec command for each event, one at a time. It returns after f.count events,
+// or when the context `timed` ends. It always lets a running command finish first.
+//
+// A signal cancels both `ctx` and `timed`, while the --timeout flag cancels only `timed`.
 func (f *subscribeFlags) execute(
 	ctx, timed context.Context, a *cli.App, s *client.Subscription,
 ) (received int, _ error) {
@@ -61,10 +62,10 @@ func (f *subscribeFlags) execute(
 }
 
 // signalled reports whether this process received a signal at about the time that the --exec
-// command failed. It waits briefly, because a signal to the process group can kill the command
-// before ctx is cancelled.
+// command failed. A signal to the process group can kill the command before ctx is cancelled, so
+// signalled waits briefly for the cancellation.
 func signalled(ctx context.Context, status int) bool {
-	grace := 20 * time.Millisecond // even after a normal exit, the command may have caught a signal
+	grace := 20 * time.Millisecond // the command may have caught the signal and exited normally, so wait briefly
 	if status < 0 || status > 128 {
 		grace = time.Second
 	}
@@ -102,9 +103,10 @@ func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
 	}
 }
 
-// runCommand runs the --exec command for one event. It returns the exit status (-1 if a signal
-// killed the command) and a description of the failure for the nack. An error means that no event
-// can be handled, so the subscription must stop.
+// runCommand runs the --exec command for one event. It returns the exit status, which is -1 if a
+// signal killed the command. If the command failed, runCommand also returns a description to
+// include in the nack. A non-nil error means that no event can be handled, so the subscription must
+// stop.
 func (f *subscribeFlags) runCommand(a *cli.App, e *client.Event) (status int, failure string, _ error) {
 	exited := make(chan struct{})
 	stdout, outErr := forwardOutput(a.Out, exited)
@@ -152,7 +154,8 @@ func (f *subscribeFlags) nackFailure(a *cli.App, s *client.Subscription, e *clie
 	return a.Emit(a.Err, record, text)
 }
 
-// eventEnv returns the inherited environment with the metadata of an event.
+// eventEnv returns the environment for the --exec command. It adds variables that describe the
+// event e to the inherited environment.
 func eventEnv(inherited []string, group string, e *client.Event) []string {
 	env := slices.DeleteFunc(inherited, func(v string) bool { return strings.HasPrefix(v, envPrefix) })
 	set := func(name, value string) {

@@ -15,17 +15,19 @@ type throttle struct {
 }
 
 const (
-	// idlePauseFactor is the ratio of pause time to work time when at least one CPU core is idle.
-	// busyPauseFactor is the ratio when the CPU is saturated.
+	// The throttle pauses for a multiple of the time that it spent working. That multiple is
+	// idlePauseFactor if at least one CPU core is idle, and busyPauseFactor if the CPU is
+	// saturated.
 	idlePauseFactor = 0.4
 	busyPauseFactor = 100
-	// sentCost weights the work for records that the node also sends. Reading, sending and storing
-	// records is estimated to cost sentCost times as much as only reading them.
+	// sentCost is a multiplier for the work time when the node sends records instead of only
+	// reading them. Reading, sending and storing a record is estimated to cost this many times as
+	// much as reading it.
 	sentCost = 5
-	// minPause is the shortest pause that the throttle takes, because timers are imprecise below
-	// it. Shorter pauses accumulate until their sum reaches minPause.
+	// minPause is the shortest pause that the throttle takes, because timers are imprecise for
+	// shorter durations. The throttle adds up shorter pauses until they reach minPause.
 	minPause = 5 * time.Millisecond
-	// maxPause ensures that a backup makes progress however busy the node is.
+	// maxPause caps each pause, so that a backup makes progress even on a very busy node.
 	maxPause = time.Second
 )
 
@@ -39,11 +41,12 @@ func (p *throttle) delay(now clock.Mono) time.Duration {
 	return 0
 }
 
-// charge extends the pause before the next backup read, in proportion to the work just done. The
-// argument spare is the number of idle CPU cores.
+// charge lengthens the pause before the backup's next read, in proportion to the time just spent
+// working. The argument `spare` is the number of idle CPU cores.
 func (p *throttle) charge(now clock.Mono, work time.Duration, spare float64) {
 	lack := max(0, 1-spare)
-	// The factor grows quadratically with the CPU shortage, so light load barely slows a backup.
+	// The pause grows quadratically with the lack of idle CPU, so a light load barely slows a
+	// backup.
 	factor := idlePauseFactor + (busyPauseFactor-idlePauseFactor)*lack*lack
 	p.mu.Lock()
 	defer p.mu.Unlock()

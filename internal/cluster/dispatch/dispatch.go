@@ -24,17 +24,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// SessionID identifies a session by the gateway's node and a number on that node.
+// SessionID identifies a delivery session. It consists of the gateway's node ID and a number that
+// is unique on that node.
 type SessionID struct {
 	Gateway base.NodeID
 	ID      uint64
 }
 
-// Batch carries deliveries to a session, or reports that the session has ended.
+// Batch is a message from a Dispatcher to a session. It carries events, or reports that the session
+// has ended.
 type Batch struct {
 	Session SessionID
-	// First is the number of the batch's first delivery. Deliveries of a session are numbered
-	// from 0, so the gateway sees a gap if a batch was lost on the way.
+	// First is the sequence number of the batch's first delivery. A session numbers its deliveries
+	// consecutively from 0, so the gateway can detect a lost batch.
 	First      uint64
 	Deliveries []wire.Delivery
 	End        *fault.Error // if set, the session has ended with this error, and no more batches follow
@@ -49,8 +51,8 @@ type Options struct {
 	// ack deadlines up to a multiple of TimerResolution. The replica rounds its timers for due
 	// times and retries in the same way. Zero disables the rounding.
 	TimerResolution time.Duration
-	// Memory is the memory budget for tracked events, which all Dispatchers of a node share. If it
-	// is nil, memory is unbounded.
+	// Memory limits the memory used to track events. All Dispatchers of a node share this budget.
+	// If Memory is nil, there is no limit.
 	Memory *admission.Pool
 }
 
@@ -66,7 +68,7 @@ func (o *Options) setDefaults() {
 	}
 }
 
-// deadline returns the time ms milliseconds after now, rounded up to TimerResolution.
+// deadline returns now plus `ms` milliseconds, rounded up to a multiple of TimerResolution.
 func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 	at := now.Add(time.Duration(ms) * time.Millisecond)
 	if r := clock.Mono(o.TimerResolution); r > 0 {
@@ -77,31 +79,32 @@ func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
 
 // Dispatcher delivers the due events of one range to sessions.
 type Dispatcher struct {
-	// Marked is set if transactions may hold locks on events. Pump then checks each event for a
-	// lock, and does not deliver locked events. The replica that owns this Dispatcher must update
-	// Marked before it calls Pump.
+	// Marked is set if some events might be locked by transactions. Pump then checks each event,
+	// and skips the locked ones. The replica that owns this Dispatcher must update Marked before it
+	// calls Pump.
 	Marked bool
 
-	opts       Options
-	sessions   []*session                                  // in the order in which they were opened
-	partitions map[base.PartitionID][]*partitionDispatcher // one per group, in order of opening
-	busy       []*partitionDispatcher                      // the partition dispatchers that may have events to deliver
-	// the index in busy at which the next Pump starts; rotates for fairness
+	opts     Options
+	sessions []*session // in the order in which they were opened
+	// one dispatcher per consumer group, in the order in which they were opened
+	partitions map[base.PartitionID][]*partitionDispatcher
+	busy       []*partitionDispatcher // the partition dispatchers that may have events to deliver
+	// first is the index in `busy` at which the next call to Pump starts. It rotates, for fairness.
 	first int
 	// expiry holds the ack deadlines of deliveries. A delivery gets a deadline when the application
 	// takes it from the client's prefetch buffer.
 	expiry expiry
-	// opened tracks this leader's timeline.OpenGroup commands. A new leader must commit such a
-	// command before it delivers to a group in ordered mode, to fence off the deliveries of earlier
-	// leaders. An entry is false once the leader has requested the command, and true once the
-	// command has been applied.
+	// opened tracks the timeline.OpenGroup commands of this leader. Such a command fences off the
+	// deliveries of earlier leaders. A new leader must commit one before it delivers to a group in
+	// ordered mode. The map value is false while the command is pending, and true once it has been
+	// applied.
 	opened  map[timeline.GroupPartition]bool
-	toOpen  []timeline.GroupPartition // the entries for the next OpenGroup command
+	toOpen  []timeline.GroupPartition // groups and partitions to include in the next OpenGroup command
 	load    Load                      // totals as of the last call to Expire
 	reports []*item                   // failed deliveries that the leader has not yet recorded in the log
-	// deliveredUpTo holds, for each partition, the highest event position that may have been
-	// delivered. When a partitionDispatcher discards its state, it records its position here, so
-	// that MayHaveDelivered can still give a correct answer.
+	// deliveredUpTo maps each partition to the highest event position that may have been delivered.
+	// A partitionDispatcher saves its position here before it is discarded, because
+	// MayHaveDelivered still needs that position.
 	deliveredUpTo map[base.PartitionID]base.Position
 }
 
@@ -112,15 +115,15 @@ type session struct {
 	partitions []*partitionDispatcher
 	granted    uint64 // total number of flow-control credits granted since the session opened
 	sent       uint64 // number of deliveries since the session opened
-	taken      uint64 // the application has taken all deliveries below this number from its prefetch buffer
-	// deliveries that the application has not taken from its prefetch buffer; some may be settled
+	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
+	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
+	// Some of their events may already be settled.
 	untaken []*delivery
-	// the highest SessionUpdate.Heartbeat received, which is a counter of the application's
-	// progress
+	// heartbeat is the highest SessionUpdate.Heartbeat received so far. That counter increases as
+	// the application makes progress.
 	heartbeat uint64
-	// lastProgress is when the application last showed progress. It is also set to the current time
-	// when a session with no waiting deliveries gets a new one, so that idle time does not count as
-	// a stall.
+	// lastProgress is when the application last made progress. It is also reset when a delivery is
+	// sent to a session that had none waiting, so that idle time does not count as a stall.
 	lastProgress clock.Mono
 	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
@@ -134,7 +137,7 @@ func (s *session) credit() int {
 	return int(s.granted - s.sent)
 }
 
-// New returns a dispatcher without sessions.
+// New returns a Dispatcher that has no sessions yet.
 func New(o Options) *Dispatcher {
 	o.setDefaults()
 	return &Dispatcher{
@@ -153,8 +156,8 @@ func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
 func (d *Dispatcher) Sessions() int { return len(d.sessions) }
 
 // Open opens a subscriber's session, which starts with no flow-control credits. It does nothing if
-// the session is already open. The caller must ensure that the consumer group g exists in every
-// partition in parts.
+// the session is already open. The caller must ensure that the consumer group g exists in all the
+// given partitions.
 func (d *Dispatcher) Open(
 	now clock.Mono, r storage.Reader, id SessionID, parts []base.PartitionID, g base.GroupID,
 ) error {
@@ -172,7 +175,7 @@ func (d *Dispatcher) Open(
 		s.partitions = append(s.partitions, l)
 	}
 	for _, l := range s.partitions {
-		if !slices.Contains(l.sessions, s) { // parts may name a partition twice
+		if !slices.Contains(l.sessions, s) { // the list `parts` may contain duplicates
 			l.sessions = append(l.sessions, s)
 		}
 	}
@@ -183,8 +186,8 @@ func (d *Dispatcher) Open(
 // SessionUpdate is a gateway's report about an open session. Updates may be delayed or duplicated.
 type SessionUpdate struct {
 	Granted   uint64         // total number of flow-control credits granted since the session opened
-	Taken     uint64         // the application has taken all deliveries below this number from its prefetch buffer
-	Heartbeat uint64         // a counter that increases while the application processes events, from any range
+	Taken     uint64         // the application has taken every delivery numbered below this from its prefetch buffer
+	Heartbeat uint64         // a counter that increases as the application processes events, even those of other ranges
 	Returned  []wire.Numbers // deliveries that never reached an application, to be redelivered
 	Extended  []wire.Extension
 }
@@ -209,8 +212,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	return s.sent, true
 }
 
-// Pause returns the reason why a session receives no new events from at least one of its
-// partitions. It returns wire.NotPaused if no partition is paused.
+// Pause reports whether any of a session's partitions has paused the delivery of new events. It
+// returns the reason for the pause, or wire.NotPaused.
 func (d *Dispatcher) Pause(id SessionID) (cause wire.Pause) {
 	if s := d.session(id); s != nil {
 		for _, l := range s.partitions {
@@ -232,8 +235,8 @@ func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.Del
 	return h
 }
 
-// Flights returns the in-flight deliveries of the event at pos, at most one per group. The
-// parameters now and nowMS are the current time on the monotonic clock and on the timestamp oracle.
+// Flights returns the in-flight deliveries of the event at pos. Each consumer group has at most
+// one. `now` is the local monotonic time, and `nowMS` is the timestamp oracle's time.
 func (d *Dispatcher) Flights(now clock.Mono, nowMS int64, p base.PartitionID, pos base.Position) (list []wire.Flight) {
 	for _, l := range d.partitions[p] {
 		it := l.items[pos]
@@ -251,11 +254,11 @@ func (d *Dispatcher) Flights(now clock.Mono, nowMS int64, p base.PartitionID, po
 
 // Load holds the totals of a Dispatcher over all its groups and partitions.
 type Load struct {
-	InFlight int // number of events that are delivered but not settled
+	InFlight int // number of events that were delivered and still await an ack or a failure
 	Paused   [wire.Pauses]int
 }
 
-// Add adds the totals of another range.
+// Add adds the totals in o, which belong to another range, to s.
 func (s *Load) Add(o *Load) {
 	s.InFlight += o.InFlight
 	for cause, n := range o.Paused {
@@ -291,8 +294,8 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 	}
 }
 
-// Return makes deliveries available to their group again, after this node has failed to send them
-// to the session.
+// Return makes the given deliveries available to their consumer group again. Call it if this node
+// has failed to send them to the session.
 func (d *Dispatcher) Return(id SessionID, numbers ...wire.Numbers) {
 	if s := d.session(id); s != nil {
 		s.giveBack(numbers)
@@ -319,9 +322,8 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 	}
 }
 
-// take records that the application has taken deliveries from the client's prefetch buffer, and
-// starts their ack deadlines. It covers all deliveries whose number is less than the argument
-// `below`.
+// take starts the ack deadlines of the deliveries that the application has taken from the client's
+// prefetch buffer. Those are all deliveries with a number less than the argument `below`.
 func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	if below = min(below, s.sent); below > s.taken {
 		s.taken, s.lastProgress, s.stalled = below, now, false
@@ -338,12 +340,12 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	}
 }
 
-// Close ends a session, and immediately makes all its unsettled events available to their groups
+// Close ends a session, and immediately makes its unfinished events available to the consumer group
 // again.
 //
 // The deliveries listed in `returned` never reached the subscriber, so they do not count as
-// delivery attempts. Any other delivery with a number less than `taken` counts as an attempt,
-// because the application received it.
+// delivery attempts. Of the others, those numbered below `taken` reached the application, so they
+// do count.
 func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
 	if s := d.session(id); s != nil {
 		s.giveBack(returned)
@@ -453,8 +455,9 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if err != nil {
 		return err
 	}
-	// The group was deleted, or it has a new generation because it was reset or a new leader fenced
-	// it with an OpenGroup command. In each case, all deliveries in flight are invalid.
+	// The group was deleted, or it has a new generation. A new generation starts when the group is
+	// reset, or when a new leader fences it with an OpenGroup command. In all these cases, the
+	// deliveries in flight are no longer valid.
 	if !ok || rec.Generation != l.group.Generation {
 		for _, it := range l.items {
 			l.end(it)
@@ -481,7 +484,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		if err != nil {
 			return err
 		}
-		if ok { // a missing retry entry means that a later command in this batch already settled the event
+		if ok { // if the retry entry is missing, a later command in the same batch has settled the event
 			l.retry(&e)
 		}
 	}
@@ -493,10 +496,10 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	return err
 }
 
-// Released notifies the Dispatcher that blocked events of a partition may be deliverable again. The
-// replica calls it after a transaction has released its locks, or after an event's guard (its
-// condition on keys) has been evaluated. Released also rereads the consumer groups' records,
-// because their cursors may have advanced.
+// Released notifies the Dispatcher that some blocked events in a partition may have become
+// deliverable. The replica calls it after a transaction has released its locks, or after an event's
+// guard condition has been evaluated. Released also rereads the consumer groups' records, because
+// their cursors may have advanced.
 func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 	for _, l := range slices.Clone(d.partitions[p]) {
 		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group}); err != nil {
@@ -522,16 +525,17 @@ func (d *Dispatcher) Raised(p base.PartitionID) {
 	}
 }
 
-// Expire ends the deliveries that have missed their ack deadline, and the sessions that were not
-// refreshed in time.
+// Expire ends every delivery that has missed its ack deadline. It also ends every session that was
+// not refreshed in time.
 func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	defer d.updateLoad()
 	if d.opts.Memory.Full() {
 		byID := func(a, b base.PartitionID) int {
 			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
 		}
-		// Memory is full, so discard the state of idle partitions. Each discard frees memory, which
-		// can affect the later ones. Sort the partitions to keep the result deterministic.
+		// Memory is full, so discard the state of idle partitions. The order matters, because the
+		// memory that one discard frees can affect whether the next one happens. Sort the
+		// partitions to keep the result deterministic.
 		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) {
 			for _, l := range slices.Clone(d.partitions[p]) {
 				d.dropIfIdle(l)
@@ -559,10 +563,9 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 }
 
-// NextReady returns the earliest time at which a waiting event reaches its due time or retry time.
-// The result is in Unix milliseconds, on the timestamp oracle's clock. NextReady ignores events
-// that cannot be delivered because no group member has flow-control credits. It returns 0 if no
-// event is waiting.
+// NextReady returns the earliest due time or retry time of any waiting event, or 0 if no event is
+// waiting. The result is in Unix milliseconds, on the timestamp oracle's clock. NextReady ignores a
+// consumer group if none of its members has flow-control credits.
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {
@@ -582,13 +585,15 @@ func (d *Dispatcher) NextReady() int64 {
 	return next
 }
 
-// Pump delivers due events to the sessions that have flow-control credits. An event is due once two
-// clocks have reached its due time: the range's replicated clock (clockMS) and the timestamp
-// oracle's clock (nowMS).
+// Pump delivers due events to the sessions that have flow-control credits. It returns true if more
+// events are ready.
 //
-// Before the first delivery, Pump calls confirm once to check that the replica is still the leader.
-// If confirm returns false, the leader lease may have been lost, and Pump delivers nothing. Pump
-// returns true if more events are ready.
+// An event is due once both clockMS and nowMS have reached its due time. clockMS is the range's
+// replicated time, and nowMS is the timestamp oracle's time.
+//
+// Before the first delivery, Pump calls the callback `confirm` to check that the replica is still
+// the leader. If `confirm` returns false, the leader lease may have been lost, so Pump delivers
+// nothing.
 func (d *Dispatcher) Pump(
 	now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch),
 ) (bool, error) {
@@ -609,7 +614,7 @@ func (d *Dispatcher) Pump(
 			return false, err
 		}
 		if len(picked) == 0 {
-			// none of the events read so far can be delivered yet, but later ones may be ready
+			// None of the events read so far can be delivered yet, but later events may be ready.
 			more = more || l.ready(nowMS)
 			continue
 		}
@@ -629,7 +634,8 @@ func (d *Dispatcher) Pump(
 	return more, nil
 }
 
-// deliver divides the picked events among the sessions of l that have credits, round-robin.
+// deliver distributes the events in `picked` round-robin among l's sessions. It skips sessions that
+// have no flow-control credits.
 func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher, picked []pick, emit func(Batch)) {
 	members := l.withCredit()
 	even := (len(picked) + members - 1) / members
@@ -660,8 +666,8 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 	}
 }
 
-// EndAll ends every session, because this replica is no longer the leader or the range is about to
-// be split. The Dispatcher keeps only the state that MayHaveDelivered needs.
+// EndAll ends every session. The replica calls it when it loses leadership, or when the range is
+// about to be split. Afterwards, the Dispatcher keeps only the state that MayHaveDelivered needs.
 func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 	for _, s := range d.sessions {
 		emit(Batch{Session: s.id, End: cause})

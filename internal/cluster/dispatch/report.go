@@ -12,19 +12,19 @@ import (
 // maxReport is the maximum number of failures in one command.
 const maxReport = 1000
 
-// report queues a record of the failure of the item's last delivery. A later command writes the
-// record to the log.
+// report notes that the item's most recent delivery has failed. A later command records the failure
+// in the log.
 func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 	it.report = k
 	d.reports = append(d.reports, it)
 }
 
-// lost ends a delivery whose session has closed. The delivery counts as an attempt only if the
-// application had received the event, as the argument `taken` indicates.
+// lost ends a delivery whose session has closed. The argument `taken` says whether the application
+// had received the event. Only then does the delivery count as an attempt.
 //
-// In a shared (unordered) group, the loss is recorded in the log only if the event has reached
-// MaxDeliveries. In an ordered group, the loss is always recorded. The next delivery then gets a
-// new attempt number, and a late ack of the lost delivery is rejected.
+// If the consumer group is unordered, the loss is recorded in the log only once the event has
+// reached MaxDeliveries. If the group is ordered, the loss is always recorded. The next delivery
+// then gets a new attempt number, and a late ack of the lost delivery is rejected.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	cause := timeline.FailureLost
 	if !taken {
@@ -41,12 +41,12 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 	it.owner.giveBack(it)
 }
 
-// Reports returns a command with the delivery failures that are not in the log yet, or nil if there
-// are none. The caller must pass the command's outcomes to Reported.
+// Reports returns a command that records pending delivery failures in the log, or nil if there are
+// none. The caller must pass the command's outcomes to the method Reported.
 //
-// timeline.FailureUntaken marks a delivery that never reached the application, and so does not
-// count against MaxDeliveries. untakenSupported is true if the range's feature level allows that
-// kind of failure. Otherwise such a delivery is reported as timeline.FailureLost, which does count.
+// The argument `untakenSupported` matters for deliveries that never reached the application. It is
+// true if the range's feature level supports timeline.FailureUntaken, which does not count against
+// MaxDeliveries. If it is false, Reports uses timeline.FailureLost, which does count.
 func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
 	var last *partitionDispatcher
@@ -81,14 +81,13 @@ var failureMessages = map[timeline.FailureKind]string{
 	timeline.FailureLost:    "the member went away without an ack",
 }
 
-// reporting reports whether the item's last delivery failed, and that failure is not in the log
-// yet. It returns false if the event has been settled since the failure.
+// reporting reports whether the item has a delivery failure that still needs to be recorded in the
+// log. That is no longer needed once the event has been settled.
 func (it *item) reporting() bool { return it.report != 0 && it.owner.items[it.pos] == it }
 
-// Reported processes the outcomes of a Settle command that the Reports method returned. An empty
-// list of outcomes means that the command did not record the failures, so the next call to Reports
-// returns them again. Before calling Reported, the caller must pass the command's effects to the
-// Changed method.
+// Reported processes the outcomes of a Settle command that was created by Dispatcher.Reports. The
+// caller must first pass the command's effects to Dispatcher.Changed. If `outcomes` is empty, the
+// command did not record the failures, and Reports will return them again.
 func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 	n := 0
 	for i := range s.Batches {
@@ -110,7 +109,7 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 				d.reports = append(d.reports, it)
 			case it.flight != nil:
 				it.report = 0
-			default: // the command could not record the failure, so redeliver the event without a record
+			default: // the failure could not be recorded in the log, so redeliver the event anyway
 				l.giveBack(it)
 			}
 		}

@@ -8,24 +8,26 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
-// planInterval is the time between planning passes. It equals the heartbeat interval, so that each
-// new report from a node is soon followed by a pass. A longer interval would slow down the addition
-// of replicas. A node gets its next new replica only after a pass has seen that its previous new
-// replica has caught up.
+// planInterval is the time between planning passes. It equals the heartbeat interval, so a pass
+// runs soon after each node reports.
+//
+// A longer interval would slow down adding replicas. Before the planner gives a node another
+// replica, a pass must observe that the previous one has caught up.
 const planInterval = 300 * time.Millisecond
 
 // minPlanInterval is the minimum time between two planning passes.
 const minPlanInterval = 10 * time.Millisecond
 
-// planner schedules and runs planning passes.
+// planner schedules and runs planning passes. In each pass, the placement service checks ranges and
+// decides which changes they need.
 type planner struct {
 	*term
 	due  clock.Mono // time of the next pass
 	last clock.Mono // time of the previous pass
 }
 
-// scheduleAt makes the next planning pass run earlier, at the given time. Use it when requests are
-// blocked on a decision that the planner can make at that time.
+// scheduleAt brings the next planning pass forward to the given time. Use it when requests are
+// waiting for a decision that the planner will be able to make at that time.
 func (t *planner) scheduleAt(at clock.Mono) {
 	at = max(at, t.last.Add(minPlanInterval))
 	if at >= t.due && t.due > t.now {
@@ -39,8 +41,8 @@ func (t *planner) scheduleAt(at clock.Mono) {
 	})
 }
 
-// plan runs one planning pass and starts the resulting changes. Leadership transfers are delivered
-// with the next heartbeat responses instead of being sent directly.
+// plan runs one planning pass, and starts the changes that the pass decides on. It does not send
+// leadership transfers itself. Nodes receive those in their next heartbeat responses.
 func (t *planner) plan() {
 	t.last, t.due = t.now, t.now.Add(planInterval)
 	t.raiseLevel()

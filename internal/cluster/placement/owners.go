@@ -11,16 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// owners handles requests about topics and keyspaces. A topic or keyspace is called the owner of
-// its ranges, because the ranges are created and deleted with it.
+// owners handles requests about topics and keyspaces. The name reflects that a topic or keyspace
+// owns its ranges: they are created and deleted together with it.
 type owners struct {
 	*term
 	deletions map[catalogue.Deletion]*deletion
 }
 
 // addOwner writes a new topic or keyspace to the catalogue, together with its ranges and the
-// updated ID counters. It responds when all ranges have leaders, or when the request's waiting time
-// runs out.
+// updated ID counters. It responds to the request once all the ranges have leaders, or when that
+// wait times out.
 func (t *owners) addOwner(
 	r *request, reply *wire.PlacementReply, record mvcc.Op, ranges []base.RangeDescriptor, c *catalogue.Counters,
 ) {
@@ -45,12 +45,13 @@ func (t *owners) addOwner(
 	})
 }
 
-// nameCacheTimeout is how long the deletion of a keyspace waits for nodes to drop the keyspace's
-// name from their caches. A node learns of the deletion from its next heartbeat response.
+// nameCacheTimeout limits a wait during the deletion of a keyspace. The deletion waits until nodes
+// have dropped the keyspace's name from their caches. Each node learns of the deletion from its
+// next heartbeat response.
 const nameCacheTimeout = time.Second
 
-// awaitCatalogue calls done once every live node has seen the catalogue version asOf. If the
-// deadline `until` comes first, it calls done at that time.
+// awaitCatalogue calls the callback `done` once every live node has seen the catalogue as of the
+// timestamp `asOf`. If the deadline `until` passes first, it calls `done` anyway.
 func (t *owners) awaitCatalogue(asOf base.Timestamp, until clock.Mono, done func()) {
 	for id, n := range t.view.Nodes {
 		if n.CatalogueAsOf < asOf && t.view.Alive(id, t.now) && t.now < until {

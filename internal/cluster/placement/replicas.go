@@ -22,11 +22,12 @@ const (
 	nodeWaitTimeout = 5 * time.Second
 	// replicaTimeout bounds one call that creates or destroys a replica.
 	replicaTimeout = 3 * time.Second
-	// preferredLeaderTimeout is how long the first election of a new range waits for the preferred
-	// leader's replica to be created. The wait starts once a majority of the replicas exists.
+	// preferredLeaderTimeout limits how long a new range delays its first election while the
+	// preferred leader's replica is still being created. The timeout starts once a majority of the
+	// replicas exists.
 	preferredLeaderTimeout = 200 * time.Millisecond
-	// pollInterval is the delay before placement retries a call to a replica or rechecks a
-	// condition.
+	// pollInterval is how long the placement service waits before it retries a call to a replica or
+	// rechecks a condition.
 	pollInterval = 10 * time.Millisecond
 	// sweepInterval is how often the placement service asks nodes to destroy their replicas of
 	// deleted ranges.
@@ -35,8 +36,8 @@ const (
 	maxSweepRanges = 16
 )
 
-// waitDeadline returns the time at which a request stops waiting for nodes. That is nodeWaitTimeout
-// after the given start time, or the caller's deadline if that is earlier.
+// waitDeadline returns the time at which a request stops waiting for nodes. The wait begins at
+// `since` and lasts for nodeWaitTimeout, but never goes past the caller's deadline.
 func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	until := since.Add(nodeWaitTimeout)
 	if r.deadline != 0 {
@@ -45,9 +46,9 @@ func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	return until
 }
 
-// createRanges creates the replicas of ranges that were added to the catalogue at timestamp asOf.
-// It waits until all ranges have leaders or the deadline `until` passes. It then calls done with
-// the number of ranges that have a leader.
+// createRanges creates the replicas of new ranges, which were added to the catalogue at the
+// timestamp `asOf`. It waits until all the ranges have leaders, but not past the deadline `until`.
+// It then passes the number of ranges that have a leader to the callback `done`.
 func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, until clock.Mono, done func(led int)) {
 	count := counter{left: len(ranges), done: done}
 	for i := range ranges {
@@ -57,8 +58,8 @@ func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, 
 	}
 }
 
-// awaitLeader calls done(true) once a range is serving, or done(false) if the deadline `until`
-// passes first.
+// awaitLeader waits asynchronously for a range to serve requests, and then calls done(true). If the
+// deadline `until` passes first, it calls done(false).
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
 	t.callReplicas(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
@@ -66,9 +67,10 @@ func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(
 	}, done)
 }
 
-// destroy destroys the replicas of deleted ranges, and waits no longer than the deadline `until`.
-// It then calls done with the number of ranges that can no longer acknowledge writes. That is true
-// of a range if its log has been permanently ended, or if too few of its replicas remain to commit.
+// destroy asks nodes to destroy their replicas of deleted ranges, and waits at most until the given
+// deadline. It then passes the callback `done` the number of ranges that can no longer acknowledge
+// writes. A range counts if its log is permanently closed, or if it has too few replicas left to
+// commit.
 func (t *term) destroy(
 	ranges []*base.RangeDescriptor, until clock.Mono, ended func(*base.RangeDescriptor) bool, done func(sealed int),
 ) {
@@ -123,9 +125,9 @@ func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return true
 }
 
-// survives reports whether a range could continue if it lost the given replicas. It differs from
-// the function `commits` only for a chain: survives assumes that the chain will evict the lost
-// replicas.
+// survives reports whether a range could keep working if it lost the given replicas. For Raft, it
+// gives the same answer as the function `commits`. For a chain, it assumes that the lost replicas
+// will be evicted.
 func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	if d.Protocol == base.ProtocolChain {
 		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
@@ -135,7 +137,8 @@ func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
 	return commits(d, gone)
 }
 
-// counter collects a fixed number of results, and then calls done with the number of successes.
+// counter waits for a fixed number of results. It then passes the number of successes to the
+// callback `done`.
 type counter struct {
 	left, ok int
 	done     func(ok int)
@@ -150,8 +153,8 @@ func (c *counter) add(ok bool) {
 	}
 }
 
-// create asks each node that should hold a replica of a new range to create that replica. Once a
-// majority has done so, create asks one replica to campaign. It prefers the first replica in the
+// create asks the assigned nodes to create the replicas of a new range. Once a majority has done
+// so, create asks one replica to campaign for leadership. It prefers the first replica in the
 // descriptor, and waits up to preferredLeaderTimeout for that replica to be created.
 func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	order := func(to base.NodeID, campaign bool, done func(error)) {
@@ -186,9 +189,9 @@ func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 	}
 }
 
-// createOn asks one node to create a replica. The node returns Busy if a heartbeat response has
-// already made it start creating the same replica. That is not a failure, so createOn retries until
-// the deadline.
+// createOn asks one node to create a replica. The node may already be creating that replica,
+// because a heartbeat response told it to. It then returns Busy, and createOn retries until the
+// deadline.
 func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
 	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, order, replicaTimeout, func(err error) {
 		if fault.KindOf(err) == fault.Busy && t.now < until {
@@ -200,9 +203,9 @@ func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.M
 }
 
 // callReplicas calls all replicas of a range in parallel, and retries each failed call after
-// pollInterval. After each successful call, it passes the replica to the function `enough`. It
-// calls done(true) as soon as that function returns true, or done(false) if the deadline `until`
-// passes first.
+// pollInterval. Whenever a call succeeds, it passes that replica to the callback `enough`. As soon
+// as `enough` returns true, callReplicas calls done(true). If the deadline `until` passes first, it
+// calls done(false).
 func (t *term) callReplicas(
 	d *base.RangeDescriptor, enough func(base.ReplicaDescriptor) bool, until clock.Mono,
 	call func(base.ReplicaDescriptor, func(error)), done func(ok bool),
@@ -241,10 +244,11 @@ func (t *term) removeReplica(
 		timeout, done)
 }
 
-// forgetDropped garbage-collects the catalogue records of dropped ranges. While the record of a
-// dropped range exists, nodes are asked to destroy their replicas of the range. This includes nodes
-// that were down when the range was dropped. The record is deleted once every node has confirmed
-// the destruction. From then on, a tombstone on each node prevents a delayed request from
+// forgetDropped garbage-collects the catalogue records of dropped ranges.
+//
+// As long as such a record exists, the placement service asks nodes to destroy their replicas of
+// the range. This also reaches nodes that were down when the range was dropped. Once every node has
+// confirmed, the record is deleted. A tombstone on each node then prevents a delayed request from
 // recreating the replica.
 func (t *term) forgetDropped() {
 	ranges := slices.Collect(t.view.Catalogue.Dropped.In(base.Span{

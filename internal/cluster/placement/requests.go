@@ -14,7 +14,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// request is a heartbeat or a router's request that the placement service is handling.
+// request is a call that the placement service is handling. It is either a node's heartbeat or a
+// request from a node's router.
 type request struct {
 	arrived    clock.Mono
 	deadline   clock.Mono // when the caller stops waiting; 0 for no deadline
@@ -31,8 +32,8 @@ func (r *request) respond(reply wire.Body, err error) {
 	r.done(reply.Append(nil), nil)
 }
 
-// handle registers the handler of an RPC method. If the argument waits is true, each request for
-// the method runs only after all earlier catalogue writes have finished.
+// handle registers the handler of an RPC method. If the argument `waits` is true, each request runs
+// only after all earlier catalogue writes have finished.
 func (p *Placement) handle(
 	m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error,
 ) {
@@ -69,14 +70,14 @@ func (p *Placement) submit(r *request) {
 	t.next()
 }
 
-// later queues a change that the placement service itself has initiated. The change runs after all
-// earlier catalogue writes have finished.
+// later queues a change that the placement service makes on its own initiative. The change runs
+// after all earlier catalogue writes have finished.
 func (p *Placement) later(do func(t *term)) {
 	p.submit(&request{serialized: true, done: func([]byte, error) {}, do: func(t *term, _ *request) { do(t) }})
 }
 
-// request passes a request from a node's router to the matching handler. If this method returns an
-// error, the caller must send that error as the response. Otherwise the handler responds to r,
+// request dispatches a request from a node's router to the matching handler. If the result is an
+// error, the caller must send that error as the response. Otherwise the handler sends the response,
 // possibly later.
 func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	req := &wire.PlacementRequest{}
@@ -191,9 +192,10 @@ func (t *term) createGroup(r *request, req *wire.CreateGroup) error {
 }
 
 // setGroup updates the record of a consumer group. Every change increments the version of the
-// group's policy. The version lets setGroup recognize a delayed request that confirms an older
-// policy, so that such a request cannot undo a newer change. The record of a deleted group is
-// removed once all partitions have dropped the group.
+// group's policy. If a delayed request confirms an older policy, setGroup can tell from the
+// version, and does not let it undo the newer change.
+//
+// A deleted group keeps its record until all partitions have dropped the group.
 func (t *term) setGroup(r *request, g *catalogue.Group) error {
 	key := catalogue.GroupKey(g.Topic, g.Name)
 	now := t.view.Catalogue.Groups.Get(key)

@@ -23,8 +23,8 @@ func (t *owners) fits(r *request, at *wire.Place) error {
 	return err
 }
 
-// openRestored atomically gives restored keyspaces and topics their final names. Until then they
-// have interim names, so that a partial restore is not mistaken for a complete one.
+// openRestored atomically renames restored keyspaces and topics to their final names. During the
+// restore they have temporary names, so that a partial restore is not mistaken for a complete one.
 func (t *owners) openRestored(r *request, list []wire.Restored) error {
 	all, c := t.view.Catalogue, t.view.Catalogue.Counters
 	ops := []mvcc.Op{}
@@ -51,8 +51,9 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			named := *topic
 			named.Name = o.Name
 			ops = append(ops, put(catalogue.TopicKey(o.Name), catalogue.TopicTable.Encode(&named)))
-			// Remove any consumer groups that were created while the topic had its temporary name.
-			// They have no cursors, and their IDs may collide with those of restored groups.
+			// The topic had a temporary name during the restore. Remove any consumer groups that
+			// were created in that time. They have no cursors, and their IDs may collide with the
+			// IDs of restored groups.
 			for early := range all.Groups.In(catalogue.GroupsSpan(topic.ID)) {
 				if !slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Name == early.Name }) {
 					ops = append(ops, remove(base.PointSpan(catalogue.GroupKey(topic.ID, early.Name))))
@@ -60,7 +61,7 @@ func (t *owners) openRestored(r *request, list []wire.Restored) error {
 			}
 			for _, g := range o.Groups {
 				g.Topic = topic.ID
-				c.Group = max(c.Group, g.ID+1) // keep new group IDs distinct from the restored ones in this topic
+				c.Group = max(c.Group, g.ID+1) // so that a future group cannot get the ID of a restored group
 				ops = append(ops, put(catalogue.GroupKey(g.Topic, g.Name), catalogue.GroupTable.Encode(&g)))
 			}
 		case k == nil && topic == nil:

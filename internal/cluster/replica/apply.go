@@ -23,12 +23,12 @@ type applier struct {
 	split      split        // the split that the current batch applies, if any
 	requestLog mvcc.RangeRequestLog
 
-	// savesBegun is nonzero while the applier waits to apply a membership change. It is the number
-	// of log writes that the replica had started when the wait began. All of them must complete
-	// before the change is applied. See commitIndexDurable.
+	// savesBegun is nonzero while the applier is waiting to apply a membership change. It counts
+	// the log writes that the replica had started when the wait began. The applier applies the
+	// change once all those writes have completed. See commitIndexDurable.
 	savesBegun uint64
-	// restoreStart is the index of the log entry that began a restore from a backup. It is reset to
-	// 0 once the effects of that entry are known to be flushed to the state store. See Load.
+	// restoreStart is the index of the log entry that started a restore from a backup. Load resets
+	// it to 0 once that entry's effects have been flushed to the state store.
 	restoreStart uint64
 }
 
@@ -37,8 +37,8 @@ func (a *applier) add(committed []base.Entry) {
 		a.queue = committed
 		return
 	}
-	// Clip makes append copy the slice. Appending in place would write into spare capacity that the
-	// replication protocol still owns.
+	// slices.Clip forces append to allocate a new array. Otherwise append could write into spare
+	// capacity that the replication protocol still owns.
 	a.queue = append(slices.Clip(a.queue), committed...)
 }
 
@@ -46,8 +46,8 @@ func (a *applier) add(committed []base.Entry) {
 // stops waiting.
 func (a *applier) drop() { a.queue, a.savesBegun = nil, 0 }
 
-// response pairs a proposal with its result. The proposer receives the result only after the batch
-// is visible to readers.
+// response holds the result of a proposal until the write batch is visible to readers. Only then
+// does the proposer receive the result.
 type response struct {
 	p      *Proposal
 	result command.Result
@@ -90,8 +90,8 @@ func (a *applier) run(now clock.Mono) {
 	}
 }
 
-// batch applies entries in one engine batch, together with the range's updated state record (S1),
-// and then responds to their proposers.
+// batch applies log entries in one engine batch, and then responds to their proposers. The same
+// batch also writes the range's updated state record (S1).
 func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	r, loading := a.r, a.r.state.Restoring()
 	batch := r.opts.Engine.NewBatch(true)
@@ -214,18 +214,17 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 	return nil
 }
 
-// Load implements command.Loader. It ingests a backup's records directly as SSTables, so that
-// compactions have nothing to merge. The records thus bypass the batch and the memtables, which is
-// safe because the range serves no reads during a restore.
+// Load implements command.Loader. It ingests a backup's records directly as SSTables, which spares
+// compactions the work of merging them. The records bypass the write batch and the memtables. That
+// is safe because the range serves no reads during a restore.
 //
-// The records become durable before the range's applied index does. If the node crashes in between,
+// The records reach the disk before the range's applied index does. If the node crashes in between,
 // it replays the log entry and ingests the records again.
 func (a *applier) Load(records []command.Record) error {
 	r := a.r
-	// Before ingesting any records, make sure that the effects of the log entry that began the
-	// restore are on disk. Otherwise a restart after a crash could apply that entry again. The
-	// entry would then find the ingested records, and wrongly conclude that the range is already in
-	// use.
+	// Before ingesting any records, make sure that the start of the restore is on disk. Otherwise,
+	// after a crash, the node could reapply the log entry that started the restore. That entry
+	// would find the ingested records, and wrongly conclude that the range is already in use.
 	if a.restoreStart > 0 {
 		durable, err := r.env.DurableApplied(r.id)
 		if err == nil && durable < a.restoreStart {

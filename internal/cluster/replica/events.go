@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// partitionsOf lists the partitions in a topic range's span.
+// partitionsOf returns the topic partitions that a range stores.
 func partitionsOf(d *base.RangeDescriptor) []base.PartitionID {
 	if d.Topic == 0 {
 		return nil
@@ -30,7 +30,7 @@ func partitionsOf(d *base.RangeDescriptor) []base.PartitionID {
 	return parts
 }
 
-// failTimelineRead stops the node after an error in reading the range's stored events. If the node
+// failTimelineRead stops the node because the range's stored events could not be read. If the node
 // kept running, those events would never be delivered.
 func (l *leaderState) failTimelineRead(err error) {
 	l.r.fatal(fmt.Errorf("range %d cannot read its stored events: %w", l.r.id, err))
@@ -38,9 +38,9 @@ func (l *leaderState) failTimelineRead(err error) {
 
 func milliseconds(n int64) time.Duration { return time.Duration(n) * time.Millisecond }
 
-// oracleTime returns a lower bound on the timestamp oracle's current time. The result ms is in
-// whole milliseconds since 1970. The result ago is the remainder: the oracle reached ms at least
-// this long ago.
+// oracleTime returns a lower bound on the timestamp oracle's current time, in two parts. The first
+// result, `ms`, is in whole Unix milliseconds. The second result, `ago`, is the remaining fraction
+// of a millisecond.
 func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 	if anchorMS, received, ok := l.r.env.OracleAnchor(); ok {
 		age := now.Sub(received)
@@ -54,8 +54,7 @@ func (l *leaderState) oracleTime(now clock.Mono) (ms int64, ago time.Duration) {
 }
 
 // nextDispatchAt returns the local time at which the next event becomes ready for delivery. It
-// ignores events that are blocked by anything other than time. It returns 0 if there is no such
-// next event.
+// considers only events that are waiting for nothing but time. It returns 0 if there are none.
 func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	if l.events == nil || l.splitting() {
 		return 0
@@ -63,8 +62,8 @@ func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	return l.wakeAt(now, l.events.NextReady())
 }
 
-// wakeAt converts a time on the timestamp oracle's clock, in ms since 1970, to the local monotonic
-// time at which to wake up. It maps 0 (never) to 0.
+// wakeAt returns the local monotonic time at which the timestamp oracle's clock will reach `ms`,
+// given in Unix milliseconds. If `ms` is 0, which means never, the result is 0.
 func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	if ms == 0 {
 		return 0
@@ -132,8 +131,8 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	return more
 }
 
-// confirmDispatch reports whether this replica has confirmed that it is still the leader. Only a
-// confirmation from after the current batch of deliveries became ready counts.
+// confirmDispatch reports whether this replica has confirmed that it is still the leader. The
+// confirmation must be recent: it must come after the current batch of deliveries became ready.
 func (l *leaderState) confirmDispatch(now clock.Mono) bool {
 	if l.dispatchConfirmSince == 0 {
 		l.dispatchConfirmSince = now
@@ -147,17 +146,19 @@ func (l *leaderState) confirmDispatch(now clock.Mono) bool {
 
 func (r *Replica) emit(out dispatch.Batch) { r.env.SendSession(r.id, out) }
 
-// SessionOpen opens or refreshes a gateway's delivery session.
+// SessionOpen asks a range's leader to open or refresh a session, through which the leader delivers
+// events to a gateway.
 type SessionOpen struct {
 	Gateway base.NodeID
 	Request wire.SessionOpen
-	Done    func(wire.SessionOpened, error) // called on the worker; must not block
+	Done    func(wire.SessionOpened, error) // called on the replica's worker goroutine; must not block
 }
 
 // Reject implements Item.
 func (s *SessionOpen) Reject(cause error) { s.Done(wire.SessionOpened{}, cause) }
 
-// Deadline implements Item. The request has no deadline, because the gateway retries on its own.
+// Deadline implements Item. It returns 0 (no deadline), because the gateway retries the request by
+// itself.
 func (s *SessionOpen) Deadline() clock.Mono { return 0 }
 
 func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
@@ -181,7 +182,7 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 		if err := l.openPartitions(now, id, m); err != nil {
 			return wire.SessionOpened{}, err
 		}
-		l.proposeDispatchReports() // an ordered group gets no events until an OpenGroup command is applied
+		l.proposeDispatchReports() // a group in ordered mode needs an OpenGroup command before it gets events
 	}
 	next, ok := l.events.Refresh(now, id, dispatch.SessionUpdate{
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
@@ -193,12 +194,13 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id)}, nil
 }
 
-// DeliveryStatuses requests the leader's in-memory delivery state: a consumer group's progress in
-// some partitions and, optionally, the in-flight deliveries of one event.
+// DeliveryStatuses asks a range's leader for delivery state that the leader keeps only in memory.
+// The response shows a consumer group's progress in some partitions. On request, it also lists the
+// in-flight deliveries of one event.
 type DeliveryStatuses struct {
 	Request wire.EventRead
 	Until   clock.Mono                         // deadline; 0 means none
-	Done    func(wire.DeliveryStatuses, error) // called on the worker; must not block
+	Done    func(wire.DeliveryStatuses, error) // called on the replica's worker goroutine; must not block
 }
 
 // Reject implements Item.
@@ -242,8 +244,8 @@ func (l *leaderState) openPartitions(now clock.Mono, id dispatch.SessionID, m *w
 	return l.events.Open(now, l.r.opts.Engine, id, parts, m.Group)
 }
 
-// SessionReturn returns deliveries that could not be sent to the gateway, so that their consumer
-// groups can deliver them again.
+// SessionReturn tells a range's leader that some deliveries could not be sent to the gateway. Their
+// events then become available to the consumer group again.
 type SessionReturn struct {
 	notice
 	Session dispatch.SessionID
@@ -261,12 +263,13 @@ type SessionClose struct {
 	notice
 	Session  dispatch.SessionID
 	Returned []wire.Numbers // deliveries that never reached the group member
-	Taken    uint64         // the application has received all deliveries with lower sequence numbers
+	Taken    uint64         // the application has received every delivery numbered below this value
 }
 
 func (s SessionClose) deliver(r *Replica, _ clock.Mono) {
 	if l := r.leader; l != nil && l.events != nil {
 		l.events.Close(s.Session, s.Returned, s.Taken)
-		l.proposeDispatchReports() // an ordered group is blocked until the failed deliveries are in the log
+		// a group in ordered mode is blocked until its failed deliveries are recorded in the log
+		l.proposeDispatchReports()
 	}
 }

@@ -8,8 +8,8 @@ import (
 )
 
 // inFlightCommands lists the commands that this leader has appended but not yet applied, in log
-// order. The leader uses their write sets to let a read wait only for the entries that affect it,
-// instead of for the whole log.
+// order. The leader compares each read with the write sets of these commands. The read then waits
+// only for the entries that affect it, instead of for the whole log.
 type inFlightCommands []appendedCommand
 
 type appendedCommand struct {
@@ -52,14 +52,14 @@ func overlap(a, b []base.Span) bool {
 	return slices.ContainsFunc(a, func(s base.Span) bool { return slices.ContainsFunc(b, s.Overlaps) })
 }
 
-// maxScannedCommands limits how many in-flight commands are examined for one read. If more commands
-// are in flight, the read waits for all of them.
+// maxScannedCommands limits how many in-flight commands the leader checks for overlap with one
+// read. If more commands are in flight, the read simply waits for all of them.
 const maxScannedCommands = 256
 
-// readIndex returns the index of the last entry that may affect a read of the given spans. The
-// arguments applied and last are the leader's applied index and its last log index. An entry whose
-// write set is unknown is assumed to affect every read. That includes entries that are not in this
-// list, such as membership changes.
+// readIndex returns the index of the last log entry that may affect a read of the given spans.
+// `applied` is the leader's applied index, and `last` is its last log index. If an entry's write
+// set is unknown, readIndex assumes that the entry affects every read. The same holds for entries
+// that are not in u, such as membership changes.
 func (u inFlightCommands) readIndex(applied, last uint64, read []base.Span) uint64 {
 	if len(read) == 0 || last-applied > maxScannedCommands {
 		return last

@@ -25,31 +25,35 @@ import (
 // ProtocolSwitcher provides the node services that a replica needs to switch its replication
 // protocol.
 type ProtocolSwitcher interface {
-	// Flush asynchronously makes the replica's applied state durable, and then sends the replica a
-	// Flushed item.
+	// Flush asynchronously makes the replica's applied state durable. When it has finished, it
+	// notifies the replica with a Flushed message.
 	Flush(r base.RangeID)
-	// Machine creates the Machine for a new protocol epoch, using the protocol named in the state's
-	// descriptor.
+	// Machine creates the replication state machine that a replica uses after a protocol switch.
+	// st.Descriptor names the protocol.
 	Machine(st *command.State, hs replication.HardState) (Machine, error)
 }
 
-// switchState tracks a replica's progress through a switch of replication protocol.
+// switchState tracks a replica's progress while its range switches from one replication protocol to
+// another.
 type switchState struct {
-	r        *Replica
-	sealTerm uint64                  // term in which this replica appended the seal (the log's final entry), or 0
-	durable  bool                    // the seal has been applied, and that state survives a crash
-	next     *logstore.ProtocolEpoch // the new protocol epoch while it is being written to the log store
-	// sequence number of the log store write that saves `next`; 0 until that write has begun
+	r *Replica
+	// term in which this replica appended the log's final entry (the seal); 0 if it has not
+	sealTerm uint64
+	// the log's final entry (the seal) has been applied, and its effect survives a crash
+	durable bool
+	next    *logstore.ProtocolEpoch // the next protocol and members; set while they are being written to the log store
+	// `save` is the sequence number of the log store write that persists the field `next`. It is 0
+	// until that write has begun.
 	save uint64
 }
 
-// Seal asks a range's leader to append a seal, the final entry of the log. A range is sealed before
-// it switches to another replication protocol, and before its keyspace or topic is deleted. Done
-// receives nil once the seal has been applied.
+// Seal asks a range's leader to append a seal, which is the final entry of the log. A range is
+// sealed before it switches to another replication protocol, and before its keyspace or topic is
+// deleted. The callback Done is called with nil once the seal has been applied.
 type Seal struct {
 	Seal  replication.Seal
 	Until clock.Mono  // deadline; 0 means none
-	Done  func(error) // called once, on the worker; it must not block
+	Done  func(error) // called once, on the replica's worker goroutine; must not block
 }
 
 // Reject implements Item.
@@ -75,7 +79,7 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		s.Done(res.Outcome(err))
 	}})
 	r.switching.sealTerm = mark.Term
-	r.stopLeading(r.notLeader()) // the rejected requests will be retried, and the retries wait for the protocol switch
+	r.stopLeading(r.notLeader()) // clients retry the rejected requests, and the retries wait for the switch to finish
 }
 
 func sealRejected(r base.RangeID) *fault.Error {
@@ -84,16 +88,16 @@ func sealRejected(r base.RangeID) *fault.Error {
 			"the requested protocol", r).OnRange(r)
 }
 
-// sealed reports whether the log has been ended by a seal (its final entry). A sealed replica
-// serves no requests. Normally the replica is sealed once it applies the seal. If the replica
-// appended the seal itself in the current term, it is sealed immediately.
+// sealed reports whether the log has ended with its final entry, the seal. A sealed replica serves
+// no requests. A replica normally counts as sealed once it has applied the seal. A leader that
+// appended the seal in the current term counts as sealed immediately.
 func (s *switchState) sealed() bool {
 	return s.r.state.Next != 0 || s.sealTerm != 0 && s.sealTerm == s.r.status.Term
 }
 
-// status returns the replication protocol's status. Once the seal (the log's final entry) has been
-// applied, the other replicas may continue without this replica. From then on, status reports that
-// this replica is not the leader and has no lease. If the replica was the leader, status reports it
+// status returns the replication protocol's status, with one adjustment. Once the log's final entry
+// (the seal) has been applied, the other replicas may continue without this one. From then on,
+// status reports that this replica is not the leader and has no lease. A former leader is reported
 // as campaigning, so that it queues requests instead of rejecting them.
 func (s *switchState) status() replication.Status {
 	st := s.r.machine.Status()
@@ -103,8 +107,8 @@ func (s *switchState) status() replication.Status {
 	return st
 }
 
-// seal applies a seal, the final entry of the log. It rejects the entry if the range has changed
-// since the entry was proposed.
+// seal applies a seal, which is the entry that ends a range's log. It rejects the seal if the range
+// has changed since the seal was proposed.
 func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	var s replication.Seal
 	if err := s.Decode(e.Data); err != nil {
@@ -116,10 +120,12 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	}
 	r := a.r
 	r.state.Next = s.To
-	// Decide whether the seal is already durable. A protocol switch discards the log, so its seal
-	// is durable only after a flush of the state store. A range that is sealed for deletion
-	// (NoProtocol) needs no flush. It keeps its log, so log replay applies the seal again after a
-	// crash.
+	// Decide whether the seal, the log's final entry, already counts as durable. There are two
+	// cases:
+	//   - The range is switching protocols. The switch discards the log, so the seal is durable
+	//     only after the state store has been flushed.
+	//   - The range is being deleted (NoProtocol). It keeps its log and would replay the seal after
+	//     a crash, so no flush is needed.
 	r.switching.durable = s.To == base.NoProtocol
 	if r.status.IsLeader {
 		r.opts.Observe.LeadershipLost(observe.Leadership{Range: r.id, Term: r.status.Term, Leader: r.opts.Node})
@@ -151,8 +157,8 @@ func (s *switchState) prepareNext(epoch *logstore.ProtocolEpoch) {
 	s.next = epoch
 }
 
-// saveNext writes the record of the new protocol epoch (the range's next protocol and members) to
-// the log store. It does nothing if that write has already begun.
+// saveNext writes the range's next protocol and member list, s.next, to the log store. It does
+// nothing if that write has already begun.
 func (s *switchState) saveNext(t *scheduler.Iteration) {
 	if s.save != 0 {
 		return
@@ -166,9 +172,9 @@ func (s *switchState) saveNext(t *scheduler.Iteration) {
 	s.save = r.savesBegun
 }
 
-// hardState returns the hard state with which the new replication protocol starts. The initial term
-// is the new epoch number minus one. Every term of the old protocol is below the new epoch number,
-// so the term does not decrease.
+// hardState returns the hard state with which the new replication protocol starts. Its term is the
+// new epoch number minus one. This never lowers the term, because all terms of the old protocol are
+// below the new epoch number.
 func (s *switchState) hardState() replication.HardState {
 	return replication.HardState{Term: s.next.Epoch - 1, Commit: s.r.state.Applied.Index}
 }
@@ -192,8 +198,9 @@ func (s *switchState) begin(now clock.Mono) {
 	}
 }
 
-// Begin updates a replica's state with the replication protocol and the membership from the given
-// protocol epoch. It does nothing if epoch is nil or is not newer than the state's configuration.
+// Begin updates a replica's state to start a new protocol epoch. It copies the epoch's replication
+// protocol and members into st. It does nothing if `epoch` is nil, or if st's configuration is at
+// least as new.
 func Begin(st *command.State, epoch *logstore.ProtocolEpoch) {
 	if epoch == nil || epoch.Epoch <= st.Descriptor.ConfigEpoch {
 		return
@@ -202,8 +209,8 @@ func Begin(st *command.State, epoch *logstore.ProtocolEpoch) {
 	epoch.Install(&st.Descriptor)
 }
 
-// idleMachine is the no-op Machine of a replica whose old protocol has stopped and whose new one
-// has not started yet.
+// idleMachine is a Machine that does nothing. A replica uses it during a protocol switch, after the
+// old protocol has stopped and before the new one starts.
 type idleMachine struct{ status replication.Status }
 
 func (idleMachine) Step(clock.Mono, replication.Message) error {

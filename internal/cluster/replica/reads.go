@@ -17,12 +17,14 @@ import (
 type ReadIndex struct {
 	// At is the read timestamp. If it is 0, the leader fetches a fresh one.
 	At base.Timestamp
-	// Newest requests a read of the newest versions in one range, which needs no timestamp.
+	// Newest is set if the read wants the newest versions of keys in a single range. Such a read
+	// needs no timestamp.
 	Newest bool
-	// Spans lists the keys that the read will access, if the read has a timestamp. The read does
-	// not wait for writes to other keys. An empty list means all keys.
+	// Spans lists the keys that the read will access, so that it need not wait for writes to other
+	// keys. An empty list means all keys. Spans applies only to reads at a timestamp.
 	Spans []base.Span
-	// Apply delays Done until this replica has applied up to the read index.
+	// If Apply is set, the replica calls Done only after it has applied its log up to the read
+	// index.
 	Apply bool
 	Until clock.Mono // deadline; 0 means none
 	// Done is called once, on the replica's worker goroutine. It must not block.
@@ -65,8 +67,9 @@ func (r *Replica) deliverNewest(now clock.Mono, b *ReadIndex) {
 	}
 }
 
-// serveNewest completes a read index request for the newest versions, or redirects it to the node
-// that can serve it. It returns false if the request has to wait.
+// serveNewest handles a read index request that is for a read of the newest versions. It either
+// completes the request or redirects it to a node that can serve it. It returns false if the
+// request has to wait.
 func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	if r.switching.sealed() {
 		return false
@@ -76,9 +79,9 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
 		r.completeReadIndex(b)
 	case replication.ReadElsewhere, replication.ReadClean:
-		// In a chain, the tail provides the read index. Do not redirect to the tail in the
-		// NotLeader error, because callers would mistake the tail for the leader. Callers find the
-		// tail in Visible.CommitNode instead.
+		// In a chain, the tail provides the read index. Do not name the tail in the NotLeader
+		// error, because callers would mistake it for the leader. Callers look up the tail in
+		// Visible.CommitNode instead.
 		if r.status.Commits != 0 {
 			b.Reject(r.notLeader())
 			return true
@@ -92,8 +95,8 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	return true
 }
 
-// readNewest tries again to serve the queued read index requests that belong to reads of the newest
-// versions.
+// readNewest retries the read index requests in r.newest. These requests are for reads of the
+// newest versions, and could not be served when they arrived.
 func (r *Replica) readNewest(now clock.Mono) {
 	r.newest = slices.DeleteFunc(r.newest, func(b *ReadIndex) bool { return r.serveNewest(now, b) })
 }
@@ -101,8 +104,8 @@ func (r *Replica) readNewest(now clock.Mono) {
 // pendingReads holds the read index requests that are queued at the leader.
 type pendingReads struct {
 	awaitingTimestamp []*ReadIndex // waiting for a fresh timestamp from the oracle
-	blocked           []*ReadIndex // waiting until the writes that are retrying with a new timestamp have been appended
-	unconfirmed       []*ReadIndex // have a read index, and wait for the leader to confirm its leadership
+	blocked           []*ReadIndex // waiting for writes that are being retried with a new timestamp
+	unconfirmed       []*ReadIndex // have a read index; waiting for the confirmation of leadership
 }
 
 func (q *pendingReads) len() int {
@@ -115,10 +118,12 @@ func (q *pendingReads) len() int {
 //
 // The request completes once leadership is confirmed.
 func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
-	// If writes are retrying with a new timestamp, make the read wait for them, so that reads
-	// cannot starve those writes. Do not wait while the range's writes are paused. Paused writes
-	// get their timestamps only after the pause, and open transactions would be unable to read and
-	// finish in the meantime.
+	// Some writes may be retrying because they need a newer timestamp. Queue the read behind them,
+	// because a steady flow of reads would otherwise starve them.
+	//
+	// The exception is a range whose writes are paused. Those writes get no timestamps until the
+	// pause ends. A read that waited for them would keep open transactions from finishing during
+	// the pause.
 	if l.timestampRetries > 0 && !l.r.holds() {
 		l.reads.blocked = append(l.reads.blocked, b)
 		return
@@ -137,8 +142,8 @@ func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
 	l.reads.unconfirmed = append(l.reads.unconfirmed, b)
 }
 
-// resumeReads continues the queued reads that can now proceed. It admits the reads that were
-// waiting for writes, and completes the reads for which leadership has been confirmed.
+// resumeReads continues the queued reads that can now proceed. A read that was blocked behind
+// writes goes to admitRead. A read that was waiting for a leadership confirmation is completed.
 func (l *leaderState) resumeReads(now clock.Mono) {
 	if len(l.reads.blocked) > 0 && (l.timestampRetries == 0 || l.r.holds()) {
 		blocked := l.reads.blocked
@@ -156,10 +161,10 @@ func (l *leaderState) resumeReads(now clock.Mono) {
 	})
 }
 
-// completeReadIndex responds to a confirmed read index request. If b.Apply is set, it first waits
-// until this replica has applied up to the read index.
+// completeReadIndex responds to a read index request once leadership has been confirmed. If b.Apply
+// is set, the response is delayed until this replica has applied its log up to the read index.
 func (r *Replica) completeReadIndex(b *ReadIndex) {
-	if !b.Apply { // the read runs on another replica, so ask the protocol to send the commit index soon
+	if !b.Apply { // another replica serves the read, so it needs the commit index soon
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
 	}
 	if !b.Apply || r.state.Applied.Index >= b.reply.Mark.Index {
@@ -176,9 +181,9 @@ func (r *Replica) completeReadIndex(b *ReadIndex) {
 type Wait struct {
 	Mark  base.LogMark
 	Until clock.Mono // deadline; 0 means none
-	// Done is called once, on the replica's worker goroutine. It must not block. A NotLeader error
-	// means that a higher term has begun, and the caller must request a new read index from the
-	// leader.
+	// Done is called once, on the replica's worker goroutine. It must not block. It receives a
+	// NotLeader error if a higher term has begun. The caller must then request a new read index
+	// from the leader.
 	Done func(error)
 }
 

@@ -8,10 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// unsaved accounts for the memory of entries that a replica has received but not yet written to its
-// log: local proposals, and entries replicated by the leader. All replicas of a node draw on one
-// memory pool. A slow disk therefore causes backpressure on writes and replication instead of
-// exhausting memory.
+// unsaved tracks the memory of entries that a replica has received but not yet written to its log.
+// These are local proposals and entries from the leader. All replicas on a node share one memory
+// pool. A slow disk therefore slows down writes and replication instead of exhausting memory.
 type unsaved struct {
 	share     *admission.Pool
 	unbatched int   // bytes that are not part of a log write yet
@@ -19,9 +18,9 @@ type unsaved struct {
 }
 
 // Arrive wraps a message from another replica as an Item. It reserves memory for the message's
-// entries immediately, because the message may be queued for a long time if the worker is blocked
-// on the disk. The memory comes from the given pool, which is Options.Unsaved. If the pool is
-// exhausted, Arrive returns false, and the caller must drop the message.
+// entries right away, because a slow disk can keep the message queued for a long time. The caller
+// must pass the memory pool Options.Unsaved as `share`. If the pool is exhausted, Arrive returns
+// false, and the caller must drop the message.
 func Arrive(m *replication.Message, share *admission.Pool) (Item, bool) {
 	if len(m.Entries) == 0 {
 		return (*Message)(m), true
@@ -57,9 +56,9 @@ func (u *unsaved) take(n int) bool {
 	return ok
 }
 
-// begin is called when a log write starts. It charges the memory of all newly received entries to
-// that write. If save is false, the replication protocol has discarded the entries and nothing is
-// written. In that case, begin releases their memory.
+// begin is called when a log write starts. It assigns the memory of all newly received entries to
+// that write, which releases the memory when it completes. If the argument `save` is false, the
+// replication protocol has discarded the entries, so begin releases their memory immediately.
 func (u *unsaved) begin(save bool) {
 	if save {
 		u.saving = append(u.saving, u.unbatched)
@@ -69,13 +68,15 @@ func (u *unsaved) begin(save bool) {
 	u.unbatched = 0
 }
 
-// end releases the memory of the oldest log write, which has completed.
+// end is called when the oldest in-flight log write completes. It releases the memory of that
+// write's entries.
 func (u *unsaved) end() {
 	u.share.Put(u.saving[0])
 	u.saving = slices.Delete(u.saving, 0, 1)
 }
 
-// drop releases all of the replica's memory when it stops.
+// drop releases all memory that the replica has reserved for entries. It is called when the replica
+// stops.
 func (u *unsaved) drop() {
 	u.begin(true)
 	for len(u.saving) > 0 {

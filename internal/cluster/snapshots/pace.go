@@ -12,7 +12,7 @@ import (
 type rateLimiter struct {
 	mu   sync.Mutex
 	rate uint64     // bytes per second; 0 means no limit
-	free clock.Mono // when the transfer of all bytes admitted so far ends, at the configured rate
+	free clock.Mono // when all transfers admitted so far will have finished, at the configured rate
 }
 
 func (p *rateLimiter) limit(rate uint64) {

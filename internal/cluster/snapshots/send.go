@@ -13,10 +13,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Send asynchronously sends a snapshot of the range's current state, followed by the replication
-// message in out. It sends one file at a time and waits for each acknowledgement. The sending
-// replica then receives the result as a replica.SnapshotSent. If there is no memory for another
-// snapshot, Send returns false and no SnapshotSent follows.
+// Send asynchronously sends a snapshot of the range's current state, and then the replication
+// message out.Message. It sends one file at a time, and waits for each acknowledgement. When the
+// transfer ends, the local replica is notified with a replica.SnapshotSent. If there is not enough
+// memory for another transfer, Send returns false and does not notify the replica.
 func (s *Snapshots) Send(out replication.Outgoing) bool {
 	m := out.Message
 	if !s.opts.Memory.Take(sendingBytes) {
@@ -33,8 +33,8 @@ func (s *Snapshots) Send(out replication.Outgoing) bool {
 	return true
 }
 
-// sendingBytes estimates the memory that an outgoing snapshot uses: one file and its encoded
-// message.
+// sendingBytes estimates the memory needed to send a snapshot. The sender holds one file at a time,
+// plus the encoded message for that file.
 const sendingBytes = 3 * statestore.FileBytes
 
 // sending is an outgoing snapshot transfer.
@@ -47,8 +47,8 @@ type sending struct {
 	attempts  int // attempts made to send the current file
 }
 
-// A file is retried if its call fails, so that a transfer of many gigabytes survives a broken
-// connection.
+// If sending a file fails, the sender retries that file. A transfer of many gigabytes thus survives
+// a broken connection.
 const (
 	maxFileAttempts = 10
 	fileRetryDelay  = time.Second
@@ -89,8 +89,8 @@ func (t *sending) send(file []byte, last bool) {
 	})
 }
 
-// finish ends the transfer. If all files were sent successfully, finish then sends the replication
-// message that belongs to the snapshot.
+// finish ends the transfer. If all files were sent successfully, it then sends the replication
+// protocol's own message about the snapshot.
 func (t *sending) finish(err error) {
 	o := &t.snapshots.opts
 	defer o.Memory.Put(sendingBytes)

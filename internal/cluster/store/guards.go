@@ -6,20 +6,21 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// OpenEvent is a due event whose guard (condition on keys) has not been evaluated yet.
+// OpenEvent is an event that is due, but whose guard has not been evaluated yet. A guard is a
+// condition on keys that decides whether the event is delivered.
 type OpenEvent struct {
 	Partition base.PartitionID
 	Position  base.Position
-	OnlyIf    []byte // the encoded guard (the event's condition on keys); see mvcc.Guard
+	OnlyIf    []byte // the event's guard condition, encoded; see mvcc.Guard
 }
 
-// OpenEvents calls fn for each due event of a range whose guard (condition on keys) has not been
-// evaluated. It stops when fn returns false. If this node does not lead the range, OpenEvents does
-// nothing.
+// OpenEvents calls fn for each due event in a range whose guard has not been evaluated yet. A guard
+// is a condition on keys. OpenEvents stops when fn returns false. It does nothing if this node does
+// not lead the range.
 //
-// A guard must see every write made before its event fell due. The range's replicated time may run
-// ahead of the timestamp oracle, so OpenEvents omits an event until the oracle has also reached the
-// due time. From then on, no new write can get a timestamp below the due time.
+// A guard must see every write that was made before its event fell due. The range's own clock may
+// run ahead of the timestamp oracle. OpenEvents therefore omits an event until the oracle has
+// reached the due time too. From then on, no new write can get a timestamp below the due time.
 func (s *Store) OpenEvents(r base.RangeID, fn func(OpenEvent) bool) error {
 	if v := s.Replica(r); v == nil || !v.Serving {
 		return nil

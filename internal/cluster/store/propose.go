@@ -11,8 +11,8 @@ import (
 )
 
 // Propose submits a command to the local replica of a range; see replica.Proposal. The argument
-// `from` is the node that received the command from a client, or 0 for an internal command. The
-// command counts against the memory limit Options.Proposals until done is called.
+// `from` is the node that received the command from a client, or 0 for an internal command. Until
+// the callback `done` is called, the command counts against the memory limit in Options.Proposals.
 func (s *Store) Propose(
 	from base.NodeID, r base.RangeID, env []byte, deadline clock.Mono, done func(command.Result, error),
 ) {
@@ -27,7 +27,7 @@ func (s *Store) Propose(
 		}
 	}
 	held := s.opts.Proposals
-	if r == base.SystemRange { // the cluster's own writes are few, and exempt from the limit
+	if r == base.SystemRange { // the system range gets few writes, and they are exempt from the memory limit
 		held = nil
 	}
 	size := proposalCopies*len(env) + proposalOverheadBytes
@@ -56,9 +56,9 @@ func (s *Store) Propose(
 // that carries the command to a follower.
 const maxCommand = transport.MaxMessage - 64<<10
 
-// proposalCopies is the number of copies of a command that are in memory until the command is
-// applied. The four copies are the original, one in the log batch, and one in the network frame to
-// each of two followers.
+// proposalCopies is how many copies of a command stay in memory until the command is applied.
+// Besides the original, there is one copy in the log batch, and one in the outgoing frame for each
+// of two followers.
 const proposalCopies = 4
 
 // proposalOverheadBytes estimates the memory that a proposal uses in addition to its command.

@@ -26,17 +26,18 @@ type Listener struct {
 	ChainChanged      func(Cause) // the placement service reconfigured a chain
 	ChainsUnavailable func(int)   // number of chains that have no reachable serving replica
 
-	DiskScarce  func(Space)         // the node stopped or resumed accepting data because of disk space
+	DiskScarce  func(Space)         // the node stopped accepting data for lack of disk space, or resumed
 	DiskFull    func(store string)  // a disk operation failed for lack of space
 	DiskSlow    func(SlowOperation) // a disk operation took too long
-	WriteStall  func(Stall)         // writes to a store stalled behind flushes, or resumed
+	WriteStall  func(Stall)         // a store stalled its writes to wait for flushes, or resumed them
 	Flushed     func(store string)  // a store wrote a memtable to disk
 	FlushFailed func(StoreError)    // a flush or compaction failed, and the store will retry it
 	Corrupted   func(StoreError)    // a store found a corrupt file
 
-	Busy               func(Share)       // a request was rejected because a resource is exhausted
-	ConnectionRejected func(Connections) // a port closed a new connection: the port was full, or no data came
-	ConnectionCut      func(Cut)         // the node closed the connection of a stalled or misbehaving client
+	Busy func(Share) // a request was rejected because a resource is exhausted
+	// a port closed a new connection because the port was full or the client sent nothing
+	ConnectionRejected func(Connections)
+	ConnectionCut      func(Cut) // the node closed the connection of a stalled or misbehaving client
 	PeerRejected       func(PeerConnection)
 	PeerBroken         func(PeerConnection) // a peer sent data that cannot be decoded
 
@@ -47,7 +48,7 @@ type Listener struct {
 	Settled        func(Settled)  // a leader on this node applied acks and delivery failures
 	Collected      func(int64)    // bytes of old versions that MVCC GC deleted from a local replica
 
-	Transacted func(Transaction)   // a client of this node finished a transaction that read keys
+	Transacted func(Transaction)   // a transaction that read keys has finished for a client of this node
 	Recovered  func(Recovery)      // this node tried to resolve a transaction whose coordinator stalled
 	Unlocked   func(time.Duration) // how long a request on this node waited for transaction locks
 }
@@ -79,7 +80,7 @@ func (e End) String() string { return [Ends]string{"committed", "conflict", "unk
 // time.
 type Recovery uint8
 
-// These are the outcomes of recoveries.
+// These are the possible outcomes when a node tries to recover a stalled transaction.
 const (
 	RecoveredCommitted Recovery = iota
 	RecoveredAborted
@@ -101,23 +102,24 @@ type Swept struct {
 	Dropped uint64
 }
 
-// Settled counts events by their outcome in consumer groups.
+// Settled counts the events that consumer groups have acked, failed or dead-lettered.
 type Settled struct {
 	Acked  int
 	Failed int // events that failed and will be redelivered
 	Dead   int // events that moved to the dead-letter queue
 }
 
-// Rejected counts the events that a local leader rejected because of a topic's limit.
+// Rejected describes events that a leader on this node rejected because their topic reached a
+// limit.
 type Rejected struct {
 	By     Limit
 	Events int
 }
 
-// Limit is a kind of limit on a topic.
+// Limit identifies one of a topic's limits: its storage quota or its publish rate.
 type Limit uint8
 
-// These are the kinds of limits.
+// These are the limits that a topic can have.
 const (
 	Quota  Limit = iota // the storage quota, in bytes
 	Rate                // the publish rate, in events or bytes per second
@@ -142,7 +144,7 @@ type Replica struct {
 	Term    uint64
 }
 
-// Snapshot describes a transfer of a range's state, as of a log index, from one node to another.
+// Snapshot describes the transfer of a range's snapshot from one node to another.
 type Snapshot struct {
 	Range base.RangeID
 	Index uint64
@@ -162,7 +164,7 @@ type Means uint8
 // These are the catch-up mechanisms.
 const (
 	BySnapshot Means = iota
-	ByLog            // catch-up from log entries, for a chain replica that writes do not pass through yet
+	ByLog            // a chain replica receives log entries before it joins the write path
 	AllMeans         // the number of Means values
 )
 
@@ -180,7 +182,8 @@ const (
 	Failing                   // a replica is delaying the others, or its node is shutting down
 	Restarted                 // a replica has restarted
 	Repaired                  // a replica has returned or has caught up
-	// a replica is added in place of a missing one, or is removed because it has been replaced
+	// Replaced means that the chain gains a replica in place of a missing one, or drops a replica
+	// that has been replaced.
 	Replaced
 	Unfed    // the tail cannot reach a replica that needs to catch up
 	Balance  // the head moves to a better-suited node
@@ -220,7 +223,8 @@ type StoreError struct {
 	Err   error
 }
 
-// Share is a limited resource whose exhaustion makes the node reject requests as busy.
+// Share identifies a limited resource of the node. While the resource is exhausted, the node
+// rejects requests as busy.
 type Share uint8
 
 // These are the limited resources.
@@ -249,11 +253,11 @@ type Connections struct {
 type Cut struct {
 	Port, Address string
 	Reason        string
-	Closed        int64 // total number of connections that the node has closed in this way on this port
+	Closed        int64 // how many connections the node has cut off on this port so far
 }
 
-// PeerConnection describes a connection from another node that this node closed. Node is 0 if the
-// handshake did not identify the peer.
+// PeerConnection describes an incoming peer connection that this node has closed. The field Node is
+// 0 if the handshake did not identify the peer.
 type PeerConnection struct {
 	Address string
 	Node    base.NodeID
@@ -270,8 +274,8 @@ type OracleEvent struct {
 	By     time.Duration
 }
 
-// Join returns a Listener that forwards every event to all given listeners, in order. Each of its
-// callbacks is non-nil, even if no listener handles that event.
+// Join combines the given listeners into one Listener, which forwards every event to each of them
+// in order. All callbacks of the combined Listener are non-nil, so callers need no nil checks.
 func Join(all ...Listener) *Listener {
 	return &Listener{
 		LeadershipWon:      join(all, func(l *Listener) func(Leadership) { return l.LeadershipWon }),
@@ -306,7 +310,7 @@ func Join(all ...Listener) *Listener {
 	}
 }
 
-// join returns a function that calls the same callback of each listener. The function `of` selects
+// join combines one callback from all listeners into a single function. The argument `of` selects
 // that callback from a Listener. Listeners that have not set the callback are skipped.
 func join[E any](all []Listener, of func(*Listener) func(E)) func(E) {
 	var callbacks []func(E)

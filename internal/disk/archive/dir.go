@@ -68,9 +68,8 @@ func (d *dir) read(_ context.Context, name string) ([]byte, error) {
 	return data, d.explain(err)
 }
 
-// list returns the files in a folder. It follows symbolic links, so that it finds the same files as
-// the method read. It skips subfolders that do not belong to the archive, because those may be
-// unreadable.
+// list returns the files in a folder. Like dir.read, it follows symbolic links. It skips subfolders
+// that do not belong to the archive, because they may be unreadable.
 func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 	entries, err := os.ReadDir(d.at(folder))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -101,8 +100,8 @@ func (d *dir) list(ctx context.Context, folder string) (all []file, err error) {
 func (d *dir) remove(_ context.Context, name string) error {
 	err := os.Remove(d.at(name))
 	if folder := path.Dir(name); chunkFolder.MatchString(folder) {
-		// Remove the chunk folder if it is empty. Use Rmdir, because os.Remove would also delete a
-		// symbolic link to a folder that still has files.
+		// Remove the chunk folder if it is empty. Do not use os.Remove: if the folder is a symbolic
+		// link, os.Remove would delete the link even though its target still has files.
 		_ = syscall.Rmdir(d.at(folder))
 	}
 	if errors.Is(err, fs.ErrNotExist) {

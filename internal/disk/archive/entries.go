@@ -13,21 +13,21 @@ import (
 // Entry summarizes a backup.
 type Entry struct {
 	Name     string
-	Manifest *Manifest // without its ranges, which can be large; nil if Err is set
+	Manifest *Manifest // omits the list of ranges, which can be large; nil if Err is set
 	Bytes    uint64    // the size of the backup's records
 	Err      error     // set if the manifest is corrupt or has a newer format
 
-	revision uint64 // the sort key
+	revision uint64 // Entries sorts the backups by this value
 }
 
-// maxManifestReads limits the manifests that are read concurrently.
+// maxManifestReads is the maximum number of manifests that are read concurrently.
 const maxManifestReads = 8
 
-// Entries returns all backups, oldest first. It sorts them by revision rather than by name, because
-// the time in a name comes from the client machine's clock.
+// Entries returns all backups, oldest first. It sorts them by revision. A backup's name contains a
+// time too, but that time comes from the client's clock and may be wrong.
 //
-// A backup with an unreadable manifest has no known revision. Entries places that backup after
-// every backup with an earlier name, so that it is not mistaken for an old backup.
+// If a backup's manifest is unreadable, its revision is unknown. To avoid making such a backup look
+// old, Entries places it after all backups whose names sort before its name.
 func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
 	names, err := a.List(ctx)
 	if err != nil {

@@ -24,8 +24,8 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// SaveIdentity durably stores the node's identity in a file outside the stores, so that the
-// identity survives the loss of both stores.
+// SaveIdentity durably writes the node's identity to a separate file, so that the identity survives
+// even if the log store and the state store are both lost.
 func (d *Dir) SaveIdentity(record []byte) error {
 	return d.writeFile(identityFile, fmt.Sprintf(identityTemplate, crc32.Checksum(record, castagnoli), record))
 }

@@ -11,7 +11,7 @@ import (
 )
 
 // MakeDir is like os.MkdirAll, but lets the caller make the new directories durable. After creating
-// each directory, it calls the function sync with that directory's parent.
+// each directory, it passes the parent directory to the callback `sync`.
 func MakeDir(path string, mode fs.FileMode, sync func(dir string) error) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return os.MkdirAll(path, mode) // succeeds for an existing directory, and otherwise reports the problem

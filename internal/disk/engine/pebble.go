@@ -38,8 +38,8 @@ type Pebble struct {
 	flushDue atomic.Bool // a flush is scheduled; see flushByAge
 
 	sequences *sequences
-	// memFilter lets lookups of absent keys skip the memtables. It is nil in an engine with a
-	// write-ahead log, because such an engine rarely looks up absent keys.
+	// memFilter lets a lookup skip the memtables if they do not contain the key. It is nil if the
+	// engine has a write-ahead log, because such an engine rarely looks up missing keys.
 	memFilter *memtableFilter
 
 	// mu is read-locked while db is in use. Only Close takes the write lock, so a long flush does
@@ -48,7 +48,7 @@ type Pebble struct {
 	closed bool
 
 	failOnce sync.Once
-	failed   chan struct{} // closed when failure is set
+	failed   chan struct{} // closed once the field `failure` has been set
 	failure  error
 }
 
@@ -135,8 +135,8 @@ func MapError(err error) error {
 	case errors.As(err, &f):
 		return err
 	case pebble.IsCorruptionError(err), strings.Contains(err.Error(), "object size mismatch"):
-		// Pebble does not classify an SSTable of the wrong size as corruption, hence the string
-		// match.
+		// Pebble does not classify an SSTable of the wrong size as corruption, so that case has to
+		// be detected from the error text.
 		if i := pebble.ExtractDataCorruptionInfo(err); i != nil {
 			return CorruptFile(i.Path, err)
 		}

@@ -11,16 +11,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// WithVersionCache wraps e with a cache of the newest MVCC version of each recently used key. A
-// cache hit saves a seek. The parameter `bytes` is the approximate size of the cache. If it is 0 or
-// less, WithVersionCache returns e unchanged.
+// WithVersionCache wraps e in a cache that holds the newest MVCC version of each recently used key.
+// A cache hit saves a seek. The parameter `bytes` is the approximate size of the cache. If it is 0
+// or less, WithVersionCache returns e unchanged.
 //
-// All writes must go through the returned engine. Each version written must be newer than all
-// existing versions of its key.
+// The caller must make all writes through the returned engine. Each version that it writes must be
+// newer than all existing versions of the same key.
 //
-// A version enters the cache as soon as a batch sets it, before the batch commits. Readers
-// therefore check the cached version's timestamp. If the version is too new for the read, they
-// search the engine instead.
+// A version enters the cache as soon as a batch sets it, before the batch commits. A reader must
+// therefore check the cached version's timestamp. If the version is too new for the read, the
+// reader searches the engine instead.
 func WithVersionCache(e Engine, bytes int) Engine {
 	if bytes <= 0 {
 		return e
@@ -38,8 +38,8 @@ type cachedEngine struct {
 	cache *versionCache
 }
 
-// versionCache maps each key, without its version suffix, to the key's newest MVCC version. The map
-// is sharded by a hash of the key.
+// versionCache maps each key to its newest MVCC version. Lookups use the key without its version
+// suffix. The cache is sharded by a hash of the key.
 type versionCache struct {
 	limit  int // maximum bytes in each of a shard's two generations (young and old)
 	shards [16]shard
@@ -54,7 +54,7 @@ type shard struct {
 	young, old map[string]*cachedVersion
 
 	changes     uint64 // counts all writes to the shard's keys, including uncommitted ones
-	openBatches int    // number of batches with uncommitted changes to the shard's keys
+	openBatches int    // number of batches that have uncommitted changes in this shard
 }
 
 // cachedVersion is a cache entry. The contents of its slices must not be modified, because readers
@@ -111,9 +111,9 @@ func (h *versionCache) promote(s *shard, prefix []byte) *cachedVersion {
 	return found
 }
 
-// Learn implements storage.VersionCache. It caches the version that a reader found in the engine
-// after a cache miss. Learn discards the version if it may be stale. That is the case if the shard
-// had uncommitted changes at the time of the miss, or has changed since.
+// Learn implements storage.VersionCache. After a cache miss, a reader calls Learn to cache the
+// version that it found in the engine. Learn ignores the version if it might be stale. That is the
+// case if the shard had uncommitted changes at the time of the miss, or has changed since then.
 func (h *versionCache) Learn(t storage.HeadTicket, prefix, suffix, value []byte) {
 	if t.Moment == 0 || len(suffix) == 0 {
 		return
@@ -130,8 +130,8 @@ func (h *versionCache) Learn(t storage.HeadTicket, prefix, suffix, value []byte)
 	}
 }
 
-// copy returns a cache entry with its own copy of suffix and value. ok is false if the entry is too
-// large for the cache.
+// copy returns a cache entry that holds copies of `suffix` and `value`. The result `ok` is false if
+// the entry is too large for the cache.
 func (h *versionCache) copy(prefix, suffix, value []byte) (entry cachedVersion, ok bool) {
 	if entry = (cachedVersion{suffix, value}); entry.size(prefix) > h.limit/2 {
 		return cachedVersion{}, false
@@ -141,7 +141,8 @@ func (h *versionCache) copy(prefix, suffix, value []byte) (entry cachedVersion, 
 	return cachedVersion{b[:n:n], b[n:]}, true
 }
 
-// add inserts an entry for a prefix that is not in the young generation. s.mu must be held.
+// add inserts an entry into the shard's young generation, which must not contain the key `prefix`
+// yet. The caller must hold s.mu.
 func (h *versionCache) add(s *shard, prefix []byte, entry *cachedVersion) {
 	size := entry.size(prefix)
 	if s.bytes+size > h.limit {
@@ -177,8 +178,8 @@ func (h *versionCache) set(key, value []byte, touched *uint16) {
 	}
 }
 
-// change records that a batch is changing this shard. i is the shard's index, and *touched is the
-// bit set of the shards that the batch has changed. s.mu must be held.
+// change records that a batch is modifying this shard. It sets the shard's bit, number i, in
+// *touched, which tracks the shards that the batch has modified. The caller must hold s.mu.
 func (s *shard) change(i uint64, touched *uint16) {
 	s.changes++
 	if *touched&(1<<i) == 0 {
@@ -204,8 +205,8 @@ func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	}
 }
 
-// invalidateSpan removes the entries of all keys that can have versions in [lower, upper), because
-// a batch or an ingestion may delete or replace those versions.
+// invalidateSpan is called when a batch or an ingestion may delete or replace the versions in
+// [lower, upper). It removes the cache entry of every key that can have a version in that interval.
 func (h *versionCache) invalidateSpan(lower, upper []byte, touched *uint16) {
 	from, to := string(lower), string(upper)
 	within := func(prefix string) bool { return prefix < to && (prefix >= from || strings.HasPrefix(from, prefix)) }
@@ -284,8 +285,9 @@ type cachedBatch struct {
 	touched uint16 // bit set of the shards that the batch has changed
 }
 
-// Head implements storage.VersionCache. Versions that are read through a batch must not enter the
-// cache. Head therefore always returns the zero HeadTicket, which makes Learn discard the version.
+// Head implements storage.VersionCache. A version that is read through a batch must not be cached.
+// Head therefore always returns the zero HeadTicket, because Learn ignores any version with that
+// ticket.
 func (b *cachedBatch) Head(prefix []byte) (suffix, value []byte, t storage.HeadTicket, ok bool) {
 	suffix, value, _, ok = b.cache.Head(prefix)
 	return suffix, value, t, ok

@@ -3,12 +3,12 @@ package journal
 import "bytes"
 
 const (
-	// slackSegments is the extra space, in segments, that the journal tolerates before it compacts.
-	// Compaction starts when the closed segments are larger than twice the live data plus
-	// slackSegments segments.
+	// slackSegments is how much extra space the journal tolerates before it compacts, measured in
+	// segments. Compaction starts when the total size of the closed segments exceeds 2*liveBytes +
+	// slackSegments*segmentBytes.
 	slackSegments = 2
-	// rewriteBatchBytes is the approximate amount of live data that compaction rewrites in one
-	// commit. Other commits wait meanwhile.
+	// rewriteBatchBytes is roughly how much live data compaction copies in one commit. Other
+	// commits are blocked during that commit.
 	rewriteBatchBytes = 256 << 10
 )
 
@@ -125,7 +125,7 @@ func (j *Journal) rewrite(p *segment, list []liveRecord) error {
 	return j.commit(*b.frame, false)
 }
 
-// markObsolete durably records that recovery no longer needs p.
+// markObsolete durably records that crash recovery no longer needs the segment p.
 func (j *Journal) markObsolete(p *segment) error {
 	j.writeMu.Lock()
 	defer j.writeMu.Unlock()

@@ -15,22 +15,22 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
-// Journal implements engine.KV for a log store. It appends each commit to the active segment, and
-// keeps all keys in memory with the locations of their values. A synced commit therefore costs one
-// write and one fsync, and reading a value costs one read.
+// Journal implements engine.KV for a log store. It appends each commit to the active segment file.
+// An in-memory index maps every key to the location of its value. A synced commit therefore costs
+// one write and one fsync, and reading a value costs one read.
 //
-// A log store deletes most records soon, and in the order of writing, so compaction reclaims the
-// oldest segment first. Compaction copies that segment's remaining live records to the end of the
-// journal, so a long-lived record never pins a segment. The segment's file is then reused for a new
-// segment, because an fsync is faster if the file does not grow.
+// Most records in a log store are short-lived, and the oldest ones are deleted first. Compaction
+// therefore reclaims the oldest segment. It copies any records that are still live to the end of
+// the journal, so a long-lived record never pins a segment. The journal then reuses the file for a
+// new segment, because an fsync is faster if the file does not grow.
 type Journal struct {
 	opts     Options
 	dir      string
 	fs       vfs.FS
 	fsCloser io.Closer
 
-	// writeMu is held while a commit is written. It guards all following fields up to and including
-	// the buffers out and zeros.
+	// writeMu is held while a commit is written. It guards the fields from `active` through
+	// `zeros`.
 	writeMu      sync.Mutex
 	active       *segment // the segment that receives new commits
 	writer       vfs.File // write handle of the active segment
@@ -44,11 +44,11 @@ type Journal struct {
 	failed error
 
 	headFile vfs.File // the HEAD file, which records where the journal ends; see headName
-	// recordedSize is the size of the active segment's file according to the HEAD file. It is 0
-	// until the HEAD file refers to the active segment.
+	// recordedSize is the file size of the active segment, as recorded in the HEAD file. It is 0 as
+	// long as the HEAD file does not mention the active segment.
 	recordedSize int64
 
-	out, zeros []byte // scratch buffers, because a vfs.File may modify the slice that it writes
+	out, zeros []byte // scratch buffers; needed because vfs.File.Write may modify its argument
 
 	// mu guards the fields below. It also guards segment.live, segment.readers and
 	// segment.obsolete. It is never held during I/O.
@@ -68,7 +68,7 @@ type segment struct {
 	file     vfs.File // read-only
 	size     int64    // total size of its frames, in bytes
 	live     int64    // estimated bytes of its live records; see location.weight
-	readers  int      // number of reads in progress, which keep the file from being recycled
+	readers  int      // number of reads in progress; the file is not recycled until they finish
 	obsolete bool     // compaction has removed the segment from Journal.segments
 }
 

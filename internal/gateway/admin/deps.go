@@ -16,14 +16,14 @@ type Member interface {
 	Clock() clock.Clock
 	// Replicas describes all replicas on this node.
 	Replicas() []*replica.Visible
-	// OpenEvents calls fn for each event in range r that is waiting for its guard (a condition on
-	// keys) to be evaluated. It stops when fn returns false.
+	// OpenEvents calls fn for each event in range r whose guard condition is waiting to be
+	// evaluated. It stops when fn returns false.
 	OpenEvents(r base.RangeID, fn func(store.OpenEvent) bool) error
 	// Reads returns statistics about the reads that this node's replicas have served.
 	Reads() store.Reads
-	// OracleAnchor returns the last time reading that this node received from the timestamp oracle,
-	// and the local monotonic time of its receipt. The last result is false if the node has not
-	// received a reading yet.
+	// OracleAnchor returns the most recent time that the timestamp oracle has reported to this
+	// node. It also returns the local monotonic time at which that report arrived. The result `ok`
+	// is false if no report has arrived yet.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
 	// FetchTimestamps fetches n timestamps from the timestamp oracle. The callback done must not
 	// block.
@@ -31,8 +31,8 @@ type Member interface {
 	// Readable tries to read from a range through this node, and returns nil on success. A replica
 	// on any node may serve the read.
 	Readable(ctx context.Context, of *base.RangeDescriptor) error
-	// Backlogs reports on the partitions that this node leads. It returns the number of events that
-	// are not due yet, and the backlogs of the consumer groups with the highest lag. The last
-	// element of the list is the sum of all remaining groups.
+	// Backlogs summarizes the partitions that this node leads. The result `pending` is the number
+	// of events that are not due yet. The result `groups` lists the backlogs of the consumer groups
+	// with the highest lag. Its last element is the total of all other groups.
 	Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []events.Backlog)
 }

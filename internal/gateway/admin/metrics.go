@@ -8,8 +8,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// metrics holds the metrics that are updated as things happen. All other metrics are read at scrape
-// time, by state.Collect.
+// metrics holds the metrics that the server updates as events occur. All other metrics are computed
+// at scrape time, by state.Collect.
 type metrics struct {
 	counters   map[*metric]*prometheus.CounterVec
 	gauges     map[*metric]*prometheus.GaugeVec
@@ -25,10 +25,10 @@ type metrics struct {
 }
 
 // These are the bucket boundaries of the histograms.
-//   - durationBuckets, in seconds, range from the time of an in-memory read to the request
+//   - durationBuckets is in seconds. It spans everything from an in-memory read to the request
 //     deadline.
-//   - latenessBuckets, in seconds, are wide enough for deliveries delayed by a leader election or
-//     by an offline consumer group.
+//   - latenessBuckets is in seconds. It extends far enough for deliveries that are delayed by a
+//     leader election or by an offline consumer group.
 var (
 	durationBuckets = []float64{0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10}
 	attemptBuckets  = []float64{1, 2, 3, 5, 10, 20, 50}

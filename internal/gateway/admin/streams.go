@@ -15,8 +15,8 @@ import (
 // the limit are served but do not appear in the metrics.
 const maxTimedCalls = 1 << 16
 
-// countedStream counts and times the calls in a stream. It needs a mutex, because gRPC allows one
-// goroutine to send while another receives.
+// countedStream wraps a gRPC stream, and records the number and duration of the calls on it. It
+// needs a mutex, because gRPC allows one goroutine to send while another receives.
 type countedStream struct {
 	grpc.ServerStream
 	server  *Server
@@ -27,7 +27,7 @@ type countedStream struct {
 	calls map[uint64]call // calls awaiting a response, by client-chosen ID
 }
 
-// call is a call on a stream that has not received its response yet.
+// call describes a call on a stream while it waits for its response.
 type call struct {
 	service string
 	method  string
@@ -100,8 +100,8 @@ func (s *countedStream) begin(id uint64, c call) {
 	s.calls[id] = c
 }
 
-// end records the duration of a call whose response has been sent. It returns the record that
-// countedStream.begin stored for the call, or the zero value if there is no record.
+// end records the duration of a call, once its response has been sent. It returns the information
+// that countedStream.begin saved about the call, or the zero value if there is none.
 func (s *countedStream) end(id uint64, failed *almanacv1.Error) call {
 	s.mu.Lock()
 	c, ok := s.calls[id]
@@ -136,8 +136,9 @@ func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
 	return as
 }
 
-// delivered counts a batch of deliveries. It returns the batch's highest lateness, which is the
-// time from an event's due time to its first delivery. Redeliveries do not affect the result.
+// delivered updates the metrics for a batch of deliveries, and returns the greatest lateness in the
+// batch. Lateness is the time from an event's due time to its first delivery, so redeliveries do
+// not affect the result.
 func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) {
 	m := s.joined()
 	if m == nil {
@@ -162,8 +163,8 @@ func (s *Server) delivered(d *almanacv1.Deliveries) (maxLateness time.Duration) 
 	return maxLateness
 }
 
-// ack counts the outcome of each event in an ack result, and returns the number of events with the
-// outcome "done". If the result lists only one outcome, that outcome applies to all events.
+// ack updates the metrics with the outcome of each acked event. It returns how many events have the
+// outcome "done". If r lists only one outcome, that outcome applies to all events.
 func (m *metrics) ack(r *almanacv1.AckResult, events int) (done int) {
 	count := func(n int, o almanacv1.AckOutcome) {
 		m.add(eventsAcked, n, cmp.Or(outcomeNames[o], "failed"))

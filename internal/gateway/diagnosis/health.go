@@ -35,11 +35,11 @@ func (s *Inspector) Status(ctx context.Context) *almanacv1.StatusResponse {
 // build their response from an inspection, so that they report the same problems.
 type inspection struct {
 	status   *almanacv1.StatusResponse
-	problems []wire.Problem // problems of nodes and ranges; status.Problems has their texts
+	problems []wire.Problem // problems of nodes and ranges; their texts are also in status.Problems
 	found    *Survey        // nil if the catalogue cannot be read; the fields below are then empty
 
-	stats  []*wire.Stats // indexed like found.Nodes; nil if the node is down or its query failed
-	failed []error       // errors of the statistics queries, indexed like found.Nodes
+	stats  []*wire.Stats // one per entry of found.Nodes; nil if the node is down or its query failed
+	failed []error       // the error of each node's statistics query, in the order of found.Nodes
 	lags   map[groupName]timeline.Backlog
 	groups []*almanacv1.GroupOverview // the consumer groups that are furthest behind
 }
@@ -92,9 +92,9 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	return state
 }
 
-// nodeProblems collects the problems that each live node has detected locally. If the survey is
-// nil, nodeProblems queries only this node. It skips a node whose query fails, because that node is
-// down or runs a version that does not support the query.
+// nodeProblems asks each live node for the problems that it has detected locally. The live nodes
+// come from the survey `found`; if that is nil, only this node is asked. If a query fails,
+// nodeProblems skips that node, which is either down or too old to support the query.
 func (s *Inspector) nodeProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
 	nodes := []base.NodeID{s.Node.Status().ID}
 	if found != nil {
@@ -133,8 +133,8 @@ func oracleState(leader base.NodeID, err error) (almanacv1.OracleState, []wire.P
 		"this node knows no leader of the system range, so writes are blocked and no events fall due: %v", err)}}
 }
 
-// Survey combines two things from the placement service: its summary of a set of ranges, and its
-// reports about all nodes.
+// Survey combines two responses of the placement service: a summary of some ranges, and a report on
+// each node.
 type Survey struct {
 	allocator.Survey
 	Nodes []wire.NodeReport
@@ -212,8 +212,9 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	return append(problems, lostRanges(&v.Survey)...)
 }
 
-// lostSystem returns a survey that shows whether the system range has lost replicas. It uses this
-// node's cached descriptors, so it works even when the catalogue is unavailable.
+// lostSystem checks whether any replicas of the system range are lost, and returns the result as a
+// Survey. It uses this node's cached descriptors, so it works even when the catalogue is
+// unavailable.
 func lostSystem(own NodeStatus) *allocator.Survey {
 	s := &allocator.Survey{}
 	s.FindLost(&own.System, func(id base.NodeID) (base.InstanceID, bool) {
@@ -226,7 +227,7 @@ func lostSystem(own NodeStatus) *allocator.Survey {
 	return s
 }
 
-// lostRanges returns problems for the ranges whose replicas were on nodes that have lost their
+// lostRanges returns problem reports about ranges that have lost replicas because nodes lost their
 // data.
 func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	if s.Replaced.Count > 0 {
@@ -246,7 +247,7 @@ func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 	return problems
 }
 
-// ranges formats the start of a sentence about some ranges, such as "range 7 has".
+// ranges formats the start of a sentence whose subject is the given ranges, such as "range 7 has".
 func ranges(some allocator.RangeSample, has, have string) string {
 	return enumerateSome("range", has, have, some.First, int(some.Count))
 }
@@ -254,15 +255,15 @@ func ranges(some allocator.RangeSample, has, have string) string {
 // maxListedIDs is the maximum number of IDs that one problem text lists.
 const maxListedIDs = 5
 
-// enumerate formats the start of a sentence, such as "node 7 has" or "nodes 7 and 9 have". It sorts
-// ids in place, and lists at most maxListedIDs IDs.
+// enumerate formats the start of a sentence, such as "node 7 has" or "nodes 7 and 9 have". The text
+// lists at most maxListedIDs IDs. As a side effect, enumerate sorts the slice `ids`.
 func enumerate[ID ~uint64](what, has, have string, ids []ID) string {
 	slices.Sort(ids)
 	return enumerateSome(what, has, have, apimsg.First(ids, maxListedIDs), len(ids))
 }
 
-// enumerateSome is like enumerate, but for an incomplete list: there are n IDs in total, and the
-// slice ids holds only the first few.
+// enumerateSome is like enumerate, but takes an incomplete list. The slice `ids` holds only the
+// first few of n IDs.
 func enumerateSome[ID ~uint64](what, has, have string, ids []ID, n int) string {
 	if n == 1 {
 		return fmt.Sprintf("%s %d %s", what, ids[0], has)

@@ -20,17 +20,16 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// authServer implements etcd's Auth service. It operates on the same users and roles as Almanac's
-// Access service. etcd can express only those grants (permissions) that belong to a role and cover
-// keys of one keyspace. authServer neither shows nor changes other grants, such as those given
-// directly to a user.
+// authServer implements etcd's Auth service on top of Almanac's own users and roles. It shows and
+// changes only the permissions that etcd can express: those that give a role access to keys in one
+// keyspace. It ignores all other permissions, such as those granted directly to a user.
 type authServer struct {
 	*Server
 	pb.UnimplementedAuthServer
 }
 
-// rootRole is the name of etcd's role with all permissions. Before etcd clients enable
-// authentication, they grant this role to the user named root.
+// rootRole is the name of the etcd role that has all permissions. An etcd client grants this role
+// to the user "root" before it enables authentication.
 const rootRole = "root"
 
 // newRole returns a new role with the permissions that etcd clients expect. The root role has all
@@ -49,17 +48,18 @@ func newRole(name, keyspace string) *rbac.Role {
 	return r
 }
 
-// change applies the changes that f makes to users and roles, and converts errors for etcd clients.
+// change runs the callback f, which edits users and roles, and applies those edits. It converts any
+// error to the form that etcd clients expect.
 func (s *authServer) change(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (*pb.ResponseHeader, error) {
 	pending, err := s.access.ChangeAccess(ctx, f)
 	switch kind := fault.KindOf(err); {
 	case kind == fault.PermissionDenied || kind == fault.TooLarge:
-		// Do not convert these errors with StatusOf. It would report etcd's "permission denied" or
-		// "request is too large", which would be misleading here. The request itself is permitted
-		// and small enough, but the users and roles that would result from it are not acceptable.
-		// Return the original message instead.
+		// These errors mean that the resulting users and roles would not be acceptable. StatusOf
+		// would convert them to etcd's "permission denied" or "request is too large". That would be
+		// misleading, because the request itself is permitted and small enough. Return the original
+		// message instead.
 		return nil, status.Error(codes.FailedPrecondition, messageWithRemedy(fault.As(err)))
 	case err != nil:
 		return nil, StatusOf(ctx, err)
@@ -86,9 +86,9 @@ func (s *authServer) changeUser(
 	})
 }
 
-// changeRole changes a role's permissions on exactly the span given by key and rangeEnd. The
-// callback f receives the actions that the role currently permits on that span, and returns the
-// actions to permit instead.
+// changeRole changes a role's permissions on one key span. It affects only permissions whose span
+// is exactly the one given by key and rangeEnd. The callback f receives the actions that are
+// currently permitted on that span, and returns the actions to permit instead.
 func (s *authServer) changeRole(
 	ctx context.Context, name string, key, rangeEnd []byte, f func(had []rbac.Action) ([]rbac.Action, error),
 ) (*pb.ResponseHeader, error) {
@@ -98,8 +98,8 @@ func (s *authServer) changeRole(
 	}
 	span := userSpan(key, rangeEnd)
 	if bytes.Equal(key, firstKey) && len(rangeEnd) > 0 {
-		// Almanac represents "from the first key" as an empty start key, while etcd uses the key
-		// "\x00". Both cover the same keys, because no key is empty.
+		// To say "from the first key", etcd uses the start key "\x00", while Almanac uses an empty
+		// start key. Both select the same keys, because a key cannot be empty.
 		span.Start = nil
 	}
 	return s.change(ctx, func(b *rbac.Snapshot, to *wire.ChangeAccess) error {
@@ -138,7 +138,8 @@ func isEtcdPermission(g rbac.Grant, keyspace string) bool {
 	return g.Keyspace == keyspace && (g.Action == rbac.Read || g.Action == rbac.Write)
 }
 
-// permissions returns the grants of a role that etcd clients can see, as etcd permissions.
+// permissions converts a role's grants to etcd permissions. It omits the grants that etcd cannot
+// express.
 func permissions(r *rbac.Role, keyspace string) (list []*authpb.Permission) {
 	for _, g := range r.Grants {
 		if !isEtcdPermission(g, keyspace) {
@@ -202,7 +203,8 @@ func (s *authServer) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.Aut
 }
 
 // Authenticate implements pb.AuthServer. While access control is disabled, it returns etcd's
-// "authentication is not enabled" error, after which a client continues without a token.
+// "authentication is not enabled" error. An etcd client that gets this error continues without a
+// token.
 func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	if s.authorizer.Open() {
 		return nil, rpctypes.ErrGRPCAuthNotEnabled

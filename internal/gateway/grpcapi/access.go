@@ -17,8 +17,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// accounts reads and changes users, roles and tokens, and logs users in. The Access service, the
-// Backups service, and the etcd and HTTP gateways all use the same instance.
+// accounts manages users, roles and tokens, and handles logins. The Access service, the Backups
+// service, and the etcd and HTTP gateways share one accounts value.
 type accounts struct {
 	catalogue  Catalogue
 	node       Node
@@ -27,7 +27,7 @@ type accounts struct {
 	now        func() time.Time
 }
 
-// accessServer is the Access service.
+// accessServer implements the gRPC service Access, which manages users, roles and tokens.
 type accessServer struct {
 	almanacv1.UnsafeAccessServer
 	*errorEncoder
@@ -84,10 +84,10 @@ func (s *accounts) Access(ctx context.Context) (*rbac.Snapshot, error) {
 	return s.catalogue.Access(ctx)
 }
 
-// ChangeAccess changes users, roles, tokens or access control settings with an optimistic
-// read-modify-write. The callback f receives the current state and adds its changes to the request.
-// If a concurrent change causes a conflict, f is called again. The returned string describes the
-// nodes that do not enforce the change yet.
+// ChangeAccess changes users, roles, tokens or access control settings, using an optimistic
+// read-modify-write. It passes the current state and a request to the callback f, which adds its
+// changes to that request. After a conflict with a concurrent change, ChangeAccess calls f again.
+// The result `pending` describes the nodes that do not enforce the change yet.
 func (s *accounts) ChangeAccess(
 	ctx context.Context, f func(*rbac.Snapshot, *wire.ChangeAccess) error,
 ) (pending string, err error) {
@@ -139,8 +139,8 @@ func (s *accounts) checkLockout(ctx context.Context, snapshot *rbac.Snapshot, to
 	remedy := "authenticate as an administrator with a long-lived credential: create one with `almanac token add " +
 		"roots root >FILE`, then pass --token-file FILE"
 	was, _ := snapshot.User(rbac.Root)
-	// The default remedy suggests creating a token for root. That would not help if the access
-	// control change itself revokes root's credentials.
+	// The error normally suggests creating a token for root. Suggest something else if this change
+	// revokes root's credentials, because the token would be revoked too.
 	if root, _ := after.User(rbac.Root); root.Since != was.Since {
 		remedy = "authenticate with a password (--user root), or as another user with the admin permission"
 	}
@@ -225,8 +225,8 @@ func (s *accessServer) AlterUser(
 	return &almanacv1.AlterUserResponse{User: userInfo(&u), Pending: pending}, err
 }
 
-// editGrants removes some grants from a list, adds others, and returns the result. It fails if a
-// grant to be removed does not exactly match a grant in the list.
+// editGrants applies removals and additions to a list of grants, and returns the new list. Each
+// entry in `remove` must exactly match an existing grant, or editGrants fails.
 func editGrants(have []rbac.Grant, add, remove []string) ([]rbac.Grant, error) {
 	gone, err := rbac.ParseAll(remove)
 	if err != nil {
@@ -277,7 +277,8 @@ func (s *accessServer) ListUsers(
 	return &almanacv1.ListUsersResponse{Users: byName(b.Users, userInfo)}, nil
 }
 
-// byName converts each record with the callback `info`, and returns the results sorted by name.
+// byName passes each record to the callback `info` for conversion. It returns the converted
+// records, sorted by name.
 func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		list = append(list, info(all[name]))

@@ -76,9 +76,10 @@ func (s *eventsServer) count(
 	return resp, nil
 }
 
-// hourStep returns the bucket size, in milliseconds, for counting events by hour or day in a time
-// zone. Buckets are aligned to the Unix epoch and must not straddle a local hour. The size is
-// therefore one hour if the zone's UTC offset is a whole number of hours, and 15 minutes otherwise.
+// hourStep returns a bucket size in milliseconds. The buckets are used to count events per local
+// hour or day in the given time zone. They are aligned to the Unix epoch, and each must lie within
+// one local hour. The size is one hour if the zone's UTC offset is a whole number of hours, and 15
+// minutes otherwise.
 func hourStep(zone *time.Location, now time.Time) int64 {
 	// Also check six months ahead, because a few zones shift by half an hour for daylight saving
 	// time.

@@ -46,7 +46,8 @@ func codeOf(k fault.Kind) codes.Code {
 	return codes.Internal
 }
 
-// remedies has the default remedy of each error kind, for errors that do not set their own.
+// remedies maps each error kind to its default remedy, which is the action suggested to the user.
+// An error can override the default.
 var remedies = [...]string{
 	fault.Internal:       "check the node's log",
 	fault.Invalid:        "correct the request",
@@ -81,8 +82,8 @@ var remedies = [...]string{
 	fault.ItemRefused:      "check the event's current state before you retry the transaction",
 }
 
-// remedy returns the suggested action for an error. If the error has no remedy of its own, the
-// result is the default for the error's kind.
+// remedy returns the action to suggest to the user after an error. If f.Remedy is empty, it returns
+// the default for that kind of error.
 func remedy(f *fault.Error) string {
 	if f.Remedy == "" && int(f.Kind) < len(remedies) {
 		return remedies[f.Kind]
@@ -91,8 +92,7 @@ func remedy(f *fault.Error) string {
 }
 
 // errorEncoder converts errors to gRPC statuses, and adds routing hints for the client. A nil
-// *errorEncoder is valid and adds no hints. A node that has not joined a cluster uses a nil
-// encoder.
+// *errorEncoder is valid and adds no hints. A node uses a nil encoder until it joins a cluster.
 type errorEncoder struct {
 	keyspaces interface{ KeyspaceName(base.KeyspaceID) string }
 	topics    interface {
@@ -102,9 +102,9 @@ type errorEncoder struct {
 	accessControl *auth.Authorizer
 }
 
-// message converts an error to a message that can be embedded in a response. It replaces invalid
-// UTF-8, because the error text may quote binary client data. The receiver is nil on a node that
-// has not joined a cluster.
+// message converts an error to a protobuf message that can be embedded in a response. It replaces
+// invalid UTF-8, because the error text may quote binary client data. s is nil if the node has not
+// joined a cluster.
 func (s *errorEncoder) message(err error) *almanacv1.Error {
 	f := apimsg.AsFault(err)
 	detail := &almanacv1.ErrorDetail{
@@ -153,16 +153,18 @@ func (s *errorEncoder) route(d *base.RangeDescriptor) *almanacv1.Route {
 }
 
 // These limits keep an encoded gRPC status below 8 KiB. Some gRPC clients accept only 8 KiB of
-// metadata, and lose the details of a larger error. The limits are much lower than 8 KiB, because a
-// status carries its message twice. One copy is percent-encoded, which can triple its size. The
-// other copy is in base64, together with the error detail.
+// metadata, and lose the details of a larger error.
+//
+// The limits have to be much lower than 8 KiB, because a status carries its message twice. One copy
+// is percent-encoded, which can triple its size. The other copy is base64-encoded, together with
+// the error detail.
 const (
 	maxMessageBytes = 1 << 10 // applies to the message and to the remedy separately
 	maxDetailBytes  = 2 << 10 // applies to the whole detail, including the remedy
 )
 
-// shorten truncates an error so that it fits into gRPC metadata. It drops the routes that do not
-// fit, because routes are only hints that save the client a lookup.
+// shorten truncates an error so that it fits into gRPC metadata. It drops any routing hints that do
+// not fit, because they only save the client a lookup.
 func shorten(m *almanacv1.Error) {
 	d := m.Detail
 	m.Message, d.Remedy = truncate(m.Message, maxMessageBytes), truncate(d.Remedy, maxMessageBytes)

@@ -1,7 +1,7 @@
 // Package grpcapi serves the almanac.v1 gRPC API. It validates and authorizes requests, enforces
-// limits, translates messages, keys and errors between the API and the rest of the node, and
-// applies flow control to streams. It does not know where data is stored or how it is replicated;
-// that is the router's job.
+// limits, and applies flow control to streams. It also translates messages, keys and errors between
+// their API form and their internal form. The package does not know where data is stored or how it
+// is replicated; that is the router's job.
 package grpcapi
 
 import (
@@ -57,8 +57,8 @@ type Limits struct {
 	// Credits limits the deliveries in flight per subscriber. If a client grants more credits, the
 	// server keeps the excess for later. The default is 10,000.
 	Credits int
-	// PendingAcks limits the number of events per subscriber whose acks are waiting for a response.
-	// The default is 100,000.
+	// PendingAcks limits the acks that one subscriber can have waiting for a response. The limit
+	// counts events. The default is 100,000.
 	PendingAcks int
 }
 
@@ -98,9 +98,10 @@ type Options struct {
 	MemoryLimiter *admission.MemoryLimiter
 	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
-	// LargeEventDelay is how long the server pauses a stream after sending its first event that
-	// exceeds gRPC's default message size limit. If the stream is still open after the pause, the
-	// server assumes that the client accepts large events. The default is one second.
+	// LargeEventDelay is how long the server pauses a stream after the first large event on it. An
+	// event is large if it exceeds gRPC's default message size limit. If the stream is still open
+	// after the pause, the server assumes that the client accepts large events. The default is one
+	// second.
 	LargeEventDelay time.Duration
 }
 
@@ -205,9 +206,10 @@ func New(o Options) *Server {
 	return s
 }
 
-// Stop ends all streams, which clients would otherwise keep open. Each stream first responds to the
-// calls and acks that the server has received. It then ends with an error whose reason is
-// `stopped`. That reason tells the client that any request without a response was not executed.
+// Stop ends all streams, because clients would otherwise keep them open. Each stream first responds
+// to the calls and acks that the server has already received. The stream then ends with an error
+// whose reason is `stopped`. This error tells the client that its unanswered requests were not
+// executed.
 func (s *Server) Stop() {
 	s.stop(errStopping())
 	s.events.receivers.end()

@@ -37,8 +37,8 @@ func (s *groupsServer) LastHour(
 }
 
 // mergeHours combines the per-minute statistics of all nodes into one list of 60 minutes. The list
-// ends with the latest minute that every node has completed, ignoring nodes that are more than one
-// minute behind. A node that did not respond contributes nothing.
+// ends with the most recent minute that all nodes have completed. Nodes that are more than one
+// minute behind do not affect where the list ends. A node that did not respond contributes nothing.
 func mergeHours(hours []*wire.GroupHour) []*almanacv1.GroupMinute {
 	hours = slices.DeleteFunc(hours, func(h *wire.GroupHour) bool { return h == nil || len(h.Minutes) == 0 })
 	if len(hours) == 0 {

@@ -19,14 +19,15 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// These constants limit the number and total size of the replies in one frame (stream message).
+// These constants limit how many replies, and how many bytes, fit in one frame. A frame is one
+// message of the gRPC stream.
 const (
 	maxFrameReplies = 512
 	maxFrameBytes   = 1 << 20
 )
 
-// maxCallsPerBatch is the maximum number of calls that a stream's reader goroutine starts in a row.
-// The reader then sends the replies of all completed calls.
+// maxCallsPerBatch is how many calls a stream's reader goroutine can start before it pauses to send
+// the replies that are ready.
 const maxCallsPerBatch = 64
 
 // kvStream multiplexes many calls over one KV.Stream RPC. Each stream message, called a frame,
@@ -49,12 +50,12 @@ const maxCallsPerBatch = 64
 type kvStream struct {
 	kv            *kvServer
 	stream        almanacv1.KV_StreamServer
-	memory        *admission.MemoryLimiter // this stream's share of the node's memory for requests
+	memory        *admission.MemoryLimiter // limits how much of the node's request memory this stream uses
 	work          chan *almanacv1.StreamCall
 	maxReplyBytes int // the client's receive limit
 
 	mu       sync.Mutex
-	changed  sync.Cond // signalled when k.calls or k.bytes decreases, or k.err or k.ending is set
+	changed  sync.Cond // signalled when `calls` or `bytes` decreases, and when `err` or `ending` is set
 	replies  []reply   // replies waiting to be sent
 	oracleMS int64     // the timestamp oracle's time, to be sent in the next frame; 0 if there is none
 	sending  bool
@@ -114,8 +115,8 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	}
 }
 
-// sendOracleTime sends the timestamp oracle's current time to the client, which needs that time to
-// generate request IDs. It returns the delay until the next update.
+// sendOracleTime sends the timestamp oracle's current time to the client, which needs it to
+// generate request IDs. It returns how long to wait before sending the time again.
 func (k *kvStream) sendOracleTime() time.Duration {
 	now := k.kv.oracle.OracleTime()
 	if now == 0 { // the time is unknown: the node has just started, or the system range has no leader
@@ -307,8 +308,8 @@ func (k *kvStream) finish(call *almanacv1.StreamCall, admitted *admission.Call, 
 	k.idle++
 }
 
-// queue adds a reply to the send queue. If queue returns true, the calling goroutine has become the
-// sender and must call k.send. The caller must hold mu.
+// queue adds a reply to the send queue. If it returns true, no other goroutine is sending, and the
+// caller must call k.send. The caller must hold mu.
 func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m *almanacv1.StreamReply) bool {
 	m.Id = call.GetId()
 	own := replyWeight(m)
@@ -327,16 +328,16 @@ func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m
 	return true
 }
 
-// sendLater locks mu and calls send. It is meant to run in a new goroutine.
+// sendLater locks mu and calls k.send. Run it in a new goroutine.
 func (k *kvStream) sendLater() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.send()
 }
 
-// send sends the queued replies. It stops when the queue is empty, or when the reader goroutine
-// sets k.holding to collect replies for one frame. The caller must hold mu, and must be the
-// goroutine that set k.sending.
+// send sends the queued replies until the queue is empty. It stops early if the reader goroutine
+// sets k.holding, which means that the reader is collecting replies for one frame. The caller must
+// hold mu, and must be the goroutine that set k.sending.
 func (k *kvStream) send() {
 	k.mu.Unlock()
 	runtime.Gosched() // yield, so that calls that are about to finish can join this frame
@@ -511,8 +512,8 @@ const callBytes = 8 << 10
 // callWeight is the approximate memory overhead of a call beyond its contents, in bytes.
 const callWeight = 256
 
-// publishedWeight is the approximate size in bytes of one event's publish result, excluding any
-// error.
+// publishedWeight is the approximate size in bytes of the result for one published event, not
+// counting any error.
 const publishedWeight = 64
 
 // weight estimates the memory that a call needs, in bytes.
@@ -533,7 +534,8 @@ func weight(call *almanacv1.StreamCall) int {
 	return callWeight + proto.Size(call)
 }
 
-// replyWeight estimates the size of a reply in bytes, in memory and in a frame.
+// replyWeight estimates the size of a reply in bytes. The same estimate serves for memory
+// accounting and for the frame size.
 func replyWeight(m *almanacv1.StreamReply) int {
 	switch r := m.GetResponse().(type) {
 	case *almanacv1.StreamReply_Get:

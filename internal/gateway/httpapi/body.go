@@ -12,10 +12,11 @@ import (
 )
 
 const (
-	// maxBody is the size limit of an HTTP body. It allows for the largest request that any node
-	// configuration accepts, plus the overhead of base64.
+	// maxBody is the size limit of an HTTP body. It is large enough for the biggest request that a
+	// node can be configured to accept, even in base64 encoding.
 	maxBody = 34 << 20
-	// chunkBytes is the amount of data that a client must send or receive within Options.MaxWait.
+	// chunkBytes sets a minimum speed for clients. A client must send or receive this many bytes
+	// within Options.MaxWait.
 	chunkBytes = 64 << 10
 )
 
@@ -31,8 +32,9 @@ func (x *exchange) body() ([]byte, error) {
 	})
 }
 
-// content reads an HTTP body that contains a raw value or event payload, up to the given size limit
-// in bytes. The argument kind is "value" or "payload", and appears in errors.
+// content reads an HTTP body that holds a raw value or an event payload. It fails if the body is
+// larger than `limit` bytes. The argument `kind` is "value" or "payload", and appears in error
+// messages.
 func (x *exchange) content(kind string, limit int) ([]byte, error) {
 	return x.bodyUpTo(int64(limit), func() error {
 		return fault.New(fault.TooLarge, "the %s is above the limit of %d bytes", kind, limit).
@@ -40,10 +42,10 @@ func (x *exchange) content(kind string, limit int) ([]byte, error) {
 	})
 }
 
-// bodyUpTo reads an HTTP body up to the given size limit, and reserves memory as the data arrives.
-// If the body exceeds the limit, bodyUpTo still reads and discards up to maxBody bytes before it
-// fails. It does so because many clients miss an error response that arrives while they are still
-// sending.
+// bodyUpTo reads an HTTP body of at most `limit` bytes, and reserves memory as the data arrives.
+//
+// Many clients miss an error response that arrives while they are still sending. If the body is too
+// large, bodyUpTo therefore reads and discards up to maxBody bytes before it fails.
 func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
 	size := x.r.ContentLength // -1 if unknown
 	if size > maxBody {

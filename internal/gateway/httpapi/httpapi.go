@@ -1,10 +1,10 @@
-// Package httpapi serves the almanac.v1 API over HTTP/1.1. Programs make unary calls in the Connect
-// protocol, and receive server streams as JSON lines or as server-sent events. REST-style paths
-// under /v1/ make keys, topics and the cluster overview easy to use with curl.
+// Package httpapi serves the almanac.v1 API over HTTP/1.1. Programs make unary calls with the
+// Connect protocol, and receive server streams as JSON lines or as server-sent events. For use with
+// curl, REST-style paths under /v1/ give access to keys, topics and a summary of the cluster.
 //
-// Every request reaches the handlers that the services register with gRPC, so admission control,
-// metrics and errors are the same as over gRPC. The package interprets only requests for the
-// REST-style paths, and forwards all other calls as they are.
+// Every request goes to the same handlers as a gRPC request, so admission control, metrics and
+// errors behave the same. This package translates only the REST-style requests, and forwards all
+// other calls unchanged.
 package httpapi
 
 import (
@@ -37,7 +37,7 @@ type Options struct {
 	MemoryLimiter *admission.MemoryLimiter
 	// Status converts a *fault.Error into a gRPC status error. It leaves other errors unchanged.
 	Status func(context.Context, error) error
-	// Unary is the interceptor that wraps every handler.
+	// Unary is a gRPC interceptor. The server wraps every handler in it.
 	Unary grpc.UnaryServerInterceptor
 	// Local is set if the server is reachable only from this machine. As a defence against DNS
 	// rebinding, the server then rejects requests whose Host header names another host.
@@ -48,9 +48,9 @@ type Options struct {
 	// Streams is the maximum number of concurrent streaming responses. Each stream occupies a
 	// connection until it ends, so the limit keeps some connections free for other requests.
 	Streams int
-	// RequestBytes and PayloadBytes are the size limits that the services enforce for a request and
-	// for an event's payload. The server discards an oversized body instead of buffering it. 0
-	// means maxBody.
+	// RequestBytes is the maximum size of a request, and PayloadBytes is the maximum size of an
+	// event's payload. They match the limits that the services enforce. The server discards an
+	// oversized body instead of buffering it. 0 means maxBody.
 	RequestBytes, PayloadBytes int
 	// MaxWait is how long a client may stall while it sends its request or reads its response.
 	MaxWait time.Duration
@@ -66,7 +66,7 @@ type Server struct {
 
 	openStreams atomic.Int64 // number of streams and long polls in progress
 
-	inFlight       sync.RWMutex    // each request holds a read lock; Stop takes the write lock permanently
+	inFlight       sync.RWMutex    // read-locked by each request; Stop takes the write lock and never releases it
 	stopCtx        context.Context // cancelled when Stop's grace period ends
 	cancelRequests context.CancelFunc
 }
@@ -82,7 +82,7 @@ type stream struct {
 	clientStreams bool // the client also sends a stream, so the method is bidirectional
 }
 
-// New returns a server without services.
+// New returns a Server that has no services yet. Add them with RegisterService.
 func New(o Options) *Server {
 	o.RequestBytes, o.PayloadBytes = cmp.Or(o.RequestBytes, maxBody), cmp.Or(o.PayloadBytes, maxBody)
 	s := &Server{
@@ -134,11 +134,11 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if err := x.admitAndServe(serve); err != nil {
 		fail(err)
 	}
-	// Renew the deadline for response data that is still buffered.
+	// Extend the write deadline, because some response data may still be buffered.
 	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.MaxWait))
 }
 
-// overviewPath is the path of the cluster overview, the data on the dashboard's first page.
+// overviewPath is the URL path of the cluster summary that the dashboard shows on its first page.
 const overviewPath = "/v1/overview"
 
 func (x *exchange) overview() error {
@@ -168,9 +168,10 @@ type exchange struct {
 	bodyStarted bool   // part of the response body has been sent
 }
 
-// admitAndServe runs three checks, and calls serve if all pass. The request must pass
-// checkOriginAndHost, the server must not have stopped, and admission control must admit the
-// request.
+// admitAndServe calls the callback `serve` if three conditions hold:
+//   - The request passes checkOriginAndHost.
+//   - The server has not stopped.
+//   - Admission control admits the request.
 func (x *exchange) admitAndServe(serve func() error) error {
 	if err := x.checkOriginAndHost(x.r); err != nil {
 		return err
@@ -196,8 +197,9 @@ func (x *exchange) admitAndServe(serve func() error) error {
 // checkOriginAndHost rejects cross-site requests and DNS rebinding attacks. A web page could use
 // both techniques to make a browser on this machine call the API.
 func (s *Server) checkOriginAndHost(r *http.Request) error {
-	// Reconstruct the request as the browser sent it, before any reverse proxy. X-Forwarded-Host is
-	// safe to use here, because a page cannot set it in a cross-site request.
+	// Reconstruct the request as the browser sent it, before any reverse proxy rewrote it. It is
+	// safe to trust X-Forwarded-Host here, because a web page cannot set that header in a
+	// cross-site request.
 	public := *r
 	if forwarded, _, _ := strings.Cut(r.Header.Get("X-Forwarded-Host"), ","); forwarded != "" {
 		public.Host = strings.TrimSpace(forwarded)
@@ -223,16 +225,16 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 					"use localhost or an IP address in the URL; to use a reverse proxy, first enable access control " +
 						"with `almanac access on`")}
 	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
-		// The request names another host, probably because it came through a reverse proxy. It is
-		// safe to accept: the request still has to authenticate, and a page that uses DNS rebinding
-		// has no valid token.
+		// The Host header names another host, probably because the request came through a reverse
+		// proxy. Accept the request, because it still has to authenticate. A web page that uses DNS
+		// rebinding has no valid token.
 		return nil
 	}
 	return fault.New(fault.Unauthenticated, "a request for the host %q requires a token", host).
 		WithRemedy("log in, or send the header Authorization: Bearer TOKEN")
 }
 
-// call invokes a unary method. The callback fill populates the request message.
+// call invokes a unary method. The callback `fill` populates the request message.
 func (x *exchange) call(method string, fill func(proto.Message) error) (proto.Message, error) {
 	c, ctx := x.calls[method], admission.With(x.r.Context(), x.memory)
 	reply, err := c.handle(c.service, ctx, func(to any) error {

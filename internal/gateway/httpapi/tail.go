@@ -33,9 +33,9 @@ func (x *exchange) tail(topic string) error {
 		"after": after,
 		"from_ms": func(v string) (err error) {
 			q.Filter.FromMs, err = strconv.ParseInt(v, 10, 64)
-			// checkMillis rejects times that look like seconds instead of milliseconds. Accept
-			// values below minEpochSeconds, because clients commonly pass a number such as 1 to
-			// start at the oldest event.
+			// checkMillis rejects a time that appears to be in seconds instead of milliseconds.
+			// Small values, below minEpochSeconds, remain valid: clients often pass a number such
+			// as 1 to start at the oldest event.
 			return cmp.Or(err, checkMillis("from_ms", q.Filter.FromMs, minEpochSeconds))
 		},
 		"count": func(v string) error {
@@ -67,7 +67,8 @@ func (x *exchange) tail(topic string) error {
 			}
 			b.Write(x.frame("", line))
 		}
-		// A server-sent event without data only advances the client's last event ID.
+		// A server-sent event without data is not delivered to the application. It only advances
+		// the client's last event ID.
 		if x.streamType == eventsType && len(piece.GetEvents()) == 0 {
 			b.WriteByte('\n')
 		}

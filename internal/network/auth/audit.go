@@ -28,15 +28,16 @@ func (g *Authorizer) auditDenial(ctx context.Context, method string, needs []rba
 	g.opts.Audit.Add(e)
 }
 
-// AuditedCall is an authorized call that gets a line in the audit log when it ends.
+// AuditedCall is a permitted call that is in progress. Its End method writes the call to the audit
+// log.
 type AuditedCall struct {
 	log   *audit.Log
 	entry audit.Entry
 }
 
-// BeginAudit starts the audit entry of an authorized call. It must run before the call, because the
-// call may revoke the caller's own credentials. It returns nil if the call is not audited. Only
-// calls that need the action `manage` or `admin` are audited.
+// BeginAudit starts the audit entry for a permitted call. It must run before the call, because the
+// call could revoke the caller's own credentials. Only calls that need the `manage` or `admin`
+// permission are audited. For any other call, BeginAudit returns nil.
 func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac.Grant) *AuditedCall {
 	if g.opts.Audit == nil || !Audited(needs) {
 		return nil
@@ -44,16 +45,16 @@ func (g *Authorizer) BeginAudit(ctx context.Context, method string, needs []rbac
 	return &AuditedCall{g.opts.Audit, g.newAuditEntry(ctx, method, audit.Done)}
 }
 
-// Audited reports whether a call that needs these grants is recorded in the audit log even when it
-// is allowed.
+// Audited reports whether a call that needs the given permissions is always written to the audit
+// log. Other calls are logged only if they are denied.
 func Audited(needs []rbac.Grant) bool {
 	return slices.ContainsFunc(needs, func(n rbac.Grant) bool {
 		return n.Action == rbac.Manage || n.Action == rbac.Admin
 	})
 }
 
-// End writes the call's audit entry, with its result and with those request fields that `allowed`
-// lists. It does nothing if c is nil.
+// End writes the call and its result to the audit log. The entry includes only the request fields
+// that are listed in `allowed`. End does nothing if c is nil.
 func (c *AuditedCall) End(request any, allowed AuditFields, err error) {
 	if c == nil {
 		return
@@ -107,9 +108,9 @@ func (g *Authorizer) newAuditEntry(ctx context.Context, method, outcome string) 
 	return e
 }
 
-// rejectedCredentials returns the user and the kind of credential to record in the audit log when
-// authentication has failed. The user is known only for a certificate, because the TLS handshake
-// has verified the name in it.
+// rejectedCredentials describes credentials that failed authentication, for the audit log. It
+// returns the user name and the kind of credential. The name is known only for a client
+// certificate, because the TLS handshake has verified it.
 func rejectedCredentials(v *credentials) (user, credential string) {
 	switch {
 	case v.token == "":

@@ -10,13 +10,13 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// AuditFields lists the fields of a request that may appear in the audit log. Each entry is the
-// path of a scalar field, such as "user.name". Listing a nested message does not allow that
-// message's fields. A new API field therefore stays out of the log until it is listed explicitly.
+// AuditFields lists the request fields that are allowed in the audit log. Each entry is the path of
+// a scalar field, such as "user.name". An entry for a nested message does not include the fields
+// inside it. A new API field therefore stays out of the log until it is listed explicitly.
 type AuditFields []string
 
-// maxAuditedRequestBytes is the maximum size of a request's JSON in the audit log. For a larger
-// request, the log records only the size.
+// maxAuditedRequestBytes is the size limit for a request in the audit log, measured in bytes of
+// JSON. If a request is larger, the log records only its size.
 const maxAuditedRequestBytes = 64 << 10
 
 // encode returns the allowed fields of a request as JSON.
@@ -54,7 +54,7 @@ func (allowed AuditFields) filter(m protoreflect.Message, prefix string) protore
 	return to
 }
 
-// Check returns an error if a path does not lead to a scalar field of the request.
+// Check verifies that each path in the list names a scalar field of the given request type.
 func (allowed AuditFields) Check(request protoreflect.MessageDescriptor) error {
 	for _, path := range allowed {
 		m := request

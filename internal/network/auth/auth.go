@@ -29,8 +29,8 @@ type Options struct {
 	// are current. The period starts when the node sends the request for confirmation, not when the
 	// response arrives.
 	Validity time.Duration
-	// Closed is set if access control was enabled when the node last ran. Calls then wait until the
-	// node has received the current permissions.
+	// Closed is set if access control was enabled before the node restarted. In that case, calls
+	// block until the node has received the current permissions.
 	Closed bool
 	// Encrypted is set if the node accepts TLS connections. While access control is disabled, every
 	// TLS connection must present a client certificate.
@@ -44,7 +44,7 @@ type Options struct {
 type Authorizer struct {
 	opts    Options
 	open    atomic.Bool   // set while access control is disabled
-	known   chan struct{} // closed once the field state holds records, even if only those of root
+	known   chan struct{} // closed once any access control records are installed, even if only root's
 	state   atomic.Pointer[accessState]
 	watches watchSet
 }
@@ -52,10 +52,10 @@ type Authorizer struct {
 // accessState is this node's cached copy of the access control records.
 type accessState struct {
 	records *rbac.Snapshot
-	until   atomic.Int64 // the clock.Mono at which this copy becomes stale; after that, only root may make calls
+	until   atomic.Int64 // when this copy becomes stale, as a clock.Mono; from then on, only root can make calls
 	callers sync.Map     // cache of *rbac.Caller by callerKey
-	// rootOnly is set if this copy holds only the records of the user root, which the node saved
-	// before it restarted.
+	// rootOnly is set if this copy holds only the records of the user root. The node saved those
+	// records to disk before it restarted.
 	rootOnly bool
 }
 
@@ -71,8 +71,8 @@ func New(o Options) *Authorizer {
 	return g
 }
 
-// Known reports whether this node has received the complete access control records, and returns
-// their version (rbac.Rules.Changes).
+// Known returns the version of this node's access control records (rbac.Rules.Changes). The second
+// result is false until the node has received the complete records.
 func (g *Authorizer) Known() (change uint64, known bool) {
 	if !g.hasRecords() {
 		return 0, false
@@ -81,7 +81,8 @@ func (g *Authorizer) Known() (change uint64, known bool) {
 	return r.records.Rules.Changes, !r.rootOnly
 }
 
-// hasRecords reports whether calls can be checked without waiting for records.
+// hasRecords reports whether any access control records are installed. Until they are, calls have
+// to wait.
 func (g *Authorizer) hasRecords() bool {
 	select {
 	case <-g.known:
@@ -102,9 +103,9 @@ func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 	}
 }
 
-// Install replaces the access control records, and rechecks open streams against the new records.
-// requestedAt is when the node requested the records. Their validity period starts at that time, so
-// they must have been current at some time after it.
+// Install replaces the access control records, and rechecks the permissions of open streams. The
+// argument `requestedAt` is when the node requested the records, and their validity period starts
+// then. The caller must ensure that the records were current at some time after `requestedAt`.
 func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	r := &accessState{records: b}
 	r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -116,9 +117,10 @@ func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
 	g.AuthorizeStreams()
 }
 
-// Confirm extends the validity of the cached access control records: their validity period now
-// starts at requestedAt. The parameter `change` is a version of the records that was current at
-// some time after requestedAt. Confirm does nothing if the cached records have a different version.
+// Confirm renews the cached access control records, so that their validity period now starts at
+// `requestedAt`. The argument `change` is a version number of the records. The caller must know
+// that this version was current at some time after `requestedAt`. Confirm does nothing if the cache
+// holds a different version.
 func (g *Authorizer) Confirm(change uint64, requestedAt clock.Mono) {
 	if r := g.state.Load(); r.records.Rules.Changes == change && !r.rootOnly {
 		r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
@@ -128,14 +130,15 @@ func (g *Authorizer) Confirm(change uint64, requestedAt clock.Mono) {
 // Open reports whether access control is disabled, so that every call is allowed.
 func (g *Authorizer) Open() bool { return g.open.Load() }
 
-// Authenticate returns the caller of a call, even if access control is disabled.
+// Authenticate checks the credentials in ctx and returns the caller's identity. It does so even if
+// access control is disabled.
 func (g *Authorizer) Authenticate(ctx context.Context) (*rbac.Caller, error) {
 	return g.authenticate(g.state.Load(), credentialsOf(ctx))
 }
 
-// KeepsAdmin protects administrators from locking themselves out. It reports whether the caller
-// would still be an administrator if b replaced the current access control records. The caller
-// counts as one only if its credentials never expire or can be renewed.
+// KeepsAdmin reports whether the caller would still be an administrator if b replaced the current
+// access control records. It also requires that the caller's credentials never expire or can be
+// renewed. This check keeps administrators from locking themselves out.
 func (g *Authorizer) KeepsAdmin(ctx context.Context, b *rbac.Snapshot) bool {
 	v := credentialsOf(ctx)
 	if isLogin(v.token) { // a login token expires, but a user with a password can log in again
@@ -147,7 +150,7 @@ func (g *Authorizer) KeepsAdmin(ctx context.Context, b *rbac.Snapshot) bool {
 	return err == nil && c.ExpiresMS == 0 && c.May(rbac.OnCluster(rbac.Admin)) == nil
 }
 
-// authResult is the result of authentication, shared by calls that arrived together.
+// authResult is a cached authentication result. Calls that arrive together share one authResult.
 type authResult struct {
 	caller *rbac.Caller
 	err    error
@@ -165,8 +168,8 @@ func (g *Authorizer) WithCaller(ctx context.Context) context.Context {
 	return context.WithValue(ctx, authResultKey{}, &authResult{c, err})
 }
 
-// Caller authenticates a call and returns its caller. It returns a nil caller while access control
-// is disabled, because every call is then allowed.
+// Caller authenticates a call and returns the identity of the caller. While access control is
+// disabled, every call is allowed, and the identity is nil.
 func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	if f, ok := ctx.Value(authResultKey{}).(*authResult); ok {
 		return f.caller, f.err
@@ -187,15 +190,17 @@ func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	}
 	c, err := g.authenticate(r, v)
 	if err != nil {
-		return nil, cmp.Or(g.checkStale(r), err) // report staleness first; newer records may accept the credentials
+		// prefer the error about stale records, because newer ones may accept the credentials
+		return nil, cmp.Or(g.checkStale(r), err)
 	}
 	v.cached.Store(&cachedAuth{r, c})
 	return c, g.checkCaller(r, c)
 }
 
-// await returns the records, and waits for them if the node has just started.
+// await returns the access control records. If the node has just started, await blocks until the
+// records have arrived.
 func (g *Authorizer) await(ctx context.Context) (*accessState, error) {
-	if !g.hasRecords() { // fast path: the select locks a channel that all calls share
+	if !g.hasRecords() { // avoid the select if possible, because it locks a channel that all calls share
 		select {
 		case <-g.known:
 		case <-ctx.Done():
@@ -207,8 +212,8 @@ func (g *Authorizer) await(ctx context.Context) (*accessState, error) {
 	return g.state.Load(), nil
 }
 
-// Records returns this node's cached access control records, for checking the credentials of the
-// given user. It does not contact other nodes. The caller must not change the records.
+// Records returns this node's cached access control records, so that the caller can check the given
+// user's credentials. It does not contact other nodes. The caller must not modify the records.
 func (g *Authorizer) Records(ctx context.Context, user string) (*rbac.Snapshot, error) {
 	r, err := g.await(ctx)
 	if err == nil && user != rbac.Root {
@@ -254,8 +259,8 @@ func (g *Authorizer) checkStale(r *accessState) error {
 	return nil
 }
 
-// Authorize returns nil if the caller may make the request, and otherwise the reason for the
-// denial. method is used only in the audit log.
+// Authorize returns nil if the caller is allowed to make the request. Otherwise it returns the
+// reason for the denial. The argument `method` is used only in the audit log.
 func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, request any) error {
 	if g.open.Load() && g.requireCertificate(ctx) == nil {
 		return nil
@@ -301,8 +306,8 @@ func (g *Authorizer) checkGrants(ctx context.Context, needs []rbac.Grant) error 
 	return c.May(needs...)
 }
 
-// May reports whether the caller has a grant. Handlers use it to filter a response down to the
-// items that the caller is permitted to see.
+// May reports whether the caller has the given permission. Handlers use it to omit items that the
+// caller is not allowed to see from a response.
 func (g *Authorizer) May(ctx context.Context, need rbac.Grant) bool {
 	return g.checkGrants(ctx, []rbac.Grant{need}) == nil
 }

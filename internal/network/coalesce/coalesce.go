@@ -22,8 +22,8 @@ import (
 type Queue[K comparable, T any] struct {
 	// Senders is the maximum number of concurrent senders per key. 0 means one.
 	Senders int
-	// Weigh returns the weight of an item. The total weight of a batch is at most Limit, unless the
-	// batch is a single item. If Weigh is nil, a batch contains all waiting items.
+	// Weigh returns the weight of an item. A batch of several items weighs at most Limit. If Weigh
+	// is nil, a batch contains all waiting items.
 	Weigh func(T) int
 	Limit int
 
@@ -54,8 +54,8 @@ func (q *Queue[K, T]) Add(key K, item T) bool {
 	return send
 }
 
-// Take returns the items for a sender's next message, in arrival order. The caller owns the slice.
-// A nil result means that no items are waiting, and that the caller is no longer a sender.
+// Take removes and returns the next batch of items to send, in arrival order. The caller owns the
+// slice. If no items are waiting, Take returns nil, and the caller stops being a sender.
 func (q *Queue[K, T]) Take(key K) []T {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -18,9 +18,9 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// With gRPC as the wire protocol, the dialing node opens a client stream of
-// google.protobuf.BytesValue messages. Both nodes send their handshakes as metadata. The messages
-// carry the bytes of the transport's frames, and a large frame spans several messages.
+// When nodes connect over gRPC, the dialing node opens a client stream of
+// google.protobuf.BytesValue messages. Both nodes send their handshakes as gRPC metadata. The
+// messages carry the transport's frames as raw bytes. A large frame spans several messages.
 const (
 	grpcService = "almanac.peer.v1.Transport"
 	grpcMethod  = "Messages"
@@ -117,8 +117,8 @@ func readMetadata(md metadata.MD) (handshake, error) {
 	return readHandshake(bytes.NewReader([]byte(values[0])))
 }
 
-// Register adds the gRPC service that receives messages from other nodes. The argument s is the
-// gRPC server of the peer port.
+// Register adds the gRPC service that receives messages from other nodes. The argument s must be
+// the gRPC server that listens on the peer port.
 func (t *Links) Register(s grpc.ServiceRegistrar) {
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: grpcService,
@@ -127,9 +127,9 @@ func (t *Links) Register(s grpc.ServiceRegistrar) {
 	}, t)
 }
 
-// acceptGRPC serves the stream of a peer that uses the gRPC carrier. The only way to end a server
-// stream is to return from its handler, so a separate goroutine receives the messages while this
-// one waits for cancellation.
+// acceptGRPC serves an incoming stream from a peer that connects over gRPC. A gRPC server can end a
+// stream only by returning from the handler. The handler therefore just waits for cancellation,
+// while a separate goroutine receives the messages.
 func (t *Links) acceptGRPC(_ any, stream grpc.ServerStream) error {
 	ctx, end := context.WithCancel(stream.Context())
 	defer end()

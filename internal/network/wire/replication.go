@@ -8,9 +8,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// A replication message begins with a protocol byte and a byte of these flags. The flags specify
-// which optional sections follow the message's body. They are sent on the wire; never renumber
-// them.
+// A replication message begins with one byte for the protocol and one byte for these flags. The
+// flags say which optional sections follow the message's body. They are sent on the wire; never
+// renumber them.
 const (
 	hasEntries = 1 << iota
 	hasSnapshot
@@ -64,10 +64,12 @@ func replicationSize(m *replication.Message) int {
 	return n
 }
 
-// Entries are delta-encoded against the previous entry. Normally, an entry has the same term as the
-// previous entry and the next index, and neither value is encoded. Each entry begins with its type
-// and these two flags. If the index or the term has another value, its flag is set and the
-// difference follows. The entry's data comes last.
+// Each entry is delta-encoded against the previous entry. An encoded entry begins with its type and
+// these two flags, and ends with its data.
+//
+// Normally the index increases by one and the term stays the same, so neither is encoded. If the
+// index or the term departs from this pattern, its flag is set, and the difference is encoded
+// before the data.
 const (
 	entryIndexDiffers = 1 << iota
 	entryTermDiffers

@@ -13,8 +13,9 @@ import (
 )
 
 // CreateTarget creates the empty keyspace or topic that a restore will fill, and sets t.ID.
-// Normally it discards any data left by an interrupted restore. It keeps that data if the parameter
-// `resumes` is true and the interrupted restore was loading the same data.
+//
+// If an interrupted restore has left data behind, CreateTarget normally discards that data. It
+// keeps the data only if the argument `resumes` is true and both restores load the same data.
 func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (err error) {
 	if err = b.Check(ctx, t, resumes); err != nil || t.Complete {
 		return err
@@ -40,21 +41,21 @@ func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (er
 		origins[0].Opened = earlier.Opened // the interrupted restore may already have made some ranges available
 	}
 	if k := t.Owner.Keyspace; k != nil && t.SameCluster && k.Name == t.Name && !isDefault(k, t.Name) {
-		// The backup comes from this cluster, and the keyspace that was backed up has since been
-		// deleted. A deletion normally leaves an origin record with the keyspace's ID and name, but
-		// earlier releases did not write that record. Write it now.
+		// The keyspace was backed up from this cluster and deleted later. Deleting a keyspace
+		// normally saves its ID and name in a catalogue.Origin record. Earlier releases did not
+		// write that record, so write it now.
 		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
 	}
 	return b.record(ctx, origins...)
 }
 
-// prepare deals with what an interrupted restore has left behind. If t resumes that restore,
-// prepare returns the restore's Origin record from the catalogue. It returns nil if t starts from
-// the beginning.
+// prepare handles the leftovers of an interrupted restore. If the restore t continues the
+// interrupted one, prepare returns the earlier restore's Origin record from the catalogue. If t
+// starts from the beginning, prepare returns nil.
 //
-// While a restore runs, its keyspace or topic has a temporary name. A restore of different data may
-// have left a keyspace or topic under t's temporary name. prepare deletes that keyspace or topic,
-// because its policy and range boundaries would be wrong for t.
+// A keyspace or topic has a temporary name while it is being restored. An earlier restore of
+// different data may have used the same temporary name as t. prepare deletes such a leftover
+// keyspace or topic, because its policy and range boundaries would be wrong for t.
 func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalogue.Origin, error) {
 	name := t.interimName()
 	if isDefault(t.Owner.Keyspace, t.Name) {
@@ -83,8 +84,8 @@ func (b *Backups) prepare(ctx context.Context, t *Target, resumes bool) (*catalo
 	return nil, b.delete(ctx, o)
 }
 
-// choosePlacement gives the target the placement policy that is recorded in the backup. If this
-// cluster lacks the nodes to satisfy that policy, the target gets the default policy.
+// choosePlacement chooses the placement policy of the restored keyspace or topic. It uses the
+// policy from the backup if this cluster's nodes can satisfy it, and the default policy otherwise.
 func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	if t.placement = t.Owner.placement(); t.placement == (wire.Place{}) {
 		return nil
@@ -96,9 +97,8 @@ func (b *Backups) choosePlacement(ctx context.Context, t *Target) error {
 	return err
 }
 
-// Note returns a message for the user if the restored keyspace or topic cannot keep the placement
-// policy from the backup. Otherwise it returns the empty string. Call Note only after Backups.Check
-// or Backups.CreateTarget.
+// Note returns a message for the user if the restore has to deviate from the placement policy in
+// the backup. Otherwise it returns "". Call Note only after Backups.Check or Backups.CreateTarget.
 func (t *Target) Note() string {
 	was := t.Owner.placement()
 	if t.placement == was {
@@ -129,9 +129,9 @@ func describePlacement(p wire.Place) string {
 	return text
 }
 
-// makeAt creates the target's keyspace or topic with the given placement policy, and returns the
-// policy in effect. The two policies can differ if an interrupted restore has already created the
-// keyspace or topic.
+// makeAt creates the keyspace or topic to restore into, with the given placement policy. It returns
+// the policy that is actually in effect. That can be a different one, if an interrupted restore has
+// already created the keyspace or topic.
 func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Place, error) {
 	if t.Owner.Topic != nil {
 		topic, err := b.makeTopic(ctx, t, at)
@@ -212,8 +212,8 @@ func (b *Backups) makeTopic(ctx context.Context, to *Target, at wire.Place) (*ca
 	return reply.Topic, nil
 }
 
-// splitKeys returns the logical keys at which the target must be split to get the same range
-// boundaries as in the backup.
+// splitKeys returns the logical keys at which to split the restored keyspace or topic. Splitting at
+// these keys reproduces the range boundaries of the backup.
 func (t *Target) splitKeys() (list [][]byte) {
 	for i := 1; i < len(t.Parts); i++ {
 		key := keys.User(base.KeyspaceID(t.ID), t.Parts[i].Start)

@@ -14,19 +14,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Replay selects the events to replay and the replay speed. Only events that are due when the
-// replay starts are included.
+// Replay specifies which events to replay, and how fast. A replay includes only the events that are
+// already due when it starts.
 type Replay struct {
 	timeline.Filter                 // the filter's States field is ignored
 	Partition       *base.Partition // the partition to replay; nil means all
 	Count           int             // maximum number of events; 0 means no limit
-	Speed           float64         // speed relative to the original due times; 0 means no delays
-	bare            bool            // omit ordering keys, headers and payloads
+	// playback speed; 1 keeps the original intervals between events, and 0 means no delays
+	Speed float64
+	bare  bool // omit ordering keys, headers and payloads
 }
 
-// Replay passes the selected events to the callback `found`, in batches and in the order of their
-// due times. Cancelled events are not replayed. With each batch, the callback receives a
-// continuation token. After the last batch, the token's Place is timeline.EndOfList.
+// Replay passes batches of the selected events to the callback `found`, in order of due time. It
+// skips cancelled events. Each batch comes with a continuation token, `next`. With the last batch,
+// next.Place is timeline.EndOfList.
 func (g *Gateway) Replay(
 	ctx context.Context, topic string, from Mark, r Replay, found func(events []timeline.Listed, next Mark) error,
 ) error {
@@ -44,10 +45,11 @@ func (g *Gateway) Replay(
 	return g.List(ctx, topic, r.Partition, from, l, found)
 }
 
-// Replay delivers the selected events to a group again, even if the group has settled them. A
-// positive rate limits the events per second. Replay calls the function progress with the number of
-// events so far and a continuation token. After an error, some events beyond the last token may
-// also have been replayed.
+// Replay redelivers the selected events to a consumer group, even if the group has already finished
+// with them. If `rate` is positive, it limits the events per second.
+//
+// The callback `progress` receives the number of events replayed so far, and a continuation token.
+// If Replay fails, it may already have replayed some events beyond the last token.
 func (g Groups) Replay(
 	ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error,
 ) error {
@@ -60,7 +62,8 @@ func (g Groups) Replay(
 		}
 		from.Topic = cmp.Or(from.Topic, t.ID)
 		return g.Gateway.Replay(ctx, topic, from, r, func(found []timeline.Listed, next Mark) error {
-			for rate > 0 && len(found) > rate { // report progress about once per second
+			// replay `rate` events at a time, to report progress about once per second
+			for rate > 0 && len(found) > rate {
 				behind := next
 				behind.Place = found[rate].Place()
 				if err := o.replay(ctx, next.Topic, group.ID, found[:rate]); err != nil {
@@ -99,8 +102,8 @@ func (o *deadLetterProposer) replay(
 	return nil
 }
 
-// pace throttles a replay. It reproduces the intervals between the events' due times, divided by
-// the replay speed.
+// pace throttles a replay. The delay between two events is the difference of their due times,
+// divided by the replay speed.
 type pace struct {
 	clock   clock.Clock
 	speed   float64 // see Replay.Speed
@@ -131,13 +134,12 @@ func (p *pace) pass(ctx context.Context, events []timeline.Listed, next Mark) er
 	return p.found(events, next)
 }
 
-// until returns the time left until an event should be replayed. The result is negative if that
-// time has passed.
+// until returns how long to wait before replaying the event e. The result is negative if the event
+// is already late.
 func (p *pace) until(e *timeline.Listed) time.Duration {
 	after := float64(e.Position.DueMS-p.firstMS) / p.speed * float64(time.Millisecond)
 	return time.Duration(min(after, float64(maxPause))) - p.clock.Mono().Sub(p.began)
 }
 
-// maxPause caps how long after the first event of a replay a later event is sent. The cap is 100
-// years.
+// maxPause caps the delay between the first event of a replay and any later event. It is 100 years.
 const maxPause = 100 * 365 * 24 * time.Hour

@@ -22,30 +22,32 @@ type Subscription struct {
 	group   catalogue.Group
 	running context.Context // context of the rangeSubscription goroutines
 	cancel  context.CancelFunc
-	done    sync.WaitGroup // waits for those goroutines to exit
+	done    sync.WaitGroup // waits for the rangeSubscription goroutines to exit
 
 	mu     sync.Mutex
 	ranges []*rangeSubscription // one per range; grows when a range is split
 	credit int                  // deliveries that the client has requested but not received
-	// owed lists the ranges that are owed a credit. Each delivery that is passed to the client adds
-	// the range that it came from. Grant gives credits to these ranges first, in order.
+	// owed lists the ranges that should get the next flow-control credits. Whenever a delivery is
+	// passed to the client, the range that sent it is appended. Grant serves these ranges first, in
+	// order.
 	owed []*rangeSubscription
-	// starved is the number of entries at the front of the list `owed` that have priority for new
-	// credits. Each entry is a range whose event was returned to the group because the client had
-	// no credit.
+	// starved counts the ranges at the front of the list `owed` that have priority for new credits.
+	// A range gets this priority when one of its events is returned to the group because the client
+	// had no credit.
 	starved     int
 	queue       []queued      // received from a leader, not yet passed to the client
-	passed      []run         // deliveries sent to the client that its application has not started to process
+	passed      []run         // sent to the client, but its application has not started to process them
 	sending     int           // bytes reserved for the deliveries that Next last returned
 	average     int           // moving average of the size of a delivery, in bytes
 	err         error         // set once the subscription has ended
 	pause       wire.Pause    // the pause state that Next last reported
-	assumeTaken bool          // the client does not report when its application starts on an event
+	assumeTaken bool          // the client never reports when its application starts to process an event
 	heartbeat   uint64        // increases when the application starts on an event or extends a deadline
 	changed     chan struct{} // wakes up Next; capacity 1
 }
 
-// queued is a buffered delivery from the current session of its range.
+// queued is a delivery that is waiting to be passed to the client. It always belongs to the session
+// that is currently open with its range.
 type queued struct {
 	from     *rangeSubscription
 	number   uint64
@@ -54,7 +56,7 @@ type queued struct {
 	at       clock.Mono
 }
 
-// run is a sequence of consecutively numbered deliveries of one session.
+// run is a sequence of deliveries that belong to one session and have consecutive numbers.
 type run struct {
 	from    *rangeSubscription
 	session uint64
@@ -63,11 +65,12 @@ type run struct {
 
 const (
 	sessionRefresh = time.Second
-	// prefetchHold is how long a delivery is buffered for a client that has no credit. After that
-	// time, the delivery is returned to the group, so that another member can process the event.
+	// prefetchHold is how long the gateway buffers a delivery while the client has no flow-control
+	// credit. After that time, the gateway returns the delivery to the consumer group, so that
+	// another member can process the event.
 	prefetchHold = 20 * time.Millisecond
-	// refreshTimeout is how long the gateway keeps a delivery session while the range's leader does
-	// not respond. It is well below the timeout after which the leader ends the session.
+	// refreshTimeout is how long the gateway waits for an unresponsive range leader before it
+	// abandons a delivery session. It is much shorter than the leader's own session timeout.
 	refreshTimeout = 3 * time.Second
 	// firstAverage is the initial estimate of a delivery's size in bytes, used until a delivery has
 	// arrived.
@@ -78,8 +81,8 @@ const (
 )
 
 // Subscribe joins a consumer group of a topic. If the group does not exist, Subscribe creates it
-// with the settings in the NewGroup argument. If the group exists, its policy must match the
-// non-zero fields of as.Policy.
+// with the settings in the argument `as`. If the group exists, its policy must match all non-zero
+// fields of `as.Policy`.
 func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGroup) (*Subscription, error) {
 	t, err := g.topic(ctx, topic)
 	if err != nil {
@@ -113,8 +116,8 @@ func (g *Gateway) subscribeTo(
 	return g.subscribe(t, joined, ranges), nil
 }
 
-// subscribe starts a rangeSubscription for each range of a topic. The last parameter has one
-// element per range, which lists that range's partitions.
+// subscribe starts a rangeSubscription for each range of a topic. ranges[i] lists the partitions of
+// the i-th range.
 func (g *Gateway) subscribe(t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition) *Subscription {
 	s := &Subscription{gateway: g, topic: t, group: group, average: firstAverage, changed: make(chan struct{}, 1)}
 	s.running, s.cancel = context.WithCancel(context.Background())
@@ -132,10 +135,10 @@ func (s *Subscription) startRange(l *rangeSubscription) {
 	s.done.Go(func() { l.run(s.running) })
 }
 
-// Topic returns the topic.
+// Topic returns the catalogue record of the subscribed topic.
 func (s *Subscription) Topic() catalogue.Topic { return s.topic }
 
-// Group returns the group.
+// Group returns the catalogue record of the subscription's consumer group.
 func (s *Subscription) Group() catalogue.Group { return s.group }
 
 // Grant allows Next to return n more deliveries.
@@ -144,8 +147,8 @@ func (s *Subscription) Grant(n int) {
 	defer s.mu.Unlock()
 	s.credit += n
 	starved := s.starved > 0
-	// First give each range one credit for each delivery that it has supplied. Then divide the
-	// remaining credits evenly among the ranges.
+	// First repay the ranges: each gets one credit for every delivery that it has supplied. Then
+	// divide the remaining credits evenly among all ranges.
 	for n > 0 && len(s.owed) > 0 {
 		s.owed[0].grant(1)
 		s.owed = s.owed[1:]
@@ -161,7 +164,7 @@ func (s *Subscription) Grant(n int) {
 	}
 	if !starved {
 		s.offer()
-	} else { // delay the other ranges, or the fastest ranges would always use up the credits
+	} else { // give the starved ranges a head start, or faster ranges would use up all credits
 		time.AfterFunc(prefetchHold, func() {
 			s.mu.Lock()
 			defer s.mu.Unlock()
@@ -171,9 +174,9 @@ func (s *Subscription) Grant(n int) {
 	s.poke()
 }
 
-// SetDemand allows Next to return n deliveries, and discards any earlier credits. If n is 0,
-// deliveries that arrive are returned to the group. Pull-style clients, which state their demand
-// with each request, call SetDemand instead of Grant.
+// SetDemand replaces the subscription's credits with n, so that Next can return n more deliveries.
+// While the demand is 0, any deliveries that arrive are returned to the consumer group. Pull-style
+// clients state their demand with each request, so they call SetDemand instead of Grant.
 func (s *Subscription) SetDemand(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -208,8 +211,8 @@ func (s *Subscription) poke() {
 	}
 }
 
-// Next waits for at least one delivery, and returns as many as the credits allow. It also wakes up
-// when the subscription's pause state changes (see Pause), and may then return no deliveries.
+// Next waits for at least one delivery, and returns as many deliveries as the flow-control credits
+// allow. It also returns when the result of Pause changes. In that case, the list can be empty.
 func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		out, err := s.take()
@@ -224,8 +227,8 @@ func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	}
 }
 
-// Pause returns the reason why the group receives no new events from at least one partition. It
-// returns wire.NotPaused if no partition is paused.
+// Pause reports whether any partition has paused the delivery of new events to the group. It
+// returns the reason for the pause, or wire.NotPaused.
 func (s *Subscription) Pause() wire.Pause {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -270,7 +273,8 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	return out, nil
 }
 
-// pass records in s.passed that a delivery is being passed to the client. The caller holds mu.
+// pass adds a delivery to s.passed, the list of deliveries that have been sent to the client. The
+// caller must hold mu.
 func (s *Subscription) pass(q *queued) {
 	if n := len(s.passed); n > 0 {
 		last := &s.passed[n-1]
@@ -290,8 +294,8 @@ func (s *Subscription) AssumeTaken() {
 	s.assumeTaken = true
 }
 
-// Taken records that the client's application has started to process n more of the deliveries that
-// Next returned. This starts the ack deadlines of those deliveries.
+// Taken records that the client's application has started to process n more deliveries, which
+// starts their ack deadlines. The count refers to deliveries that Next has already returned.
 func (s *Subscription) Taken(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -332,9 +336,8 @@ func (s *Subscription) release() {
 	s.sending = 0
 }
 
-// giveBack returns a buffered delivery to the consumer group once it has waited for prefetchHold
-// without the client granting a credit for it. The ranges that sent the returned deliveries are the
-// first to get new credits.
+// giveBack returns buffered deliveries to the consumer group if the client has granted no credit
+// for them within prefetchHold. The ranges that sent those deliveries get priority for new credits.
 func (s *Subscription) giveBack() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -9,23 +9,23 @@ import (
 )
 
 const (
-	// reserveAfter is the number of conflicts after which this node reserves a transaction's keys,
-	// so that other writers must wait. It applies to transactions whose logic runs on the node
-	// rather than in a client. The Go client uses the same number for its own transactions.
+	// reserveAfter is how many conflicts a transaction suffers before this node reserves its keys.
+	// The reservation makes other writers wait. This constant applies to transactions that the node
+	// evaluates itself. The Go client uses the same number for the transactions that it runs.
 	reserveAfter = 2
-	// firstPause is the first delay of an exponential backoff that ends at maxPause.
+	// firstPause is the initial delay between retries. The delay grows exponentially, up to
+	// maxPause.
 	firstPause = 2 * time.Millisecond
 )
 
-// contend runs a transaction whose logic executes on this node, and retries it after conflicts
-// until ctx ends. It returns the error of the last attempt. The callback `attempt` runs the
-// transaction once. After a conflict, the callback returns retry = true and the spans that it read
-// or wrote.
+// contend runs a transaction on this node, and retries it after conflicts until ctx ends. It
+// returns the error of the last attempt. The callback `attempt` runs the transaction once. After a
+// conflict, the callback must return retry = true and the spans that it read or wrote.
 //
-// Optimistic retries never succeed if other writers change the keys during every attempt. After
-// repeated conflicts, contend therefore reserves the keys, which blocks other writers. The
-// reservation belongs to the request ID `id`, so the callback must commit its writes with that
-// request ID.
+// If other writers change the keys during every attempt, optimistic retries never succeed. After
+// repeated conflicts, contend therefore reserves the keys, which blocks those writers. The
+// reservation belongs to the request ID `id`, so the callback must commit its writes with the same
+// ID.
 func (t *Transactions) contend(
 	ctx context.Context, r Ranges, id base.RequestID, attempt func() (touched []base.Span, retry bool, err error),
 ) error {

@@ -16,13 +16,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// An event may have a guard: a condition on keys that is evaluated when the event is due. Consumer
-// groups receive the event only if the condition holds.
+// An event can have a guard, which is a condition on keys. The guard is evaluated when the event
+// falls due. Consumer groups receive the event only if the condition holds.
 //
-// The leader of the event's range evaluates guards in transactions. Each transaction evaluates many
-// guards at one snapshot, and commits the deliver-or-skip decisions only if the keys that it read
-// have not changed. A guard therefore sees every write that was acknowledged before its event was
-// due.
+// The leader of the event's range evaluates guards in transactions. Each transaction reads one
+// snapshot, and decides for many events whether to deliver or skip them. It commits only if the
+// keys that it read have not changed. A guard therefore sees every write that was acknowledged
+// before its event fell due.
 
 // maxDecisions is the maximum number of event guards that one transaction evaluates.
 const maxDecisions = 256
@@ -31,9 +31,8 @@ const maxDecisions = 256
 // other guards must wait until that transaction ends.
 const decideTimeout = 2 * time.Second
 
-// Decide starts evaluating the guards (conditions on keys) of all due events in a range. It does
-// not block, so it is safe to call on a store worker's goroutine. Guards that cannot be evaluated
-// are left for the next call.
+// Decide starts evaluating the guard conditions of all due events in a range. It does not block, so
+// a store worker can safely call it. If a guard cannot be evaluated, the next call tries again.
 func (t *Transactions) Decide(r base.RangeID) {
 	t.mu.Lock()
 	_, runs := t.deciding[r]
@@ -46,8 +45,8 @@ func (t *Transactions) Decide(r base.RangeID) {
 	}
 }
 
-// GuardKeyspace returns the ID of the named keyspace, for use in the guard (condition on keys) of a
-// new event. It fails unless all nodes support guards.
+// GuardKeyspace looks up the ID of the keyspace that a new event's guard will read. A guard is a
+// condition on keys. GuardKeyspace fails unless all nodes support guards.
 func (k Keys) GuardKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
 	if k.txns.store.Level() < command.GuardLevel {
 		return 0, fault.New(fault.Unavailable,
@@ -77,24 +76,24 @@ func (t *Transactions) decideAll(ranges Ranges, r base.RangeID) {
 	}
 }
 
-// decider makes one pass over a range's events and evaluates their guards. It considers only events
-// that were due when the pass began, so newly due events cannot keep the pass from ending. A guard
-// that cannot be evaluated is postponed to the next pass, so that it does not block the others.
+// decider makes one pass over a range's due events and evaluates their guard conditions. It ignores
+// events that fall due after the pass began, so that the pass always ends. If a guard cannot be
+// evaluated, the decider postpones it to the next pass and continues with the others.
 type decider struct {
 	*Transactions
 	ranges  Ranges
 	rangeID base.RangeID
-	dueMS   int64 // the next pass handles the events that are due after this time
+	dueMS   int64 // this pass handles only the events that are due by this time
 	batch   int   // maximum number of events in the next transaction
 
-	// maps deleted keyspaces to their restored copies; see followRestores
+	// successors maps each deleted keyspace to its restored copy. See followRestores.
 	successors map[base.KeyspaceID]base.KeyspaceID
 
 	// The following fields select the event guards that this pass skips. The next pass tries them
 	// again.
-	unreadable []base.Span      // guards that read any of these spans
-	failing    map[string]bool  // guards whose encoding is in this set
-	postponed  map[eventID]bool // guards of these events
+	unreadable []base.Span      // skip the guards that read any of these spans
+	failing    map[string]bool  // skip the guards whose encoded form is in this set
+	postponed  map[eventID]bool // skip the guards of these events
 	cause      error            // the error of the last failure
 }
 
@@ -126,7 +125,8 @@ func (d *decider) run() (progress bool) {
 	}
 }
 
-// recordFailure stores the error of a failed transaction, which Undecided reports.
+// recordFailure saves the error of a failed transaction, so that the method Undecided can report
+// it.
 func (d *decider) recordFailure(err error) {
 	d.cause = err
 	d.mu.Lock()
@@ -134,10 +134,11 @@ func (d *decider) recordFailure(err error) {
 	d.stalled[d.rangeID] = err
 }
 
-// postpone handles a failed attempt to evaluate a batch of event guards. It postpones the guards
-// that caused the failure to the next pass. If the error does not identify those guards, postpone
-// halves the batch size. It returns false if the failure affects all guards. The caller should then
-// end the pass.
+// postpone is called when a batch of event guards could not be evaluated. It defers the guards that
+// caused the failure until the next pass. If the error does not identify those guards, postpone
+// halves the batch size instead.
+//
+// postpone returns false if the failure affects all guards. The caller should then end the pass.
 func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	down := cause.Kind == fault.Deadline || cause.Kind == fault.Unavailable
 	if cause.Kind == fault.Stopped || down && (cause.Range == d.rangeID || cause.Range == base.SystemRange) {
@@ -166,8 +167,9 @@ func (d *decider) postpone(list []guarded, cause *fault.Error) bool {
 	return true
 }
 
-// spanOf looks in the route cache for the range with the given ID, among the ranges that overlap
-// the span `in`. It returns that range's span, or false if it does not find the range.
+// spanOf returns the span of the range with the given ID, according to the route cache. It searches
+// only the ranges that overlap the span `in`. The second result is false if the range is not among
+// them.
 func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	for key := in.Start; len(key) > 0 && in.ContainsKey(key); {
 		rt, ok := d.router.CachedRoute(key)
@@ -182,9 +184,8 @@ func (d *decider) spanOf(id base.RangeID, in base.Span) (base.Span, bool) {
 	return base.Span{}, false
 }
 
-// next returns the next batch of events whose guards this pass evaluates. To form a batch, next
-// looks at the first compare of each guard. Events go into the same batch if those compares read
-// from the same range.
+// next returns the next batch of events whose guards need to be evaluated. It groups events by the
+// first comparison in their guards. Within a batch, all those comparisons read from the same range.
 func (d *decider) next() (list []guarded, err error) {
 	var at base.RangeID
 	err = d.store.OpenEvents(d.rangeID, func(e store.OpenEvent) bool {
@@ -214,21 +215,22 @@ func (d *decider) next() (list []guarded, err error) {
 	return list, err
 }
 
-// maxCounted is the maximum number of events with overdue guards that Undecided counts in one
-// range.
+// maxCounted caps the number of overdue events that Undecided counts in one range.
 const maxCounted = 1000
 
-// Undecided describes the due events of one range whose guards have not been evaluated in time.
+// Undecided describes events in one range that are overdue because their guard conditions have not
+// been evaluated yet.
 type Undecided struct {
 	Range  base.RangeID
 	Topic  base.TopicID
-	Count  int           // at most maxCounted
-	Waited time.Duration // time since the oldest counted event fell due
-	Cause  error         // the last failure; nil if nothing failed and the node is only slow
+	Count  int           // number of overdue events, capped at maxCounted
+	Waited time.Duration // how long the oldest of these events has been due
+	Cause  error         // the most recent failure; nil if the node is merely slow
 }
 
-// Describe returns a sentence for the cluster status. The sentence reports the due events whose
-// guards (conditions on keys) have not been evaluated yet. topic is the name of their topic.
+// Describe returns a sentence for the cluster status. The sentence says that events are overdue
+// because their guard conditions have not been evaluated. The argument `topic` is the name of their
+// topic.
 func (u *Undecided) Describe(topic string) string {
 	subject := fmt.Sprintf("the guards of %d events are", u.Count)
 	switch u.Count {
@@ -256,9 +258,9 @@ func (u *Undecided) Describe(topic string) string {
 	}
 }
 
-// Undecided reports the ranges that have due events whose guards (conditions on keys) are still not
-// evaluated. It counts only events that have been due for the duration atLeast or longer, and only
-// ranges that this node leads.
+// Undecided returns the ranges in which due events are still waiting for their guard conditions to
+// be evaluated. It checks only the ranges that this node leads. It ignores events that have been
+// due for less than `atLeast`.
 func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	t.mu.Lock()
 	causes := maps.Clone(t.stalled)
@@ -269,8 +271,8 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	nowMS := t.store.Timestamps().OracleTime()
 	for _, r := range slices.Sorted(maps.Keys(causes)) {
 		u := Undecided{Range: r, Cause: causes[r]}
-		// Ignore a store error. The pass that evaluates the guards has already recorded it, and it
-		// is reported in u.Cause.
+		// It is safe to ignore a storage error here. The pass that evaluates the guards records the
+		// same error, so u.Cause already reports it.
 		_ = t.store.OpenEvents(r, func(e store.OpenEvent) bool {
 			if waited := time.Duration(nowMS-e.Position.DueMS) * time.Millisecond; waited >= atLeast {
 				u.Topic, u.Count, u.Waited = e.Partition.Topic, u.Count+1, max(u.Waited, waited)
@@ -284,15 +286,15 @@ func (t *Transactions) Undecided(atLeast time.Duration) (list []Undecided) {
 	return list
 }
 
-// guarded is an event together with its guard, the condition on keys that decides whether it is
-// delivered.
+// guarded pairs an event with its guard. A guard is a condition on keys that decides whether the
+// event is delivered.
 type guarded struct {
 	store.OpenEvent
 	*mvcc.Guard
 }
 
-// decide evaluates the guards (conditions on keys) of a batch of events, and commits the decision
-// to deliver or skip each event.
+// decide evaluates the guard conditions of a batch of events. It then commits a decision for each
+// event: deliver it or skip it.
 func (d *decider) decide(list []guarded) error {
 	ctx, cancel := context.WithTimeout(context.Background(), decideTimeout)
 	defer cancel()
@@ -302,8 +304,8 @@ func (d *decider) decide(list []guarded) error {
 	if err != nil {
 		return err
 	}
-	// The request ID serves only to identify this transaction if it reserves keys. The commit needs
-	// no ID for deduplication, because evaluating guards writes no keys.
+	// This transaction needs a request ID only in case it reserves keys, because the ID identifies
+	// the reservation. The commit writes no keys, so it needs no ID for deduplication.
 	var id base.RequestID
 	if !d.router.AssignRequestID(&id) {
 		return fault.New(fault.Unavailable,
@@ -321,9 +323,9 @@ func (d *decider) decide(list []guarded) error {
 	})
 }
 
-// decisions evaluates the guards of the events in list. It returns two things: the keys that the
-// guards read, in the form of an Update without writes, and a deliver-or-skip decision for each
-// event.
+// decisions evaluates the guard conditions of the given events. The first result is an Update that
+// lists the keys that were read, and has no writes. The second result says for each event whether
+// to deliver or skip it.
 func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mvcc.Update, []timeline.Item, error) {
 	txn := &mvcc.Txn{Then: make([]mvcc.Op, len(list))} // one nested transaction for each guard
 	for i := range list {
@@ -347,9 +349,9 @@ func (s *snapshot) decisions(list []guarded, gone map[base.KeyspaceID]bool) (*mv
 	return u, items, nil
 }
 
-// deletedKeyspaces returns those keyspaces that the event guards in list read and that have been
-// deleted. A guard treats a deleted keyspace as empty. The commit need not validate such a read:
-// keyspace IDs are never reused, so the keyspace stays empty.
+// deletedKeyspaces finds the deleted keyspaces among those that the given event guards read. A
+// guard treats a deleted keyspace as empty. Keyspace IDs are never reused, so the keyspace stays
+// empty forever, and the commit need not validate reads from it.
 func (d *decider) deletedKeyspaces(ctx context.Context, list []guarded) (map[base.KeyspaceID]bool, error) {
 	gone := make(map[base.KeyspaceID]bool)
 	for i := range list {
@@ -375,8 +377,8 @@ func keyspaceOf(span base.Span) base.KeyspaceID {
 	return id
 }
 
-// readExcept executes the reads in ops. The map `gone` lists deleted keyspaces. A read from one of
-// those returns an empty result.
+// readExcept executes the reads in ops. It skips reads from the deleted keyspaces in the set
+// `gone`, and returns empty results for them.
 func (s *snapshot) readExcept(gone map[base.KeyspaceID]bool, ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	results := make([]mvcc.RangeResult, len(ops))
 	var there []mvcc.Op

@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// Txn executes a compare/then/else transaction and returns its result and commit timestamp. If all
-// of its keys are in one range, that range evaluates it in a single log entry. Otherwise this node
-// evaluates it with OneShot.
+// Txn executes an etcd-style compare/then/else transaction, and returns its result and commit
+// timestamp. If one range holds all of the transaction's keys, that range evaluates the transaction
+// in a single log entry. Otherwise this node evaluates the transaction by calling OneShot.
 func (t *Transactions) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
@@ -36,8 +36,8 @@ func (t *Transactions) Txn(
 	return t.OneShot(ctx, nodeRanges{t}, by, txn)
 }
 
-// Ranges is the interface through which a node reads and writes ranges when it evaluates a
-// transaction itself. The simulator supplies its own implementation.
+// Ranges lets a node read from and write to ranges while the node evaluates a transaction. The
+// simulator supplies its own implementation.
 type Ranges interface {
 	// Range executes reads at the timestamp `at`, or at a fresh timestamp if `at` is 0. It returns
 	// the timestamp that it used.
@@ -115,7 +115,7 @@ type oneShot struct {
 	ctx    context.Context
 	by     base.RequestAttempt
 	txn    *mvcc.Txn
-	legacy bool // some nodes run a version that commits without looking for other attempts
+	legacy bool // some nodes run an older version, which does not check for duplicate attempts
 
 	found  bool // a committed attempt was found, so the request's outcome is known
 	result *mvcc.TxnResult
@@ -126,8 +126,8 @@ type oneShot struct {
 // returns retry = true and the spans that the transaction read or wrote.
 func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	s := &snapshot{r: x.r, ctx: x.ctx, search: searches(x.txn, x.by.Request)}
-	// On a retry, first look for an earlier attempt that has committed. Use a separate read for
-	// this search, so that it succeeds even if the transaction's own reads fail.
+	// On a retry, first check whether an earlier attempt has committed. Send this check as a
+	// separate read, so that it succeeds even if the transaction's own reads fail.
 	if x.by.IsRetry {
 		if _, err = s.read(nil); err == nil && x.legacy {
 			err = fault.New(fault.Unavailable,
@@ -147,10 +147,10 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return nil, s.compacted, err
 	case err == nil && len(u.Writes) > 0:
 	case x.by.IsRetry:
-		// The client will be told that nothing was written, so a delayed attempt of this request
-		// must not write either. To stop such an attempt, commit a trace. A trace is a new version
-		// of a key that keeps the key's value and carries the request ID. The delayed attempt is
-		// then treated as a duplicate.
+		// The client will be told that nothing was written, so a delayed attempt of the same
+		// request must not write either. To prevent that, commit a trace: a new version of a key
+		// that has the same value and carries the request ID. A delayed attempt then finds the
+		// trace and counts as a duplicate.
 		u = &mvcc.Update{Reads: base.Union(s.spans), Writes: []mvcc.Write{{Key: x.txn.FirstWrite(), Trace: true}}}
 	case err != nil:
 		return nil, false, err
@@ -169,9 +169,9 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return touched, true, err
 	case err != nil:
 		return nil, false, err
-	// An earlier attempt of this request may have committed first, in which case the commit above
-	// was ignored as a duplicate. That attempt may have taken the other branch of the transaction,
-	// so recompute the result.
+	// An earlier attempt of this request may have committed first. If so, this attempt's commit was
+	// ignored as a duplicate. The earlier attempt may have taken the other branch of the
+	// transaction, so recompute the result.
 	case x.by.IsRetry:
 		return nil, false, x.replay(at)
 	}
@@ -189,7 +189,7 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	switch {
 	case s.failed:
 		return resultLost(err, at)
-	case err != nil: // the committed attempt also failed, and wrote only its request ID
+	case err != nil: // the earlier attempt hit the same error, and committed only its request ID
 		return err
 	}
 	s.at = at
@@ -197,9 +197,9 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	return err
 }
 
-// searches returns reads that detect whether another attempt of the same request has committed. The
-// reads look for an MVCC version that carries the request ID. They cover every span that any branch
-// of the transaction may write.
+// searches builds the reads that detect whether another attempt of the same request has committed.
+// Each read looks for an MVCC version that carries the request ID. There is one read for every put
+// or delete in any branch of the transaction.
 func searches(txn *mvcc.Txn, id base.RequestID) (ops []mvcc.Op) {
 	txn.Any(func(op *mvcc.Op) bool {
 		if op.Kind == mvcc.OpPut || op.Kind == mvcc.OpDelete {
@@ -216,16 +216,16 @@ type snapshot struct {
 	r   Ranges
 	ctx context.Context
 	at  base.Timestamp
-	// search holds the reads that look for another committed attempt of the same request. They are
-	// sent together with the transaction's first read, to save a round trip. If they find such an
-	// attempt, the field `executed` receives its commit timestamp, and the read fails with
-	// errExecuted.
+	// search holds reads that check whether another attempt of the same request has committed. They
+	// are sent together with the transaction's first read, to save a round trip. If they find such
+	// an attempt, that read fails with errExecuted, and the field `executed` is set to the
+	// attempt's commit timestamp.
 	search   []mvcc.Op
 	executed base.Timestamp
 
 	spans     []base.Span // the read set
 	failed    bool        // a read failed
-	compacted bool        // the read failed because garbage collection passed the snapshot timestamp
+	compacted bool        // the read failed because the snapshot had already been garbage-collected
 }
 
 var errExecuted = errors.New("another attempt of the request has taken effect")
@@ -261,23 +261,25 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 	return results[:len(ops)], nil
 }
 
-// evaluate chooses the branches of a transaction at the snapshot, and computes its writes.
+// evaluate runs a transaction's comparisons at the snapshot. It then computes the writes of the
+// branches that they select.
 func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, error) {
 	e, err := mvcc.Evaluate(txn, s.read)
 	if err != nil {
 		return nil, nil, err
 	}
 	u, err := e.Update(s.read)
-	// The search for other attempts is sent with the first read. If the transaction has read
-	// nothing, drop the search. All attempts of such a transaction write the same keys, so the
-	// ranges can deduplicate them without a search.
+	// s.search looks for other attempts of this request, and is normally sent with the
+	// transaction's first read. If the transaction read nothing, the search is still unsent, and
+	// can be dropped. Without reads, every attempt writes the same keys, so the ranges detect
+	// duplicates by themselves.
 	s.search = nil
 	return e, u, err
 }
 
-// finish executes the read operations of a transaction to complete its result. If the transaction
-// wrote keys, s.at must be its commit timestamp, and the parameter `before` must be s.at-1. If it
-// wrote nothing, `before` must be 0.
+// finish executes a transaction's read operations and returns the complete result. If the
+// transaction wrote keys, the caller must set s.at to the commit timestamp, and pass s.at-1 as
+// `before`. If the transaction wrote nothing, the caller must pass 0.
 func (s *snapshot) finish(e *mvcc.Evaluation, before base.Timestamp) (*mvcc.TxnResult, base.Timestamp, error) {
 	err := e.Finish(before, s.read)
 	switch {

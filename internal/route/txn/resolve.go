@@ -17,9 +17,9 @@ const (
 	maxResolvesInFlight = 4
 	// maxResolveBatch is the maximum number of outcomes in one Resolve command.
 	maxResolveBatch = 32
-	// cleanupInterval is how often a node sends the messages that delete the primary records of
-	// finished transactions. No client waits for these messages, so they are delayed and sent in
-	// batches.
+	// cleanupInterval is how often a node asks ranges to delete the transaction records of finished
+	// transactions. No client waits for these deletions, so the node collects them and sends them
+	// in batches.
 	cleanupInterval = 50 * time.Millisecond
 )
 
@@ -33,7 +33,7 @@ type resolution struct {
 	decides bool
 	lazy    bool // no client waits for the response
 	done    func(twophase.Response, error)
-	rest    []base.Span // the spans that lie beyond the current range and still need the outcome
+	rest    []base.Span // spans in later ranges, to which the outcome must still be sent
 }
 
 // resolve sends a transaction's outcome (commit or abort) to the ranges that hold its locks.
@@ -46,8 +46,8 @@ func (t *Transactions) resolve(e *resolution) {
 	t.enqueueResolution(e)
 }
 
-// enqueueResolution queues a transaction's outcome for the next Resolve command to the range that
-// holds e.First().
+// enqueueResolution queues a transaction's outcome for the range that holds the key e.First(). A
+// later Resolve command delivers the outcome to that range.
 func (t *Transactions) enqueueResolution(e *resolution) {
 	rt, ok := t.router.CachedRoute(e.First())
 	if !ok {
@@ -67,9 +67,9 @@ func (t *Transactions) sendNextResolve(to base.RangeID) {
 	}
 }
 
-// sendResolve sends a batch of transaction outcomes in one Resolve command. The command goes to the
-// range that holds list[0].First(). If that range has been split since the batch was formed, the
-// outcomes that belong to other ranges are queued again.
+// sendResolve sends a batch of transaction outcomes to one range, in a single Resolve command. The
+// first outcome in the list determines the range. If that range has been split in the meantime,
+// some outcomes may now belong to other ranges. sendResolve queues those again.
 func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	var sent, others []*resolution
 	lazy := !slices.ContainsFunc(list, func(e *resolution) bool { return !e.lazy })
@@ -90,7 +90,7 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 		})
 	o.begin(func(res command.Result, err error) {
 		over()
-		if sent == nil || twophase.Gone(err) { // the error concerns only the first outcome; queue the others again
+		if sent == nil || twophase.Gone(err) { // the error applies only to list[0], so queue the other outcomes again
 			sent, others = list[:1], list[1:]
 		}
 		if err == nil && len(res.Responses) != len(sent) {
@@ -110,8 +110,9 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 	})
 }
 
-// handleResolved processes one range's response to a transaction's outcome. If the transaction has
-// locks in further ranges, handleResolved forwards the outcome to the next of those ranges.
+// handleResolved processes a range's response after that range was told to commit or abort a
+// transaction. If the transaction has locks in more ranges, handleResolved forwards the outcome to
+// the next one.
 func (t *Transactions) handleResolved(e *resolution, res command.Result, err error) {
 	a, err := twophase.ResponseOf(res.Responses, err)
 	rest, more := e.Next(e.rest, e.decides, a)

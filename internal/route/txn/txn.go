@@ -35,12 +35,12 @@ type Options struct {
 	Router *router.Router
 	Store  *store.Store
 	Peers  *rpc.Peers
-	// Number returns 64 random bits, from which the ID of an attempt is made.
+	// Number returns 64 random bits. They are used to generate the ID of a commit attempt.
 	Number  func() uint64
 	Observe *observe.Listener // receives metrics events; may be nil
-	// Waiting runs the function `work` in the background, where it may block while it waits for
-	// ranges to respond. If Waiting is nil, `work` runs on a new goroutine. The simulator supplies
-	// its own implementation.
+	// Waiting runs the function `work` in the background, so that `work` can block on responses
+	// from ranges. If Waiting is nil, `work` runs on a new goroutine. The simulator supplies its
+	// own implementation.
 	Waiting func(work func(Ranges))
 }
 
@@ -63,7 +63,7 @@ type Transactions struct {
 	recoveries   map[base.Attempt]struct{} // recoveries in progress
 	coordinating map[base.Attempt]struct{} // attempts that this node is coordinating
 	deciding     map[base.RangeID]bool     // ranges whose event guards are being evaluated; see Decide
-	stalled      map[base.RangeID]error    // for each range, the last error that delayed evaluating its event guards
+	stalled      map[base.RangeID]error    // the last error that delayed the evaluation of event guards, by range
 }
 
 // New returns the transaction service of a node.
@@ -96,28 +96,28 @@ func New(o Options) *Transactions {
 const (
 	// MaxRanges is the maximum number of ranges that one transaction may write.
 	MaxRanges = 128
-	// attemptLifetime is how long a range accepts the prewrites of a commit attempt, measured from
-	// the start of the attempt.
+	// attemptLifetime is the maximum age of a commit attempt. Ranges reject the prewrites of an
+	// attempt that started longer ago.
 	attemptLifetime = 10 * time.Second
 	// messageTimeout is how long a range has to respond to a message.
 	messageTimeout = 2 * time.Second
-	// minPrewriteRate is the assumed minimum throughput of a prewrite, in bytes per second. It is
-	// used to extend the timeout of large prewrites.
+	// minPrewriteRate is the lowest throughput that a prewrite is expected to achieve, in bytes per
+	// second. A large prewrite gets a longer timeout, based on this rate.
 	minPrewriteRate = 1 << 20
 	// maxPause caps the backoff between two attempts.
 	maxPause = 250 * time.Millisecond
-	// maxLockRetries is how many times read validation may run into another transaction's lock
-	// before the coordinator aborts and releases its own locks. Without this limit two coordinators
-	// could deadlock.
+	// maxLockRetries limits how often a coordinator retries when it finds another transaction's
+	// lock while validating its reads. At the limit, the coordinator aborts and releases its own
+	// locks. Otherwise two coordinators could deadlock.
 	maxLockRetries = 3
 )
 
 // Commit atomically commits an update and returns its commit timestamp. If all keys are in one
-// range, this takes a single log entry; otherwise it takes a two-phase commit. Failed attempts are
-// retried until the deadline, and the request takes effect at most once (K10).
+// range, the commit needs a single log entry. Otherwise it uses a two-phase commit. Commit retries
+// failed attempts until the deadline, and the request takes effect at most once (K10).
 //
-// items are the transaction's operations on events. If one of them cannot be executed, the whole
-// transaction is rejected with an error of kind ItemRefused.
+// The argument `items` holds the transaction's operations on events. If one of them cannot be
+// executed, the whole transaction fails with an ItemRefused error.
 func (t *Transactions) Commit(
 	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (at base.Timestamp, err error) {
@@ -134,9 +134,9 @@ func (t *Transactions) Commit(
 	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil) {
 		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
-		// A single-range attempt had an unknown outcome, and the range was then split. The
-		// transaction now needs a two-phase commit. That commit must use the same request ID, or
-		// the update could be applied twice. So continue only if the caller supplied a request ID.
+		// The range was split after a single-range attempt ended with an unknown outcome. The
+		// transaction now needs a two-phase commit. That commit must reuse the request ID, or the
+		// update could be applied twice. Continue only if the caller supplied a request ID.
 		if err != nil && !several && by.Request != (base.RequestID{}) &&
 			errors.Is(err, fault.New(fault.CrossRange, "")) {
 			several, x.by.IsRetry, x.ambiguous = true, true, true
@@ -155,16 +155,17 @@ var errTooOld = fault.New(fault.Unimplemented,
 	"some nodes run a version that does not support events in transactions").
 	WithRemedy("upgrade all nodes")
 
-// commit commits an update that spans several ranges. The transaction passes admission control only
-// once, before it takes any lock. Waiting for admission while holding locks could deadlock, because
-// requests that are already admitted may be waiting for those locks.
+// commit commits an update that spans several ranges. It waits for admission control only once,
+// before it takes any lock. Waiting while holding locks could deadlock, because admitted requests
+// may themselves be waiting for those locks.
 func (x *transaction) commit(ctx context.Context) (base.Timestamp, error) {
 	t := x.Transactions
 	if !t.router.AssignRequestID(&x.by.Request) {
 		if err := t.router.CheckRequest(ctx, x.by.Request); err != nil {
 			return 0, err
 		}
-		t.router.AssignRequestID(&x.by.Request) // succeeds now, because CheckRequest fetched the oracle's time
+		// succeeds now, because CheckRequest has fetched the timestamp that an ID needs
+		t.router.AssignRequestID(&x.by.Request)
 	}
 	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
@@ -209,7 +210,8 @@ func tooManyRanges(ranges int) error {
 }
 
 // Begin is the asynchronous form of Commit. It requires a request ID and bypasses admission
-// control. done is called once, within timeout, and must not block.
+// control. It calls the callback `done` exactly once, before the timeout expires. The callback must
+// not block.
 func (t *Transactions) Begin(
 	timeout time.Duration, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 	done func(base.Timestamp, error),
@@ -265,8 +267,8 @@ func (t *Transactions) newTransaction(
 	return x
 }
 
-// first returns the lowest key that the transaction changes. Partition keys sort after all user
-// keys.
+// first returns the lowest key that the transaction changes. That is a user key if there is one,
+// because the keys of topic partitions sort after all user keys.
 func (x *transaction) first() []byte {
 	if len(x.writes) > 0 {
 		return x.writes[0].Key
@@ -278,11 +280,11 @@ func (x *transaction) first() []byte {
 type grouped struct {
 	writes      [][]mvcc.Write
 	items       [][]timeline.Item
-	singleRange bool // one range holds both the read set and the write set, and there are no events
+	singleRange bool // all reads and writes are in one range, and the transaction involves no events
 }
 
-// group divides the write set by range, according to the route cache. If a key has no cached route,
-// group stops and returns that key in the result `unknown`.
+// group divides the transaction's writes by range, using the route cache. If it finds a key that
+// has no cached route, it stops and returns that key as the second result, `unknown`.
 func (x *transaction) group() (g grouped, unknown []byte) {
 	if g.writes, unknown = groupBy(x, x.writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
 		return g, unknown
@@ -358,7 +360,8 @@ func (x *transaction) commitOnePhase() {
 	})
 }
 
-// requestAttempt returns the request ID and the retry flag for the commands of the current attempt.
+// requestAttempt returns the request ID for the current attempt's commands, and whether this
+// attempt is a retry.
 func (x *transaction) requestAttempt() base.RequestAttempt {
 	return base.RequestAttempt{Request: x.by.Request, IsRetry: x.by.IsRetry || x.attemptCount() > 1}
 }
@@ -402,8 +405,8 @@ func (x *transaction) markInFlight() {
 	x.inFlight = true
 }
 
-// failed handles an attempt that did not commit. It ends the request if the failure is final or the
-// deadline is too close, and otherwise schedules the next attempt with exponential backoff.
+// failed handles an attempt that did not commit. If the failure is final or the deadline is too
+// close, it ends the request. Otherwise it schedules another attempt, with exponential backoff.
 func (x *transaction) failed(v twophase.Verdict) {
 	x.mu.Lock()
 	d := min(2*time.Millisecond<<min(x.attempts, 8), maxPause)

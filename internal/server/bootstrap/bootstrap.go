@@ -33,11 +33,12 @@ type Bootstrapper struct {
 	deciding sync.Mutex // serializes the operations that can give this node an identity
 }
 
-// Member holds the components that a running cluster member needs to admit other nodes.
+// Member holds what a node needs in order to admit other nodes, once it has joined a cluster
+// itself.
 type Member struct {
 	Directory *Directory
-	// Register asks the placement service for the ID of a joining node. It returns that ID and the
-	// list of the cluster's nodes.
+	// Register asks the placement service to assign an ID to a joining node. It returns that ID and
+	// the list of the cluster's nodes.
 	Register func(context.Context, *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error)
 	// Level returns the cluster's feature level, as last seen by this node.
 	Level func() uint32
@@ -108,12 +109,12 @@ func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, 
 	return f.offerAll(ctx, id)
 }
 
-// decide chooses the cluster ID and the node IDs, and persists them before any other node is
-// offered membership. If this node already has an identity, decide returns that identity.
+// decide chooses the cluster ID and the node IDs. It persists them before any other node is invited
+// to the cluster. If this node already has an identity, decide returns that identity.
 //
-// A founding node that does not respond is recorded without an instance ID (the ID of its data
-// directory's contents). Such a node never creates its initial replicas. When it registers later,
-// it gets new replicas instead.
+// Each founding node is normally recorded with its instance ID, which identifies the contents of
+// its data directory. A founding node that does not respond is recorded without one. Such a node
+// never creates its initial replicas. It gets new replicas when it registers later.
 func (f *Bootstrapper) decide(ctx context.Context, founders []string) (*Identity, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -215,8 +216,8 @@ func (f *Bootstrapper) describe(context.Context, *struct{}) (*describeReply, err
 	return d, nil
 }
 
-// offer handles an offer of membership. A node durably accepts the first cluster that it is
-// offered, and rejects all others (R7).
+// offer handles an invitation to join a cluster. A node accepts the first cluster that invites it,
+// and persists that choice. It rejects all other clusters (R7).
 func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, error) {
 	f.deciding.Lock()
 	defer f.deciding.Unlock()
@@ -252,10 +253,11 @@ func (f *Bootstrapper) offer(_ context.Context, req *membership) (*struct{}, err
 	return &struct{}{}, f.self.join(req)
 }
 
-// register assigns an ID to a joining node, normally by calling the placement service. The
-// exception is a founding node that missed its membership offer: register gives that node its
-// original ID without such a call. The placement service runs on the system range, which may lack a
-// quorum until that node has joined.
+// register assigns an ID to a joining node. Normally it gets the ID from the placement service.
+//
+// The exception is a founding node that missed the invitation to the new cluster. That node gets
+// its original ID directly. The placement service may be unavailable, because it runs on the system
+// range, which may need that node for a quorum.
 func (f *Bootstrapper) register(ctx context.Context, n *joinRequest) (*membership, error) {
 	id := f.self.Identity()
 	if id == nil {

@@ -34,16 +34,17 @@ func (s *Self) SavedRoot() (*rbac.Snapshot, error) {
 
 func encodeRoot(b *rbac.Snapshot) []byte {
 	root := b.Users[rbac.Root]
-	// Access control changes are numbered, and each login token records the latest change number at
-	// the time of the login. A login token of root is valid if that number is at least root.Since.
-	// Save root.Since instead of the latest change number, so that changes to other users do not
-	// alter the saved record.
+	// Every access control change has a sequence number. A login token records the number that was
+	// current at login. Root's tokens are valid if their number is at least root.Since.
+	//
+	// Save root.Since in place of the current number. The saved record then stays the same when
+	// other users change.
 	rules := rbac.Rules{On: true, Changes: root.Since, Secrets: b.Rules.Secrets}
 	record := rbac.AppendRules([]byte{rootFormat}, &rules)
 	record = codec.AppendList(record, slices.Sorted(maps.Keys(b.Tokens)), func(record []byte, name *string) []byte {
 		return rbac.AppendToken(record, b.Tokens[*name])
 	})
-	// the user must be encoded last, because its encoding ends with optional fields
+	// Encode the user last, because its encoding ends with optional fields.
 	return rbac.AppendUser(record, root)
 }
 

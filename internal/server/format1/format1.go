@@ -59,8 +59,9 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 	return nil
 }
 
-// needsOldRelease returns the error for a data directory that is not in a clean state and so cannot
-// be converted. The operator must first run the old release again and shut it down cleanly.
+// needsOldRelease returns the error for a data directory that cannot be converted because it is not
+// in a clean state. The administrator must first run the old release again and shut it down
+// cleanly.
 func needsOldRelease(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
 		WithRemedy("if the other nodes already run this version, give this node an empty --data-dir; otherwise " +
@@ -121,8 +122,8 @@ type converter struct {
 	state   engine.Engine
 	cluster base.ClusterID
 
-	batch engine.Batch // uncommitted writes to state
-	bytes int          // size of batch
+	batch engine.Batch // uncommitted writes to the new state store
+	bytes int          // size of the current batch
 }
 
 // batchBytes is the size at which a batch is committed.
@@ -180,8 +181,8 @@ type replica struct {
 	term  uint64 // the term in its Raft hard state
 }
 
-// replicas returns the replicas that have a log, and checks that each has applied all writes in its
-// log.
+// replicas returns the replicas that have a log. It fails if a replica has not applied every write
+// in its log.
 func (c *converter) replicas() (list []replica, err error) {
 	var current *replica
 	err = c.old.log.Scan([]byte{keyRange}, []byte{keyRange + 1}, func(key, value []byte) error {
@@ -235,8 +236,8 @@ func (c *converter) replica(r replica) error {
 	b := c.log.NewBatch()
 	l := c.log.Log(st.Descriptor.Range)
 	b.Reset(l, st.Applied)
-	// The replica's Raft vote is not converted. Without it, the replica could vote twice in the
-	// same term. Incrementing the term prevents that.
+	// The conversion discards the replica's Raft vote. Increment the term, so that the replica
+	// cannot vote twice in the same term.
 	b.SetHardState(l, replication.HardState{Term: r.term + 1, Commit: st.Applied.Index})
 	if err := b.Commit(true); err != nil {
 		return err
@@ -250,8 +251,8 @@ func (c *converter) replica(r replica) error {
 	return c.set(keys.RangeState(st.Descriptor.Range), command.EncodeState(nil, st))
 }
 
-// versions copies the MVCC versions in a span to the new state store. It re-encodes the values of
-// the system keyspace, which are catalogue records, in the current format.
+// versions copies the MVCC versions in a span to the new state store. Values in the system keyspace
+// are catalogue records, so it also converts those to the current format.
 func (c *converter) versions(span base.Span) error {
 	return c.family(keys.FamilyVersion, span, func(key, logical, _, value []byte) (err error) {
 		if keys.KeyspaceSpan(base.SystemKeyspace).ContainsKey(logical) {
@@ -305,7 +306,7 @@ func (c *converter) partitions(st *command.State) error {
 	return c.family(keys.FamilyAcked, span, func(key, _, _, value []byte) error { return c.set(key, value) })
 }
 
-// family calls fn for each key of a key family within a span.
+// family scans one key family of the old state store. It calls fn for each key in the given span.
 func (c *converter) family(f keys.Family, span base.Span, fn func(key, logical, suffix, value []byte) error) error {
 	lower, upper := keys.FamilySpan(f, span)
 	return c.old.state.Scan(lower, upper, func(key, value []byte) error {

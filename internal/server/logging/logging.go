@@ -19,12 +19,12 @@ const maxBufferedBytes = 1 << 20
 type Writer struct {
 	out     io.Writer
 	dropped atomic.Uint64
-	wake    chan struct{} // signalled when lines are buffered or closed is set
+	wake    chan struct{} // signalled when new lines are buffered, and when the Writer is closed
 	ended   chan struct{}
 
 	mu        sync.Mutex
 	lines     []byte // complete lines waiting to be written
-	lost      uint64 // dropped lines not yet reported to onDropped
+	lost      uint64 // number of dropped lines that have not been reported to onDropped yet
 	onDropped func(lost uint64)
 	closed    bool
 	stopped   bool // the goroutine has exited, so further lines are dropped
@@ -37,8 +37,9 @@ func New(out io.Writer) *Writer {
 	return w
 }
 
-// OnDropped sets a callback that reports dropped lines. When the output accepts writes again, the
-// Writer's goroutine calls f with the number of lines dropped. f may write to the log.
+// OnDropped sets the callback f, which reports dropped lines. Once the output accepts writes again,
+// the Writer's goroutine passes f the number of lines that were dropped. It is safe for f to write
+// to the log.
 func (w *Writer) OnDropped(f func(lost uint64)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

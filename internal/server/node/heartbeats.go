@@ -15,8 +15,8 @@ import (
 )
 
 // heartbeatInterval is the minimum time between a node's regular heartbeats. In a large cluster,
-// the interval is one millisecond times the number of nodes. The placement service thus receives at
-// most 1,000 heartbeats per second.
+// the interval grows to one millisecond per node. The placement service thus receives at most 1,000
+// heartbeats per second.
 const heartbeatInterval = 300 * time.Millisecond
 
 // savedRootDelay is how long a restarted node waits for the cluster's current access control
@@ -98,10 +98,11 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// syncPermissions updates the node's users and permissions if they are out of date. The argument
-// `change` comes from a heartbeat response, and is the sequence number of the latest access control
-// change. It is 0 if the placement service knows of no change or is unsure. sentAt is when that
-// heartbeat was sent.
+// syncPermissions updates the node's users and permissions if they are out of date.
+//
+// The argument `change` is the sequence number of the most recent access control change, according
+// to a heartbeat response. It is 0 if the placement service knows of no change or is unsure.
+// `sentAt` is when the node sent that heartbeat.
 func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt clock.Mono) error {
 	now, known := h.authorizer.Known()
 	if known && change <= now {
@@ -115,7 +116,8 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	// If access control is enabled, save that fact to disk before enforcing it. A restart then
 	// cannot leave the node unprotected.
 	if snapshot.Rules.On {
-		// Only log a failure here, because a full disk must not delay a revocation.
+		// If saving fails, log a warning and continue. A full disk must not delay the revocation of
+		// permissions.
 		if err := h.node.self.SaveRoot(snapshot); err != nil {
 			h.node.opts.Logger.Warn("cannot save the credentials of user root; after a restart, this node will need "+
 				"a quorum to authenticate root",
@@ -132,9 +134,9 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	return err
 }
 
-// fallBackToRoot loads the saved credentials of the user root if a restarted node cannot reach the
-// placement service. Root can then still authenticate on this node. A node that loses contact
-// without restarting allows that too.
+// fallBackToRoot loads root's saved credentials from disk if a restarted node cannot reach the
+// placement service. The user root can then still authenticate on this node, just as on a node that
+// has lost contact without restarting.
 func (h *heartbeats) fallBackToRoot() {
 	if _, known := h.authorizer.Known(); known || h.fellBack || h.clock.Mono().Sub(h.started) < savedRootDelay {
 		return

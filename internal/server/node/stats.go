@@ -23,7 +23,7 @@ type statsServer struct {
 
 	mu      sync.Mutex
 	body    []byte    // cached response
-	builtAt time.Time // when body was completed
+	builtAt time.Time // when the cached response was built
 }
 
 const (
@@ -33,8 +33,8 @@ const (
 	maxStatsGroups = 200
 	// statsTimeout is how long this node waits for another node's statistics.
 	statsTimeout = time.Second
-	// guardsOverdue is how long an event's guard (its condition on keys) may stay undecided after
-	// the event is due. After this time, the node reports a problem.
+	// guardsOverdue is how long a due event can wait for its guard condition to be evaluated before
+	// the node reports a problem.
 	guardsOverdue = 10 * time.Second
 )
 
@@ -59,8 +59,8 @@ func newStatsServer(m *member) *statsServer {
 	return f
 }
 
-// undecidedGuards returns problem reports about events that are overdue because their guards
-// (conditions on keys) are still undecided. It covers the ranges that this node leads.
+// undecidedGuards returns problem reports about events that are overdue because their guard
+// conditions have not been evaluated. It checks only the ranges that this node leads.
 func (m *member) undecidedGuards() (problems []string) {
 	list := m.txns.Undecided(guardsOverdue)
 	if len(list) == 0 {
@@ -79,7 +79,7 @@ func (m *member) undecidedGuards() (problems []string) {
 	return problems
 }
 
-// sample adds points to this node's dashboard charts until ctx is done.
+// sample periodically adds data points to the charts on this node's dashboard, until ctx is done.
 func (f *statsServer) sample(ctx context.Context) {
 	for next := time.Duration(0); ; next = f.node.admin.Sample() {
 		select {
@@ -90,7 +90,7 @@ func (f *statsServer) sample(ctx context.Context) {
 	}
 }
 
-// encodedStats returns this node's encoded statistics. Requests within statsTTL share one result.
+// encodedStats returns this node's statistics in encoded form. It caches the result for statsTTL.
 func (f *statsServer) encodedStats() []byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -117,8 +117,8 @@ func (s status) Stats(ctx context.Context, of base.NodeID) (*wire.Stats, error) 
 	return x, s.callNode(ctx, of, wire.MethodStats, nil, x)
 }
 
-// GroupHour implements grpcapi.Node. It fetches a consumer group's activity on the given node
-// during the last hour.
+// GroupHour implements grpcapi.Node. It asks the node `at` for the last hour of a consumer group's
+// activity.
 func (s status) GroupHour(ctx context.Context, at base.NodeID, of *wire.GroupHourRequest) (*wire.GroupHour, error) {
 	x := &wire.GroupHour{}
 	return x, s.callNode(ctx, at, wire.MethodGroupHour, of.Append(nil), x)

@@ -11,18 +11,20 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// A cluster may have a million ranges, so a planning pass cannot visit all of them. View updates
-// per-node replica counts incrementally when a record or report changes, and marks ranges that may
-// need work as dirty. Each pass visits all dirty ranges, and a round-robin batch of the remaining
-// ranges. The batches shrink once every range has been visited since the cluster last changed.
+// A cluster may have a million ranges, so a planning pass cannot visit all of them. Instead, the
+// View works incrementally. Whenever a catalogue record or a report changes, it updates the replica
+// count of each affected node. It also marks the ranges that may need work as dirty.
+//
+// Each pass visits all dirty ranges, and a round-robin batch of the other ranges. The batches get
+// smaller once every range has been visited since the cluster last changed.
 
 const (
-	// maxScanPerPass is the maximum number of ranges that a planning pass checks in addition to the
-	// ranges that are marked as dirty.
+	// maxScanPerPass limits how many ranges a planning pass checks. Ranges that are marked as dirty
+	// do not count against the limit.
 	maxScanPerPass = 8 << 10
-	// While the cluster does not change, planning passes check fewer ranges: just enough to cover
-	// all ranges once in idleScanPasses passes. Each pass still checks at least minIdleScan and at
-	// most maxScanPerPass ranges.
+	// While the cluster is unchanged, each planning pass checks fewer ranges. The number is chosen
+	// so that a full scan takes idleScanPasses passes. It is always between minIdleScan and
+	// maxScanPerPass.
 	minIdleScan    = 1 << 7
 	idleScanPasses = 1 << 4
 )
@@ -31,8 +33,8 @@ const (
 type tally struct{ replicas, learners, heads, tails int }
 
 // NewView returns an empty View for a new leader of the placement service. The argument `since` is
-// when that leader's term began. A node counts as dead if it has not reported for the duration
-// deadAfter.
+// when that leader's term began. The argument `deadAfter` is how long a node can stay silent before
+// it counts as dead.
 func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v := &View{
 		Catalogue: catalogue.NewMemory(),
@@ -64,9 +66,9 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	return v
 }
 
-// tally adjusts the replica counts of the nodes that hold the replicas of d. The argument `by` is 1
-// to add the range and -1 to subtract it. Those nodes may have to create or remove a replica, so
-// tally also marks the range for their next View.Review.
+// tally adds the replicas of range d to the per-node replica counts, or subtracts them. The
+// argument `by` is 1 to add and -1 to subtract. The affected nodes may have to create or remove a
+// replica, so tally also marks the range for View.Review to check on each of them.
 func (v *View) tally(d *base.RangeDescriptor, by int) {
 	if d == nil {
 		return
@@ -96,9 +98,9 @@ type report struct {
 	Replica
 }
 
-// reports holds the replica reports of each range, in fixed-size pages indexed by range ID. A pass
-// visits ranges in key order, and adjacent ranges often have consecutive IDs. Lookups therefore
-// tend to hit the same page, which is faster than using one map of all ranges.
+// reports holds the replica reports of each range, in fixed-size pages that are indexed by range
+// ID. This is faster than one large map. A planning pass visits ranges in key order, and adjacent
+// ranges often have consecutive IDs, so successive lookups tend to hit the same page.
 type reports map[base.RangeID]*[pageSize][]report
 
 const pageSize = 256
@@ -127,9 +129,9 @@ func find(list []report, of base.NodeID) int {
 	return -1
 }
 
-// Report records a node's heartbeat and returns the node's entry in the view. If full is true,
-// replicas lists all of the node's replicas. Otherwise it lists only the replicas that changed. The
-// argument gone lists the ranges whose replicas no longer exist on the node.
+// Report records a node's heartbeat, and returns the View's entry for that node. If `full` is true,
+// `replicas` lists all of the node's replicas. Otherwise it lists only those that changed. `gone`
+// lists the ranges for which the node no longer has a replica.
 func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []base.RangeID) *Node {
 	n := v.Nodes[from]
 	if full || n == nil {
@@ -180,8 +182,8 @@ func (v *View) drop(n *Node, from base.NodeID, id base.RangeID) {
 	v.dirty[id] = true
 }
 
-// markNodeDirty marks every range that has a replica on the node as dirty, so that the next
-// planning pass visits those ranges.
+// markNodeDirty makes the next planning pass visit every range that has a replica on the given
+// node.
 func (v *View) markNodeDirty(of base.NodeID) {
 	if n := v.Nodes[of]; n != nil {
 		for id := range n.holds {
@@ -190,9 +192,10 @@ func (v *View) markNodeDirty(of base.NodeID) {
 	}
 }
 
-// applyChange updates the node's counters when the reported state of one replica changes from `was`
-// to `is`. If the node may need an instruction because of the change, applyChange also marks the
-// range for the next View.Review, which compares the node's replicas with the catalogue.
+// applyChange updates the node's counters after the node has reported a new state for one replica.
+// `was` is the old state, and `is` is the new one. If the node may need an instruction as a result,
+// applyChange also marks the range for View.Review. That method compares the node's replicas with
+// the catalogue.
 func (n *Node) applyChange(was, is Replica) {
 	if was.IsLeader {
 		n.leaders--
@@ -274,9 +277,9 @@ func (v *View) rangesToVisit() (list []*base.RangeDescriptor) {
 	return list
 }
 
-// visit returns a range together with its leader's report. It also looks for nodes that have not
-// reported the replica that the catalogue assigns to them. For each such node, it marks the range,
-// so that View.Review checks it next time.
+// visit pairs a range with the report of its leader. It also checks that each node has reported the
+// replica that the catalogue assigns to it. If a node has not, visit marks the range for the next
+// View.Review of that node.
 func (v *View) visit(d *base.RangeDescriptor, now clock.Mono) visitedRange {
 	list := v.reports.of(d.Range)
 	for _, r := range d.Replicas {

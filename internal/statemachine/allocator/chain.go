@@ -23,8 +23,8 @@ import (
 type Chain struct {
 	Epoch, Term uint64
 	Members     []Member // in chain order, head first
-	// Orphans are the replicas that a forced recovery left out of the chain. Each is kept until a
-	// user discards it or recovers the chain from its data.
+	// Orphans are the replicas that a forced recovery left out of the chain. An orphan is kept
+	// until a user either discards it or uses its data to recover the chain.
 	Orphans     []Member
 	NextReplica base.ReplicaID // the lowest replica ID that has never been used
 	Wanted      int            // the target number of replicas
@@ -36,62 +36,62 @@ type Chain struct {
 	Move              catalogue.Move // the replica move that a user has requested; zero if none
 }
 
-// Member is a replica of a chain, together with its reported state and the allocator's assessment
-// of its health.
+// Member describes one replica of a chain: the state that it has reported, and how healthy the
+// allocator considers it.
 type Member struct {
 	base.ReplicaDescriptor
-	Report    Replica    // the latest reported state; zero if none has reached this placement leader
-	LastHeard clock.Mono // its node's latest heartbeat; 0 if none has reached this placement leader
+	Report    Replica    // the most recent report; zero if the current placement leader has received none
+	LastHeard clock.Mono // time of its node's last heartbeat; 0 if the current placement leader has had none
 	Alive     bool       // its node is sending heartbeats
-	Lapsed    bool       // its node's lease has certainly expired
-	Lost      string     // if not empty, why the replica is considered permanently lost
-	Fails     string     // if not empty, why it must leave the write path immediately
-	// Stops is true if the reason in the field Fails is that the node is shutting down. The replica
-	// keeps working until the node exits.
+	Lapsed    bool       // the lease of its node is known to have expired
+	Lost      string     // why the replica is considered permanently lost; empty if it is not
+	Fails     string     // why the replica must leave the write path immediately; empty if it can stay
+	// Stops is true if the field Fails is set because the node is shutting down. In that case, the
+	// replica keeps working until the node exits.
 	Stops   bool
 	LowDisk bool   // its node is low on disk space, so it should not be the head
-	Leaves  string // if not empty, why it should be replaced by a replica on another node
+	Leaves  string // why the replica should move to another node; empty if it should stay
 	// Fenced is true if the replica has confirmed that it no longer takes part in the chain's
 	// current configuration or in any earlier one.
 	Fenced bool
-	// RejoinDelayed is set if the replica was evicted several times recently, and must wait before
-	// it rejoins the write path. The delay is skipped if the chain would store only one copy of new
-	// writes without this replica.
+	// RejoinDelayed is set if the replica must wait before it rejoins the write path, because it
+	// was evicted several times recently. The chain ignores the delay if it would otherwise store
+	// only one copy of new writes.
 	RejoinDelayed bool
 }
 
-// Decision is the next step for a chain: write a new configuration record, fence (deactivate) a
-// replica, or wait for a node. The zero value means that there is nothing to do.
+// Decision is the next step for a chain. The step writes a new configuration record, deactivates
+// (fences) a replica, or waits for a node. The zero value means that there is nothing to do.
 type Decision struct {
 	Record *replication.Configuration // the record to write; nil if none should be written yet
 	// Protocol is the replication protocol of the new record if the range is switching protocols,
 	// and 0 otherwise.
 	Protocol base.Protocol
-	// Lapsed lists the replicas that the new Record removes from the write path, although they have
-	// not confirmed that they are inactive. Removing them is safe only because the read leases of
-	// their nodes have expired. Those nodes must therefore get no new lease until it is known
-	// whether Record was written.
+	// Lapsed lists replicas that Record removes from the write path without their confirmation that
+	// they are inactive. The removal is safe only because their nodes' read leases have expired.
+	// The caller must not renew those leases until it knows whether Record was written.
 	Lapsed []base.ReplicaDescriptor
-	Fence  base.ReplicaDescriptor // the replica to fence (deactivate) in the chain's current epoch; zero if none
+	Fence  base.ReplicaDescriptor // the replica to deactivate in the chain's current configuration; zero if none
 	Waits  base.NodeID            // the node that the chain is waiting for; 0 if none
 	Reason string
 	Cause  observe.Cause // the category of Reason
 }
 
 const (
-	// stallTimeout is how long a replica may block its neighbour before it is evicted.
+	// stallTimeout is how long a replica can block its neighbour in the chain. After that time, the
+	// blocking replica is evicted.
 	stallTimeout = time.Second
 	// diskStallTimeout is how long a replica's log write may be stalled before the replica is
 	// evicted.
 	diskStallTimeout = 3 * time.Second
-	// maxJoinLag is the maximum number of entries by which a replica may lag when it joins the
-	// write path. The limit matters because writes block until the replica has caught up.
+	// maxJoinLag is how many entries a replica can be behind and still join the write path. Once it
+	// has joined, writes block until it has caught up, so the lag must be small.
 	maxJoinLag = 1024
 )
 
-// change is one kind of membership change of a chain. The function in its field propose returns the
-// members of the next configuration record, and a reason to show to administrators. The member list
-// is nil if the chain does not need this change.
+// change is one kind of membership change for a chain. Its `propose` function returns the chain's
+// next member list, and a reason to show to administrators. The list is nil if the chain does not
+// need this change.
 type change struct {
 	cause   observe.Cause
 	propose func(*Chain) ([]base.ReplicaDescriptor, string)
@@ -101,14 +101,15 @@ type change struct {
 type changes []change
 
 var (
-	// repairs are the changes that keep a chain writable. They use only the replicas that the chain
-	// already has.
+	// repairs lists the membership changes that keep a chain writable. None of them creates a new
+	// replica.
 	repairs = changes{
 		{observe.Unresponsive, (*Chain).withoutUnresponsive}, {observe.Leaving, (*Chain).handedOver},
 		{observe.Failing, (*Chain).withoutFailing},
 		{observe.Restarted, (*Chain).resumed},
 	}
-	// improvements are the changes that bring a chain closer to its replication policy.
+	// improvements lists the membership changes that bring a chain closer to its replication
+	// policy.
 	improvements = changes{
 		{observe.Repaired, (*Chain).promoted}, {observe.Replaced, (*Chain).replaced},
 		{observe.Unfed, (*Chain).withNewTail},
@@ -127,9 +128,9 @@ func (c *Chain) Next() Decision {
 	return improvements.first(c)
 }
 
-// first goes through the list in order, and returns the decision for the first change that the
-// chain needs. If no serving replica is reachable, no change is safe. The decision is then to wait
-// until a serving replica returns.
+// first finds the first change in the list that the chain needs, and returns it as a Decision. If
+// no serving replica is reachable, no change is safe. In that case, the Decision is to wait for a
+// serving replica to return.
 func (list changes) first(c *Chain) Decision {
 	if m := c.awaitedReplica(); m != nil {
 		return Decision{
@@ -149,8 +150,8 @@ func (list changes) first(c *Chain) Decision {
 	return Decision{}
 }
 
-// decide builds the chain's next configuration record from the given member list. The new head is
-// the first member that has the role `serving` in both the old and the new record.
+// decide builds the chain's next configuration record from the member list `to`. As the head, it
+// picks the first member that is serving now and stays serving in the new record.
 func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 	head := to[slices.IndexFunc(to, func(r base.ReplicaDescriptor) bool {
 		m := c.member(r.Replica)
@@ -175,8 +176,8 @@ func (c *Chain) decide(to []base.ReplicaDescriptor, cause string) Decision {
 }
 
 // nextRecord returns the chain's next configuration record, with the given members, the next epoch
-// and a new term. The record also lists the orphans (replicas that a forced recovery left out) that
-// still have their data.
+// and a new term. The record also lists the orphans that still have their data. An orphan is a
+// replica that a forced recovery left out of the chain.
 func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *replication.Configuration {
 	for _, m := range orphans {
 		if m.Lost == "" {
@@ -187,10 +188,12 @@ func (c *Chain) nextRecord(to []base.ReplicaDescriptor, orphans []Member) *repli
 	return &replication.Configuration{Epoch: c.Epoch + 1, Term: c.Epoch + 1, Members: to}
 }
 
-// afterRelease returns the decision to write the given configuration record, if that is safe now.
-// The record may remove a replica from the write path. Writing it is unsafe while that replica can
-// still serve reads. In that case, the decision is to fence (deactivate) the replica, or to wait
-// for its lease to expire.
+// afterRelease decides whether the configuration record `next` can be written now. If so, it
+// returns a Decision to write the record.
+//
+// Writing is unsafe if the record removes a replica from the write path while that replica can
+// still serve reads. The Decision is then to deactivate (fence) the replica, or to wait for its
+// lease to expire.
 func (c *Chain) afterRelease(next *replication.Configuration, cause string) Decision {
 	d := Decision{Record: next, Reason: cause}
 	if m := c.blockingReader(next); m != nil && m.Alive && m.Lost == "" {
@@ -208,9 +211,9 @@ func (c *Chain) afterRelease(next *replication.Configuration, cause string) Deci
 	return d
 }
 
-// awaitedReplica returns the replica that the chain must wait for, or nil if it need not wait. The
-// chain must wait if none of its serving replicas appears in current heartbeats. The result is then
-// the serving replica that reported most recently.
+// awaitedReplica returns the replica that the chain must wait for, or nil if there is no need to
+// wait. The chain must wait if all its serving replicas have stopped reporting. It then waits for
+// the one that reported most recently.
 func (c *Chain) awaitedReplica() (last *Member) {
 	for i := range c.Members {
 		m := &c.Members[i]
@@ -227,8 +230,8 @@ func (c *Chain) awaitedReplica() (last *Member) {
 	return last
 }
 
-// withoutUnresponsive evicts the replicas in the write path that are lost or whose nodes have
-// stopped reporting.
+// withoutUnresponsive evicts replicas from the write path if they are permanently lost, or if their
+// nodes have stopped reporting.
 func (c *Chain) withoutUnresponsive() ([]base.ReplicaDescriptor, string) {
 	return c.without(func(m *Member) string {
 		switch {
@@ -241,7 +244,8 @@ func (c *Chain) withoutUnresponsive() ([]base.ReplicaDescriptor, string) {
 	})
 }
 
-// without evicts every replica in the write path for which reason returns a non-empty string.
+// without evicts replicas from the write path. It passes each replica to the callback `reason`, and
+// evicts the replica if the result is not empty.
 func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	for i := range c.Members {
@@ -256,8 +260,8 @@ func (c *Chain) without(reason func(*Member) string) (to []base.ReplicaDescripto
 }
 
 // handedOver makes another replica the head if the current head is about to leave the chain or is
-// low on disk space. The new configuration keeps the old head in the write path, so that the old
-// head learns the outcomes of the writes that it accepted.
+// low on disk space. The old head stays in the write path for now, because it still has to learn
+// the outcomes of the writes that it accepted.
 func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 	head := c.head()
 	if !head.Stops && head.Leaves == "" && (!head.LowDisk || head.Fails != "") || !head.effective(c.Epoch) {
@@ -275,9 +279,9 @@ func (c *Chain) handedOver() ([]base.ReplicaDescriptor, string) {
 		noSpace(head.Node))
 }
 
-// withoutFailing evicts one replica that blocks the chain or should stop serving. There is one
-// exception: the chain cannot spare its only healthy serving replica. If that replica blocks a
-// neighbour, withoutFailing evicts the neighbour instead.
+// withoutFailing evicts one replica that blocks the chain or should stop serving. It never evicts
+// the chain's only healthy serving replica. If that replica blocks a neighbour, withoutFailing
+// evicts the neighbour instead.
 func (c *Chain) withoutFailing() ([]base.ReplicaDescriptor, string) {
 	for i := len(c.Members) - 1; i >= 0; i-- {
 		m := &c.Members[i]
@@ -308,12 +312,12 @@ func (c *Chain) canSpare(m *Member) bool {
 	})
 }
 
-// failure returns the reason why m must leave the write path immediately, or "" if m may stay. If
+// failure returns the reason why m must leave the write path immediately, or "" if m can stay. If
 // the reason is that a neighbour cannot reach m, failure also returns that neighbour.
 //
-// A neighbour's report that it is waiting for m counts only if m's node kept sending heartbeats
-// after the wait began. Otherwise m's node is dead or restarting, and other membership changes
-// handle those cases.
+// A neighbour may report that it is waiting for m. This report counts only if m's node has kept
+// sending heartbeats since the wait began. Otherwise m's node is dead or restarting, and other
+// membership changes handle that.
 func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	switch {
 	case m.Fails != "":
@@ -329,7 +333,7 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 		case !o.Role.Writes() || !o.reporting() || !o.Report.Active || o.Report.ConfigEpoch != c.Epoch ||
 			o.Report.WaitsFor != m.Replica:
 		case m.Report.WaitsFor != 0 && m.Report.WaitsFor != o.Replica && m.Report.WaitsFor != m.Replica:
-			// m is waiting for a third replica, so m is not the cause of the stall.
+			// m is itself waiting for some other replica, so m is not the cause of the stall.
 		case o.Replica != m.Replica && waited >= stallTimeout && m.LastHeard.Sub(o.LastHeard)+waited >= stallTimeout:
 			return fmt.Sprintf("node %d cannot reach node %d", o.Node, m.Node), o
 		}
@@ -337,10 +341,10 @@ func (c *Chain) failure(m *Member) (cause string, neighbour *Member) {
 	return "", nil
 }
 
-// resumed requests a new configuration record with the same members if a member has restarted. A
-// restarted replica stays inactive until it receives a new record. The request is made only when
-// every replica in the write path is reporting, so that the replicas of a new chain become active
-// together.
+// resumed handles the restart of a chain member. A restarted replica stays inactive until it
+// receives a new configuration record, so resumed requests one with the same members. It waits
+// until every replica in the write path is reporting, so that the replicas of a new chain become
+// active together.
 func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	if slices.ContainsFunc(c.Members, func(m Member) bool { return m.Role.Writes() && !m.reporting() }) {
 		return nil, ""
@@ -353,8 +357,8 @@ func (c *Chain) resumed() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// promoted advances each replica to its next role if the replica has caught up far enough. The
-// order of the roles is `out`, `syncing`, `joining`, `serving`.
+// promoted gives each replica its next role, provided that the replica has caught up far enough. A
+// replica goes from `out` to `syncing`, then to `joining`, and finally to `serving`.
 func (c *Chain) promoted() (to []base.ReplicaDescriptor, cause string) {
 	to = c.replicas()
 	commit := c.commit()
@@ -393,8 +397,9 @@ func (c *Chain) inBackoff(m *Member) bool {
 	return m.RejoinDelayed && copies > 1
 }
 
-// replaced removes a replica that is lost or no longer needed. If no replica has to be removed and
-// the chain has too few replicas, it adds a syncing replica on a spare node.
+// replaced removes a replica that is lost or no longer needed. If there is none and the chain has
+// too few replicas, it instead adds a replica on a spare node. The new replica starts with the role
+// `syncing`.
 func (c *Chain) replaced() ([]base.ReplicaDescriptor, string) {
 	stay, serve := c.staying(), 0
 	for i := range c.Members {
@@ -474,8 +479,8 @@ func (c *Chain) withoutLostOrphans() ([]base.ReplicaDescriptor, string) {
 	return nil, ""
 }
 
-// commit returns the highest commit index reported by a replica in the write path. In a chain, the
-// tail is the first replica to learn that an entry is committed.
+// commit returns the highest commit index that any replica in the write path has reported. Unlike
+// in Raft, it is the chain's tail that learns first that an entry is committed.
 func (c *Chain) commit() (commit uint64) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.Role.Writes() {
@@ -514,8 +519,8 @@ func (c *Chain) member(id base.ReplicaID) *Member {
 // considered permanently lost.
 func (m *Member) reporting() bool { return m.Alive && m.Lost == "" && m.Report.Replica == m.Replica }
 
-// waited returns how long the replica had been waiting for Report.WaitsFor at the time of its
-// report.
+// waited returns how long the replica had been blocked on the replica Report.WaitsFor when it sent
+// its report.
 func (m *Member) waited() time.Duration { return time.Duration(m.Report.WaitedMS) * time.Millisecond }
 
 // diskStalled reports whether the replica has reported that its own disk has been stalled for at
@@ -524,14 +529,15 @@ func (m *Member) diskStalled() bool {
 	return m.Report.WaitsFor == m.Replica && m.waited() >= diskStallTimeout
 }
 
-// fenced reports whether the replica has confirmed that it is inactive in the given epoch and in
-// all earlier epochs.
+// fenced reports whether the replica has confirmed that it takes no part in the chain configuration
+// with the given epoch, or in any earlier configuration.
 func (m *Member) fenced(epoch uint64) bool {
 	return m.Fenced || m.Report.Replica == m.Replica && !m.Report.Active && m.Report.ConfigEpoch >= epoch
 }
 
-// effective reports whether the replica is active in the chain configuration with the given epoch,
-// and has applied the log entry that introduced that configuration.
+// effective reports whether the chain configuration with the given epoch has taken effect on this
+// replica. The replica must be active in that configuration, and must have applied the log entry
+// that introduced it.
 func (m *Member) effective(epoch uint64) bool {
 	return m.reporting() && m.Report.Active && m.Report.Effective && m.Report.ConfigEpoch == epoch
 }

@@ -10,8 +10,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Replicating modifies the descriptors of newly created ranges so that they use protocol p, and
-// returns the same slice. All replicas of a new chain start with the role `serving`.
+// Replicating sets the replication protocol of newly created ranges to p. It modifies the
+// descriptors in place and returns the same slice. All replicas of a new chain start with the role
+// `serving`.
 func Replicating(p base.Protocol, ranges []base.RangeDescriptor) []base.RangeDescriptor {
 	if p != base.ProtocolChain {
 		return ranges
@@ -32,9 +33,9 @@ type ChainStep struct {
 	Chain  *Chain
 	Target uint8 // the replica count that a user requested for this chain; 0 means the policy's count
 	More   bool  // another step must follow this one to complete the user's request
-	// Then is a follow-up move to carry out once the replica that this step adds has caught up, or
-	// nil if there is none. The move is stored in the same catalogue write as the chain's new
-	// configuration.
+	// Then is an optional replica move that should follow this step. It starts once the replica
+	// that this step adds has caught up. The move and the chain's new configuration are saved in
+	// the same catalogue write.
 	Then *catalogue.Move
 	Decision
 }
@@ -104,15 +105,15 @@ func (p *Pass) chain(s visitedRange) *Chain {
 	return c
 }
 
-// placeEnds chooses the preferred head and tail of a chain. In order of preference, the head goes
-// to:
-//  1. the node that a user requested;
-//  2. the node to which clients send most writes;
-//  3. a node that leads few ranges.
+// placeEnds chooses the preferred head and tail of a chain. For the head, it tries these rules in
+// order:
+//   - Use the node that a user requested.
+//   - Use the node to which clients send most writes.
+//   - Use a node that leads few ranges.
 //
-// A head that was moved because of rule 2 stays on its new node. Rule 2 does not protect a head
-// that is on its node for any other reason. Some clients send their writes directly to the head, so
-// the head's node would satisfy rule 2 wherever the head was.
+// The second rule keeps a head in place only if that rule moved the head there. Some clients always
+// write directly to the head. With such clients, the current head would always satisfy the rule and
+// could never move.
 //
 // The tail goes to the node that leads the fewest ranges, because the tail must answer the other
 // replicas' version queries.
@@ -149,9 +150,9 @@ func (p *Pass) placeEnds(c *Chain, s visitedRange, from *host) {
 // percentage of the chain's writes to one node, the head moves to that node.
 const dominantWritePercent = 60
 
-// dominantWriter returns the node that receives more than dominantWritePercent of the chain's
-// writes from clients. It returns 0 if there is no such node, or if that node's replica is not
-// serving.
+// dominantWriter returns the node through which clients send most of the chain's writes. That
+// node's percentage must exceed dominantWritePercent, and its replica must be serving. If no node
+// qualifies, the result is 0.
 func (c *Chain) dominantWriter() base.NodeID {
 	for i, m := range c.Members {
 		if m.Role == base.RoleServing && c.share(i) > dominantWritePercent {
@@ -161,8 +162,8 @@ func (c *Chain) dominantWriter() base.NodeID {
 	return 0
 }
 
-// share returns the percentage of the chain's recent writes that clients sent to the node of member
-// i.
+// share returns the percentage of the chain's recent client writes that arrived through the node of
+// c.Members[i].
 func (c *Chain) share(i int) uint8 {
 	if head := c.head(); i < base.MaxChain && head.effective(c.Epoch) {
 		return head.Report.Writes[i]
@@ -217,8 +218,9 @@ func noSpace(on base.NodeID) string {
 	return fmt.Sprintf("node %d is low on disk space", on)
 }
 
-// orphan builds the Member for a replica that a forced recovery left out of the chain. A normal
-// member counts as lost if its node stays unreachable for a long time, but an orphan does not.
+// orphan builds the Member for an orphan, which is a replica that a forced recovery left out of the
+// chain. Unlike a normal member, an orphan is not considered lost just because its node has been
+// unreachable for a long time.
 func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member {
 	m := reported(p.View, d, r, p.now)
 	if !p.mayReturn(r) {
@@ -229,7 +231,8 @@ func (p *Pass) orphan(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	return m
 }
 
-// reported returns a Member that holds only the reported state of a chain replica and its node.
+// reported returns a Member for a chain replica. It fills in only what the replica and its node
+// have reported, and leaves out the allocator's assessment.
 func reported(v *View, d *base.RangeDescriptor, r base.ReplicaDescriptor, now clock.Mono) Member {
 	m := Member{
 		ReplicaDescriptor: r,

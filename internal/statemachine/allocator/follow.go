@@ -7,20 +7,19 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// Newer reports whether the descriptor `is`, which a range's leader reported, supersedes the
-// catalogue record `was`. The record may belong to another range that covered the same keys. For a
-// chain, Newer ignores the configuration epoch, because the catalogue is authoritative for chain
-// membership.
+// Newer reports whether the descriptor `is` supersedes the descriptor `was`. A range's leader
+// reported `is`, and `was` comes from the catalogue. `was` may belong to another range that held
+// the same keys. For a chain, Newer ignores the configuration epoch, because the catalogue is
+// authoritative for chain membership.
 func Newer(is, was *base.RangeDescriptor) bool {
 	return is.SpanEpoch > was.SpanEpoch ||
 		is.Range == was.Range && is.SpanEpoch == was.SpanEpoch && is.ConfigEpoch > was.ConfigEpoch &&
 			is.Protocol != base.ProtocolChain
 }
 
-// follow returns the catalogue record to write for a descriptor that a leader reported. The
-// argument `was` is the range's current record, or nil if there is none. For a chain, follow keeps
-// the member list of the current record, because the reporting replica may not have received the
-// latest list yet.
+// follow returns the record to write to the catalogue after a range's leader has reported a
+// descriptor. The argument `was` is the range's current record, or nil if there is none. For a
+// chain, follow keeps the member list from `was`, because the reported list may be out of date.
 func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	if reported.Protocol != base.ProtocolChain || was == nil {
 		return reported
@@ -30,11 +29,12 @@ func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	return &next
 }
 
-// Follow computes the catalogue update for a descriptor that a range's leader reported (R1). It
-// returns the records to delete and the records that replace them. The new records have higher
-// epochs and cover exactly the same keys as the old records, so every key always belongs to one
-// range. Covering those keys may take descriptors from several leaders, for example after a split.
-// Follow returns nothing until all of them have been reported.
+// Follow updates the catalogue's view of a range after the range's leader has reported a descriptor
+// (R1). It only computes the update, and returns the records to delete and the records to write.
+//
+// The new records have higher epochs. Together they hold exactly the same keys as the old records,
+// so every key always belongs to one range. After a split, for example, this requires descriptors
+// from several leaders. Follow returns nothing until all those leaders have reported.
 func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDescriptor) {
 	old = v.Catalogue.Over(reported.Span)
 	if len(old) == 0 {
@@ -45,7 +45,7 @@ func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDes
 		if bytes.Equal(at, end) {
 			return old, now
 		}
-		if bytes.Compare(at, end) > 0 { // ranges were merged
+		if bytes.Compare(at, end) > 0 { // the reported spans end later than the old ones, so ranges were merged
 			more := v.Catalogue.Over(base.Span{Start: end, End: at})
 			if len(more) == 0 {
 				return nil, nil
@@ -64,7 +64,8 @@ func (v *View) Follow(reported *base.RangeDescriptor) (old, now []*base.RangeDes
 	}
 }
 
-// reportedAt returns the newest reported descriptor whose span begins at start, or nil.
+// reportedAt searches the reported descriptors for those whose span begins at the key `start`. It
+// returns the newest one, or nil if there is none.
 func (v *View) reportedAt(start []byte) (newest *base.RangeDescriptor) {
 	for _, d := range v.Reported {
 		if bytes.Equal(d.Span.Start, start) && (newest == nil || d.SpanEpoch > newest.SpanEpoch) {

@@ -17,14 +17,14 @@ type Change struct {
 	Reason string
 }
 
-// Members returns the next membership change for each Raft range that has too few replicas, too
-// many, or replicas that should move. A replica should move if its node is down, drained, removed
-// or overloaded, or if a user requested the move.
+// Members returns the next membership change for each Raft range that needs one. A range needs a
+// change if it has too few or too many replicas, or if a replica should move. A replica should move
+// if a user requested it, or if its node is down, drained, removed or overloaded.
 //
-// A new replica starts as a learner. Once it has caught up, one joint-consensus change promotes it
-// and removes the replica that it replaces, so the number of voters never drops in between. Each
-// step depends only on the range's current state, so a new placement leader resumes where the
-// previous one stopped.
+// A new replica starts as a learner. Once it has caught up, a single joint-consensus change
+// promotes it and removes the old replica. The number of voters therefore never drops. Each step
+// depends only on the range's current state, so a new placement leader resumes where the previous
+// one stopped.
 func (p *Pass) Members() []Change {
 	if !p.Complete(p.now) {
 		return nil
@@ -47,8 +47,8 @@ func (p *Pass) Members() []Change {
 	return changes
 }
 
-// next returns the next member list of a range and the reason for it, or nil if there is nothing to
-// do now.
+// next returns the member list that a range should have next, and the reason for the change. The
+// list is nil if there is nothing to do now.
 func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDescriptor, string) {
 	if to, cause := p.withoutLost(d); to != nil {
 		return to, cause
@@ -76,8 +76,8 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	if n := len(learners); n > missing {
 		return without(d.Replicas, learners[n-1]), "it has enough replicas"
 	}
-	// The range may already have had all the learners that it needs when the user requested the
-	// move. In that case, remove one learner to make room for a learner on the requested node.
+	// A user has requested a move, but the range already has all the learners that it needs on
+	// other nodes. Remove one of them, to make room for a learner on the requested node.
 	if h, _ := p.movesTo(d); h != nil && moved && len(learners) == missing {
 		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user requested a replica on node %d instead",
 			h.id)
@@ -98,8 +98,8 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 			return arriving(d, h), cause
 		}
 		if n := len(learners); len(leave) == 0 && n > 0 && (len(stay)+n)%2 == 0 {
-			// Promote one learner fewer, to keep the number of voters odd. An even number would add
-			// no fault tolerance.
+			// Leave one learner unpromoted, so that the number of voters stays odd. An even number
+			// of voters would add no fault tolerance.
 			learners = learners[:n-1]
 		}
 	}
@@ -120,9 +120,9 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	return joint(d, learners, leave), cause
 }
 
-// movesTo returns the target node of the range's pending move. The result `moves` is true if the
-// move still needs a new replica on that node. h is nil if the node cannot accept the replica now,
-// for example because it is already receiving too many replicas.
+// movesTo checks whether the range has a pending move that still needs a new replica on its target
+// node. If so, the result `moves` is true, and h is the target node. h is nil if that node cannot
+// accept the replica now, for example because it is already receiving too many replicas.
 func (p *Pass) movesTo(d *base.RangeDescriptor) (h *host, moves bool) {
 	move := p.moves[d.Range]
 	if _, there := d.ReplicaOn(move.To); move.From == 0 || there {
@@ -138,8 +138,8 @@ func without(list []base.ReplicaDescriptor, r base.ReplicaDescriptor) []base.Rep
 	return slices.DeleteFunc(slices.Clone(list), func(o base.ReplicaDescriptor) bool { return o == r })
 }
 
-// joint returns the members of a joint configuration. The replicas in the first list are promoted
-// to voters, and the replicas in the second list are removed.
+// joint returns the members of a Raft joint configuration. The configuration promotes the replicas
+// in `come` to voters, and removes the replicas in `leave`.
 func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base.ReplicaDescriptor {
 	to := slices.Clone(d.Replicas)
 	for i, r := range to {
@@ -152,9 +152,9 @@ func joint(d *base.RangeDescriptor, come, leave []base.ReplicaDescriptor) []base
 	return to
 }
 
-// surplus returns the index of the replica to remove when a range has too many. It never picks the
-// leader. It prefers the replica that adds the least diversity, that is, whose locality is most
-// similar to those of the other replicas. Ties go to the replica whose node has the most replicas.
+// surplus chooses the replica to remove when a range has too many, and returns its index. It never
+// picks the leader. It prefers the replica whose locality is most similar to the localities of the
+// other replicas. In a tie, it picks the replica on the node with the most replicas.
 func (p *Pass) surplus(list []base.ReplicaDescriptor, leader Replica) (worst int) {
 	hosts := make([]*host, len(list))
 	for i, r := range list {
@@ -179,12 +179,11 @@ func (p *Pass) caughtUp(leader Replica, replicas ...base.ReplicaDescriptor) bool
 	})
 }
 
-// Former reports whether a node should now destroy a replica that has been removed from its range.
-// All live voters must have applied the removal first, because until then they may need the removed
-// replica's vote.
+// Former reports whether r has been removed from its range and can now be destroyed. All live
+// voters must first have applied the removal, because until then they may need r's vote.
 //
-// The exception is a voter that cannot be created yet, because its node still holds an older
-// replica of the range. Former does not wait for such a voter.
+// Former does not wait for a voter whose node still holds an older replica of the range, because
+// that voter cannot be created yet.
 func (v *View) Former(r Replica, now clock.Mono) bool {
 	d := v.Catalogue.Range(r.Range)
 	if d == nil || d.ConfigEpoch < r.ConfigEpoch ||
@@ -198,8 +197,8 @@ func (v *View) Former(r Replica, now clock.Mono) bool {
 			return false
 		}
 		has := v.replica(m.Node, r.Range)
-		// If the member's node reports a different replica ID, it still holds an older replica of
-		// the range. The member cannot be created until that older replica is gone.
+		// If m's node reports a different replica ID, the node still holds an older replica of the
+		// range. It cannot create m until that older replica is gone.
 		began := has.Replica == 0 || has.Replica == m.Replica
 		return began && has.ConfigEpoch < d.ConfigEpoch
 	})

@@ -18,16 +18,16 @@ type Hosts struct {
 }
 
 // Complete reports whether the placement service knows reliably which nodes are alive. That is the
-// case once every node has sent a heartbeat to the current placement leader, or once that leader
-// has been in office for longer than DeadAfter.
+// case once every node has sent a heartbeat to the current placement leader. It is also the case
+// once that leader's term has lasted longer than DeadAfter.
 func (v *View) Complete(now clock.Mono) bool {
 	return len(v.alive(now)) >= v.Catalogue.Nodes.Len() || now.Sub(v.Since) > v.DeadAfter
 }
 
-// Hosts chooses the nodes for a topic or keyspace with the given replica count and locality
-// constraints. A count of 0 selects the default. Hosts prefers live nodes. If there are too few
-// live nodes for the default count, it also uses dead nodes, which create their replicas when they
-// return (R6).
+// Hosts chooses the nodes for a topic or keyspace, given its replica count and locality
+// constraints. A count of 0 selects the default count. Hosts prefers live nodes. If the default
+// count requires more nodes than are alive, Hosts adds dead nodes. Those create their replicas when
+// they return (R6).
 func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (Hosts, error) {
 	all := slices.DeleteFunc(v.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 		return v.drain(d.Node) != nil || d.Peer == ""
@@ -78,9 +78,9 @@ func (h Hosts) Ranges(t *catalogue.Topic, c *catalogue.Counters) []base.RangeDes
 	return ranges
 }
 
-// KeyspaceRanges returns the descriptors of a new keyspace's ranges, split at the keys in cuts. The
-// caller must sort cuts. The range IDs are allocated from the counters c, and the ID of the first
-// range also becomes the keyspace ID.
+// KeyspaceRanges returns the range descriptors of a new keyspace. The argument `cuts` lists the
+// split keys, and the caller must sort it. The range IDs are allocated from the counters c. The ID
+// of the first range also serves as the keyspace ID.
 func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.RangeDescriptor {
 	id := base.KeyspaceID(c.Range)
 	var ranges []base.RangeDescriptor
@@ -94,8 +94,9 @@ func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.Range
 	return ranges
 }
 
-// place creates the descriptor of a new range, and spreads its replicas over failure domains as
-// widely as possible. Consecutive ranges get their preferred leaders on different nodes.
+// place creates the descriptor of a new range, and spreads its replicas over as many failure
+// domains as possible. It rotates the preferred leader, so that consecutive ranges are led by
+// different nodes.
 func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *catalogue.Counters) base.RangeDescriptor {
 	first := int(c.Range) % len(h.Nodes)
 	nodes, _ := farthest(slices.Concat(h.Nodes[first:], h.Nodes[:first]), h.Replicas)

@@ -4,85 +4,87 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Level is the highest feature level that this binary supports (K12). A release must increment
-// Level if it adds a kind of command or changes a command's semantics. It must also record the new
-// level in that command's row of the kinds table. This ensures that no replica receives a command
-// that it does not understand during a rolling upgrade.
+// Level is the highest feature level that this binary supports (K12). During a rolling upgrade,
+// feature levels keep replicas from receiving commands that they do not understand.
+//
+// If a release adds a kind of command or changes a command's semantics, it must increment Level. It
+// must also record the new level for that command in the table `kinds`.
 const Level = 4
 
-// ChainLevel is the feature level from which all nodes support chain replication.
+// ChainLevel is the feature level that introduced chain replication.
 const ChainLevel = 2
 
-// ExceptLevel is the feature level from which nodes understand wire.HeartbeatReply.Except. That
-// field lists the ranges that a node's read lease for chain replication does not cover.
+// ExceptLevel is the feature level that introduced wire.HeartbeatReply.Except. In chain
+// replication, each node has a read lease. That field lists the ranges that are excluded from the
+// lease.
 const ExceptLevel = 3
 
-// EndLevel is the feature level from which all nodes can permanently close the log of a deleted
-// range to new entries.
+// EndLevel is the feature level that introduced closing the log of a deleted range. A closed log
+// never accepts another entry.
 const EndLevel = 3
 
-// TakenLevel is the feature level from which all nodes track whether a delivered event has reached
-// the consuming application, and whether that application is stuck.
+// TakenLevel is the feature level that introduced tracking the progress of consuming applications.
+// From this level on, nodes know whether a delivered event has reached the application, and whether
+// the application is stuck.
 const TakenLevel = 3
 
-// AccessLevel is the feature level from which all nodes enforce access control.
+// AccessLevel is the feature level that introduced access control.
 const AccessLevel = 3
 
-// HistoryLevel is the feature level from which all nodes support keyspaces that compact their
-// history automatically.
+// HistoryLevel is the feature level that introduced automatic compaction of a keyspace's history.
 const HistoryLevel = 3
 
-// NamesLevel is the feature level from which nodes can decode wire.Problem.Nodes and
-// wire.Problem.Ranges, which list the nodes and ranges that a reported cluster problem affects.
+// NamesLevel is the feature level that introduced wire.Problem.Nodes and wire.Problem.Ranges. These
+// fields list the nodes and ranges that are affected by a cluster problem.
 const NamesLevel = 3
 
-// OutcomesLevel is the feature level from which nodes can count events by their outcome.
+// OutcomesLevel is the feature level that introduced counting events by their outcome.
 const OutcomesLevel = 3
 
-// FollowLevel is the feature level from which all nodes support following a topic. A client that
-// follows a topic receives events in order of due time. It receives each event once the event is
-// due and no earlier event can still appear.
+// FollowLevel is the feature level that introduced following a topic. A client that follows a topic
+// receives its events in order of due time. An event is sent once it is due and no earlier event
+// can still be added.
 const FollowLevel = 3
 
-// UpdateLevel is the feature level from which all nodes support optimistic transactions
-// (mvcc.Update).
+// UpdateLevel is the feature level that introduced optimistic transactions (mvcc.Update).
 const UpdateLevel = 3
 
-// TwophaseLevel is the feature level from which all nodes support transactions over several ranges.
+// TwophaseLevel is the feature level that introduced transactions that span several ranges.
 const TwophaseLevel = 3
 
-// GuardLevel is the feature level from which all nodes support events with guards.
+// GuardLevel is the feature level that introduced event guards. A guard is a condition on keys that
+// decides whether an event is delivered.
 const GuardLevel = 3
 
-// LoadLevel is the feature level from which all nodes support restoring ranges from a backup.
+// LoadLevel is the feature level that introduced restoring ranges from a backup.
 const LoadLevel = 3
 
-// NameRefLevel is the feature level from which all nodes support event guards (conditions on keys)
-// that refer to their keyspace by name (catalogue.NameRef).
+// NameRefLevel is the feature level that lets an event's guard condition refer to a keyspace by
+// name. See catalogue.NameRef.
 const NameRefLevel = 4
 
-// CancelIfPendingLevel is the feature level from which all nodes support transactions that cancel
-// an event only if it is pending.
+// CancelIfPendingLevel is the feature level that lets a transaction cancel an event on the
+// condition that the event is still pending.
 const CancelIfPendingLevel = 4
 
-// ChangeOnceLevel is the feature level from which all nodes accept request IDs on the commands that
-// cancel or reschedule events.
+// ChangeOnceLevel is the feature level that added request IDs to the commands that cancel or
+// reschedule events.
 const ChangeOnceLevel = 4
 
-// ChangedLevel is the feature level from which all nodes support mvcc.RangeOptions.Changed.
+// ChangedLevel is the feature level that introduced mvcc.RangeOptions.Changed.
 const ChangedLevel = 4
 
-// TraceLevel is the feature level from which all nodes support mvcc.Write.Trace.
+// TraceLevel is the feature level that introduced mvcc.Write.Trace.
 //
-// This level also changes how a gateway commits a compare/then/else transaction that spans several
-// ranges. Before the commit, the gateway searches for other attempts of the same request.
+// This level also affects compare/then/else transactions that span several ranges. From this level
+// on, a gateway searches for other attempts of the same request before it commits.
 const TraceLevel = 4
 
-// Level returns the feature level that a range must reach before a command of this kind is appended
-// to its log. The parameter `all` is the highest level that every node supports.
+// Level returns the feature level that a range must reach before its log can accept this kind of
+// command. The parameter `all` is the highest level that every node supports.
 //
-// Some kinds changed their semantics at a later level. Once every node supports that later level,
-// Level requires it too.
+// The semantics of some commands changed at a later level. For such a command, Level returns that
+// later level as soon as every node supports it.
 func (k Kind) Level(all uint32) uint32 {
 	if changed := k.row().changedAt; changed <= all {
 		return max(k.row().level, changed)
@@ -90,8 +92,9 @@ func (k Kind) Level(all uint32) uint32 {
 	return k.row().level
 }
 
-// Supports returns an error if level is higher than this binary's feature level. The parameter what
-// names the object that requires the level, such as "range 7", for the error message.
+// Supports returns an error if this binary does not support the given feature level. The argument
+// `what` appears in the error message. It names the object that requires the level, such as "range
+// 7".
 func Supports(level uint32, what string) error {
 	if level <= Level {
 		return nil

@@ -41,8 +41,8 @@ func applySetGCThreshold(a application, h *SetGCThreshold) (Result, error) {
 	return Result{}, nil
 }
 
-// SetBound is the command that raises the persisted upper bound of the timestamps that the oracle
-// may issue (T3).
+// SetBound is the command that raises the timestamp oracle's persisted upper bound. The oracle
+// never issues timestamps beyond that bound (T3).
 type SetBound struct {
 	Bound base.Timestamp
 }

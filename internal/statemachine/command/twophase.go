@@ -44,8 +44,8 @@ func (p *parts) items(items []timeline.Item) {
 	}
 }
 
-// items consumes the rest of the command's write list, in which each span names a partition. It
-// decodes and returns the event operations of those partitions.
+// items decodes and returns the command's event operations. It consumes the remaining spans of the
+// command's write list. Each of those spans identifies a partition.
 func (d *bodyDecoder) items() (items []timeline.Item) {
 	for len(d.writes) > 0 && !d.Failed() {
 		id := d.partition()
@@ -107,8 +107,8 @@ func (p *parts) keyWrites(writes []mvcc.Write) {
 	}
 }
 
-// keyWrites consumes the rest of the command's write list, and decodes one key write for each span
-// in it.
+// keyWrites decodes and returns the command's key writes. It consumes the remaining spans of the
+// command's write list, one for each write.
 func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	if len(d.writes) == 0 {
 		d.Fail("the command must write at least one key, but its write list is empty")
@@ -130,8 +130,8 @@ func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 	return writes
 }
 
-// Flags of an encoded twophase.Outcome. The outcome's keys are stored in the command's write list:
-// first Outcome.Anchor, if it is set, and then Outcome.Spans.
+// These flags describe an encoded twophase.Outcome. The outcome's keys are stored separately, in
+// the command's write list. Outcome.Anchor comes first, if it is set, followed by Outcome.Spans.
 const (
 	outcomeAnchor = 1 << iota
 	outcomeLast
@@ -153,8 +153,8 @@ func encodeResolve(r *twophase.Resolve) (p parts) {
 	return p
 }
 
-// CommitsUpTo returns the highest commit timestamp in an encoded Resolve command. It returns 0 if
-// the command is not a Resolve, or commits no transaction.
+// CommitsUpTo returns the highest commit timestamp among the transactions that an encoded Resolve
+// command commits. It returns 0 if the command commits none, or is not a Resolve command.
 func CommitsUpTo(env []byte) (at base.Timestamp) {
 	if h, err := DecodeHeader(env); err != nil || h.Kind != KindResolve {
 		return 0
@@ -226,8 +226,9 @@ const (
 	responseLeft
 )
 
-// appendResponses appends the responses to a two-phase commit command. The list is the optional
-// last field of a result, and is omitted for other commands.
+// appendResponses encodes the responses of a two-phase commit command, and appends them to b. The
+// responses are the last field of an encoded command result. Results of other commands omit this
+// field.
 func appendResponses(b []byte, responses []twophase.Response) []byte {
 	if len(responses) == 0 {
 		return b

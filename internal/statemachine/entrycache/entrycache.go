@@ -3,7 +3,7 @@
 // are opaque to this package.
 package entrycache
 
-// Share is a memory budget that the entry caches of all ranges on a node have in common.
+// Share is a memory budget. All entry caches on a node draw from the same Share.
 type Share interface {
 	// Take reserves n bytes. It returns false if fewer than n bytes are left in the budget.
 	Take(n int) bool
@@ -17,8 +17,8 @@ type unlimited struct{}
 func (unlimited) Take(int) bool { return true }
 func (unlimited) Put(int)       {}
 
-// Cache holds a run of consecutive log entries, up to a size limit. E is the replication protocol's
-// entry type.
+// Cache holds consecutive log entries, up to a size limit. E is the replication protocol's entry
+// type.
 type Cache[E any] struct {
 	share    Share
 	maxBytes int
@@ -32,8 +32,9 @@ type Cache[E any] struct {
 // overhead is the approximate memory that an entry uses in addition to its data, in bytes.
 const overhead = 128
 
-// New returns an empty cache that reserves at most maxBytes from the shared budget. If share is
-// nil, maxBytes is the only limit. The function size must return the length of an entry's data.
+// New returns an empty cache that reserves at most maxBytes from the memory budget `share`. If
+// `share` is nil, maxBytes is the only limit. The callback `size` must return the length of an
+// entry's data.
 func New[E any](share Share, maxBytes int, size func(E) int) Cache[E] {
 	if share == nil {
 		share = unlimited{}
@@ -58,7 +59,7 @@ func (r *Cache[E]) Put(first uint64, entries []E) {
 		r.list = r.list[:keep:keep]
 	}
 	r.list = append(r.list, entries...)
-	held, need := len(r.list)-len(entries), 0 // held counts only the old entries, which already have memory reserved
+	held, need := len(r.list)-len(entries), 0 // `held` counts the older entries, whose memory is already reserved
 	for _, e := range entries {
 		need += r.cost(e)
 	}

@@ -9,16 +9,17 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Range reads the keys of a span at o.At, or their newest versions if o.At is 0. The caller must
-// have checked o.At against the GC threshold and the clock. The caller owns the result. Its Count
-// is the number of keys in the span, regardless of the filters and the limit.
+// Range reads the keys of a span at the timestamp o.At. If o.At is 0, it reads their newest
+// versions. The caller must first check o.At against the GC threshold and the clock. The caller
+// owns the result. The result's Count field counts all keys in the span, regardless of the filters
+// and the limit.
 //
 // Range copies only the values that it returns. An unsorted read holds at most o.Limit keys in
-// memory. A sorted read holds every matching key, and also the values if it sorts by value.
+// memory. A sorted read holds every matching key. If it sorts by value, it holds the values too.
 //
-// The optional function reserve accounts for memory. Range calls it with the number of additional
-// bytes before the result grows, and stops if it returns an error. Any other error is a storage
-// failure or fault.Corrupt.
+// The optional callback `reserve` reserves memory. Before the result grows, Range passes it the
+// number of additional bytes. If the callback returns an error, Range stops. Any other error from
+// Range is a storage failure or fault.Corrupt.
 func Range(r storage.Reader, span base.Span, o RangeOptions, reserve func(bytes int) error) (RangeResult, error) {
 	rd := reader{r: r, reserveBytes: reserve}
 	switch {
@@ -32,7 +33,8 @@ func Range(r storage.Reader, span base.Span, o RangeOptions, reserve func(bytes 
 	return rd.rangeRead(span, &o)
 }
 
-// oneVersion returns the result of a search for a version. A nil key means that there is none.
+// oneVersion builds a RangeResult that holds a single version of a key. If the key is nil, the
+// search found no version, and the result is empty.
 func oneVersion(key []byte, at base.Timestamp, err error) (RangeResult, error) {
 	if key == nil || err != nil {
 		return RangeResult{}, err
@@ -40,8 +42,8 @@ func oneVersion(key []byte, at base.Timestamp, err error) (RangeResult, error) {
 	return RangeResult{KVs: []KeyValue{{Key: key, ModRevision: at}}, Count: 1}, nil
 }
 
-// keyOverhead is the approximate memory, in bytes, that an entry of a result needs in addition to
-// its key and value.
+// keyOverhead is the approximate memory overhead of each entry in a read result, in bytes. It
+// excludes the key and the value.
 const keyOverhead = 96
 
 func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error) {
@@ -115,7 +117,7 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 	return res, nil
 }
 
-// reserve accounts for more memory in the result.
+// reserve reserves the given number of additional bytes for the read's result.
 func (r *reader) reserve(bytes int) error {
 	if r.reserveBytes == nil {
 		return nil
@@ -151,7 +153,7 @@ func (o *RangeOptions) admits(kv *KeyValue) bool {
 		(o.MaxCreate == 0 || kv.CreateRevision <= o.MaxCreate)
 }
 
-// sort sorts keys by the options' sort target. Keys that compare equal stay in key order.
+// sort sorts kvs by the field that o.Sort selects. Entries that compare equal stay in key order.
 func (o *RangeOptions) sort(kvs []KeyValue) {
 	slices.SortStableFunc(kvs, func(a, b KeyValue) int {
 		c := 0

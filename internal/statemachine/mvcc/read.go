@@ -17,31 +17,31 @@ type reader struct {
 
 	shared []byte // backing memory for the copies that clone makes
 
-	// redo is the commit timestamp of a transaction that is being replayed to recompute its result,
-	// or 0 if there is no replay. The reader ignores each version that the transaction wrote until
-	// the replay reaches the operation that wrote it. The field redone lists the spans of the
-	// writes replayed so far.
+	// redo is nonzero while a committed transaction is being replayed to recompute its result. It
+	// holds that transaction's commit timestamp. The reader hides each of the transaction's writes
+	// until the replay has reached that write. The field `redone` lists the spans of the writes
+	// that the replay has reached.
 	redo   base.Timestamp
 	redone []base.Span
 }
 
-// hides reports whether the reader must ignore a key's version at timestamp ts. This happens only
-// while a committed transaction is replayed to recompute its result. A version is ignored if that
-// transaction wrote it in an operation that the replay has not reached yet.
+// hides reports whether the reader must ignore the version of a key at timestamp ts. That is
+// possible only while a committed transaction is being replayed to recompute its result. The reader
+// then ignores each of that transaction's writes until the replay has reached it.
 func (r *reader) hides(key []byte, ts base.Timestamp) bool {
 	return r.redo != 0 && ts == r.redo && !covered(key, r.redone)
 }
 
-// redid records that the replay of a transaction has reached its write to span. Later reads then
-// see the versions that this write created.
+// redid records that a replayed transaction has reached the operation that wrote the given span.
+// From then on, the reader sees the versions that this operation created.
 func (r *reader) redid(span base.Span) {
 	if r.redo != 0 {
 		r.redone = append(r.redone, span)
 	}
 }
 
-// visit calls f, in key order, with the version of each key in span that is visible at the
-// timestamp, until f returns false. The version is valid only until f returns.
+// visit calls f for each key in the span, in key order, until f returns false. It passes the
+// version that is visible at the timestamp `at`. That version is valid only until f returns.
 func (r *reader) visit(span base.Span, at base.Timestamp, f func(*KeyValue) bool) error {
 	switch {
 	case span.IsPoint():
@@ -69,9 +69,9 @@ func (r *reader) visitPoint(key []byte, at base.Timestamp, f func(*KeyValue) boo
 	return err
 }
 
-// versions returns the iterator bounds for the versions of a key at or below a timestamp. The
-// bounds are valid until the next read. len(upper) is the length of the prefix that all versions of
-// the key share.
+// versions returns iterator bounds that select the versions of a key with timestamps up to `at`.
+// The bounds are valid until the next read. All versions of the key share a prefix, whose length
+// equals len(upper).
 func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	r.buf = keys.AppendVersion(r.buf[:0], key, at)
 	n := len(r.buf)
@@ -80,12 +80,12 @@ func (r *reader) versions(key []byte, at base.Timestamp) (lower, upper []byte) {
 	return r.buf[:n:n], r.buf[n:]
 }
 
-// find returns the newest version of a key at or below a timestamp, which may be a tombstone. The
-// result suffix is the timestamp part of the version's physical key, or nil if there is no such
-// version. value is the encoded version.
+// find returns the newest version of a key with a timestamp up to `at`. That version may be a
+// tombstone. The result `suffix` is the timestamp part of the version's physical key, or nil if
+// there is no such version. The result `value` is the encoded version.
 //
 // find tries the version cache first, and then a prefix seek, which can use a Bloom filter. If the
-// returned iterator is not nil, the caller must close it after using suffix and value.
+// returned iterator is not nil, the caller must close it after using `suffix` and `value`.
 func (r *reader) find(key []byte, at base.Timestamp) (suffix, value []byte, it storage.Iterator, err error) {
 	seek, upper := r.versions(key, at)
 	n, prefix := len(seek), len(upper)
@@ -166,7 +166,8 @@ func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) 
 			hidden = r.hides(key, ts)
 		}
 		if ts > at || hidden {
-			// The seek lands on the version that is visible to the read, or on the next key.
+			// Seek to the version of this key that the read can see. If there is none, the seek
+			// lands on the next key.
 			r.buf = keys.AppendVersionSuffix(append(r.buf[:0], k[:prefix]...), min(at, ts-1))
 			ok = it.SeekGE(r.buf)
 			continue
@@ -192,7 +193,8 @@ func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) 
 	return it.Error()
 }
 
-// visitBack is like visit, but in descending key order. It is only for reads outside transactions.
+// visitBack is like visit, but goes through the keys in descending order. It must not be used
+// inside a transaction.
 func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) bool) (err error) {
 	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
 	if err != nil {
@@ -224,7 +226,7 @@ func (r *reader) visitBack(span base.Span, at base.Timestamp, f func(*KeyValue) 
 	return it.Error()
 }
 
-// closeIter closes the iterator and stores any error in *err, unless that is already set.
+// closeIter closes the iterator. If that fails and *err is nil, it stores the error in *err.
 func closeIter(it storage.Iterator, err *error) {
 	if e := it.Close(); *err == nil {
 		*err = e
@@ -232,8 +234,8 @@ func closeIter(it storage.Iterator, err *error) {
 }
 
 // get reads one key. If the parameter `value` is true, kv.Value is a copy of the stored value;
-// otherwise it is nil. kv.Key aliases the key argument. The result `size` is the combined length of
-// the key and its value, or 0 if the key does not exist.
+// otherwise it is nil. kv.Key shares memory with the argument `key`. The second result, `size`, is
+// the length of the key plus its value, or 0 if the key does not exist.
 func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, size int, err error) {
 	err = r.visitPoint(key, at, func(k *KeyValue) bool {
 		kv, size = *k, k.size()
@@ -247,14 +249,15 @@ func (r *reader) get(key []byte, at base.Timestamp, value bool) (kv KeyValue, si
 	return kv, size, err
 }
 
-// maxSharedBuffer is the maximum size, in bytes, of a buffer that several keys and values of a
-// result share.
+// maxSharedBuffer is the maximum size in bytes of the buffers into which reader.clone copies keys
+// and values.
 const maxSharedBuffer = 32 << 10
 
-// clone copies a version, so that it stays valid after the visit callback returns. kv.Value is
-// copied only if the parameter `value` is true. The copies for one read result are allocated from
-// shared buffers. The first buffer is small and each further one is twice as large, so that a small
-// result wastes little memory.
+// clone copies kv, so that the copy stays valid after the callback of visit returns. It copies
+// kv.Value only if the parameter `value` is true.
+//
+// All copies for one read share a series of buffers. The first buffer is small, so that a small
+// result wastes little memory. Each further buffer doubles in size.
 func (r *reader) clone(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n

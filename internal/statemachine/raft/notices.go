@@ -11,7 +11,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// maxNoticeDelay is the longest time for which a leader delays a commit notice.
+// maxNoticeDelay is the longest time that a leader waits before it tells a follower about a new
+// commit index.
 const maxNoticeDelay = 10 * time.Millisecond
 
 // notices delays commit notices, which are empty appends that only advance a follower's commit
@@ -30,8 +31,8 @@ type notice struct {
 	held       *pb.Message // the delayed notice; nil if there is none
 }
 
-// hold delays msg if it is a commit notice (an empty append that only advances the follower's
-// commit index) that can wait. It reports whether it delayed msg.
+// hold delays msg if it is a commit notice that is not urgent, and reports whether it did so. A
+// commit notice is an empty append that only advances the follower's commit index.
 func (n *notices) hold(now clock.Mono, msg *pb.Message) bool {
 	if msg.GetType() != pb.MsgApp {
 		return false
@@ -72,9 +73,9 @@ func (n *notices) release(now clock.Mono) (out []*pb.Message) {
 	return out
 }
 
-// await handles a request that is waiting for the followers to apply the log up to a.Index. It
-// marks the delayed commit notices for immediate sending. Later notices are not delayed until the
-// followers have been sent a commit index of at least a.Index.
+// await is called when a request waits for the followers to apply the log up to a.Index. It makes
+// all delayed commit notices due immediately. It also suspends the delay for later notices, until
+// the followers have been sent a commit index of at least a.Index.
 func (n *notices) await(now clock.Mono, a replication.Awaited) {
 	if n.awaited = max(n.awaited, a.Index); n.until != 0 {
 		n.until = now

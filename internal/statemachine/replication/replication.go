@@ -1,8 +1,10 @@
-// Package replication defines the interface between a log replication protocol (Raft or chain
-// replication) and its host, the replica that performs the I/O. As in etcd's Raft library, the
-// protocol is a state machine that returns its effects in a Ready: entries to persist, messages to
-// send and entries to apply. The host carries them out, and reports events as Notices. Both
-// protocols use the same types.
+// Package replication defines the interface between a log replication protocol and its host. The
+// protocol is Raft or chain replication, and both use the same types. The host is the replica that
+// performs the I/O.
+//
+// As in etcd's Raft library, the protocol is a state machine that returns its work in a Ready. That
+// work consists of entries to persist, messages to send and entries to apply. The host does the
+// work, and informs the protocol of events through Notices.
 package replication
 
 import (
@@ -37,7 +39,7 @@ type Message struct {
 	// entries, the protocol may use Prev to refer to another log entry.
 	Prev     base.LogMark
 	Entries  []base.Entry
-	Snapshot *SnapshotMeta // describes the snapshot whose files were sent before this message; otherwise nil
+	Snapshot *SnapshotMeta // set if this message follows the files of a snapshot; describes that snapshot
 	// Body is the protocol-specific part, which the protocol's package encodes and decodes.
 	Body []byte
 }
@@ -48,21 +50,21 @@ type Outgoing struct {
 	Message Message
 }
 
-// Ready is the work that a replication state machine has accumulated for its host since the
-// previous Ready.
+// Ready is the work that the replication protocol has accumulated since the previous Ready. The
+// host is the replica that performs this work.
 //
 // The host installs Snapshot, sends the messages in Early, applies the entries in Committed, and
 // then calls Applied. If Save is set, the host also persists HardState and Entries. Once they are
 // durable, it sends the messages in Late and calls Saved.
 //
-// Saves are asynchronous. The host may fetch the next Ready while saves are in flight, but must
+// Saves are asynchronous. The host can fetch the next Ready while saves are in flight, but it must
 // complete the saves in order.
 type Ready struct {
 	HardState HardState // zero if unchanged
 	Entries   []base.Entry
 	Snapshot  *SnapshotMeta // to be installed before Entries are saved
-	// Save requires the host to persist HardState and Entries, and then to call Saved. A save with
-	// nothing to write must still wait for all earlier saves, because the messages in Late may
+	// Save tells the host to persist HardState and Entries, and then to call Saved. Even if there
+	// is nothing to write, the host must wait for all earlier saves. The messages in Late may
 	// depend on the data of those saves.
 	Save bool
 	// MustSync is true if the save must be synced to disk. It is false if only the commit index

@@ -11,11 +11,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Ending commits or aborts the write intents that one attempt of a transaction has prewritten in a
-// range.
+// Ending finishes one attempt of a transaction in one range. It commits or aborts the write intents
+// that the attempt's prewrite has stored there.
 type Ending struct {
 	View      storage.View
-	Clock     base.Timestamp // the range clock (the range's replicated current time)
+	Clock     base.Timestamp // the range's current time, which is part of its replicated state
 	Policy    *base.TopicPolicy
 	Attempt   base.Attempt
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt was aborted
@@ -32,11 +32,11 @@ type Ended struct {
 	Guarded   bool            // some of the events in Placed may have guards
 }
 
-// In commits or aborts the transaction attempt's write intents that lie in span. It returns their
-// effects, and the number of intent and lock records that it deleted.
+// In commits or aborts this attempt's write intents within the given span. It returns the effects
+// of each intent, and the number of intent and lock records that it deleted.
 //
-// A commit cannot be rejected here. The prewrite has validated the intent's items, and the locks
-// have prevented conflicting changes since then. Every error is fatal.
+// A commit cannot be rejected at this stage. The prewrite has already validated the operations, and
+// the locks have prevented conflicting changes since then. Any error is therefore fatal.
 func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 	var found []*partition
 	var intents []intent
@@ -82,12 +82,11 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	return e.View.Set(p.requestKey(&Part{Request: in.by.Request}), appendEnded(nil, e.Committed, nil))
 }
 
-// unlock deletes a transaction's write intent and its locks, and returns the acks that the intent
-// contains. It omits the acks of consumer groups that have been reset or deleted since the
-// prewrite.
+// unlock deletes a transaction's write intent and its locks. It returns the acks in the intent,
+// except those whose consumer group has been reset or deleted since the prewrite.
 //
-// After a group reset, another transaction may have taken over the lock on one of the omitted acks.
-// unlock does not delete the other transaction's lock.
+// After a group reset, another transaction may have locked the same event in order to ack it.
+// unlock leaves that lock in place.
 func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	var acks []Item
 	var others map[string]bool // keys of the locks that other transaction attempts now hold
@@ -123,10 +122,11 @@ func (e *Ending) unlock(p *partition, in *intent) ([]*ackBatch, error) {
 	return acksOf(p.id, acks), e.View.Delete(p.intentKey(in.by.Attempt))
 }
 
-// changes applies all event operations of a committed write intent, except its acks. It records the
-// published and moved events in *done.
+// changes applies the event operations of a committed write intent, except for acks. It adds the
+// events that it publishes or reschedules to *done.
 func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
-	old, sizes := make([]Event, len(items)), make([]int, len(items)) // the existing events, by item
+	// old[i] is the stored event that items[i] refers to
+	old, sizes := make([]Event, len(items)), make([]int, len(items))
 	var named []NewEvent
 	var due []base.Position
 	decided := false
@@ -205,11 +205,11 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 	if err := a.close(); err != nil || len(due) == 0 && !decided {
 		return err
 	}
-	return a.releaseGroups(due) // group cursors may be blocked at events that were just removed or decided
+	return a.releaseGroups(due) // a group's cursor may have been waiting at an event that is now removed or decided
 }
 
-// place writes an event that a transaction publishes or moves. If the due time is given as a delay,
-// the delay starts at the commit timestamp.
+// place writes an event that a transaction publishes or reschedules. If the event specifies a delay
+// instead of a due time, the delay counts from the commit timestamp.
 func (a *publisher) place(ev *Event, to *NewEvent) error {
 	if to.DueMS == 0 && to.DelayMS > 0 {
 		to.DueMS = min(a.revision.Millis()+min(to.DelayMS, MaxDueMS), MaxDueMS)
@@ -226,8 +226,8 @@ func (a *publisher) place(ev *Event, to *NewEvent) error {
 	return nil
 }
 
-// settlePrepared applies acks that a prewrite has already validated, and returns those that took
-// effect.
+// settlePrepared applies acks that a transaction's prewrite has already validated. It returns the
+// acks that took effect.
 func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleBatch, err error) {
 	done = *b
 	done.Acks = nil
@@ -249,8 +249,8 @@ func settlePrepared(v storage.View, clockMS int64, b *SettleBatch) (done SettleB
 	return done, nil
 }
 
-// appendEnded appends the deduplication record of a transaction. It holds either the commit
-// timestamp or the rejection of an item.
+// appendEnded encodes a transaction's deduplication record and appends it to b. The record holds
+// either the commit timestamp or the error that rejected one of the transaction's event operations.
 func appendEnded(b []byte, at base.Timestamp, cause *fault.Error) []byte {
 	return codec.AppendFault(codec.AppendNumbers(append(b, endedFormat), uint64(at)), cause)
 }

@@ -6,22 +6,22 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Survey holds the number of pending events in some partitions of a topic, and the backlog of each
-// group in those partitions.
+// Survey summarizes some partitions of a topic. It holds their number of pending events, and each
+// consumer group's backlog in them.
 type Survey struct {
 	Pending uint64
 	Groups  map[base.GroupID]Backlog
 }
 
-// Backlog measures the events that a group has not processed successfully yet.
+// Backlog counts the events that a consumer group has not yet processed successfully.
 type Backlog struct {
 	Lag      uint64 // number of due events that the group has not finished with, including those in the retry list
 	Retrying uint64 // number of entries in the retry list
 	Dead     uint64 // number of dead letters
-	OldestMS int64  // due time of the oldest event that the group has not finished with; 0 if there is none
+	OldestMS int64  // due time of the group's oldest unfinished event; 0 if there is none
 }
 
-// Add adds the backlog of other partitions.
+// Add adds the backlog o, which belongs to other partitions, to b.
 func (b *Backlog) Add(o Backlog) {
 	b.Lag, b.Retrying, b.Dead = b.Lag+o.Lag, b.Retrying+o.Retrying, b.Dead+o.Dead
 	if b.OldestMS == 0 || o.OldestMS != 0 && o.OldestMS < b.OldestMS {
@@ -29,9 +29,9 @@ func (b *Backlog) Add(o Backlog) {
 	}
 }
 
-// ReadSurvey returns the Survey of the partitions in span. It uses count checkpoints (stored
-// running totals of events), so it reads only a few events even in a large partition. clockMS is
-// the range's replicated current time.
+// ReadSurvey computes a Survey of the partitions in the given span. It reads only a few events even
+// in a large partition, because partitions store running totals at checkpoints. The argument
+// clockMS is the range's replicated current time.
 func ReadSurvey(r storage.Reader, span base.Span, clockMS int64) (s Survey, err error) {
 	s.Groups = map[base.GroupID]Backlog{}
 	err = partitions(r, span, func(id base.PartitionID) error { return s.read(r, id, clockMS) })
@@ -89,7 +89,8 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 	})
 }
 
-// backlog returns the backlog of a group. due is the number of due events in the partition.
+// backlog returns a consumer group's backlog in one partition. The argument `due` is the number of
+// due events in that partition.
 func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
 	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
 	if b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS); err != nil || b.OldestMS == 0 {
@@ -100,8 +101,8 @@ func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err err
 	return b, err
 }
 
-// oldest returns the due time of a group's oldest event that is due but not yet settled (finished
-// with). It returns 0 if there is no such event.
+// oldest returns the due time of the oldest event that a consumer group has not finished with. It
+// considers only events that are already due, and returns 0 if there are none.
 func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64, err error) {
 	if g.Retrying > 0 {
 		first, err := p.retries(r, g.Group)
@@ -113,8 +114,8 @@ func (p *partition) oldest(r storage.Reader, g *Group, clockMS int64) (ms int64,
 			return 0, err
 		}
 	}
-	// The group's cursor always advances past all settled (finished) events, so the first event
-	// after the cursor is unsettled.
+	// The group's cursor never stops before an event that the group has finished with. The first
+	// event after the cursor is therefore unfinished.
 	behind, err := p.events(r, g.Cursor, endOf(clockMS))
 	if err != nil {
 		return 0, err

@@ -14,7 +14,7 @@ import (
 
 // Level is the lowest feature level (K12) at which commands behave as this package documents. A
 // range at a lower level differs in three ways:
-//   - Cancelling an event does not cancel its copies in dead letters.
+//   - Cancelling an event does not cancel its copies in dead-letter queues.
 //   - A new group's cursor does not skip cancelled events.
 //   - Replacing an event needs quota for both the old and the new event.
 const Level = 3
@@ -32,16 +32,18 @@ type NewEvent struct {
 	Headers     []Header
 	Payload     []byte
 	DueMS       int64 // requested due time in Unix milliseconds; 0 to use DelayMS
-	DelayMS     int64 // delay from the range's replicated time when the command is applied; used if DueMS is 0
-	// Replace makes this event replace the pending event with the same message ID, instead of being
-	// dropped as a duplicate. The new event keeps the old event's stable identifier (Event.Handle).
+	DelayMS     int64 // used if DueMS is 0; counts from the range's clock reading when the command is applied
+	// Replace selects what happens if a pending event has the same message ID. If Replace is set,
+	// this event replaces the pending one and keeps its stable ID, Event.Handle. Otherwise this
+	// event is dropped as a duplicate.
 	Replace bool
-	// Expects makes the publish conditional (expect_last): the last event with this ordering key
-	// must have the sequence number LastSeq. If LastSeq is -1, the key must have no event.
+	// Expects makes the publish conditional; the API calls this expect_last. The publish succeeds
+	// only if the last event with the same ordering key has the sequence number LastSeq. If LastSeq
+	// is -1, there must be no event with that key.
 	Expects bool
 	LastSeq int64
-	// OnlyIf is the encoded guard (a condition on keys), or empty if there is none. The event is
-	// delivered only if the guard holds when the event is due. See guard.go.
+	// OnlyIf is the event's encoded guard, or empty if it has none. A guard is a condition on keys.
+	// The event is delivered only if the condition holds when the event falls due. See guard.go.
 	OnlyIf []byte
 	// RetryAfterMS is set by the leader if the event exceeds the topic's rate limit. Such an event
 	// is rejected, and the client may retry after this many milliseconds. The leader clears the
@@ -53,43 +55,44 @@ type NewEvent struct {
 type Batch struct {
 	Partition base.PartitionID
 	Events    []NewEvent
-	// Parts records which request each event came from. Each Part covers the next run of
-	// consecutive elements of Events. Parts is nil if the events belong to no request.
+	// Parts records which request each event came from. It divides the slice Events into
+	// consecutive groups, one per Part. Parts is nil if the events belong to no request.
 	Parts []Part
 }
 
-// Part is a run of events in a Batch that belong to one request. It is the unit of deduplication:
-// every attempt of a request is divided into the same parts, so each part is applied once (K10).
+// Part is a sequence of consecutive events in a Batch that come from the same request.
+// Deduplication works on whole parts. Every attempt of a request is divided into the same parts, so
+// each part is applied only once (K10).
 type Part struct {
 	Request base.RequestID // zero if the part is never retried
-	First   uint32         // index of the part's first event in the request
+	First   uint32         // index that this part's first event has in the original request
 	Events  uint32         // number of events in this part of the batch
 	Atomic  bool           // publish all of the events or none
-	// New is set if it is certain that no earlier attempt of the request was applied. The state
-	// machine can then skip the lookup of the deduplication record. The field is not encoded in the
-	// command.
+	// New is set if no earlier attempt of the request can have been applied. The state machine then
+	// skips the deduplication lookup. The field is not encoded in the command.
 	New bool
 }
 
-// Publish is the command that adds events to partitions of one range.
+// Publish is the command that adds events to topic partitions. All of those partitions must be in
+// the same range.
 type Publish struct {
 	Batches []Batch
-	// Old selects the older behaviour of the command. It is set if the range's feature level is
-	// below this package's constant Level. The field is not encoded in the command.
+	// Old makes the command keep its legacy behaviour. It is set if the range's feature level is
+	// below timeline.Level. The field is not encoded in the command.
 	Old bool
-	// Marked is set if transactions may hold locks in the range, so that the command must check for
+	// Marked is set if transactions might hold locks in the range. The command must then check for
 	// locks. The field is not encoded in the command.
 	Marked bool
 }
 
-// Published is the result of publishing one NewEvent. A command's results are in the order of its
-// batches and their events.
+// Published is the result of publishing one NewEvent. A Publish command returns its results in the
+// same order as its events, batch by batch.
 type Published struct {
 	Outcome PublishOutcome
 	// Position is the event's position, or zero if the event was rejected. For a duplicate, it is
 	// the position of the earlier event with the same message ID.
 	Position base.Position
-	Handle   base.Position // position at which the event was first published; identifies it even after a reschedule
+	Handle   base.Position // the event's original position, which still identifies it after a reschedule
 	// LastSeq is set for OutcomeConflict. It is the sequence number of the ordering key's last
 	// event, or -1 if the key has no event.
 	LastSeq   int64
@@ -100,19 +103,19 @@ type Published struct {
 // renumber them.
 type PublishOutcome uint8
 
-// Outcomes of a NewEvent.
+// These are the possible outcomes of publishing an event.
 const (
 	OutcomePublished PublishOutcome = 1 // the event was added
 	OutcomeDuplicate PublishOutcome = 2 // an earlier event has the same message ID; nothing was changed
 	OutcomeReplaced  PublishOutcome = 3 // the event replaced the pending event with the same message ID
-	OutcomeConflict  PublishOutcome = 4 // the publish expected a different last event for its ordering key (LastSeq)
+	OutcomeConflict  PublishOutcome = 4 // the ordering key's last event is not the one that NewEvent.LastSeq expects
 	OutcomeRejected  PublishOutcome = 5 // the event was rejected; see Published.Rejection
 )
 
 // Event is an event as stored in a timeline.
 type Event struct {
 	Position    base.Position
-	Handle      base.Position  // position at publish time; identifies the event within its partition
+	Handle      base.Position  // the event's original position, which is its stable ID within the partition
 	Revision    base.Timestamp // timestamp of the command that wrote this value
 	Flags       Flags
 	MessageID   string
@@ -120,19 +123,19 @@ type Event struct {
 	Headers     []Header
 	Payload     []byte
 	OnlyIf      []byte         // the encoded guard (a condition on keys); empty if there is none
-	Decided     base.Timestamp // when the guard (the event's condition on keys) was evaluated; 0 if not yet
+	Decided     base.Timestamp // when the event's guard condition was evaluated; 0 if not yet
 }
 
 // Flags is a bit set of an event's flags. The values are stored on disk; never renumber them.
 type Flags uint8
 
-// Flags.
+// These are the flags of an event.
 const (
 	FlagCancelled Flags = 1 << iota
-	FlagSkipped         // the event's guard (its condition on keys) evaluated to false
-	FlagGuarded         // the event has a guard (a condition on keys that decides whether it is delivered)
+	FlagSkipped         // the event's guard condition was false
+	FlagGuarded         // the event is delivered only if its guard, a condition on keys, holds
 )
 
-// Withdrawn reports whether the event must not be delivered, because it is cancelled or its guard
-// was false.
+// Withdrawn reports whether the event must not be delivered. That is the case if it was cancelled,
+// or if its guard condition was false.
 func (f Flags) Withdrawn() bool { return f&(FlagCancelled|FlagSkipped) != 0 }

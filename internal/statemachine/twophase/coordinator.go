@@ -15,21 +15,21 @@ import (
 // may arrive in any order, or not at all.
 type Message struct {
 	// Body is one of the following:
-	//   - *Prewrite or *Probe. It is sent to the range that holds its anchor key, under which the
-	//     transaction record is stored.
-	//   - *Outcome. It is sent to every range that holds one of its spans, starting with the range
-	//     that holds the anchor key. Only that first range receives Outcome.Anchor, and only its
-	//     response is passed to HandleResponse.
-	//   - *Check, which any node can execute.
+	//   - A *Prewrite or *Probe goes to the range that holds its anchor key. The anchor key is the
+	//     key under which the transaction record is stored.
+	//   - An *Outcome goes first to the range that holds the anchor key, and then to every other
+	//     range that holds one of its spans. Only the first range receives Outcome.Anchor. Only the
+	//     first range's response is passed to HandleResponse.
+	//   - A *Check can be executed by any node.
 	Body any
-	// Decides is set if Body proposes an outcome (commit or abort) to the transaction record in the
-	// primary range. If that record already holds the opposite outcome, the sender must not forward
-	// the proposal to further ranges.
+	// Decides is set if Body proposes an outcome (commit or abort) to the primary range, which
+	// holds the transaction record. If that record already holds the opposite outcome, the sender
+	// must not forward the proposal to other ranges.
 	//
-	// If Decides is not set, the outcome is final. A split may have spread the outcome's spans over
-	// several ranges. The sender must forward the outcome to all of them, whatever the first range
-	// responds. That response is not conclusive, because the first range may have resolved the
-	// attempt earlier and deleted its record.
+	// If Decides is not set, the outcome is final. After a split, the outcome's spans may lie in
+	// several ranges. The sender must then forward the outcome to all of them, whatever the first
+	// range responds. The first range's response proves nothing, because that range may have
+	// already resolved the attempt and deleted its record.
 	Decides bool
 	// Lazy is set if the client already has its result, so the message may be delayed for batching.
 	Lazy bool
@@ -37,8 +37,8 @@ type Message struct {
 	step step
 }
 
-// step is the current phase of a Coordinator or a Recovery. The phase determines which responses it
-// waits for.
+// step is the current phase of a Coordinator or a Recovery. Each phase waits for a different kind
+// of response.
 type step uint8
 
 const (
@@ -49,7 +49,7 @@ const (
 	ended
 )
 
-// Verdict is the result of one commit attempt, as it may be reported to the client.
+// Verdict is the result of one commit attempt, in a form that is safe to report to the client.
 type Verdict struct {
 	Committed base.Timestamp // the commit timestamp; 0 if the attempt failed or its outcome is unknown
 	Cause     error          // the error, if Committed is 0
@@ -72,18 +72,19 @@ type Coordinator struct {
 	prewrites []Prewrite
 	check     Check
 	missing   int // prewrites that have not been acknowledged
-	// mayCommit is set if a recovery or a duplicated message can commit the attempt without this
-	// coordinator noticing. After such a commit, the primary range may delete the transaction
-	// record. To the coordinator, a missing record looks like an abort. So if mayCommit is set and
-	// the attempt appears to fail, the coordinator reports the outcome as ambiguous.
+	// mayCommit is set if the attempt could commit without this coordinator noticing. That can
+	// happen through a recovery by another node, or through a duplicated message. The primary range
+	// may then delete the transaction record, and a missing record looks like an abort. If
+	// mayCommit is set, the coordinator therefore reports an apparent failure as ambiguous.
 	mayCommit  bool
 	abortCause error // why the coordinator aborts the attempt
 	verdict    *Verdict
 }
 
-// NewCoordinator returns the coordinator of one commit attempt. writes holds one list of key writes
-// per range, sorted by key. items holds one list of event operations per range, sorted by
-// partition. reads holds the spans that the client read at the snapshot timestamp.
+// NewCoordinator returns the coordinator of one commit attempt. It takes these arguments:
+//   - `reads` holds the spans that the client read at the snapshot timestamp.
+//   - `writes` holds one list of key writes per range. The caller must sort them by key.
+//   - `items` holds one list of event operations per range. The caller must sort them by partition.
 func NewCoordinator(
 	id base.Attempt, snapshot base.Timestamp, reads []base.Span, writes [][]mvcc.Write, items [][]timeline.Item,
 ) *Coordinator {
@@ -92,7 +93,7 @@ func NewCoordinator(
 	for _, list := range writes {
 		c.prewrites = append(c.prewrites, Prewrite{Attempt: id, Snapshot: snapshot, Writes: list})
 	}
-	for _, list := range items { // keeps key order: partitions sort after all user keys
+	for _, list := range items { // append events last to keep key order, because partition keys sort after user keys
 		c.prewrites = append(c.prewrites, Prewrite{Attempt: id, Snapshot: snapshot, Items: list})
 	}
 	for i := range c.prewrites {
@@ -107,8 +108,9 @@ func NewCoordinator(
 	return c
 }
 
-// divideRead assigns the validation of a span that the client read. Each Prewrite validates the
-// keys in the span that it locks. The Check message validates the rest of the span.
+// divideRead decides which messages validate a span that the client has read. A key that the
+// transaction also writes is validated by the Prewrite that locks it. The rest of the span is
+// validated by the Check message.
 func (c *Coordinator) divideRead(span base.Span) {
 	for i := range c.prewrites {
 		p := &c.prewrites[i]
@@ -128,7 +130,7 @@ func (c *Coordinator) divideRead(span base.Span) {
 	c.addToCheck(span)
 }
 
-// addToCheck adds a span to c.check, the reads that are validated at the commit timestamp. It
+// addToCheck adds a span to c.check, which lists the reads to validate at the commit timestamp. It
 // ignores an empty span.
 func (c *Coordinator) addToCheck(span base.Span) {
 	if len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
@@ -174,7 +176,7 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 		if err != nil {
 			return c.abort(err)
 		}
-		c.mayCommit = true // a duplicated commit message could commit the attempt without a response arriving here
+		c.mayCommit = true // from now on, a duplicate of the commit message could commit the attempt unnoticed
 		return c.decide(c.at)
 	case deciding:
 		return c.decided(a, err)
@@ -184,9 +186,9 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// reportIfEnded sets the result that the client gets for a failed attempt. It does so only if the
-// coordinator has finished releasing the attempt's locks, because the next attempt would otherwise
-// run into those locks. It returns its argument unchanged.
+// reportIfEnded sets the verdict of a failed attempt, but only once the coordinator has released
+// all the attempt's locks. If the client retried earlier, its next attempt would run into those
+// locks. reportIfEnded returns its argument unchanged.
 func (c *Coordinator) reportIfEnded(send []Message) []Message {
 	if c.step == ended {
 		c.setVerdict(Verdict{Cause: c.abortCause, Ambiguous: c.mayCommit})
@@ -206,7 +208,7 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 			return nil
 		}
 		return c.abort(nil)
-	case a.State == Committed: // a recovery has already committed this attempt
+	case a.State == Committed: // another node has already recovered and committed this attempt
 		c.setVerdict(Verdict{Committed: a.At})
 		return c.conclude(a.At, noPart)
 	case a.State != Prepared:
@@ -218,7 +220,8 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 		return nil
 	}
 	if c.prewrites[0].Implicit {
-		c.setVerdict(Verdict{Committed: c.at}) // in a parallel commit, the successful prewrites commit the attempt
+		// in a parallel commit, the attempt is committed once all prewrites succeed
+		c.setVerdict(Verdict{Committed: c.at})
 		return c.decide(c.at)
 	}
 	c.step = checking
@@ -226,8 +229,8 @@ func (c *Coordinator) prepared(part int, a Response, err error) []Message {
 }
 
 // handleRejection aborts an attempt after a range has definitely rejected its prewrite. That
-// prewrite will never succeed, so no recovery can commit the attempt. The coordinator can therefore
-// abort without asking the primary range to decide. The range that rejected the prewrite has
+// prewrite can never succeed, so a recovery by another node cannot commit the attempt either. The
+// coordinator can therefore abort without consulting the primary range. The rejecting range has
 // nothing to undo.
 func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	c.abortCause, c.mayCommit = cause, false
@@ -237,8 +240,8 @@ func (c *Coordinator) handleRejection(part int, cause error) []Message {
 	return c.reportIfEnded(c.conclude(0, part))
 }
 
-// abort asks the primary to abort the attempt. This has no effect if a recovery has already
-// committed the attempt.
+// abort asks the primary range to abort the attempt. The request has no effect if another node has
+// already recovered and committed the attempt.
 func (c *Coordinator) abort(cause error) []Message {
 	c.abortCause = cause
 	return c.decide(0)
@@ -258,7 +261,7 @@ func (c *Coordinator) decided(a Response, err error) []Message {
 	case a.State == Committed:
 		c.setVerdict(Verdict{Committed: a.At})
 		return c.decidedAs(a.At)
-	case implicit: // parallel commit: a recovery has committed it and deleted the record
+	case implicit: // another node has recovered this parallel commit and deleted the transaction record
 		return c.conclude(c.at, primary)
 	}
 	if Final(c.abortCause) {
@@ -284,12 +287,12 @@ func (c *Coordinator) setVerdict(v Verdict) {
 	}
 }
 
-// Final reports whether a rejection applies to every attempt of the request. A range returns such
-// an error only after it has checked that no earlier attempt took effect.
+// Final reports whether a rejection is final, so that no attempt of the request can commit. Before
+// a range returns a final error, it checks that no earlier attempt took effect.
 //
-// A NotFound error is final only if it carries a range ID, which shows that an existing range
-// returned it. A NotFound error without an ID means that the range has been deleted, so no range
-// has checked for earlier attempts.
+// A NotFound error is final only if it carries a range ID, because that shows that an existing
+// range made this check. Without an ID, the error means that the range has been deleted, and no
+// check was made.
 func Final(cause error) bool {
 	switch fault.KindOf(cause) {
 	case fault.Conflict, fault.Compacted, fault.FutureRevision, fault.Invalid, fault.TooLarge, fault.ItemRefused:
@@ -332,12 +335,15 @@ func (o *outcome) message(part int) Message {
 	}
 }
 
-// decidedAs sends the outcome that the primary range has recorded to the participating ranges.
+// decidedAs is called once the primary range has recorded the transaction's outcome. It sends that
+// outcome to the participating ranges.
 //
-// If the primary accepted the proposed outcome, the keys of the primary's part are already
-// resolved, and decidedAs skips them. If the primary recorded the opposite outcome, decidedAs
-// includes those keys. A split may have moved some of them to other ranges, and those ranges have
-// received no outcome, because a rejected proposal is not forwarded.
+// If the primary range accepted the proposed outcome, its own keys are already resolved, so
+// decidedAs skips them.
+//
+// If the primary range recorded the opposite outcome, decidedAs includes its keys. A split may have
+// moved some of those keys to other ranges. Those ranges know no outcome yet, because a rejected
+// proposal is not forwarded.
 func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	if (at != 0) != (o.at != 0) {
 		return o.conclude(at, noPart)
@@ -345,14 +351,15 @@ func (o *outcome) decidedAs(at base.Timestamp) []Message {
 	return o.conclude(at, primary)
 }
 
-// Values for the except argument of conclude, which is the index of the part to skip.
+// These are values for the argument `except` of outcome.conclude. That argument is the index of the
+// transaction part to skip.
 const (
 	noPart  = -1
 	primary = 0
 )
 
-// conclude sends the decided outcome to the range of each part of the transaction. The argument
-// `except` is the index of a part to skip.
+// conclude sends the final outcome to each range that takes part in the transaction. It skips
+// o.parts[except].
 func (o *outcome) conclude(at base.Timestamp, except int) (send []Message) {
 	o.step, o.at = resolving, at
 	for i := range o.parts {

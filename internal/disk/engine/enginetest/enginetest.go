@@ -23,7 +23,8 @@ type Subject struct {
 	Crash func() *Subject
 }
 
-// Run runs the suite. open must return an empty engine, with a write-ahead log if wal is set.
+// Run runs the conformance suite. The callback `open` must return an empty engine. That engine must
+// have a write-ahead log if `wal` is true.
 func Run(t *testing.T, open func(t testing.TB, wal bool) *Subject) {
 	for _, wal := range []bool{true, false} {
 		open := func(t testing.TB) *Subject { return open(t, wal) }

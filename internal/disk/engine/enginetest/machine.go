@@ -29,8 +29,8 @@ func (m *machine) nextValue() []byte {
 	return binary.AppendUvarint(nil, m.value*m.value) // squaring varies the encoded length
 }
 
-// batch generates a random batch, checks reads through it as it grows, and then commits or discards
-// it.
+// batch builds a random batch, and checks what reads from the batch return as it grows. It then
+// commits or discards the batch.
 func (m *machine) batch(t *rapid.T) {
 	indexed := rapid.Bool().Draw(t, "indexed")
 	b := m.s.NewBatch(indexed)
@@ -127,8 +127,8 @@ func (m *machine) ingest(t *rapid.T) {
 	must(t, m.s.Ingest(nil, nil, names...))
 	m.visible.apply(e.ops)
 	m.events = append(m.events, e)
-	// An earlier commit may have written a key that the ingested files overwrite or delete. Such a
-	// commit must now be durable, and so must all commits before it.
+	// If the ingested files overwrite or delete a key that an earlier commit wrote, that commit
+	// must now be durable. So must all commits before it.
 	n := 0
 	for _, old := range m.events[:len(m.events)-1] {
 		if old.ingest {

@@ -22,20 +22,21 @@ func (w contentMap) apply(ops []write) {
 // it sets key to value, or deletes key if value is nil.
 type write struct{ key, value, upper []byte }
 
-// event is one commit or ingestion. The model records the events that follow the last state known
-// to be durable.
+// event is one commit or ingestion. The model keeps a list of the events that have happened since
+// its last durable state.
 type event struct {
 	ops    []write
 	ingest bool
 }
 
-// model tracks the visible state and the states that a crash may leave. A crash preserves every
-// ingestion and the first k commits, for some k >= minDurable.
+// model tracks an engine's visible state, and the states that are possible after a crash. Every
+// ingestion survives a crash. So does some prefix of the commits, whose length is at least
+// minDurable.
 type model struct {
 	visible    contentMap
 	durable    contentMap
 	events     []event
-	minDurable int // a crash preserves at least this many of the commits in the list `events`
+	minDurable int // number of commits at the start of `events` that are certain to survive a crash
 }
 
 func (m *model) after(k int) contentMap {
