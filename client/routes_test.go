@@ -135,3 +135,16 @@ func TestPublishesFollowTheRoutes(t *testing.T) {
 		}
 	})
 }
+
+// Random probes almost never find the one responsive partition among many.
+func TestPartitionerFindsTheOnlyResponsiveLeader(t *testing.T) {
+	const partitions = 1024
+	last := binary.BigEndian.AppendUint32(nil, partitions-1)
+	ranges := []route{{end: last, partitions: partitions}, {start: last, partitions: partitions, leader: &server{}}}
+	for range 100 {
+		var p partitioner
+		if got := p.choose(ranges, 1) % partitions; got != partitions-1 {
+			t.Fatalf("chose partition %d, which has no leader", got)
+		}
+	}
+}

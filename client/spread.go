@@ -40,16 +40,36 @@ func (s *partitioner) choose(ranges []route, bytes int) uint32 {
 	defer s.mu.Unlock()
 	now := time.Now()
 	expired := s.bytes <= 0 || now.After(s.until)
-	for range maxPartitionProbes {
-		if !expired {
-			if len(ranges) == 0 || find(ranges, partitionKey(ranges, s.number)).hasLeader() {
-				break
-			}
-		}
-		s.number, s.until, s.bytes, expired = rand.Uint32(), now.Add(stickyFor), stickyBytes, false
+	if expired || !responsive(ranges, s.number) {
+		s.number, s.until, s.bytes = pickPartition(ranges), now.Add(stickyFor), stickyBytes
 	}
 	s.bytes -= bytes
 	return s.number
+}
+
+// pickPartition returns a random partition number. If any range has a responsive leader, the
+// partition belongs to such a range.
+func pickPartition(ranges []route) uint32 {
+	for range maxPartitionProbes {
+		if number := rand.Uint32(); responsive(ranges, number) {
+			return number
+		}
+	}
+	for i := range ranges {
+		if r := &ranges[i]; r.hasLeader() {
+			if len(r.start) == 0 {
+				return 0
+			}
+			return binary.BigEndian.Uint32(r.start)
+		}
+	}
+	return rand.Uint32()
+}
+
+// responsive reports whether the leader of a partition is responsive. It assumes so if the client
+// does not know the topic's ranges.
+func responsive(ranges []route, number uint32) bool {
+	return len(ranges) == 0 || find(ranges, partitionKey(ranges, number)).hasLeader()
 }
 
 // routePublish chooses a partition for those events in r that have no ordering key or message ID.
