@@ -74,3 +74,16 @@ func TestChangesAreConfirmedInOneLineOnTerminal(t *testing.T) {
 		}
 	}
 }
+
+func TestProtocolChangeIsConfirmedInOneLineOnTerminal(t *testing.T) {
+	s := newShell(t)
+	s.dial = []grpc.DialOption{grpc.WithChainUnaryInterceptor(stubAdminCalls)}
+	args := []string{"keyspace", "alter", "k", "--protocol", "chain", "--no-wait"}
+	if out := s.ok(args...); strings.Count(out, "\n") != 5 {
+		t.Errorf("a pipe gets %q, want five fields", out)
+	}
+	s.terminalOut = true
+	if out := s.ok(args...); !strings.HasPrefix(out, "updated keyspace k (") || strings.Count(out, "\n") != 1 {
+		t.Errorf("a terminal gets %q, want one line", out)
+	}
+}

@@ -254,7 +254,7 @@ func (a *App) List(records []*Record) error {
 // prints a one-line confirmation, as Printf would. If the output is a pipe or JSON, it writes the
 // records with [App.List] instead, so that scripts can parse them.
 func (a *App) Changed(records []*Record, format string, args ...any) error {
-	if a.JSON() || !a.TerminalOut && !IsTerminal(a.Out) {
+	if !a.confirmsInOneLine() {
 		return a.List(records)
 	}
 	_, err := fmt.Fprintln(a.Out, Printable(fmt.Appendf(nil, format, args...)))
@@ -348,3 +348,6 @@ func terminal(stream any) *os.File {
 	}
 	return nil
 }
+
+// confirmsInOneLine reports whether a person reads the standard output, instead of a program.
+func (a *App) confirmsInOneLine() bool { return !a.JSON() && (a.TerminalOut || IsTerminal(a.Out)) }

@@ -44,6 +44,10 @@ func (p *ProtocolChange) Show(
 	}); err != nil {
 		return err
 	}
+	if a.confirmsInOneLine() {
+		return a.Changed(nil, "updated %s %s (%d of %d ranges use %s)",
+			kind, name, now.Ranges-now.Left, now.Ranges, now.Protocol)
+	}
 	r := &Record{}
 	r.Str(kind, name).Str("protocol", now.Protocol).Num("ranges", int64(now.Ranges))
 	return a.Details(r.Num("changed", int64(now.Ranges-now.Left)).Num("left", int64(now.Left)))
