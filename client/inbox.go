@@ -20,8 +20,8 @@ type delivery struct {
 	dropped    bool
 	usesCredit bool   // whether the delivery occupies one of the stream's flow-control credits
 	attempt    uint32 // attempt number of the latest delivery of this event
-	// extendedBy is the duration that was last passed to Extend, or 0. It sets only the safety
-	// margin in inbox.overdue. The ack deadline itself is always takenAt plus inbox.timeout,
+	// extendedBy is the duration that was last passed to Extend, or 0. The ack deadline does not
+	// depend on it: that is always takenAt plus inbox.timeout,
 	// because Extend shifts takenAt.
 	extendedBy time.Duration
 }

@@ -217,8 +217,8 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 
 // outgoing returns the messages to send now, and whether they are the stream's final messages.
 //
-// Each partition has at most one batch of acks in flight. Later acks wait in a queue, so the
-// batches grow when commits are slow.
+// Until the subscription closes, each partition has at most one batch of acks in flight. Later acks
+// wait in a queue, so the batches grow when commits are slow.
 //
 // The caller sets `report` once per reportInterval. The messages then tell the server how many
 // deliveries the application has started to process.

@@ -21,8 +21,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// User is an identity with permissions. The user root has all permissions. A call without
-// credentials runs as the user anonymous.
+// User is an identity with permissions. The user "root" has all permissions. A call without
+// credentials runs as the user "anonymous".
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name: 1 to 255 bytes of printable characters without slashes.
@@ -89,7 +89,7 @@ func (x *User) GetRoles() []string {
 // Role is a named list of grants.
 type Role struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the role.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The permissions of every user that has this role.
 	Grants        []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -144,7 +144,7 @@ func (x *Role) GetGrants() []string {
 // Token is a credential with which a program authenticates as a user.
 type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the token.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The user that the token authenticates.
 	User string `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
@@ -255,7 +255,7 @@ func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
 // WhoAmIResponse is the response to WhoAmIRequest.
 type WhoAmIResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The user.
+	// The name of the authenticated user.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// The user's grants, including those of its roles. Empty for root, which has all permissions.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -447,7 +447,7 @@ func (x *LoginResponse) GetLastsMs() int64 {
 // AccessCheckRequest names a user and the permission to check.
 type AccessCheckRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The user.
+	// The name of the user whose permission is checked.
 	User string `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// The permission to check, in the syntax of a grant, such as `read:shop/orders/*`.
 	Grant         string `protobuf:"bytes,2,opt,name=grant,proto3" json:"grant,omitempty"`
@@ -603,8 +603,8 @@ func (x *AccessSetRequest) GetOn() bool {
 // AccessSetResponse is the response to AccessSetRequest.
 type AccessSetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -650,7 +650,7 @@ func (x *AccessSetResponse) GetPending() string {
 // CreateUserRequest describes a new user.
 type CreateUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The user.
+	// The user to create.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	// The password, at most 72 bytes. If it is empty, the user has no password.
 	Password      string `protobuf:"bytes,2,opt,name=password,proto3" json:"password,omitempty"`
@@ -705,10 +705,10 @@ func (x *CreateUserRequest) GetPassword() string {
 // CreateUserResponse is the response to CreateUserRequest.
 type CreateUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The user.
+	// The user that was created.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -761,7 +761,7 @@ func (x *CreateUserResponse) GetPending() string {
 // AlterUserRequest changes a user.
 type AlterUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the user to change.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Grants to add.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -864,8 +864,8 @@ type AlterUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The user after the change.
 	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -918,7 +918,7 @@ func (x *AlterUserResponse) GetPending() string {
 // DeleteUserRequest names a user.
 type DeleteUserRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the user to delete.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -964,8 +964,8 @@ func (x *DeleteUserRequest) GetName() string {
 // DeleteUserResponse is the response to DeleteUserRequest.
 type DeleteUserResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1094,7 +1094,7 @@ func (x *ListUsersResponse) GetUsers() []*User {
 // CreateRoleRequest describes a new role.
 type CreateRoleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The role.
+	// The role to create.
 	Role          *Role `protobuf:"bytes,1,opt,name=role,proto3" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1140,10 +1140,10 @@ func (x *CreateRoleRequest) GetRole() *Role {
 // CreateRoleResponse is the response to CreateRoleRequest.
 type CreateRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The role.
+	// The role that was created.
 	Role *Role `protobuf:"bytes,1,opt,name=role,proto3" json:"role,omitempty"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1196,7 +1196,7 @@ func (x *CreateRoleResponse) GetPending() string {
 // AlterRoleRequest changes a role.
 type AlterRoleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the role to change.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Grants to add.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -1262,8 +1262,8 @@ type AlterRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The role after the change.
 	Role *Role `protobuf:"bytes,1,opt,name=role,proto3" json:"role,omitempty"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,2,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1316,7 +1316,7 @@ func (x *AlterRoleResponse) GetPending() string {
 // DeleteRoleRequest names a role.
 type DeleteRoleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the role to delete.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1362,8 +1362,8 @@ func (x *DeleteRoleRequest) GetName() string {
 // DeleteRoleResponse is the response to DeleteRoleRequest.
 type DeleteRoleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1492,7 +1492,7 @@ func (x *ListRolesResponse) GetRoles() []*Role {
 // CreateTokenRequest describes a new token.
 type CreateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The token.
+	// The token to create.
 	Token         *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1538,13 +1538,13 @@ func (x *CreateTokenRequest) GetToken() *Token {
 // CreateTokenResponse is the response to CreateTokenRequest.
 type CreateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The token.
+	// The token that was created.
 	Token *Token `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	// The secret to send with calls, as in "authorization: Bearer SECRET". It is returned only in
 	// this response and cannot be retrieved later.
 	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1604,7 +1604,7 @@ func (x *CreateTokenResponse) GetPending() string {
 // DeleteTokenRequest names a token.
 type DeleteTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// The name of the token to delete.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1650,8 +1650,8 @@ func (x *DeleteTokenRequest) GetName() string {
 // DeleteTokenResponse is the response to DeleteTokenRequest.
 type DeleteTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A human-readable description of the nodes that have not applied the change yet. Empty if the
-	// change is in effect on all nodes.
+	// Describes, as human-readable text, which nodes have not applied this request yet. Empty if all
+	// nodes have applied it.
 	Pending       string `protobuf:"bytes,1,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -54,8 +54,8 @@ type AccessClient interface {
 	Login(ctx context.Context, in *LoginRequest, opts ...grpc.CallOption) (*LoginResponse, error)
 	// Check reports whether a user has a permission, and explains the decision.
 	Check(ctx context.Context, in *AccessCheckRequest, opts ...grpc.CallOption) (*AccessCheckResponse, error)
-	// Set enables or disables access control. To enable it, the caller must authenticate as an
-	// administrator of the cluster with a long-lived credential, such as a token.
+	// Set enables or disables access control. Only a cluster administrator can enable it, and must
+	// authenticate with a long-lived credential, such as a token.
 	Set(ctx context.Context, in *AccessSetRequest, opts ...grpc.CallOption) (*AccessSetResponse, error)
 	// CreateUser creates a user.
 	CreateUser(ctx context.Context, in *CreateUserRequest, opts ...grpc.CallOption) (*CreateUserResponse, error)
@@ -257,8 +257,8 @@ type AccessServer interface {
 	Login(context.Context, *LoginRequest) (*LoginResponse, error)
 	// Check reports whether a user has a permission, and explains the decision.
 	Check(context.Context, *AccessCheckRequest) (*AccessCheckResponse, error)
-	// Set enables or disables access control. To enable it, the caller must authenticate as an
-	// administrator of the cluster with a long-lived credential, such as a token.
+	// Set enables or disables access control. Only a cluster administrator can enable it, and must
+	// authenticate with a long-lived credential, such as a token.
 	Set(context.Context, *AccessSetRequest) (*AccessSetResponse, error)
 	// CreateUser creates a user.
 	CreateUser(context.Context, *CreateUserRequest) (*CreateUserResponse, error)

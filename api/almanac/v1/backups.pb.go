@@ -203,9 +203,9 @@ type BackupOwner struct {
 	Groups [][]byte `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
 	// For a keyspace: the revision at which the keyspace was created.
 	Made uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
-	// The IDs of the deleted keyspaces that this keyspace replaced when it was restored, if any. If
-	// an event's guard (its condition on keys) refers to one of these IDs, the guard reads this
-	// keyspace instead.
+	// Earlier IDs of this keyspace, from before it was deleted and restored. An event's guard (its
+	// condition on keys) can still refer to one of these IDs. Such a guard reads this keyspace
+	// instead.
 	FormerIds     []uint64 `protobuf:"varint,7,rep,packed,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -484,13 +484,13 @@ type BackupsChunkRequest struct {
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The node that has the range's records.
 	NodeId uint64 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The range.
+	// The ID of the range whose records are requested.
 	RangeId uint64 `protobuf:"varint,3,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// Where the chunk begins. Pass BackupsChunkResponse.next from the previous response, or leave
 	// this field empty for the first chunk.
 	From []byte `protobuf:"bytes,4,opt,name=from,proto3" json:"from,omitempty"`
-	// For incremental backups: the SHA-256 hash of the chunk that begins at the same place in an
-	// earlier backup. If the records still have this hash, the node does not send them.
+	// Enables incremental backups. Pass the SHA-256 hash of the chunk that began at the same place in
+	// an earlier backup. If the records still have this hash, the node does not send them.
 	Known []byte `protobuf:"bytes,5,opt,name=known,proto3" json:"known,omitempty"`
 	// Disables throttling. By default, the node delays its response to protect client traffic, and
 	// the delay grows with the load on its machine.
@@ -578,8 +578,8 @@ type BackupsChunkResponse struct {
 	Records []byte `protobuf:"bytes,1,opt,name=records,proto3" json:"records,omitempty"`
 	// Where the next chunk begins; empty if this is the last chunk.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	// Set if the records have the hash given in BackupsChunkRequest.known. The response then omits
-	// the records.
+	// Set if the chunk is unchanged, which means that its hash equals BackupsChunkRequest.known. The
+	// response then omits the records.
 	Same          bool `protobuf:"varint,3,opt,name=same,proto3" json:"same,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -746,27 +746,27 @@ type BackupTarget struct {
 	// The ranges of the keyspace or topic in the backup. A request that loads records omits this
 	// field.
 	Ranges []*BackupRange `protobuf:"bytes,6,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// For a topic: the keyspaces that are read by the guards (conditions on keys) of the topic's
-	// events. Each entry maps a keyspace's ID in the backup to its ID in this cluster. A keyspace
+	// Maps keyspace IDs in the backup to keyspace IDs in this cluster. The map is used only for a
+	// topic, whose events can have guards (conditions on keys) that refer to keyspaces. A keyspace
 	// that is missing from the map is treated as deleted. Send the same map when creating the target
 	// and when loading its records.
 	Keyspaces map[uint64]uint64 `protobuf:"bytes,7,rep,name=keyspaces,proto3" json:"keyspaces,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// A human-readable description of the settings that differ from those in the backup. The restore
-	// changes a setting if this cluster has too few nodes to satisfy it.
+	// Tells the user which settings the restore has changed, in human-readable form. The restore
+	// changes a setting from the backup if this cluster has too few nodes to satisfy it.
 	Note string `protobuf:"bytes,8,opt,name=note,proto3" json:"note,omitempty"`
-	// Whether owner.groups lists every consumer group of the topic. The field is used in requests
-	// that load records. If it is set, the server drops the records of groups that are not listed.
+	// Set in a request that loads records, to declare that owner.groups lists every consumer group of
+	// the topic. The server then drops the records of groups that are not listed.
 	HasGroups bool `protobuf:"varint,9,opt,name=has_groups,json=hasGroups,proto3" json:"has_groups,omitempty"`
 	// Set in a response if an earlier run of the restore already completed this target. No records
 	// need to be loaded.
 	Complete bool `protobuf:"varint,10,opt,name=complete,proto3" json:"complete,omitempty"`
-	// Warns that restoring this target would erase the past versions of an existing keyspace. The
-	// value is the revision of the last write that would be erased, or 0 if there is none. Only the
-	// keyspace "default" can be affected. Returned only if BackupsLoadRequest.check is set.
+	// If not 0, restoring this target would erase the history of an existing keyspace, up to this
+	// revision. That can happen only to the keyspace "default". Returned only if
+	// BackupsLoadRequest.check is set.
 	ErasesUntil uint64 `protobuf:"varint,11,opt,name=erases_until,json=erasesUntil,proto3" json:"erases_until,omitempty"`
-	// Whether all nodes support event guards (conditions on keys) that refer to a keyspace by name.
-	// An event with such a guard can be restored before that keyspace exists, and the guard then
-	// waits for the keyspace. Returned only if BackupsLoadRequest.check is set.
+	// Whether an event can be restored before the keyspace that its guard (a condition on keys)
+	// reads. The guard then refers to the keyspace by name, and waits until it exists. This requires
+	// support from all nodes. Returned only if BackupsLoadRequest.check is set.
 	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -893,15 +893,17 @@ type BackupsLoadRequest struct {
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The keyspaces and topics that this step restores. To create a target, leave its ID unset.
 	Targets []*BackupTarget `protobuf:"bytes,2,rep,name=targets,proto3" json:"targets,omitempty"`
-	// Records of a backup chunk to load. The request must have exactly one target. A chunk may be
-	// split at record boundaries into several requests, which must be sent in order.
+	// The records to load, taken from a chunk of the backup. A request with records must have exactly
+	// one target. The client can split a chunk into several requests at record boundaries, and must
+	// then send them in order.
 	Records []byte `protobuf:"bytes,3,opt,name=records,proto3" json:"records,omitempty"`
 	// Completes the restore, so that clients can use all restored keyspaces and topics. Set this
 	// field after all records have been loaded.
 	Open bool `protobuf:"varint,4,opt,name=open,proto3" json:"open,omitempty"`
 	// Resumes an interrupted restore of the same data, and keeps the records that are already loaded.
 	Resume bool `protobuf:"varint,5,opt,name=resume,proto3" json:"resume,omitempty"`
-	// Only checks whether the targets, users and roles can be created, and changes nothing.
+	// Requests a dry run. The server checks whether it could create the targets, users and roles, but
+	// changes nothing.
 	Check bool `protobuf:"varint,6,opt,name=check,proto3" json:"check,omitempty"`
 	// Users to restore from the backup. If a user already exists, it must be identical to the user in
 	// the backup. The user root is exempt from this check and is left unchanged.
@@ -1020,7 +1022,7 @@ func (x *BackupsLoadRequest) GetAbort() bool {
 // BackupsLoadResponse is the result of one step of a restore.
 type BackupsLoadResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The targets, with their IDs.
+	// The keyspaces and topics being restored, including the IDs that the server assigned to them.
 	Targets []*BackupTarget `protobuf:"bytes,1,rep,name=targets,proto3" json:"targets,omitempty"`
 	// The result of the abort, if the request set `abort`. A server that does not support aborting a
 	// restore leaves this field unset.

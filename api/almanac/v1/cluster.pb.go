@@ -78,7 +78,7 @@ func (OracleState) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
-// InitRequest forms a cluster.
+// InitRequest asks a node to bootstrap a new cluster.
 type InitRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -173,7 +173,7 @@ func (x *InitResponse) GetNodeId() uint64 {
 // JoinRequest names nodes of the cluster to join.
 type JoinRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The peer addresses of those nodes, as HOST:PORT. One reachable node is enough.
+	// The peer addresses of nodes in the cluster, as HOST:PORT. One reachable node is enough.
 	Peers         []string `protobuf:"bytes,1,rep,name=peers,proto3" json:"peers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -596,8 +596,8 @@ type OverviewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// When the overview was computed, in milliseconds since 1970.
 	MadeMs int64 `protobuf:"varint,1,opt,name=made_ms,json=madeMs,proto3" json:"made_ms,omitempty"`
-	// The state of the cluster. Its list of problems covers only nodes and ranges, and has at most
-	// 200 entries.
+	// The state of the cluster. This status lists at most 200 problems, and only problems of nodes
+	// and ranges.
 	Status *StatusResponse `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
 	// All problems that need an administrator's attention. A very long list is truncated, and its
 	// last entries then report how many problems were omitted.
@@ -737,16 +737,16 @@ func (x *OverviewResponse) GetMissing() []string {
 // Problem is a condition that needs an administrator's attention.
 type Problem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A sentence that describes the problem. The sentence names every node, range, topic and group in
-	// the fields below, for example as "node 3" or "group mailer of topic reminders".
+	// A sentence that describes the problem. It mentions the nodes, ranges, topic and group from the
+	// other fields of this message, in forms such as "node 3" or "group mailer of topic reminders".
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
-	// The nodes that the text mentions.
+	// The IDs of the nodes that `text` mentions.
 	NodeIds []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
-	// The ranges that the text mentions.
+	// The IDs of the ranges that `text` mentions.
 	RangeIds []uint64 `protobuf:"varint,3,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
-	// The topic that the text mentions.
+	// The topic that `text` mentions.
 	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The consumer group that the text mentions.
+	// The consumer group that `text` mentions.
 	Group         string `protobuf:"bytes,5,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1461,7 +1461,8 @@ type DrainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node's ID.
 	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Transfer only the node's leaderships, and leave its replicas in place.
+	// If set, other nodes take over the leadership of this node's ranges, but its replicas stay in
+	// place.
 	OnlyLeaders   bool `protobuf:"varint,2,opt,name=only_leaders,json=onlyLeaders,proto3" json:"only_leaders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1514,7 +1515,8 @@ func (x *DrainRequest) GetOnlyLeaders() bool {
 // DrainResponse is the response to DrainRequest.
 type DrainResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node, with the numbers of replicas and leaders that remain on it.
+	// The node's state, including how many replicas it still holds and how many ranges it still
+	// leads.
 	Node          *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1791,7 +1793,8 @@ func (x *LeaveRequest) GetNodeId() uint64 {
 // LeaveResponse is the response to LeaveRequest.
 type LeaveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The node, with the numbers of replicas and leaders that remain on it.
+	// The node's state, including how many replicas it still holds and how many ranges it still
+	// leads.
 	Node          *Node `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1837,17 +1840,17 @@ func (x *LeaveResponse) GetNode() *Node {
 // RangesRequest asks for ranges. With both filters empty, all are returned.
 type RangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only ranges of this keyspace, by name.
+	// If set, return only the ranges of the keyspace with this name.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// Only ranges of this topic, by name.
+	// If set, return only the ranges of the topic with this name.
 	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Return only the range that contains this key. If `keyspace` is empty, the key is looked up in
 	// the default keyspace.
 	Key []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	// For pagination: the `next` field of the previous response.
 	Page []byte `protobuf:"bytes,4,opt,name=page,proto3" json:"page,omitempty"`
-	// If not 0, return only the N largest of the selected ranges, largest first, where N is this
-	// value. The maximum is 1,000.
+	// Set this field to N to get only the N largest of the selected ranges, largest first. N must be
+	// at most 1,000. 0 disables this filter.
 	Largest uint32 `protobuf:"varint,5,opt,name=largest,proto3" json:"largest,omitempty"`
 	// Return only the ranges with these IDs, sorted by size, largest first. At most 1,000 IDs are
 	// allowed.
@@ -1993,7 +1996,7 @@ func (x *RangesResponse) GetNext() []byte {
 	return nil
 }
 
-// RangeInfo is one range.
+// RangeInfo describes a range: its keys, its replicas and its state.
 type RangeInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range's ID, which is never reused.
@@ -2022,11 +2025,13 @@ type RangeInfo struct {
 	Bytes uint64 `protobuf:"varint,11,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Number of replicas that the range should have.
 	TargetReplicas uint32 `protobuf:"varint,12,opt,name=target_replicas,json=targetReplicas,proto3" json:"target_replicas,omitempty"`
-	// For a range of a topic: the due time of the next event, in milliseconds since 1970. The value
-	// may be slightly stale. It is 0 if no event is pending, or if no leader has reported a due time.
+	// Due time of the range's next event, in milliseconds since 1970. Set only for ranges of topics.
+	// The value may be slightly stale. It is 0 if no event is pending, or if no leader has reported a
+	// due time.
 	NextDueMs int64 `protobuf:"varint,13,opt,name=next_due_ms,json=nextDueMs,proto3" json:"next_due_ms,omitempty"`
-	// The nodes whose replicas are not full members of the range, sorted by ID. Such a replica is
-	// catching up, is about to replace another replica, or is inactive in its chain.
+	// The nodes whose replicas are not full members of the range, sorted by ID. There are three kinds
+	// of such replica: those that are catching up, those that are about to replace another replica,
+	// and inactive members of a chain.
 	Learners []uint64 `protobuf:"varint,14,rep,packed,name=learners,proto3" json:"learners,omitempty"`
 	// Human-readable explanations of why the replicas are on their nodes, and of any planned changes.
 	// Set only if RangesRequest.key is set.
@@ -2326,9 +2331,10 @@ type SplitRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// First key of the new range.
 	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// To split a range of a topic instead of a keyspace: the name of the topic.
+	// The name of the topic whose range is to be split. Leave it empty to split a range of a
+	// keyspace.
 	Topic string `protobuf:"bytes,3,opt,name=topic,proto3" json:"topic,omitempty"`
-	// When splitting a range of a topic: the first partition of the new range.
+	// The first partition of the new range. Used only if `topic` is set.
 	Partition     uint32 `protobuf:"varint,4,opt,name=partition,proto3" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2461,7 +2467,7 @@ type MoveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The node that has the replica.
+	// The ID of the node that currently holds the replica.
 	From uint64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
 	// The node that receives the replica.
 	To            uint64 `protobuf:"varint,3,opt,name=to,proto3" json:"to,omitempty"`
@@ -2661,8 +2667,8 @@ func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
 // OperatorsRequest asks for operators.
 type OperatorsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also return the operators that have not started, because they are queued or are waiting for a
-	// node with free capacity.
+	// If set, the response also includes operators that have not started yet. These are queued, or
+	// are waiting for a node with free capacity.
 	All bool `protobuf:"varint,1,opt,name=all,proto3" json:"all,omitempty"`
 	// Maximum number of operators to return; 0 means no limit.
 	Limit         uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -2774,7 +2780,7 @@ type Operator struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The operator's ID, which equals the ID of its range.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The range.
+	// The ID of the range that the operator changes.
 	RangeId uint64 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	// The kind of change:
 	//   - "add" adds replicas.
@@ -3255,13 +3261,13 @@ func (*CancelOperatorResponse) Descriptor() ([]byte, []int) {
 // ChainsRequest asks for chains. With no filter, all are returned.
 type ChainsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only this range.
+	// If set, return only the range with this ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// Only ranges of this keyspace, by name.
+	// If set, return only the ranges of the keyspace with this name.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// For pagination: the `next` field of the previous response.
 	Page []byte `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
-	// Only ranges of this topic, by name.
+	// If set, return only the ranges of the topic with this name.
 	Topic         string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3553,8 +3559,7 @@ type ChainMember struct {
 	Role string `protobuf:"bytes,3,opt,name=role,proto3" json:"role,omitempty"`
 	// The replica's position in the chain, starting at 1 for the head; 0 if it accepts no writes.
 	Position uint32 `protobuf:"varint,4,opt,name=position,proto3" json:"position,omitempty"`
-	// The latest version of the chain's configuration (Chain.epoch) in which the replica has
-	// participated.
+	// The highest configuration version (Chain.epoch) in which the replica has participated.
 	Epoch uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Whether the replica currently participates in the chain.
 	Active bool `protobuf:"varint,6,opt,name=active,proto3" json:"active,omitempty"`
@@ -3568,19 +3573,19 @@ type ChainMember struct {
 	// up to this index.
 	Applied uint64 `protobuf:"varint,10,opt,name=applied,proto3" json:"applied,omitempty"`
 	// Number of log entries that the replica has not applied yet. The keys that these entries write
-	// are dirty: to read such a key, the replica must query the tail of the chain.
+	// are called dirty. To read a dirty key, the replica must query the tail of the chain.
 	Dirty uint64 `protobuf:"varint,11,opt,name=dirty,proto3" json:"dirty,omitempty"`
-	// Upper bound on the time left on the lease of the replica's node, in milliseconds. While it has
-	// a lease, the node can serve reads without contacting another node.
+	// Maximum remaining time on the read lease of the replica's node, in milliseconds. A node with a
+	// lease can serve reads without contacting another node.
 	LeaseMs int64 `protobuf:"varint,12,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
 	// A human-readable explanation of why the replica is not serving or lacks data. Empty if the
 	// replica is serving and has all data.
 	Why string `protobuf:"bytes,13,opt,name=why,proto3" json:"why,omitempty"`
-	// Percentage of the chain's writes that clients sent through this replica's node during the last
-	// full minute. It is 0 if the chain had few writes.
+	// Percentage of the chain's writes that clients sent to this replica's node in the last full
+	// minute. The value is 0 if the chain had only a few writes.
 	WritesShare uint32 `protobuf:"varint,14,opt,name=writes_share,json=writesShare,proto3" json:"writes_share,omitempty"`
-	// Approximately how far the replica lags behind the head's log, in bytes. If the replica has no
-	// data yet, the value is the size of the range's data.
+	// Approximate number of bytes by which the replica's log lags behind the log of the chain's head.
+	// If the replica has no data yet, the value is the size of the whole range.
 	LagBytes      uint64 `protobuf:"varint,15,opt,name=lag_bytes,json=lagBytes,proto3" json:"lag_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3726,7 +3731,7 @@ type ChangeChainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The range's ID.
 	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The change.
+	// The change to make to the chain.
 	//
 	// Types that are valid to be assigned to Change:
 	//
@@ -3741,8 +3746,8 @@ type ChangeChainRequest struct {
 	AcceptDataLoss bool `protobuf:"varint,7,opt,name=accept_data_loss,json=acceptDataLoss,proto3" json:"accept_data_loss,omitempty"`
 	// Change nothing, and only report what would happen.
 	DryRun bool `protobuf:"varint,8,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Used with `add`: the place in the chain that the new replica takes once it has caught up. 1
-	// means the head, and 0 means the tail.
+	// The position in the chain for the replica that `add` creates. The replica takes this position
+	// once it has caught up. 1 means the head, and 0 means the tail.
 	AddAt         uint32 `protobuf:"varint,9,opt,name=add_at,json=addAt,proto3" json:"add_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3869,25 +3874,26 @@ type ChangeChainRequest_Reorder struct {
 
 type ChangeChainRequest_Add struct {
 	// Adds a replica on the node with this ID. If the chain already has its target number of
-	// replicas, the target increases by one. The call does not wait for the new replica to catch up
-	// or to reach its place in the chain.
+	// replicas, the target increases by one. The call returns before the new replica has caught up
+	// and taken its place in the chain.
 	Add uint64 `protobuf:"varint,3,opt,name=add,proto3,oneof"`
 }
 
 type ChangeChainRequest_Remove struct {
-	// Removes the replica on this node, and decreases the chain's target number of replicas by one.
+	// Removes the replica on the node with this ID, and decreases the chain's target number of
+	// replicas by one.
 	Remove uint64 `protobuf:"varint,4,opt,name=remove,proto3,oneof"`
 }
 
 type ChangeChainRequest_Recover struct {
-	// Restarts the chain using only the data of the replica on this node. Acknowledged writes may
-	// be lost. The other replicas become orphans, which means that the chain abandons their data.
-	// Recovery is rejected if a replica that is known to have all data still responds.
+	// Restarts the chain from the data of the replica on the node with this ID. Acknowledged writes
+	// may be lost. The chain abandons the data of its other replicas, which become orphans. The
+	// request is rejected if a replica that is known to have all data is still reachable.
 	Recover uint64 `protobuf:"varint,5,opt,name=recover,proto3,oneof"`
 }
 
 type ChangeChainRequest_Discard struct {
-	// Destroys the replica on this node. The replica must have the role "orphan".
+	// Destroys the replica on the node with this ID. The replica must have the role "orphan".
 	Discard uint64 `protobuf:"varint,6,opt,name=discard,proto3,oneof"`
 }
 
@@ -3953,7 +3959,8 @@ type ChangeChainResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The chain after the change.
 	Chain *Chain `protobuf:"bytes,1,opt,name=chain,proto3" json:"chain,omitempty"`
-	// With dry_run: a sentence that describes the data that would be lost; empty if there is none.
+	// A sentence that describes the data that would be lost, or empty if none would be. Set only for
+	// a dry run.
 	Loses         string `protobuf:"bytes,2,opt,name=loses,proto3" json:"loses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

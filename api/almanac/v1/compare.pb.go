@@ -148,7 +148,7 @@ type Compare struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The key, or the first key of the span.
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// The exclusive end of the span; empty means the single key.
+	// The exclusive end of the span. If it is empty, the comparison applies only to `key`.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
 	// The attribute of the key to compare.
 	Target Compare_Target `protobuf:"varint,3,opt,name=target,proto3,enum=almanac.v1.Compare_Target" json:"target,omitempty"`

@@ -81,7 +81,7 @@ func (DeadReason) EnumDescriptor() ([]byte, []int) {
 // DeadLetter is an event in the dead-letter queue of a group.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The partition.
+	// The number of the partition that holds the dead letter.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The number that identifies the dead letter within its group and partition. Numbers are never
 	// reused.

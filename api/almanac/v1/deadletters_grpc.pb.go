@@ -37,9 +37,9 @@ type DeadLettersClient interface {
 	List(ctx context.Context, in *DeadLettersListRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersListResponse], error)
 	// Get returns one dead letter.
 	Get(ctx context.Context, in *DeadLettersGetRequest, opts ...grpc.CallOption) (*DeadLettersGetResponse, error)
-	// Redrive delivers dead letters to the group again, as if they had never failed, and streams its
-	// progress. The progress count excludes dead letters that no longer exist. Redrive waits while
-	// the group's retry list is full, and fails with "busy" if the list stays full.
+	// Redrive delivers dead letters to the group again, as if they had never failed. It streams the
+	// number of events redriven so far. Dead letters that no longer exist are not counted. If the
+	// group's retry list is full, Redrive waits, and fails with "busy" if the list stays full.
 	Redrive(ctx context.Context, in *DeadLettersRedriveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersRedriveResponse], error)
 	// Purge deletes dead letters and streams its progress.
 	Purge(ctx context.Context, in *DeadLettersPurgeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DeadLettersPurgeResponse], error)
@@ -132,9 +132,9 @@ type DeadLettersServer interface {
 	List(*DeadLettersListRequest, grpc.ServerStreamingServer[DeadLettersListResponse]) error
 	// Get returns one dead letter.
 	Get(context.Context, *DeadLettersGetRequest) (*DeadLettersGetResponse, error)
-	// Redrive delivers dead letters to the group again, as if they had never failed, and streams its
-	// progress. The progress count excludes dead letters that no longer exist. Redrive waits while
-	// the group's retry list is full, and fails with "busy" if the list stays full.
+	// Redrive delivers dead letters to the group again, as if they had never failed. It streams the
+	// number of events redriven so far. Dead letters that no longer exist are not counted. If the
+	// group's retry list is full, Redrive waits, and fails with "busy" if the list stays full.
 	Redrive(*DeadLettersRedriveRequest, grpc.ServerStreamingServer[DeadLettersRedriveResponse]) error
 	// Purge deletes dead letters and streams its progress.
 	Purge(*DeadLettersPurgeRequest, grpc.ServerStreamingServer[DeadLettersPurgeResponse]) error

@@ -34,12 +34,12 @@ type ErrorDetail struct {
 	LeaderAddress string `protobuf:"bytes,3,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
 	// The range that the error is about; 0 if none.
 	RangeId uint64 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
-	// The routes of the affected ranges, as far as the responding node knows them. Set only if the
-	// error concerns the location of keys, as "cross_range" does.
+	// The routes of the affected ranges, as far as the responding node knows them. Set only for
+	// errors about where keys are stored, such as "cross_range".
 	Routes []*Route `protobuf:"bytes,5,rep,name=routes,proto3" json:"routes,omitempty"`
-	// With "rate_limited": how long to wait before a retry, in milliseconds. Otherwise 0.
+	// How long to wait before a retry, in milliseconds. It is 0 unless the reason is "rate_limited".
 	RetryAfterMs int64 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// With "item_refused": the event operation that was rejected.
+	// The event operation that was rejected. Set only if the reason is "item_refused".
 	Refused       *RefusedItem `protobuf:"bytes,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -129,17 +129,17 @@ type RefusedItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Zero-based index of the rejected item in CommitRequest.items.
 	Item uint32 `protobuf:"varint,1,opt,name=item,proto3" json:"item,omitempty"`
-	// Zero-based index of the rejected event within that item. For an ack item, the index counts
-	// through the events of all its Ack messages, in order.
+	// Zero-based index of the rejected event within that item. An ack item can hold several Ack
+	// messages. Their events are numbered consecutively, as one list.
 	Event uint32 `protobuf:"varint,2,opt,name=event,proto3" json:"event,omitempty"`
-	// The result that the operation would have had outside a transaction, such as
-	// "ACK_OUTCOME_ALREADY". It is the name of a value of PublishOutcome, EventAnswer or AckOutcome.
+	// The result that the operation would have had outside a transaction. This is an enum value name,
+	// such as "ACK_OUTCOME_ALREADY", from PublishOutcome, EventAnswer or AckOutcome.
 	Answer string `protobuf:"bytes,3,opt,name=answer,proto3" json:"answer,omitempty"`
-	// If the topic rejected a published or rescheduled event: the reason code, such as
-	// "quota_exceeded". Otherwise empty.
+	// Why the topic rejected a published or rescheduled event, as a reason code such as
+	// "quota_exceeded". Empty for all other rejections.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
-	// With "PUBLISH_OUTCOME_CONFLICT": the sequence number of the last event that has the same
-	// ordering key, or -1 if there is no such event.
+	// The sequence number of the last event that has the same ordering key, or -1 if there is no such
+	// event. Set only if the answer is "PUBLISH_OUTCOME_CONFLICT".
 	LastSequence  int64 `protobuf:"varint,5,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -226,13 +226,13 @@ type Route struct {
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
 	// The exclusive end of the range, in the same format as start; empty means no end.
 	End []byte `protobuf:"bytes,5,opt,name=end,proto3" json:"end,omitempty"`
-	// Increases when the range splits.
+	// The version of the range's boundaries. It increases when the range splits.
 	SpanEpoch uint64 `protobuf:"varint,6,opt,name=span_epoch,json=spanEpoch,proto3" json:"span_epoch,omitempty"`
-	// Increases when the range's replicas change.
+	// The version of the range's membership. It increases when the range's replicas change.
 	ConfigEpoch uint64 `protobuf:"varint,7,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
 	// The node that leads the range (the Raft leader or the head of the chain); 0 if unknown.
 	Leader uint64 `protobuf:"varint,8,opt,name=leader,proto3" json:"leader,omitempty"`
-	// The nodes with a replica.
+	// The IDs of the nodes that hold a replica of the range.
 	Replicas []uint64 `protobuf:"varint,9,rep,packed,name=replicas,proto3" json:"replicas,omitempty"`
 	// Number of partitions of the topic; 0 if the range belongs to a keyspace, or if the responding
 	// node does not know the topic.
@@ -359,7 +359,7 @@ type Error struct {
 	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
 	// A sentence that describes the failure.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
-	// Reason, remedy and hints.
+	// Machine-readable details, such as the reason code and a suggested remedy.
 	Detail        *ErrorDetail `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -93,9 +93,9 @@ type StartRule int32
 const (
 	// Same as START_RULE_EARLIEST.
 	StartRule_START_RULE_UNSPECIFIED StartRule = 0
-	// At the earliest retained event.
+	// Start at the earliest event that is still stored.
 	StartRule_START_RULE_EARLIEST StartRule = 1
-	// After all events that are due now.
+	// Start after the events that are already due.
 	StartRule_START_RULE_LATEST StartRule = 2
 )
 
@@ -140,17 +140,17 @@ func (StartRule) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{1}
 }
 
-// AckOutcome is the result for one event of an ack or a nack.
+// AckOutcome is the effect that an ack or a nack had on one event.
 type AckOutcome int32
 
 const (
 	// Not used.
 	AckOutcome_ACK_OUTCOME_UNSPECIFIED AckOutcome = 0
-	// This ack acknowledged the event.
+	// The event is now acked.
 	AckOutcome_ACK_OUTCOME_DONE AckOutcome = 1
 	// The event was already acked, or this delivery was already nacked.
 	AckOutcome_ACK_OUTCOME_ALREADY AckOutcome = 2
-	// There is no such due event.
+	// The event does not exist or is not due yet.
 	AckOutcome_ACK_OUTCOME_NOT_FOUND AckOutcome = 3
 	// The event's state is unchanged, because the group has reached a limit. Either too many events
 	// were acked out of order (GroupPolicy.window), or the retry list is full.
@@ -224,7 +224,7 @@ const (
 	EventState_EVENT_STATE_UNSPECIFIED EventState = 0
 	// Not due yet.
 	EventState_EVENT_STATE_PENDING EventState = 1
-	// Due.
+	// The event's due time has passed.
 	EventState_EVENT_STATE_DUE EventState = 2
 	// Cancelled after it fell due.
 	EventState_EVENT_STATE_CANCELLED EventState = 3
@@ -409,14 +409,13 @@ const (
 	EventAnswer_EVENT_ANSWER_CANCELLED EventAnswer = 1
 	// The event was cancelled after it fell due, but before any delivery. It will not be delivered.
 	EventAnswer_EVENT_ANSWER_WITHDRAWN EventAnswer = 2
-	// The event was due, and may already have been delivered to a subscriber. It will not be
-	// delivered again to groups that have not acked it.
+	// The event was cancelled after it fell due, and a subscriber might already have received it. It
+	// will not be redelivered, even to groups that have not acked it.
 	EventAnswer_EVENT_ANSWER_HANDED_OUT EventAnswer = 3
 	// The event was already cancelled.
 	EventAnswer_EVENT_ANSWER_ALREADY_CANCELLED EventAnswer = 4
-	// There is no such event. This is also the result if the request uses a handle to refer to an
-	// event that was cancelled while it was pending. Such an event can be found only by its message
-	// ID.
+	// There is no such event. An event that was cancelled before it fell due can be found only by its
+	// message ID. A request that uses the event's handle gets this result.
 	EventAnswer_EVENT_ANSWER_NOT_FOUND EventAnswer = 5
 	// The event was rescheduled.
 	EventAnswer_EVENT_ANSWER_MOVED EventAnswer = 6
@@ -475,7 +474,7 @@ func (EventAnswer) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{6}
 }
 
-// EventStep is the width of the time buckets (steps) of a count.
+// EventStep is the width of the time buckets in which events are counted.
 type EventStep int32
 
 const (
@@ -545,7 +544,7 @@ type Topic struct {
 	Replicas uint32 `protobuf:"varint,4,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// How long events are kept after they fell due, in milliseconds; 0 means forever.
 	RetentionMs int64 `protobuf:"varint,5,opt,name=retention_ms,json=retentionMs,proto3" json:"retention_ms,omitempty"`
-	// Number of the topic's ranges.
+	// Number of ranges that store the topic.
 	Ranges uint32 `protobuf:"varint,6,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Approximate size of the topic's events, in bytes.
 	Bytes uint64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
@@ -558,14 +557,15 @@ type Topic struct {
 	// Maximum size of an event (payload, headers, message ID and ordering key), in bytes. 0 means
 	// that the topic sets no limit.
 	MaxEventBytes uint64 `protobuf:"varint,10,opt,name=max_event_bytes,json=maxEventBytes,proto3" json:"max_event_bytes,omitempty"`
-	// Maximum scheduling delay: how far ahead a due time may be, in milliseconds. 0 means that the
-	// topic sets no limit.
+	// How far in the future an event can be scheduled, in milliseconds. 0 means that the topic sets
+	// no limit.
 	MaxHorizonMs int64 `protobuf:"varint,11,opt,name=max_horizon_ms,json=maxHorizonMs,proto3" json:"max_horizon_ms,omitempty"`
-	// Deduplication window, in milliseconds: how long after a publish the topic treats another event
-	// with the same message ID as a duplicate. The window always lasts at least until the first event
-	// falls due.
+	// The deduplication window, in milliseconds. For this long after an event is published, the topic
+	// treats other events with the same message ID as duplicates. The window is extended, if
+	// necessary, until the original event falls due.
 	DedupWindowMs int64 `protobuf:"varint,12,opt,name=dedup_window_ms,json=dedupWindowMs,proto3" json:"dedup_window_ms,omitempty"`
-	// Whether the topic indexes ordering keys, which NewEvent.expect_last requires.
+	// Whether the topic keeps an index of ordering keys. Publishing with NewEvent.expect_last
+	// requires this index.
 	KeyIndex bool `protobuf:"varint,13,opt,name=key_index,json=keyIndex,proto3" json:"key_index,omitempty"`
 	// Size limit for retention, in bytes; 0 means no limit. When the topic's events and dead letters
 	// exceed this size, the oldest events are deleted.
@@ -770,22 +770,23 @@ type CreateTopicRequest struct {
 	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// How long events are kept after they fell due, in milliseconds; 0 means forever.
 	RetentionMs int64 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3" json:"retention_ms,omitempty"`
-	// If the topic exists, return it unchanged.
+	// If the topic already exists, return it unchanged instead of failing.
 	IfNotExists bool `protobuf:"varint,5,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
 	// Keeps all replicas on nodes with this locality label, such as region=eu; empty means any node.
 	// The call fails if too few nodes have the label.
 	In string `protobuf:"bytes,6,opt,name=in,proto3" json:"in,omitempty"`
-	// Prefers leaders on nodes with this locality label; empty means no preference.
+	// A locality label. The cluster prefers to place the topic's leaders on nodes with this label.
+	// Empty means no preference.
 	LeadersIn string `protobuf:"bytes,7,opt,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	// Maximum size of an event (payload, headers, message ID and ordering key), in bytes. 0 means
 	// that the topic sets no limit.
 	MaxEventBytes uint64 `protobuf:"varint,8,opt,name=max_event_bytes,json=maxEventBytes,proto3" json:"max_event_bytes,omitempty"`
-	// Maximum scheduling delay: how far ahead a due time may be, in milliseconds. 0 means that the
-	// topic sets no limit.
+	// How far in the future an event can be scheduled, in milliseconds. 0 means that the topic sets
+	// no limit.
 	MaxHorizonMs int64 `protobuf:"varint,9,opt,name=max_horizon_ms,json=maxHorizonMs,proto3" json:"max_horizon_ms,omitempty"`
-	// Deduplication window, in milliseconds: how long after a publish the topic treats another event
-	// with the same message ID as a duplicate. The default is 7 days, and the maximum is 365 days.
-	// With 0, the window ends when the first event falls due.
+	// The deduplication window, in milliseconds. For this long after an event is published, the topic
+	// treats other events with the same message ID as duplicates. The default is 7 days, and the
+	// maximum is 365 days. With 0, the window ends when the original event falls due.
 	DedupWindowMs *int64 `protobuf:"varint,10,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
 	// Keeps an index of ordering keys, which NewEvent.expect_last requires. This setting cannot be
 	// changed after the topic is created.
@@ -797,8 +798,8 @@ type CreateTopicRequest struct {
 	// The limit is divided equally among the partitions. The same applies to quota_bytes, rate_events
 	// and rate_bytes.
 	RetentionBytes uint64 `protobuf:"varint,12,opt,name=retention_bytes,json=retentionBytes,proto3" json:"retention_bytes,omitempty"`
-	// Lets retention delete events that a consumer group has not finished processing. By default,
-	// such events are kept.
+	// Whether the retention limits also delete events that a consumer group has not finished
+	// processing. By default, such events are kept.
 	RetentionHard bool `protobuf:"varint,13,opt,name=retention_hard,json=retentionHard,proto3" json:"retention_hard,omitempty"`
 	// Publishes are rejected while the topic's events and dead letters exceed this many bytes; 0
 	// means no limit.
@@ -965,13 +966,13 @@ func (x *CreateTopicRequest) GetProtocol() string {
 // CreateTopicResponse is the response to CreateTopicRequest.
 type CreateTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic.
+	// The topic that was created, or that already existed.
 	Topic *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Whether this call created the topic. The value is false in a retry if an earlier attempt
-	// created the topic and its response was lost.
+	// Whether this call created the topic. If an earlier attempt created the topic but its response
+	// was lost, the retry reports false.
 	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
-	// If the topic exists but is not ready yet, a sentence that describes the pending work. Requests
-	// to the topic may block until that work is done. Empty if the topic is ready.
+	// Empty if the topic is ready. Otherwise, a sentence that describes the work that remains.
+	// Requests to the topic can block until that work is done.
 	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1196,7 +1197,7 @@ func (x *DescribeTopicRequest) GetName() string {
 // DescribeTopicResponse is the response to DescribeTopicRequest.
 type DescribeTopicResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The topic.
+	// The topic's settings and size.
 	Topic         *Topic `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1660,31 +1661,34 @@ func (x *Header) GetValue() []byte {
 // neither field is set, or if the due time is in the past.
 type NewEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Any bytes.
+	// The event's payload, which can be arbitrary bytes.
 	Payload []byte `protobuf:"bytes,1,opt,name=payload,proto3" json:"payload,omitempty"`
-	// Delivered with the event.
+	// The event's headers, which are delivered together with the payload.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The deduplication key; empty means none. Publishing another event with the same message ID to
-	// the partition has no effect while the ID is reserved. The ID stays reserved for the topic's
-	// deduplication window, and at least until the event's due time. Cancelling the event does not
-	// release the ID.
+	// The deduplication key; empty means none. Publishing an event reserves its message ID in the
+	// partition. While the ID is reserved, publishing another event with that ID has no effect.
+	//
+	// The reservation lasts for the topic's deduplication window, and at least until the event is
+	// due. Cancelling the event does not end the reservation.
 	MessageId string `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// Events with the same ordering key go to the same partition; empty means none.
 	OrderingKey []byte `protobuf:"bytes,4,opt,name=ordering_key,json=orderingKey,proto3" json:"ordering_key,omitempty"`
 	// Due time, in milliseconds since 1970; 0 means none.
 	DueMs int64 `protobuf:"varint,5,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
-	// Delay, in milliseconds; 0 means none.
+	// How long after the publish the event falls due, in milliseconds; 0 means no delay.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// If a pending event has the same message ID, this event replaces it, and the new due time
-	// applies. Otherwise this event is published as a new event, without deduplication.
+	// If set, this event replaces a pending event with the same message ID, including its due time.
+	// If there is no such pending event, this event is published as a new one, without deduplication.
 	Replace bool `protobuf:"varint,7,opt,name=replace,proto3" json:"replace,omitempty"`
-	// Optimistic concurrency control per ordering key. The event is published only if the last event
-	// with the same ordering key has this sequence number. -1 requires that no event has that
-	// ordering key. The topic must have key_index set, and `replace` must not be set.
+	// Publish the event only if the most recent event with the same ordering key has this sequence
+	// number. This provides optimistic concurrency control per ordering key. The value -1 means that
+	// no event with that ordering key must exist yet. The topic must have key_index set, and
+	// `replace` must not be set.
 	ExpectLast *int64 `protobuf:"varint,8,opt,name=expect_last,json=expectLast,proto3,oneof" json:"expect_last,omitempty"`
-	// The event guard: the event is delivered only if this condition holds when the event falls due.
-	// Until the guard is evaluated, the event can be cancelled and rescheduled. Publishing and
-	// rescheduling require permission to read the guard's keys.
+	// A delivery condition, called the event's guard. The event is delivered only if the condition
+	// holds when the event falls due. Until the guard has been evaluated, the event can be cancelled
+	// or rescheduled. To publish or reschedule the event, the caller needs permission to read the
+	// keys in the guard.
 	OnlyIf        *Guard `protobuf:"bytes,9,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1788,7 +1792,7 @@ type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The events.
+	// The events to publish.
 	Events []*NewEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
 	// Makes retries idempotent. A retry must repeat the same events in the same order, and the same
 	// value of `partition`.
@@ -1801,8 +1805,8 @@ type PublishRequest struct {
 	// leader of that partition (see Cluster.Routes).
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// Publish all events or none. The events must belong to one partition, and the request is limited
-	// to 1,000 events and 1 MiB. Each expect_last condition is checked against the state before the
-	// request, so it ignores the request's own events.
+	// to 1,000 events and 1 MiB. All expect_last conditions are checked before any of the request's
+	// events is published.
 	Atomic        bool `protobuf:"varint,5,opt,name=atomic,proto3" json:"atomic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1876,7 +1880,7 @@ func (x *PublishRequest) GetAtomic() bool {
 // PublishResponse is the response to PublishRequest.
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each event, in the request's order.
+	// One result for each event, in the same order as in the request.
 	Results       []*Published `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1919,7 +1923,7 @@ func (x *PublishResponse) GetResults() []*Published {
 	return nil
 }
 
-// Published is the result for one event.
+// Published is the result of publishing one event.
 type Published struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's partition.
@@ -1934,8 +1938,8 @@ type Published struct {
 	Error *Error `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	// The outcome of the publish.
 	Outcome PublishOutcome `protobuf:"varint,5,opt,name=outcome,proto3,enum=almanac.v1.PublishOutcome" json:"outcome,omitempty"`
-	// If the outcome is PUBLISH_OUTCOME_CONFLICT: the sequence number of the last event that has the
-	// same ordering key, or -1 if there is no such event.
+	// The sequence number of the last event with the same ordering key, or -1 if there is none. Set
+	// only if the outcome is PUBLISH_OUTCOME_CONFLICT.
 	LastSequence int64 `protobuf:"varint,6,opt,name=last_sequence,json=lastSequence,proto3" json:"last_sequence,omitempty"`
 	// A stable reference to the event: the position at which it was first published. The handle stays
 	// valid when the event is rescheduled, and for as long as the event is stored.
@@ -2026,7 +2030,7 @@ func (x *Published) GetHandle() *Position {
 // SubscribeRequest is a message from a subscriber.
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The content.
+	// The message; exactly one of these fields is set.
 	//
 	// Types that are valid to be assigned to Request:
 	//
@@ -2172,11 +2176,13 @@ type SubscribeOpen struct {
 	Start StartRule `protobuf:"varint,3,opt,name=start,proto3,enum=almanac.v1.StartRule" json:"start,omitempty"`
 	// The initial number of credits, which is how many events the server may deliver.
 	Credits uint32 `protobuf:"varint,4,opt,name=credits,proto3" json:"credits,omitempty"`
-	// Set this field if the client buffers deliveries and reports in SubscribeCredit.taken how many
-	// it has passed to the application. The ack deadline of an event then starts when the application
-	// receives the event. Otherwise the deadline starts when the server sends the event.
+	// Set this field if the client buffers deliveries before it passes them to the application. The
+	// client must then report its progress in SubscribeCredit.taken. With this field set, an event's
+	// ack deadline starts when the application receives the event. Otherwise it starts when the
+	// server sends the event.
 	TellsTaken bool `protobuf:"varint,5,opt,name=tells_taken,json=tellsTaken,proto3" json:"tells_taken,omitempty"`
-	// The policy for a new group. If the group exists, its policy must match every field that is set.
+	// The policy to use if the group is created. If the group already exists, every field that is set
+	// here must match its policy.
 	Policy *GroupPolicy `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Equivalent to policy.mode.
 	Mode          GroupMode `protobuf:"varint,7,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
@@ -2269,10 +2275,12 @@ type SubscribeCredit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of additional credits; may be 0.
 	Credits uint32 `protobuf:"varint,1,opt,name=credits,proto3" json:"credits,omitempty"`
-	// A running total of this stream's deliveries that have left the client's buffer. A value of n
-	// covers the first n deliveries. A delivery has left the buffer once the application has received
-	// it, or once it is certain that the application never will. Send the total with every grant of
-	// credits, and once a second while it is increasing.
+	// The total number of deliveries on this stream that have left the client's buffer. A value of n
+	// means that the first n deliveries have left it. A delivery leaves the buffer when the
+	// application receives it, or when it is certain that the application never will.
+	//
+	// Send this total in every SubscribeCredit message. While the total keeps growing, also send it
+	// once a second.
 	Taken         uint64 `protobuf:"varint,2,opt,name=taken,proto3" json:"taken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2325,7 +2333,7 @@ func (x *SubscribeCredit) GetTaken() uint64 {
 // SubscribeAcks acknowledges events.
 type SubscribeAcks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The acks. Each Ack covers one partition, and a partition may appear more than once.
+	// The acks. Each Ack refers to one partition, and several Acks may refer to the same partition.
 	Acks          []*Ack `protobuf:"bytes,1,rep,name=acks,proto3" json:"acks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2372,24 +2380,24 @@ func (x *SubscribeAcks) GetAcks() []*Ack {
 // stream, because a client that reconnects resends its unconfirmed acks.
 type Ack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the client, unique among the acks in flight on the stream.
+	// An ID that the client chooses. It must be unique among the acks in flight on the stream.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
-	// The partition.
+	// The partition of the events that are being acked.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The events.
+	// The positions of the events to ack.
 	Positions []*Position `protobuf:"bytes,3,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The value of Delivery.generation in the deliveries that are being acked.
 	Generation uint64 `protobuf:"varint,4,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The value of Delivery.attempt for each entry of `positions`. If this list has only one value,
 	// that value applies to all entries. A group in ordered mode requires this field, because it
-	// accepts an ack only for the latest delivery of an event.
+	// accepts an ack only for an event's most recent delivery.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
-	// A cumulative ack, used instead of `positions`. It acks the event at this position, and all
-	// unsettled events of the partition that this stream delivered earlier.
+	// A cumulative ack, used instead of `positions`. It acks the event at this position. It also acks
+	// every unsettled event that this stream delivered earlier from the same partition.
 	//
-	// The server tracks only the last 10,000 of those deliveries, so older events are redelivered
-	// instead of acked. If the event at this position was delivered on another stream, only that
-	// event is acked.
+	// The server remembers only the last 10,000 of those earlier deliveries. Older events are not
+	// acked, and will be redelivered. If the event at this position was delivered on another stream,
+	// only that event is acked.
 	UpTo          *Position `protobuf:"bytes,6,opt,name=up_to,json=upTo,proto3" json:"up_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2470,7 +2478,8 @@ func (x *Ack) GetUpTo() *Position {
 // SubscribeNacks carries negative acknowledgements (nacks).
 type SubscribeNacks struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The nacks. Each Nack covers one partition, and a partition may appear more than once.
+	// The nacks. Each Nack refers to one partition, and several Nacks may refer to the same
+	// partition.
 	Nacks         []*Nack `protobuf:"bytes,1,rep,name=nacks,proto3" json:"nacks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2513,24 +2522,24 @@ func (x *SubscribeNacks) GetNacks() []*Nack {
 	return nil
 }
 
-// Nack reports that the client could not process deliveries of one partition. The events are
-// redelivered to the group after a delay. An event that has failed as often as the group's policy
-// allows moves to the dead-letter queue.
+// Nack reports that the client failed to process some events from one partition. The events are
+// redelivered to the group after a delay. If an event has reached the group's limit on failures, it
+// moves to the dead-letter queue instead.
 type Nack struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the client, unique among the acks and nacks in flight on the stream. The server
-	// responds with an AckResult that has this ID.
+	// An ID that the client chooses. It must be unique among the acks and nacks in flight on the
+	// stream. The server responds with an AckResult that has this ID.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
-	// The partition.
+	// The partition of the events that are being nacked.
 	Partition uint32 `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The value of Delivery.generation in the deliveries that are being nacked.
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The events.
+	// The positions of the events to nack.
 	Positions []*Position `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The value of Delivery.attempt for each entry of `positions`. If this list has only one value,
 	// that value applies to all entries.
 	Attempts []uint32 `protobuf:"varint,5,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
-	// Delay before the next delivery, in milliseconds; 0 means the backoff of the group's policy.
+	// Delay before the next delivery, in milliseconds. If it is 0, the group's retry backoff applies.
 	DelayMs int64 `protobuf:"varint,6,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// The failure is permanent: move the events to the dead-letter queue immediately.
 	GiveUp bool `protobuf:"varint,7,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
@@ -2634,7 +2643,7 @@ type SubscribeExtend struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition of the events.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The events.
+	// The positions of the events whose deadline is extended.
 	Positions []*Position `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The new deadline, in milliseconds from now; at most a day.
 	ByMs          int64 `protobuf:"varint,3,opt,name=by_ms,json=byMs,proto3" json:"by_ms,omitempty"`
@@ -2697,7 +2706,7 @@ func (x *SubscribeExtend) GetByMs() int64 {
 // or has failed.
 type AckResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ack's ID.
+	// The ack_id of the Ack or Nack that this result answers.
 	AckId uint64 `protobuf:"varint,1,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
 	// The outcome for each event, in the order of Ack.positions. For a cumulative ack (Ack.up_to),
 	// the outcomes are in delivery order. If this list has only one outcome, that outcome applies to
@@ -2763,7 +2772,7 @@ func (x *AckResult) GetError() *Error {
 // SubscribeResponse is a message to a subscriber.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The content.
+	// The message; exactly one of these fields is set.
 	//
 	// Types that are valid to be assigned to Response:
 	//
@@ -2890,8 +2899,8 @@ type SubscribeOpened struct {
 	// Time allowed to ack an event, in milliseconds, counted from when the application receives the
 	// event. An event that is not acked in time is redelivered to any member of the group.
 	AckTimeoutMs uint32 `protobuf:"varint,2,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
-	// The group's ID. If the client's previous stream reported a different ID, the group was deleted
-	// and recreated. The client must then not resend the acks of the previous stream.
+	// The group's ID. If it differs from the ID on the client's previous stream, the group was
+	// deleted and recreated. In that case, the client must not resend acks from the previous stream.
 	GroupId       uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2948,7 +2957,7 @@ func (x *SubscribeOpened) GetGroupId() uint64 {
 	return 0
 }
 
-// Deliveries carries events.
+// Deliveries is a batch of events that the server sends to a subscriber.
 type Deliveries struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The events. Events of the same partition are listed in delivery order.
@@ -2994,7 +3003,7 @@ func (x *Deliveries) GetEvents() []*Delivery {
 	return nil
 }
 
-// Delivery is the delivery of an event to a member.
+// Delivery is one event that is being delivered to a member of a consumer group.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The event's partition.
@@ -3009,8 +3018,8 @@ type Delivery struct {
 	Headers []*Header `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The event's payload.
 	Payload []byte `protobuf:"bytes,6,opt,name=payload,proto3" json:"payload,omitempty"`
-	// How many times the event has been delivered to the group, including this delivery, as far as
-	// the range's leader knows. A nack must repeat this value in Nack.attempts.
+	// The number of this delivery attempt, starting at 1. It counts the deliveries of the event to
+	// this group that the range's leader knows of. A nack must repeat this value in Nack.attempts.
 	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// A counter that increases when the consumer group is reset. Acks and nacks must repeat this
 	// value.
@@ -3142,7 +3151,7 @@ func (x *Delivery) GetId() string {
 	return ""
 }
 
-// ReceiveRequest asks for events.
+// ReceiveRequest asks for the next due events of a consumer group.
 type ReceiveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
@@ -3268,7 +3277,7 @@ type SettleRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The deliveries, up to 10,000.
+	// The acks and nacks, at most 10,000.
 	Settlements   []*Settlement `protobuf:"bytes,3,rep,name=settlements,proto3" json:"settlements,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3333,8 +3342,8 @@ type Settlement struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Why the member failed to process the event. Setting this field nacks the event.
 	Error *string `protobuf:"bytes,2,opt,name=error,proto3,oneof" json:"error,omitempty"`
-	// Delay before a nacked event is redelivered, in milliseconds. 0 or absent means the backoff of
-	// the group's policy.
+	// Delay before a nacked event is redelivered, in milliseconds. If it is 0 or absent, the group's
+	// retry backoff applies.
 	DelayMs       *int64 `protobuf:"varint,3,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3394,7 +3403,7 @@ func (x *Settlement) GetDelayMs() int64 {
 // SettleResponse is the response to SettleRequest.
 type SettleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each settlement, in the request's order.
+	// One result for each settlement, in the same order as in the request.
 	Results       []*Settled `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3538,14 +3547,13 @@ func (x *AckResults) GetResults() []*AckResult {
 	return nil
 }
 
-// EventRef identifies an event in one of two ways: by message_id (plus ordering_key, if the event
-// has one), or by partition and handle.
+// EventRef identifies an event in one of two ways. Either set `partition` and `handle`, or set
+// `message_id`. With `message_id`, also set `ordering_key` if the event has one.
 type EventRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The partition; not used with message_id.
+	// The event's partition. It is not used if `message_id` is set.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
-	// The event's position. Both the current position and the position at which the event was first
-	// published are accepted.
+	// Either the event's current position, or the position at which it was first published.
 	Handle *Position `protobuf:"bytes,2,opt,name=handle,proto3" json:"handle,omitempty"`
 	// The message ID. It identifies the event only while the topic remembers the ID for
 	// deduplication.
@@ -3635,11 +3643,12 @@ type StoredEvent struct {
 	Payload []byte `protobuf:"bytes,8,opt,name=payload,proto3" json:"payload,omitempty"`
 	// The event's stored size, in bytes.
 	Size uint64 `protobuf:"varint,9,opt,name=size,proto3" json:"size,omitempty"`
-	// The event's guard, if it has one. If the guard's keyspace was deleted, Guard.keyspace holds the
-	// keyspace's ID instead of its name. A caller that lacks permission to read one of the guard's
-	// keys gets an empty guard.
+	// The event's guard (its delivery condition), if it has one. If the guard refers to a deleted
+	// keyspace, Guard.keyspace holds that keyspace's ID instead of its name. The guard is returned
+	// empty unless the caller has permission to read all of its keys.
 	OnlyIf *Guard `protobuf:"bytes,10,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
-	// The revision at which the guard was evaluated; 0 if the guard has not been evaluated yet.
+	// The revision at which the event's guard (its delivery condition) was evaluated; 0 if that has
+	// not happened yet.
 	Decided       uint64 `protobuf:"varint,11,opt,name=decided,proto3" json:"decided,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3757,7 +3766,7 @@ type EventsGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The event.
+	// The event that was requested.
 	Event         *EventRef `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3872,8 +3881,8 @@ type EventGroup struct {
 	// When the event was delivered to the group member that is processing it, in milliseconds since
 	// 1970. It is 0 if the event is not in flight.
 	SinceMs int64 `protobuf:"varint,3,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
-	// The ack deadline, in milliseconds since 1970. It is 0 if the event is not in flight, or if the
-	// client has not passed the event to the application yet.
+	// The ack deadline, in milliseconds since 1970. It is 0 unless the event is in flight and the
+	// client has passed it to the application.
 	UntilMs int64 `protobuf:"varint,4,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
 	// Number of times that the event was nacked or missed its ack deadline. Set only if the event
 	// will be retried.
@@ -3961,9 +3970,10 @@ type EventFilter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The states to select.
 	States EventStates `protobuf:"varint,1,opt,name=states,proto3,enum=almanac.v1.EventStates" json:"states,omitempty"`
-	// Due at this time or later, in milliseconds since 1970; 0 means no bound.
+	// Select only events that are due at this time or later, in milliseconds since 1970; 0 means no
+	// bound.
 	FromMs int64 `protobuf:"varint,2,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
-	// Due before this time, in milliseconds since 1970; 0 means no bound.
+	// Select only events that are due before this time, in milliseconds since 1970; 0 means no bound.
 	ToMs int64 `protobuf:"varint,3,opt,name=to_ms,json=toMs,proto3" json:"to_ms,omitempty"`
 	// A prefix that the message ID must have.
 	IdPrefix string `protobuf:"bytes,4,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
@@ -4193,9 +4203,9 @@ type EventsCancelRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The events to cancel. By default, a request may have at most 10,000 events.
 	Events []*EventRef `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
-	// Makes retries idempotent, so that a delayed attempt cannot cancel an event that was published
-	// later. A retry must have the same events in the same order. Leave this field unset in a
-	// transaction.
+	// Makes retries idempotent. Without it, a delayed attempt could cancel an event that was
+	// published after the request. A retry must list the same events in the same order. Leave this
+	// field unset in a transaction.
 	RequestId     *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4255,7 +4265,7 @@ func (x *EventsCancelRequest) GetRequestId() *RequestId {
 // EventsCancelResponse is the response to EventsCancelRequest.
 type EventsCancelResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each event, in the request's order.
+	// One result for each event, in the same order as in the request.
 	Results       []*EventChange `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4370,9 +4380,9 @@ type EventsRescheduleRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The event.
+	// The event to reschedule.
 	Event *EventRef `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
-	// Due time, in milliseconds since 1970; 0 means none.
+	// The new due time, in milliseconds since 1970; 0 means that it is not set.
 	DueMs int64 `protobuf:"varint,3,opt,name=due_ms,json=dueMs,proto3" json:"due_ms,omitempty"`
 	// Delay, in milliseconds; 0 means none.
 	DelayMs int64 `protobuf:"varint,4,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
@@ -4509,15 +4519,15 @@ type EventsCountRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// The events to count. If absent, all pending events are counted.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Groups the count by due time into buckets of this width.
+	// The width of the time buckets. Each event is counted in the bucket that contains its due time.
 	By EventStep `protobuf:"varint,3,opt,name=by,proto3,enum=almanac.v1.EventStep" json:"by,omitempty"`
 	// Time zone for the bucket boundaries, such as Europe/Berlin; empty means UTC.
 	TimeZone string `protobuf:"bytes,4,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
 	// Count every event exactly. By default, once 200,000 events have been read, the counts of large
 	// buckets are estimated.
 	Exact bool `protobuf:"varint,5,opt,name=exact,proto3" json:"exact,omitempty"`
-	// Also count the due events that consumer groups have not settled or have dead-lettered. See
-	// EventCount.waiting and EventCount.dead.
+	// Also return two further counts: the due events that some consumer group has not settled, and
+	// those in a dead-letter queue. See EventCount.waiting and EventCount.dead.
 	Outcomes bool `protobuf:"varint,6,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
 	// A custom bucket width in milliseconds, used instead of the field `by`. The minimum is 1,000.
 	// Buckets start at multiples of the width since 1970. With wider buckets, the server reads fewer
@@ -4609,7 +4619,8 @@ func (x *EventsCountRequest) GetStepMs() int64 {
 // EventsCountResponse is the response to EventsCountRequest.
 type EventsCountResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One entry for each non-empty bucket, in ascending time; exactly one entry if `by` is not set.
+	// The counts of the non-empty time buckets, earliest first. If the field `by` is not set in the
+	// request, there is exactly one count.
 	Counts        []*EventCount `protobuf:"bytes,1,rep,name=counts,proto3" json:"counts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4663,11 +4674,11 @@ type EventCount struct {
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// Set if the numbers are estimates.
 	Estimated bool `protobuf:"varint,4,opt,name=estimated,proto3" json:"estimated,omitempty"`
-	// Number of due events that at least one group has not settled. Set only if the request set
-	// `outcomes`. The value is 0 while any node runs a version that cannot report this count.
+	// Number of due events that at least one group has not settled yet. This count is returned only
+	// if the request sets `outcomes`. It is 0 while any node runs a version that cannot report it.
 	Waiting uint64 `protobuf:"varint,5,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// Number of due events that are in the dead-letter queue of at least one group. Events that are
-	// counted in `waiting` are excluded. Set only if the request set `outcomes`.
+	// counted in `waiting` are excluded. This count is returned only if the request sets `outcomes`.
 	Dead          uint64 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4753,8 +4764,8 @@ type EventsCancelWhereRequest struct {
 	// The events to cancel. Only pending events can be cancelled this way, so filter.states must not
 	// select due events.
 	Filter *EventFilter `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Confirms that all pending events should be cancelled. It is required if the filter selects all
-	// pending events.
+	// Confirms that the caller wants to cancel all pending events. If the filter selects every
+	// pending event, this field must be set.
 	All bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
 	// Only count the matching events, and cancel none.
 	DryRun bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -4834,12 +4845,13 @@ type EventsCancelWhereResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of events that were cancelled while they were still pending.
 	Cancelled uint64 `protobuf:"varint,1,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
-	// Number of cancelled events that fell due during the call, but had not been delivered.
+	// Number of events that fell due before this call could cancel them, but that had not been
+	// delivered yet. They are now cancelled.
 	Withdrawn uint64 `protobuf:"varint,2,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
-	// Number of cancelled events that fell due during the call, and may have been delivered to a
-	// subscriber.
+	// Number of events that fell due before this call could cancel them, and that a subscriber might
+	// already have received. They are now cancelled.
 	HandedOut uint64 `protobuf:"varint,3,opt,name=handed_out,json=handedOut,proto3" json:"handed_out,omitempty"`
-	// A continuation token to resume after these events; empty if no more follow.
+	// A continuation token for resuming the call from this point; empty if the call is complete.
 	Token         []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4903,7 +4915,7 @@ func (x *EventsCancelWhereResponse) GetToken() []byte {
 	return nil
 }
 
-// EventsReplayRequest asks for events that are due.
+// EventsReplayRequest asks to replay events whose due time has passed.
 type EventsReplayRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
@@ -4917,8 +4929,8 @@ type EventsReplayRequest struct {
 	Position *Position `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"`
 	// Maximum number of events to replay; 0 means no limit.
 	Count uint32 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`
-	// Playback speed, as a multiple of the pace at which the events fell due; 0 means as fast as
-	// possible.
+	// Playback speed; 0 means as fast as possible. At speed 1, the events are spaced as their due
+	// times were. At speed 2, they arrive twice as fast.
 	Speed float64 `protobuf:"fixed64,6,opt,name=speed,proto3" json:"speed,omitempty"`
 	// To resume a replay, repeat the request with the continuation token of an earlier response.
 	// Empty starts from the beginning.
@@ -4926,12 +4938,12 @@ type EventsReplayRequest struct {
 	// The consumer group to redeliver the events to. The group receives the events even if it has
 	// already settled them. If this field is empty, the events are returned to the caller.
 	Group string `protobuf:"bytes,8,opt,name=group,proto3" json:"group,omitempty"`
-	// If the request names a consumer group: the maximum number of events per second; 0 means no
-	// limit.
+	// The maximum number of events to redeliver per second; 0 means no limit. It applies only if
+	// `group` is set.
 	Rate uint32 `protobuf:"varint,9,opt,name=rate,proto3" json:"rate,omitempty"`
-	// Keep streaming events as they fall due, until the caller ends the call. Each such stream
-	// receives all events. The stream starts at the current time, unless `token`, `position` or
-	// filter.from_ms is set.
+	// Keep streaming events as they fall due, until the caller ends the call. Every such stream
+	// receives all events; streams do not share the work as a group's members do. The stream starts
+	// at the current time, unless `token`, `position` or filter.from_ms is set.
 	//
 	// Each response has at most one event. The response's token resumes the stream after that event,
 	// without gaps or duplicates. This field cannot be combined with `speed`, `group` or
@@ -5048,7 +5060,8 @@ type EventsReplayResponse struct {
 	Events []*StoredEvent `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
 	// A continuation token to resume after these events; empty if no more follow.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// If the request names a consumer group: the number of events scheduled for redelivery so far.
+	// The number of events that have been scheduled for redelivery so far. Set only if the request
+	// names a consumer group.
 	Done uint64 `protobuf:"varint,3,opt,name=done,proto3" json:"done,omitempty"`
 	// Nonzero if retention has already deleted some of the requested events. The value is then the
 	// due time of the last deleted event, in milliseconds since 1970.

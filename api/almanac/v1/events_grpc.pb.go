@@ -41,17 +41,18 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Events publishes events and delivers them to consumer groups when they fall due. An event falls
-// due immediately or at a scheduled time. Delivery is at least once: every group receives each
-// event one or more times. To settle a delivery means to ack or nack it.
+// The Events service publishes events, and delivers them to consumer groups when they fall due. An
+// event falls due immediately or at a scheduled time. Every group receives each event at least
+// once. To settle a delivery means to ack or nack it.
 //
 // All times are milliseconds since 1970, as measured by the cluster's timestamp oracle. By default,
 // an event may have 4 MiB of payload and another 4 MiB of headers. One publish request is limited
 // to 16 MiB and 10,000 events. A due time may be at most 100 years ahead.
 //
-// An event can exceed the default 4 MiB receive limit of gRPC clients; the KV service describes how
-// to raise the limit. The server does not send an event that exceeds a subscriber's limit. Instead,
-// it counts the delivery as failed and sends the subscriber a notice.
+// By default, gRPC clients receive messages of at most 4 MiB, and an event can be larger than that.
+// The comment on the KV service describes how to raise the limit. The server does not send an event
+// that exceeds a subscriber's limit. Instead, it counts the delivery as failed and sends the
+// subscriber a notice.
 type EventsClient interface {
 	// CreateTopic creates a topic. If the topic already exists and if_not_exists is not set, the call
 	// fails with "already_exists".
@@ -101,8 +102,8 @@ type EventsClient interface {
 	Subscribe(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubscribeRequest, SubscribeResponse], error)
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
 	// least one event is due. The member must call Settle for each event before the ack deadline;
-	// otherwise the event is redelivered. If the group does not exist, Receive creates it, starting
-	// at the earliest event.
+	// otherwise the event is redelivered. If the group does not exist, Receive creates it. The new
+	// group starts at the earliest event.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
 	// Settle acks or nacks events that Receive delivered. The call may be sent to any node. Each ack
 	// or nack succeeds or fails independently.
@@ -311,17 +312,18 @@ func (c *eventsClient) Settle(ctx context.Context, in *SettleRequest, opts ...gr
 // All implementations must embed UnimplementedEventsServer
 // for forward compatibility.
 //
-// Events publishes events and delivers them to consumer groups when they fall due. An event falls
-// due immediately or at a scheduled time. Delivery is at least once: every group receives each
-// event one or more times. To settle a delivery means to ack or nack it.
+// The Events service publishes events, and delivers them to consumer groups when they fall due. An
+// event falls due immediately or at a scheduled time. Every group receives each event at least
+// once. To settle a delivery means to ack or nack it.
 //
 // All times are milliseconds since 1970, as measured by the cluster's timestamp oracle. By default,
 // an event may have 4 MiB of payload and another 4 MiB of headers. One publish request is limited
 // to 16 MiB and 10,000 events. A due time may be at most 100 years ahead.
 //
-// An event can exceed the default 4 MiB receive limit of gRPC clients; the KV service describes how
-// to raise the limit. The server does not send an event that exceeds a subscriber's limit. Instead,
-// it counts the delivery as failed and sends the subscriber a notice.
+// By default, gRPC clients receive messages of at most 4 MiB, and an event can be larger than that.
+// The comment on the KV service describes how to raise the limit. The server does not send an event
+// that exceeds a subscriber's limit. Instead, it counts the delivery as failed and sends the
+// subscriber a notice.
 type EventsServer interface {
 	// CreateTopic creates a topic. If the topic already exists and if_not_exists is not set, the call
 	// fails with "already_exists".
@@ -371,8 +373,8 @@ type EventsServer interface {
 	Subscribe(grpc.BidiStreamingServer[SubscribeRequest, SubscribeResponse]) error
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
 	// least one event is due. The member must call Settle for each event before the ack deadline;
-	// otherwise the event is redelivered. If the group does not exist, Receive creates it, starting
-	// at the earliest event.
+	// otherwise the event is redelivered. If the group does not exist, Receive creates it. The new
+	// group starts at the earliest event.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
 	// Settle acks or nacks events that Receive delivered. The call may be sent to any node. Each ack
 	// or nack succeeds or fails independently.

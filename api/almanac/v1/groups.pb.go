@@ -34,11 +34,11 @@ const (
 	// The group has reached its limit of out-of-order acks (GroupPolicy.window): too many events were
 	// acked while an earlier event is still unacked.
 	GroupState_GROUP_STATE_WINDOW_FULL GroupState = 3
-	// The retry list is full.
+	// The group's list of events that await a retry is full.
 	GroupState_GROUP_STATE_RETRY_FULL GroupState = 4
 	// No member is subscribed.
 	GroupState_GROUP_STATE_NO_MEMBERS GroupState = 5
-	// The dispatching node has reached its memory limit for tracking unacked events.
+	// The node that delivers the events has reached its memory limit for tracking unacked events.
 	GroupState_GROUP_STATE_MEMORY GroupState = 6
 )
 
@@ -163,8 +163,9 @@ type GroupStart struct {
 	Rule StartRule `protobuf:"varint,1,opt,name=rule,proto3,enum=almanac.v1.StartRule" json:"rule,omitempty"`
 	// Start at the first event that is due at or after this time, in milliseconds since 1970.
 	AtMs int64 `protobuf:"varint,2,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
-	// Start at the event at this position. A position refers to one partition, so it is allowed only
-	// when resetting one partition or creating a group on a single-partition topic.
+	// Start at the event at this position. A position is valid in only one partition. This field is
+	// therefore allowed only in two cases: resetting a single partition, or creating a group on a
+	// topic with one partition.
 	Position      *Position `protobuf:"bytes,3,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -221,7 +222,7 @@ func (x *GroupStart) GetPosition() *Position {
 	return nil
 }
 
-// GroupsCreateRequest names a new group.
+// GroupsCreateRequest asks for a new consumer group.
 type GroupsCreateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
@@ -407,7 +408,7 @@ func (x *GroupsAlterRequest) GetPolicy() *GroupPolicy {
 // GroupsAlterResponse is the response to GroupsAlterRequest.
 type GroupsAlterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The group after the change.
+	// The group with its new policy.
 	Group         *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -578,7 +579,7 @@ func (x *GroupsListResponse) GetTotal() uint32 {
 	return 0
 }
 
-// GroupsDescribeRequest names a group.
+// GroupsDescribeRequest selects the group to describe.
 type GroupsDescribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
@@ -638,7 +639,7 @@ type GroupsDescribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The group.
 	Group *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
-	// The group's partitions.
+	// The group's progress in each partition.
 	Partitions    []*GroupPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -688,11 +689,11 @@ func (x *GroupsDescribeResponse) GetPartitions() []*GroupPartition {
 	return nil
 }
 
-// GroupPartition describes the progress of a group in one partition. The values of partitions that
-// share a range come from the same consistent snapshot.
+// GroupPartition describes the progress of a group in one partition. Partitions in the same range
+// are read from one consistent snapshot.
 type GroupPartition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The partition.
+	// The partition number.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The group's cursor, which is similar to a committed offset in Kafka. Every event up to this
 	// position is settled (acked or dead-lettered) or is in the group's retry list.
@@ -704,8 +705,8 @@ type GroupPartition struct {
 	// Due time of the oldest event that the group has neither acked nor dead-lettered, in
 	// milliseconds since 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,5,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
-	// Number of events in the group's retry list. Such an event is waiting for a retry, or is still
-	// being processed by a slow member.
+	// Number of events in the group's retry list. Such an event is waiting for a retry, or a slow
+	// member is still processing it.
 	Retrying uint32 `protobuf:"varint,6,opt,name=retrying,proto3" json:"retrying,omitempty"`
 	// Number of dead letters.
 	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
@@ -713,8 +714,8 @@ type GroupPartition struct {
 	State GroupState `protobuf:"varint,8,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
 	// Number of events that were delivered to members and are not acked yet.
 	InFlight uint32 `protobuf:"varint,9,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
-	// Number of events that the topic's retention deleted before the group had acked or dead-lettered
-	// them.
+	// Number of events that the group lost to retention: they were deleted before the group had acked
+	// or dead-lettered them.
 	Dropped       uint64 `protobuf:"varint,10,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -820,12 +821,12 @@ func (x *GroupPartition) GetDropped() uint64 {
 	return 0
 }
 
-// GroupsLastHourRequest names a group.
+// GroupsLastHourRequest selects the group whose statistics to return.
 type GroupsLastHourRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the topic.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Name of the group; empty means the total of all groups of the topic.
+	// Name of the group. If empty, the statistics are summed over all groups of the topic.
 	Group         string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -879,7 +880,7 @@ func (x *GroupsLastHourRequest) GetGroup() string {
 type GroupsLastHourResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One entry per minute, oldest first. The list is empty if the group had no activity. It is also
-	// empty if the nodes do not track this group, because too many other groups are busy. Activity on
+	// empty if the group is not tracked because too many other groups are active. Activity on
 	// unresponsive nodes is not included.
 	Minutes       []*GroupMinute `protobuf:"bytes,1,rep,name=minutes,proto3" json:"minutes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1092,7 +1093,7 @@ func (x *GroupsResetRequest) GetDryRun() bool {
 // it resets the group.
 type GroupsResetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The partitions.
+	// The effect of the reset on each partition.
 	Partitions    []*GroupReset `protobuf:"bytes,1,rep,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1135,11 +1136,11 @@ func (x *GroupsResetResponse) GetPartitions() []*GroupReset {
 	return nil
 }
 
-// GroupReset is the effect of a reset on one partition. It counts only events whose due time has
-// passed, even if they were cancelled later.
+// GroupReset describes the effect of a reset on one partition. Its counts include only events that
+// have fallen due. An event that was cancelled after it fell due is still counted.
 type GroupReset struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The partition.
+	// The partition number.
 	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
 	// The new cursor of the group.
 	Cursor *Position `protobuf:"bytes,2,opt,name=cursor,proto3" json:"cursor,omitempty"`
@@ -1148,9 +1149,9 @@ type GroupReset struct {
 	// Number of events that the reset skips. The group had not acked or dead-lettered them, and will
 	// no longer receive them.
 	Skipped uint64 `protobuf:"varint,4,opt,name=skipped,proto3" json:"skipped,omitempty"`
-	// Normally 0. If retention has already deleted the events at the requested position, the group
-	// restarts after the last deleted event. This field is then the due time of that event, in
-	// milliseconds since 1970.
+	// Normally 0. Set if retention has already deleted the events at the requested position. The
+	// group then restarts after the last deleted event, and this field holds that event's due time,
+	// in milliseconds since 1970.
 	GoneMs        int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -57,10 +57,10 @@ type Keyspace struct {
 	HistoryMs int64 `protobuf:"varint,11,opt,name=history_ms,json=historyMs,proto3" json:"history_ms,omitempty"`
 	// Approximate size of superseded versions, in bytes.
 	OldBytes uint64 `protobuf:"varint,12,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
-	// The time since which the keyspace has its complete history, in milliseconds since 1970. The
-	// field is set after history_ms was increased. Versions that were superseded before this time may
-	// be missing, because the previous, shorter limit may still remove them. 0 means that the history
-	// is complete for the whole period of history_ms.
+	// The time since which the keyspace's history is complete, in milliseconds since 1970. It is set
+	// after an increase of history_ms. Versions that were superseded before this time might be
+	// missing, because the earlier, shorter limit still applies to them. 0 means that the history is
+	// complete for the whole period of history_ms.
 	HistorySinceMs int64 `protobuf:"varint,13,opt,name=history_since_ms,json=historySinceMs,proto3" json:"history_since_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -187,7 +187,7 @@ func (x *Keyspace) GetHistorySinceMs() int64 {
 	return 0
 }
 
-// KeyspacesCreateRequest names a keyspace and its policy.
+// KeyspacesCreateRequest gives the name and the policy of a new keyspace.
 type KeyspacesCreateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name: 1 to 255 bytes of printable characters without slashes.
@@ -198,8 +198,8 @@ type KeyspacesCreateRequest struct {
 	// Size in bytes above which a range splits automatically, from 8 MiB to 1 GiB. The default is 96
 	// MiB, and 0 disables automatic splits.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
-	// Initial number of ranges, which divide the space of possible keys evenly; 0 means 1. Such
-	// pre-splitting suits keys whose first bytes are random.
+	// Initial number of ranges; 0 means 1. The ranges divide the space of possible keys evenly, which
+	// works well if the first bytes of the keys are random.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Keys at which to pre-split the keyspace, in any order. This field cannot be combined with the
 	// field `ranges`.
@@ -388,7 +388,7 @@ func (x *KeyspacesCreateResponse) GetPending() string {
 // KeyspacesAlterRequest changes the fields that are set, and leaves the others unchanged.
 type KeyspacesAlterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// Name of the keyspace.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The new number of replicas; see KeyspacesCreateRequest.replicas. If absent, the setting is
 	// unchanged.
@@ -396,8 +396,8 @@ type KeyspacesAlterRequest struct {
 	// The new size at which ranges split; see KeyspacesCreateRequest.split_bytes. If absent, the
 	// setting is unchanged.
 	SplitBytes *uint64 `protobuf:"varint,3,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
-	// Adds splits to the existing ranges. The split keys are chosen so that they divide all possible
-	// keys into this many equal parts. See KeyspacesCreateRequest.ranges.
+	// Adds splits to the existing ranges. The server splits at the keys that divide the space of all
+	// possible keys into this many equal parts. See KeyspacesCreateRequest.ranges.
 	Ranges uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	// Additional keys at which to split the keyspace. See KeyspacesCreateRequest.split_at.
 	SplitAt [][]byte `protobuf:"bytes,5,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
@@ -556,10 +556,10 @@ func (x *KeyspacesAlterResponse) GetKeyspace() *Keyspace {
 	return nil
 }
 
-// KeyspacesDescribeRequest names a keyspace.
+// KeyspacesDescribeRequest selects the keyspace to describe.
 type KeyspacesDescribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// Name of the keyspace.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -767,10 +767,10 @@ func (x *KeyspacesListResponse) GetTotal() uint32 {
 	return 0
 }
 
-// KeyspacesDeleteRequest names a keyspace.
+// KeyspacesDeleteRequest selects the keyspace to delete.
 type KeyspacesDeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// Name of the keyspace.
 	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -850,10 +850,10 @@ func (*KeyspacesDeleteResponse) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_keyspaces_proto_rawDescGZIP(), []int{10}
 }
 
-// KeyspacesCompactRequest names a keyspace.
+// KeyspacesCompactRequest selects the keyspace to compact, and the oldest revision to keep.
 type KeyspacesCompactRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name.
+	// Name of the keyspace.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The oldest revision that remains readable; 0 means the current time. Pass a revision that a
 	// read or write returned. To convert a time to a revision, multiply its milliseconds since 1970

@@ -27,15 +27,16 @@ type Consistency int32
 const (
 	// Same as CONSISTENCY_LINEARIZABLE.
 	Consistency_CONSISTENCY_UNSPECIFIED Consistency = 0
-	// Sees every write acknowledged before the read began.
+	// The read sees every write that was acknowledged before the read began.
 	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 1
-	// Exactly the state at the given revision. The read fails with "compacted" if the revision is
-	// below the GC threshold, and with "future_revision" if it lies in the future.
+	// The read returns exactly the state at the given revision. It fails with "compacted" if the
+	// revision is below the garbage collection threshold. It fails with "future_revision" if the
+	// revision lies in the future.
 	Consistency_CONSISTENCY_AT Consistency = 2
 	// Bounded staleness: the result is at most max_staleness_ms out of date, measured from when the
 	// read arrived. A replica can often serve such a read without contacting another node.
 	Consistency_CONSISTENCY_BOUNDED Consistency = 3
-	// The state that the nearest replica has applied, which may be stale.
+	// The read returns the state of the nearest replica. That state may be stale.
 	Consistency_CONSISTENCY_LOCAL Consistency = 4
 	// The result may miss up to max_versions_behind in-flight writes to the requested keys. This
 	// level applies only to chain replication. In a Raft range, the read is linearizable.
@@ -255,9 +256,11 @@ type GetRequest struct {
 	// The revision to read at, for CONSISTENCY_AT. Setting a revision without a consistency level
 	// selects CONSISTENCY_AT.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
-	// With CONSISTENCY_BOUNDED: the maximum staleness, in milliseconds, from 1 to 3,600,000.
+	// The maximum staleness, from 1 to 3,600,000 milliseconds. It applies only to
+	// CONSISTENCY_BOUNDED.
 	MaxStalenessMs int64 `protobuf:"varint,5,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
-	// With CONSISTENCY_VERSIONS: how many writes the result may miss, from 1 to 1,000.
+	// The maximum number of writes that may be missing from the result, from 1 to 1,000. It applies
+	// only to CONSISTENCY_VERSIONS.
 	MaxVersionsBehind uint32 `protobuf:"varint,6,opt,name=max_versions_behind,json=maxVersionsBehind,proto3" json:"max_versions_behind,omitempty"`
 	// The node whose replica must serve the read; 0 means any node. The read fails if that node has
 	// no replica that serves reads.
@@ -380,7 +383,7 @@ type ReadInfo struct {
 	// Number of writes to the requested keys that the result does not include. Only writes that the
 	// serving node knew of are counted.
 	VersionsBehind uint32 `protobuf:"varint,5,opt,name=versions_behind,json=versionsBehind,proto3" json:"versions_behind,omitempty"`
-	// The version number of the range's replica set (RangeInfo.config_epoch); 0 if the keys span
+	// The version of the range's replica set, as in RangeInfo.config_epoch. It is 0 if the keys span
 	// several ranges.
 	ConfigEpoch   uint64 `protobuf:"varint,6,opt,name=config_epoch,json=configEpoch,proto3" json:"config_epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -667,7 +670,7 @@ type KeyVersion struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The revision of the write.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// When it was written, in milliseconds since 1970.
+	// The time of the write, in milliseconds since 1970.
 	WrittenMs int64 `protobuf:"varint,2,opt,name=written_ms,json=writtenMs,proto3" json:"written_ms,omitempty"`
 	// The write deleted the key.
 	Deleted bool `protobuf:"varint,3,opt,name=deleted,proto3" json:"deleted,omitempty"`
@@ -759,9 +762,11 @@ type RangeRequest struct {
 	Consistency Consistency `protobuf:"varint,9,opt,name=consistency,proto3,enum=almanac.v1.Consistency" json:"consistency,omitempty"`
 	// The revision to read at; see GetRequest.revision. It must be 0 inside a Txn.
 	Revision uint64 `protobuf:"varint,10,opt,name=revision,proto3" json:"revision,omitempty"`
-	// With CONSISTENCY_BOUNDED: the maximum staleness, in milliseconds, from 1 to 3,600,000.
+	// The maximum staleness, from 1 to 3,600,000 milliseconds. It applies only to
+	// CONSISTENCY_BOUNDED.
 	MaxStalenessMs int64 `protobuf:"varint,11,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
-	// With CONSISTENCY_VERSIONS: how many writes the result may miss, from 1 to 1,000.
+	// The maximum number of writes that may be missing from the result, from 1 to 1,000. It applies
+	// only to CONSISTENCY_VERSIONS.
 	MaxVersionsBehind uint32 `protobuf:"varint,12,opt,name=max_versions_behind,json=maxVersionsBehind,proto3" json:"max_versions_behind,omitempty"`
 	// The node whose replica must serve the read; 0 means any node. See GetRequest.from_node_id.
 	FromNodeId uint64 `protobuf:"varint,13,opt,name=from_node_id,json=fromNodeId,proto3" json:"from_node_id,omitempty"`
@@ -904,13 +909,13 @@ type RangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The keys found, in key order.
 	Kvs []*KeyValue `protobuf:"bytes,1,rep,name=kvs,proto3" json:"kvs,omitempty"`
-	// Number of keys in the span at that revision, ignoring the limit.
+	// Total number of keys in the span, including any that `limit` excluded from the response.
 	Count int64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
-	// Whether the limit left out some keys.
+	// True if the span has more keys than `limit` allowed in this response.
 	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
-	// The revision at which the keys were read. Later reads of any keys at this revision see the same
-	// snapshot. If the request read the newest versions from a single range, this is the revision of
-	// that range's last write.
+	// The revision at which the keys were read. Pass it to later reads of any keys to see the same
+	// snapshot. For a read of the newest versions within one range, it is the revision of that
+	// range's last write.
 	Revision uint64 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
 	// How the read was served, if the request asked for it.
 	Info          *ReadInfo `protobuf:"bytes,5,opt,name=info,proto3" json:"info,omitempty"`
@@ -1166,7 +1171,7 @@ type PutRequest struct {
 	IfRevision uint64 `protobuf:"varint,5,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
 	// Lease to attach the key to; 0 means none.
 	Lease int64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
-	// Return the previous version.
+	// If set, the response includes the key's previous version.
 	PrevKv bool `protobuf:"varint,7,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
 	// Makes retries of the write idempotent. It must be unset in a transaction.
 	RequestId     *RequestId `protobuf:"bytes,8,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1265,7 +1270,7 @@ type PutResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the write.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The previous version, if requested and there was one.
+	// The key's previous version. It is set only if the request asked for it and the key existed.
 	PrevKv        *KeyValue `protobuf:"bytes,2,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1315,7 +1320,7 @@ func (x *PutResponse) GetPrevKv() *KeyValue {
 	return nil
 }
 
-// DeleteRequest deletes the keys of a span. Its span is given as in RangeRequest.
+// DeleteRequest deletes the keys of a span. It specifies the span in the same way as RangeRequest.
 type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the keyspace; empty means the default keyspace. It must be empty inside a Txn.
@@ -1329,7 +1334,7 @@ type DeleteRequest struct {
 	Prefix bool `protobuf:"varint,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Selects all keys at or after `key`. The field `end` must be empty.
 	ToEnd bool `protobuf:"varint,5,opt,name=to_end,json=toEnd,proto3" json:"to_end,omitempty"`
-	// Return the deleted versions.
+	// If set, the response includes the versions that were deleted.
 	PrevKv bool `protobuf:"varint,6,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
 	// Makes retries of the write idempotent. It must be unset in a transaction.
 	RequestId     *RequestId `protobuf:"bytes,7,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1602,8 +1607,8 @@ func (*Op_Delete) isOp_Op() {}
 
 func (*Op_Txn) isOp_Op() {}
 
-// OpResult is the result of an Op. The result is in the oneof field that has the same name as the
-// operation. The response reports the revision of the enclosing transaction.
+// OpResult is the result of an Op. It uses the oneof field that has the same name as the operation.
+// Any revision in the result is that of the enclosing transaction.
 type OpResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The result of the operation.
@@ -1731,11 +1736,11 @@ type TxnRequest struct {
 	// Name of the keyspace; empty means the default keyspace. It must be empty in a nested
 	// transaction.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// The conditions. If there are none, `then` runs.
+	// The conditions to evaluate. If the list is empty, the operations in `then` run.
 	Compares []*Compare `protobuf:"bytes,2,rep,name=compares,proto3" json:"compares,omitempty"`
-	// Runs if all compares hold.
+	// The operations to run if all compares are true.
 	Then []*Op `protobuf:"bytes,3,rep,name=then,proto3" json:"then,omitempty"`
-	// Runs otherwise.
+	// The operations to run if any compare is false.
 	Else []*Op `protobuf:"bytes,4,rep,name=else,proto3" json:"else,omitempty"`
 	// Makes retries of the transaction idempotent. It must be unset in a nested transaction.
 	RequestId     *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
@@ -1813,7 +1818,7 @@ type TxnResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Revision of the transaction's writes, or of its reads if it wrote nothing.
 	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Whether the compares held, so that `then` ran.
+	// True if all compares held and the operations in `then` ran.
 	Succeeded bool `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
 	// Results of the operations that ran, in their order.
 	Results       []*OpResult `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
@@ -1912,8 +1917,8 @@ func (*BeginRequest) Descriptor() ([]byte, []int) {
 // BeginResponse is the response to BeginRequest.
 type BeginResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A revision that includes every write that was acknowledged before the call. To read this
-	// snapshot, pass the revision with CONSISTENCY_AT.
+	// The snapshot's revision. It includes every write that was acknowledged before the call. To read
+	// from the snapshot, pass this revision with CONSISTENCY_AT.
 	Snapshot      uint64 `protobuf:"varint,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2047,8 +2052,9 @@ type TxnItem struct {
 	//	*TxnItem_Reschedule
 	//	*TxnItem_Ack
 	Item isTxnItem_Item `protobuf_oneof:"item"`
-	// Used with `cancel`: skip events that are already due, already cancelled or missing, instead of
-	// failing the transaction. This field has no effect until all nodes of the cluster support it.
+	// Applies only to `cancel`. If set, the transaction skips events that are already due, already
+	// cancelled or missing, instead of failing. This field has no effect until all nodes of the
+	// cluster support it.
 	IfPending     bool `protobuf:"varint,7,opt,name=if_pending,json=ifPending,proto3" json:"if_pending,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2208,9 +2214,9 @@ type TxnAck struct {
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The acks, in the same form as in Events.Subscribe. Ack.ack_id is ignored.
 	Acks []*Ack `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
-	// The ID of the group that received the deliveries, from SubscribeOpened.group_id; 0 skips the
-	// check. If the group has since been deleted and recreated under the same name, the commit fails
-	// with "not_found".
+	// The ID of the group that received the deliveries, from SubscribeOpened.group_id. If the group
+	// has since been deleted and recreated under the same name, the commit fails with "not_found". An
+	// ID of 0 disables this check.
 	GroupId       uint64 `protobuf:"varint,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2326,8 +2332,8 @@ type TurnRequest struct {
 	// The request ID that the transaction will use in its CommitRequest. While the reservation lasts,
 	// only a request with this ID may write the keys.
 	RequestId *RequestId `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// In a retry: the request ID of the transaction's first attempt. The time in this ID determines
-	// the transaction's age. When two transactions compete for a key, the older transaction has
+	// Set only in a retry, to the request ID of the transaction's first attempt. The time in this ID
+	// determines the transaction's age. When two transactions compete for a key, the older one has
 	// priority.
 	First *RequestId `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`
 	// The keys to reserve; at most 8,192 spans. Only the keyspace and the span of each entry are
@@ -2335,9 +2341,9 @@ type TurnRequest struct {
 	Spans []*RangeRequest `protobuf:"bytes,3,rep,name=spans,proto3" json:"spans,omitempty"`
 	// The revision at which the transaction has been reading; 0 if it has read nothing.
 	Snapshot uint64 `protobuf:"varint,4,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	// The read set so far, as in CommitRequest.
+	// The spans that the transaction has read so far, in the same form as CommitRequest.reads.
 	Reads []*RangeRequest `protobuf:"bytes,5,rep,name=reads,proto3" json:"reads,omitempty"`
-	// Release the transaction's reservation instead of acquiring one.
+	// If set, the call releases the transaction's reservation instead of acquiring one.
 	End           bool `protobuf:"varint,6,opt,name=end,proto3" json:"end,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2418,8 +2424,8 @@ func (x *TurnRequest) GetEnd() bool {
 // TurnResponse is sent once the reservation is granted.
 type TurnResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A newer snapshot revision for the transaction's further reads. The keys that the transaction
-	// has already read are unchanged at this revision.
+	// A newer snapshot revision, which the transaction should use for further reads. The keys that it
+	// has already read have the same values at this revision.
 	Snapshot      uint64 `protobuf:"varint,1,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2511,7 +2517,7 @@ func (x *StreamRequest) GetCalls() []*StreamCall {
 // StreamCall is one call on the multiplexed stream.
 type StreamCall struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the client, unique among the calls in flight on the stream.
+	// The call's ID, which the client chooses. It must be unique among the stream's calls in flight.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Time limit of the call, counted from when it was sent, in milliseconds. 0 means none.
 	TimeoutMs int64 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
@@ -2738,8 +2744,8 @@ type StreamResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The replies, in any order.
 	Replies []*StreamReply `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
-	// The cluster's time, in milliseconds since 1970, possibly slightly behind. Clients use this time
-	// to build RequestId.number. The server sets it in the first response and then once every 10
+	// The cluster's current time, in milliseconds since 1970. The value may lag slightly. Clients use
+	// it to build RequestId.number. The server sets it in the first response and then once every 10
 	// seconds. In other responses it is 0.
 	OracleMs      int64 `protobuf:"varint,2,opt,name=oracle_ms,json=oracleMs,proto3" json:"oracle_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -83,8 +83,8 @@ func (GroupMode) EnumDescriptor() ([]byte, []int) {
 type GroupPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Whether events with the same ordering key are delivered one at a time. Changing the mode
-	// redelivers all events that are in flight. Acks of the deliveries from before the change get
-	// ACK_OUTCOME_EXPIRED.
+	// redelivers all events that are in flight. If a consumer then acks one of the old deliveries, it
+	// gets ACK_OUTCOME_EXPIRED.
 	Mode GroupMode `protobuf:"varint,1,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
 	// Time allowed to ack an event, in milliseconds, counted from when the application receives the
 	// event. The default is 30,000.

@@ -36,7 +36,7 @@ const (
 // A transaction can write keys in any keyspaces. It can also publish, cancel, reschedule and ack
 // events in any topics.
 type TransactionsClient interface {
-	// Begin returns the revision at which to read.
+	// Begin starts a transaction. It returns the revision at which the transaction should read.
 	Begin(ctx context.Context, in *BeginRequest, opts ...grpc.CallOption) (*BeginResponse, error)
 	// Commit validates the read set and atomically applies the transaction's items. If another writer
 	// has changed the read set, it fails with the reason "conflict" and changes nothing. The client
@@ -98,7 +98,7 @@ func (c *transactionsClient) Turn(ctx context.Context, in *TurnRequest, opts ...
 // A transaction can write keys in any keyspaces. It can also publish, cancel, reschedule and ack
 // events in any topics.
 type TransactionsServer interface {
-	// Begin returns the revision at which to read.
+	// Begin starts a transaction. It returns the revision at which the transaction should read.
 	Begin(context.Context, *BeginRequest) (*BeginResponse, error)
 	// Commit validates the read set and atomically applies the transaction's items. If another writer
 	// has changed the read set, it fails with the reason "conflict" and changes nothing. The client

@@ -21,12 +21,16 @@ func NewUserCommand(a *cli.App) *cobra.Command {
 		Args:    cobra.ArbitraryArgs,
 		RunE:    cli.Group,
 	}
-	user.AddCommand(newUserAddCommand(a), newUserAlterCommand(a),
-		newDeleteCommand(a, "user", "Delete a user and revoke all of the user's tokens",
-			func(ctx context.Context, c *client.Client, name string) (string, error) {
-				r, err := c.Access.DeleteUser(ctx, name)
-				return r.GetPending(), err
-			}),
+	deleteUser := newDeleteCommand(a, "user", "Delete a user and revoke all of the user's tokens",
+		func(ctx context.Context, c *client.Client, name string) (string, error) {
+			r, err := c.Access.DeleteUser(ctx, name)
+			return r.GetPending(), err
+		})
+	deleteUser.Long = `Delete a user and revoke all of the user's tokens.
+
+The user root always exists. For root, this command only clears the password and the roles.
+The tokens of root stay valid; revoke them with "almanac token delete".`
+	user.AddCommand(newUserAddCommand(a), newUserAlterCommand(a), deleteUser,
 		newListCommand(a, "user", func(ctx context.Context, c *client.Client) error {
 			users, err := c.Access.ListUsers(ctx)
 			if err != nil {
@@ -281,7 +285,7 @@ permissions, list them as GRANT arguments.
 		},
 	}
 	cli.SpanVar(cmd.Flags(), &ttl, "ttl", 0,
-		"how long the token is valid. With 0, the token never expires (default: until it is deleted)")
+		"how long the token is valid. With 0, the token never expires")
 	cli.Alias(cmd.Flags(), "ttl", "for")
 	return cmd
 }

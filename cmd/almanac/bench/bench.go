@@ -49,9 +49,6 @@ request. With --rate, requests are sent on a fixed schedule instead, and latency
 from each request's scheduled time. In both modes, --clients limits the number of concurrent
 requests.
 
---batch puts several operations into one request. Operations on keys are batched as a
-transaction. Runs with the same --seed use the same keys.
-
 In the results, throughput is measured in operations, and latency is measured per request.
 Failed operations are counted in two fields:
   refused  operations that an overloaded server kept rejecting until the client stopped retrying
@@ -149,7 +146,8 @@ func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
 	flags.StringVar(&f.target, "target", "auto", "where to send requests: \"auto\" lets the client choose, \"all\" "+
 		"spreads them evenly over the endpoints, and \"leader\" sends them to the leader of the shard")
 	flags.IntVar(&f.clients, "clients", 16, "number of concurrent clients")
-	flags.IntVar(&f.batch, "batch", 0, "number of operations per request (default 1)")
+	flags.IntVar(&f.batch, "batch", 0,
+		"number of operations per request; several key operations form one transaction (default 1)")
 	flags.IntVar(&f.size, "size", 256, "size of each value or payload, in bytes")
 	flags.BoolVar(&f.ids, "ids", false, "give each event a 16-byte message ID")
 	flags.IntVar(&f.groups, "groups", 1, "number of consumer groups, each of which receives all events")
@@ -273,8 +271,10 @@ func (f *benchFlags) check(work string) error {
 		return cli.Usagef("--hold must not be negative")
 	case f.nacked < 0 || f.nacked > 100:
 		return cli.Usagef("--nack-percent must be between 0 and 100")
-	case f.rate < 0 || f.pending < 0:
-		return cli.Usagef("--rate and --pending must not be negative")
+	case f.rate < 0:
+		return cli.Usagef("--rate must not be negative")
+	case f.pending < 0:
+		return cli.Usagef("--pending must not be negative")
 	}
 	return nil
 }

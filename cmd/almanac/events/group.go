@@ -64,7 +64,7 @@ func (f *policyFlags) add(flags *pflag.FlagSet) {
 		"move an event to the dead-letter queue after this many failures. A failure is a nack or a missed ack deadline")
 	flags.Uint32Var(&f.deliveries, "max-deliveries", 20,
 		"move an event to the dead-letter queue after this many deliveries. Unlike --max-attempts, this also counts "+
-			"deliveries that did not end in a failure")
+			"deliveries that were lost because a consumer disconnected")
 	cli.SpanVar(flags, &f.backoff, "retry-backoff", time.Second,
 		"delay before the first retry of an event. The delay doubles after each further failure")
 	cli.SpanVar(flags, &f.backoffMax, "retry-backoff-max", 5*time.Minute, "maximum delay before a retry")
@@ -75,8 +75,8 @@ func (f *policyFlags) add(flags *pflag.FlagSet) {
 // addLimits adds the advanced policy flags, which `event subscribe` does not have.
 func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 	flags.BoolVar(&f.shared, "shared", false,
-		"deliver events concurrently, even if they have the same ordering key. This is the opposite of --ordered "+
-			"(the default mode)")
+		"deliver events concurrently, even if they have the same ordering key. A new group is in this mode "+
+			"unless you pass --ordered")
 	flags.Uint32Var(&f.window, "window", 10_000,
 		"maximum number of events per partition that can be acked while an earlier event is still unacked")
 	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000,
@@ -178,8 +178,8 @@ This command is optional: a group is created automatically when its first member
 	}
 	groupFlag(cmd, &name)
 	cmd.Flags().StringVar(&start, "start", "earliest",
-		"where the group starts reading: \"earliest\", \"latest\", a time or an event position. A position works "+
-			"only if the topic has one partition")
+		"where the group starts reading: \"earliest\", \"latest\", a time or an event position. A position with a "+
+			"sequence number above 0 works only if the topic has one partition")
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
 	return cmd

@@ -53,7 +53,7 @@ Times: --at accepts the formats listed in "almanac --help". A time without a dat
 Times in the past are rejected, except in two formats that programs use. These past times make
 the event due immediately:
   - an RFC 3339 time that is at most one day old
-  - any time in milliseconds since 1970
+  - a Unix time in milliseconds; a value so small that it looks like seconds is rejected
 
 Conditional delivery: --only-if attaches a condition on keys to the event. The condition is
 checked at the due time, and the event is delivered only if the condition holds. Until the due

@@ -133,8 +133,7 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 			"exiting with status 0")
 	flags.BoolVar(&f.nackAll, "nack", false, "reject (nack) the events instead of acking them")
 	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0,
-		"with --nack or --exec: delay before a nacked event is retried. 0 uses the group's retry backoff (default: "+
-			"the group's backoff)")
+		"with --nack or --exec: delay before a nacked event is retried. 0 uses the group's retry backoff")
 	flags.BoolVar(&f.nack.GiveUp, "give-up", false,
 		"with --nack or --exec: move nacked events to the dead-letter queue without retrying")
 	flags.StringVar(&f.nack.Error, "error", "",

@@ -42,7 +42,7 @@ interval runs from KEY (inclusive) to END (exclusive).
   linearizable  read the latest committed data
   at=REVISION   read the data as of that revision (the timestamp of a write); same as --rev
   bounded=AGE   allow data that is stale by at most AGE, such as 5s
-  versions=N    allow data that is at most N writes behind; requires chain replication
+  versions=N    allow data that is at most N writes behind; with Raft, the same as linearizable
   local         read a replica's local data, however stale, without contacting other nodes`,
 		Example: `almanac kv get users/ada
 almanac kv get users/ --prefix

@@ -104,7 +104,8 @@ func (b *bucket) checkPrefix() error {
 	}
 	for segment := range strings.SplitSeq(strings.TrimSuffix(b.prefix, "/"), "/") {
 		if segment == "" && b.prefix != "" || segment == "." || segment == ".." || strings.Contains(segment, `\`) {
-			return fault.New(fault.Invalid, `the S3 prefix %q must not contain //, \, or a segment . or ..`, b.prefix).
+			return fault.New(fault.Invalid,
+				`the S3 prefix %q must not contain "//", a backslash, or the segments "." and ".."`, b.prefix).
 				WithRemedy("separate names by single slashes, and check whether an unset shell variable left part of " +
 					"the prefix empty")
 		}

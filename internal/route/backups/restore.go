@@ -300,7 +300,7 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 		return fault.New(fault.AlreadyExists,
 			"keyspace %q %s: it was restored from this backup, but has been modified since",
 			t.Name, problem).WithRemedy(
-			"%s; or, to skip this keyspace, list everything else that you want to restore with --keyspace and --topic",
+			"%s; or, to skip this keyspace, use --keyspace and --topic to select only the others",
 			otherName)
 	case !resumes:
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).

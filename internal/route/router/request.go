@@ -41,8 +41,8 @@ type Request struct {
 	Last []byte
 	// Only, if not 0, pins the request to the replica on that node.
 	Only base.NodeID
-	// MaxLockRetries is how many times the request is retried when another transaction blocks it.
-	// After that, the request fails with Locked or Busy. 0 means that it is retried until its
+	// MaxLockRetries limits the attempts that other transactions may block. When that many have
+	// been blocked, the request fails with Locked or Busy. 0 means that it is retried until its
 	// deadline.
 	MaxLockRetries int
 

@@ -29,8 +29,8 @@ func follow(reported, was *base.RangeDescriptor) *base.RangeDescriptor {
 	return &next
 }
 
-// Follow updates the catalogue's view of a range after the range's leader has reported a descriptor
-// (R1). It only computes the update, and returns the records to delete and the records to write.
+// Follow computes how the catalogue must change after a range's leader has reported a descriptor
+// (R1). It returns the records to delete and the records to write.
 //
 // The new records have higher epochs. Together they hold exactly the same keys as the old records,
 // so every key always belongs to one range. After a split, for example, this requires descriptors

@@ -50,7 +50,7 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	if replicas > len(alive) {
 		return Hosts{}, fault.New(fault.Invalid, "%d replicas were requested, but only %d nodes are alive",
 			replicas, len(alive)).
-			WithRemedy("request at most %d replicas, or restart the nodes that are down", len(alive))
+			WithRemedy("add nodes, restart any that are down, or set --replicas to at most %d", len(alive))
 	}
 	if len(alive) <= n/2 {
 		return Hosts{}, fault.New(fault.Unavailable,

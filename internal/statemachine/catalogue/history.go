@@ -53,7 +53,7 @@ func (h History) Check() error {
 	if h == HistoryForever || h == HistoryAuto || h >= MinHistory && h <= maxHistory {
 		return nil
 	}
-	return fault.New(fault.Invalid, "the history duration %v is too short or too long",
+	return fault.New(fault.Invalid, "the history duration %v is out of range",
 		time.Duration(min(max(h, -maxHistory), maxHistory))*time.Millisecond).
 		WithRemedy("use `auto`, `forever`, or a duration of at least 10 minutes")
 }
