@@ -257,7 +257,7 @@ const maxSharedBuffer = 32 << 10
 // kv.Value only if the parameter `value` is true.
 //
 // All copies for one read share a series of buffers. The first buffer is small, so that a small
-// result wastes little memory. Each further buffer doubles in size.
+// result wastes little memory. Each further buffer doubles in size, up to maxSharedBuffer.
 func (r *reader) clone(kv *KeyValue, value bool) KeyValue {
 	c, n := *kv, len(kv.Key)
 	size := n

@@ -69,7 +69,8 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 }
 
 // admit returns nil if the update can be applied. There are three conditions: none of its keys is
-// locked, the range still accepts writes, and its read set has not changed.
+// locked, the range still accepts writes, and its read set has not changed. If the update has
+// reads, its snapshot must also be readable (see CheckAt).
 func (a *applier) admit(u *Update) error {
 	if err := a.checkWritable(); err != nil {
 		return err

@@ -47,27 +47,27 @@ func voteLeaseDuration(tick time.Duration, electionTicks int) time.Duration {
 	return time.Duration(electionTicks-1) * tick
 }
 
-// rounds tracks the heartbeats of one term, on which the leader's lease depends. A round is one
-// broadcast of heartbeats. A follower uses only the field `handled`, and the leader uses the other
-// fields.
+// rounds tracks the rounds of one term, on which the leader's lease depends. A round is one
+// broadcast of appends or heartbeats. A follower uses only the field `handled`, and the leader uses
+// the other fields.
 type rounds struct {
 	self   base.ReplicaID
 	voters quorum.JointConfig
 
-	sent clock.Mono // send time of the latest heartbeat round in this term
+	sent clock.Mono // send time of the latest round in this term
 	// begun is when Confirm last started a round of heartbeats, or 0 if it has not done so in this
 	// term.
 	begun clock.Mono
-	// echoed holds, for each replica, the send time of the most recent heartbeat that the replica
+	// echoed holds, for each replica, the send time of the most recent round that the replica
 	// has acknowledged.
 	echoed      map[base.ReplicaID]clock.Mono
-	quorum      clock.Mono // send time of the latest heartbeat round that a quorum has acknowledged
+	quorum      clock.Mono // send time of the latest round that a quorum has acknowledged
 	transferred bool       // a leadership transfer was started in this term
 	// declined holds the replicas that said in their last response that they do not want to become
 	// leader.
 	declined map[base.ReplicaID]bool
 
-	handled clock.Mono // send time of the latest heartbeat round received from this term's leader
+	handled clock.Mono // send time of the latest round received from this term's leader
 }
 
 // always is a time that is later than every real heartbeat. The leader treats itself as having
@@ -90,8 +90,8 @@ func (r *rounds) change(voters quorum.JointConfig) {
 	r.count()
 }
 
-// echo records that a replica has acknowledged the heartbeat that the leader sent at the time
-// sentAt.
+// echo records that a replica has acknowledged the append or heartbeat that the leader sent at the
+// time sentAt.
 func (r *rounds) echo(from base.ReplicaID, sentAt clock.Mono) {
 	if sentAt > r.echoed[from] {
 		r.echoed[from] = sentAt
@@ -123,8 +123,8 @@ func (r *rounds) soleVoter() bool {
 }
 
 // AckedIndex implements quorum.AckedIndexer. Instead of a log index, it returns the send time of
-// the last heartbeat that the replica has acknowledged. The Raft library's code for computing a
-// commit index then computes the latest send time that a quorum has acknowledged.
+// the last append or heartbeat that the replica has acknowledged. The Raft library's code for
+// computing a commit index then computes the latest send time that a quorum has acknowledged.
 func (r *rounds) AckedIndex(id uint64) (quorum.Index, bool) {
 	if base.ReplicaID(id) == r.self {
 		return quorum.Index(always), true
@@ -154,7 +154,7 @@ func (m *Machine) leased() bool {
 // Confirm reports whether this replica was certainly the leader at some instant at or after the
 // time `since`. It accepts two kinds of evidence:
 //   - The replica holds the leader lease. This does not count if byRound is set.
-//   - A quorum has acknowledged a round of heartbeats that was sent at or after `since`.
+//   - A quorum has acknowledged a round that was sent at or after `since`.
 //
 // Without such evidence, Confirm makes sure that a round is in flight, and returns false. Call it
 // again after the next Step. If the round in flight was sent before `since`, the caller has to wait
@@ -206,7 +206,7 @@ func (m *Machine) at(now clock.Mono) { m.now = max(m.now, now) }
 // still hold its lease.
 type voteLease struct {
 	leaderLease, length time.Duration // lengths of the leader lease and of the vote lease, respectively
-	until               clock.Mono    // when the vote lease expires; each heartbeat round from the leader renews it
+	until               clock.Mono    // when the vote lease expires; each append or heartbeat renews it
 	// withheldUntil is the time until which the replica withholds its vote after a restart. It must
 	// assume that it granted a vote lease just before the restart.
 	withheldUntil clock.Mono

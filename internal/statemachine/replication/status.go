@@ -45,8 +45,8 @@ type Status struct {
 	Effective bool   // the replica has applied the log entry that holds the current configuration
 	Saved     uint64 // the log is durable up to this index
 	EntrySize uint64 // mean size in bytes of the entries appended since startup
-	// Keep is the first log index that the next replica in the chain may still need, or 0 if there
-	// is no next replica. The host must keep the log from this index on.
+	// Keep is the first log index that the next replica in the chain may still need, or 0 if no
+	// next replica takes part in writes. The host must keep the log from this index on.
 	Keep uint64
 	// Commits is the replica that decides when entries are committed. In a chain, this is the tail.
 	// Ask that replica for a read index in order to read the newest versions. If Commits is 0, ask

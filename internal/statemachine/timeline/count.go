@@ -163,9 +163,10 @@ func (c *counter) add(s Step) {
 // scan counts the events that match the filter and have a position in (after, upTo]. It passes the
 // counts to the callback `add`.
 //
-// Unless c.Exact is set, scan reads at most c.left events. It estimates the remaining histogram
-// buckets from SSTable sizes. If the filter matches every event, scan also estimates any bucket
-// that appears too large for the remaining budget.
+// Unless c.Exact is set, scan has a budget of c.left events. Once that is spent, it estimates the
+// remaining histogram buckets from SSTable sizes. It still reads the buckets that are too small to
+// estimate. If the filter matches every event, scan also estimates any bucket that appears too
+// large for the remaining budget.
 func (c *counter) scan(meta *Stats, after, upTo base.Position, add func(Step)) (err error) {
 	w, err := c.p.events(c.r, after, upTo)
 	if err != nil {

@@ -270,9 +270,9 @@ func (p *partition) held(r storage.Reader, g base.GroupID, pos base.Position) (b
 }
 
 // immutableUpTo returns the position just before the first event that can still change, or upTo if
-// that is lower. Due events up to the result can no longer be cancelled or rescheduled. An event
-// can still change if a transaction has locked it, or if its guard has not been evaluated. A guard
-// is an event's condition on keys.
+// that is lower. Due events up to the result can no longer be removed by a cancel or a reschedule.
+// An event can still change if a transaction has locked it, or if its guard has not been evaluated.
+// A guard is an event's condition on keys.
 func (p *partition) immutableUpTo(r storage.Reader, upTo base.Position) (base.Position, error) {
 	w, err := p.guards(r, base.Position{}, upTo)
 	if err != nil {

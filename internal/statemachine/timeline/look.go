@@ -50,8 +50,8 @@ type sweepProbe struct {
 // requests returns the next time at which records for deduplicating publish requests expire.
 func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 
-// ids returns the next time at which reserved message IDs expire, rounded up to a whole minute. The
-// IDs are stored in buckets, and the oldest bucket expires first.
+// ids returns the next time at which a whole bucket of reserved message IDs expires, rounded up to
+// a whole minute.
 func (l *sweepProbe) ids() (atMS int64, err error) {
 	err = l.meta.Buckets.each(func(level uint8) error {
 		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
@@ -119,7 +119,8 @@ const maxSweepDelayMS = 10_000
 
 // events returns the time at which retention can delete the partition's oldest event. If the event
 // expires because of its age, a short delay is added, so that one Sweep can delete several events.
-// If a consumer group still needs the event, the time is not known yet, and the result is 0.
+// If retention must wait for a consumer group that still needs the event, the time is not known
+// yet, and the result is 0.
 func (l *sweepProbe) events() (atMS int64, err error) {
 	x := l.meta.expiry(l.policy, l.groups, l.clockMS)
 	if l.meta.Events == 0 || l.policy.RetentionMS == 0 && x.surplusBytes == 0 {

@@ -16,7 +16,7 @@ type Mode uint8
 
 // These are the delivery modes of a consumer group.
 const (
-	Shared  Mode = 1 // any number of events can be in flight, in any order
+	Shared  Mode = 1 // any of the events can be in flight, in any order
 	Ordered Mode = 2 // events with the same ordering key go one at a time, in order; others have no limit
 )
 

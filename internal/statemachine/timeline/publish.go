@@ -45,7 +45,7 @@ type publisher struct {
 	ids          []string           // sorted message IDs of the events
 	taken        map[string]takenID // deduplication entries by message ID, including those from this command
 	quota        quota
-	freed        []base.Position // positions of replaced events that were due; a group's cursor may still wait for them
+	freed        []base.Position // replaced events that were due but undecided; cursors may wait at them
 }
 
 func (a *publisher) batch(b *Batch) error {

@@ -89,7 +89,7 @@ func NewForecast(r storage.Reader, clock base.Timestamp, policy *base.TopicPolic
 }
 
 // Known reports whether `part` is a duplicate: an earlier attempt of the same request has already
-// published its events.
+// been applied.
 func (f *Forecast) Known(part *Part) (ok bool, err error) {
 	if part.Request != (base.RequestID{}) {
 		_, ok, err = f.a.v.Get(f.a.p.requestKey(part))

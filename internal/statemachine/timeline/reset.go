@@ -43,7 +43,7 @@ func ReadReset(
 	// Count the events between the old and the new cursor. Normally, the group has processed
 	// exactly the events up to its cursor. Correct the count for two exceptions:
 	//   - An event after the old cursor is already processed if it was acked out of order.
-	//   - An event before the old cursor is still unprocessed if it is in the retry list.
+	//   - An event in the retry list is still unprocessed, on either side of the old cursor.
 	low, high := g.Cursor, e.Cursor
 	if high.Compare(low) < 0 {
 		low, high = high, low

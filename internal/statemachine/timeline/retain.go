@@ -125,9 +125,9 @@ func (s *sweeper) skipByCheckpoints(x *expiry, limit base.Position) (at base.Pos
 }
 
 // skipByEvents finds expired events by reading them one by one, starting after the position `from`.
-// It deletes their index entries, but the caller must delete the events themselves. It returns the
-// position of the last expired event. It also returns the count and size of all events up to that
-// position.
+// It deletes their index entries, but the caller must delete the events themselves. It stops at
+// `limit`, or when the read budget is spent. It returns the position of the last expired event that
+// it found. It also returns the count and size of all events up to that position.
 func (s *sweeper) skipByEvents(
 	x *expiry, from base.Position, total Sum, limit base.Position,
 ) (base.Position, Sum, error) {

@@ -323,7 +323,8 @@ func (s *settler) unmark(pos base.Position) (found bool, err error) {
 
 // markRest applies the acks and failures for events that the group's cursor could not reach, in
 // position order. If the group is finished with such an event, markRest stores an out-of-order ack
-// for it. A group can have at most Policy.Window out-of-order acks.
+// for it. Policy.Window limits the number of out-of-order acks, but does not reject acks that a
+// prewrite has already validated.
 func (s *settler) markRest() error {
 	for len(s.pending) > 0 {
 		pos := s.pending[0].pos

@@ -186,9 +186,9 @@ func (c *Coordinator) advance(m Message, a Response, err error) []Message {
 	return nil
 }
 
-// reportIfEnded sets the verdict of a failed attempt, but only once the coordinator has released
-// all the attempt's locks. If the client retried earlier, its next attempt would run into those
-// locks. reportIfEnded returns its argument unchanged.
+// reportIfEnded sets the verdict of a failed attempt, but only once the coordinator has ended. By
+// then, each range has released the attempt's locks or has failed to respond. An earlier retry
+// would run into those locks. reportIfEnded returns its argument unchanged.
 func (c *Coordinator) reportIfEnded(send []Message) []Message {
 	if c.step == ended {
 		c.setVerdict(Verdict{Cause: c.abortCause, Ambiguous: c.mayCommit})

@@ -94,8 +94,8 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 }
 
 // onePhase reports whether the prewrite can commit immediately, without a second phase. It can if
-// the whole transaction consists of event operations in this one range. A transaction that writes
-// only keys in one range never gets here, because it is sent as an mvcc.Update.
+// the whole transaction consists of event operations in this one range. A transaction that reads
+// and writes only keys of one range never gets here, because it is sent as an mvcc.Update.
 func (p *Prewrite) onePhase() bool { return p.Implicit && len(p.Parts) == 1 && len(p.Items) > 0 }
 
 // contents is what a prewrite changes in one range: either keys or events.

@@ -124,9 +124,10 @@ type Response struct {
 	// Record is the transaction record after the command was applied. A prewrite that arrives after
 	// its attempt has expired stores no record, but its response still has the State Aborted.
 	Record
-	// Done is set in the response to a Prewrite if the request has already committed, so that no
-	// locks remain. The field At then holds the commit timestamp. This happens if an earlier
-	// attempt committed the request, or if this prewrite was a one-phase commit.
+	// Done is set in the response to a Prewrite if the request has already committed. The prewrite
+	// then leaves no locks in this range. The field At then holds the commit timestamp. This
+	// happens if an earlier attempt committed the request, or if this prewrite was a one-phase
+	// commit.
 	Done bool
 	// NeverPrepared means that a failed Prewrite has not taken effect, and that no copy of it is
 	// still in flight. The sender of the Prewrite sets this field; the range never does.
