@@ -17,8 +17,9 @@ import (
 //  2. Write stores the batch, possibly on another goroutine.
 //  3. The worker calls Publish. Only then do readers of the logs see the batch's content.
 //
-// Batches are pipelined: after Finalize, the worker may start to fill the next batch. Batches that
-// change the same log must be written and published in the order in which they were finalized.
+// Batches are pipelined: after Finalize, the worker may start to fill the next batch, which builds
+// on this one. Batches that change the same log must be written and published in the order in which
+// they were finalized.
 type Batch struct {
 	s         *Store
 	b         engine.Batch

@@ -48,7 +48,7 @@ type Log struct {
 
 	// pendingTruncation makes a truncation take effect before the rest of its batch becomes
 	// visible. It is set to the truncation point when a write batch is finalized. It is reset to
-	// zero when that batch is published (made visible).
+	// zero when that batch is published (made visible), unless a later batch has changed it.
 	pendingTruncation base.LogMark
 }
 

@@ -260,8 +260,8 @@ func (s *Inspector) mostLagging(
 	return groups
 }
 
-// groupProblems returns a problem for each consumer group that has a backlog but is making no
-// progress.
+// groupProblems returns a problem for each consumer group in state.groups that has a backlog but is
+// making no progress.
 func (state *inspection) groupProblems() (problems []*almanacv1.Problem) {
 	for _, g := range state.groups {
 		if reason := stallReasons[g.State]; reason != "" {

@@ -235,7 +235,7 @@ func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest)
 // catalogue and from the placement service's reports about the nodes.
 type view struct {
 	ranges  []base.RangeDescriptor // sorted by start key
-	next    []byte                 // where the next page of ranges starts; nil on the last page
+	next    []byte                 // where the next page starts if more ranges may follow; else nil
 	reports []wire.NodeReport
 	leaders map[base.RangeID]leaderReport
 	owners

@@ -28,9 +28,9 @@ func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 	return space{s, id}, err
 }
 
-// resolveAt is like resolve, but also checks that the keyspace already existed at the revision
-// `snapshot`. It fails with a conflict if the keyspace is newer, for example because it was deleted
-// and recreated. If `snapshot` is 0, resolveAt skips the check.
+// resolveAt is like resolve, but also checks that the keyspace already had this name at the
+// revision `snapshot`. It fails with a conflict if the keyspace received the name later, for
+// example because it was deleted and recreated. If `snapshot` is 0, resolveAt skips the check.
 func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if err == nil && snapshot != 0 && uint64(since) > snapshot {

@@ -15,8 +15,8 @@ import (
 const (
 	// routePollInterval is how often a Routes stream checks for changed routes.
 	routePollInterval = time.Second
-	// refreshDelayPerRange slows down refreshes of the route table in large clusters. The minimum
-	// time between two refreshes is this delay times the number of ranges.
+	// refreshDelayPerRange slows down refreshes of the route table in large clusters. The time
+	// between two refreshes is at least this delay times the number of ranges.
 	//
 	// A refresh is expensive, because the leader of the system range sends about 120 bytes per
 	// range to the node. A stale route is cheap, because it only costs the client an extra hop.

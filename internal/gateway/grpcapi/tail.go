@@ -19,8 +19,9 @@ const (
 	// polling.
 	minPollInterval = 100 * time.Millisecond
 	maxPollInterval = time.Second
-	// keepaliveInterval is the longest time that a client following a topic waits for a response.
-	// If no events fall due in that time, the server sends an empty response.
+	// keepaliveInterval is how long the stream of a client that follows a topic may stay idle.
+	// After that time, the server sends an empty response if the next poll has no events for the
+	// client.
 	keepaliveInterval = 10 * time.Second
 )
 

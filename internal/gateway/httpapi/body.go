@@ -45,7 +45,8 @@ func (x *exchange) content(kind string, limit int) ([]byte, error) {
 // bodyUpTo reads an HTTP body of at most `limit` bytes, and reserves memory as the data arrives.
 //
 // Many clients miss an error response that arrives while they are still sending. If the body is too
-// large, bodyUpTo therefore reads and discards up to maxBody bytes before it fails.
+// large, bodyUpTo therefore reads and discards up to maxBody bytes before it fails. It fails
+// immediately if the declared length exceeds maxBody.
 func (x *exchange) bodyUpTo(limit int64, tooLarge func() error) ([]byte, error) {
 	size := x.r.ContentLength // -1 if unknown
 	if size > maxBody {

@@ -19,9 +19,9 @@ type RangeLimiter struct {
 	MaxInFlight int
 	// MaxWaiting is the maximum number of requests that wait for one range.
 	MaxWaiting int
-	// MaxWait is how long a request may wait in the queue. StallGrace extends that wait if no
-	// request to the range is completing. In that case the range is stalled rather than overloaded,
-	// probably because its leader is changing.
+	// MaxWait is how long a request may wait in the queue. The wait is extended by up to StallGrace
+	// while no request to the range is completing. In that case the range is stalled rather than
+	// overloaded, probably because its leader is changing.
 	MaxWait, StallGrace time.Duration
 	// OnReject, if set, is called for each rejected request.
 	OnReject func()
