@@ -70,7 +70,7 @@ func noCerts(dir certs.Dir) error {
 
 // encrypt enables TLS if the options require it. A single node without certificates first creates a
 // CA and a client certificate for the user root. A node that has the CA's key issues its own
-// certificate. It reissues that certificate shortly before expiry, and whenever the node's
+// certificate. It reissues that certificate before it expires, and whenever the node's
 // addresses change.
 func (n *Node) encrypt() error {
 	n.dial = transport.Dial

@@ -367,7 +367,7 @@ func (m *member) createInitialReplicas() error {
 	}
 	for _, d := range id.Bootstrap.Ranges() {
 		if own, ok := d.ReplicaOn(id.Node); !ok || own.Instance != id.Instance {
-			// Skip the range unless it has a replica on this incarnation of the node. An initial
+			// Skip the range unless it has a replica on this instance of the node. An initial
 			// node that was down during bootstrap gets its replicas from the placement service
 			// later.
 			continue

@@ -12,8 +12,8 @@ import (
 type ChainOrder struct {
 	Range base.RangeID
 	Do    ChainVerb
-	// Nodes lists the nodes that the change applies to. For ReorderChain, it lists all members that
-	// accept writes, in their new order and head first. For every other ChainVerb, it has a single
+	// Nodes lists the nodes that the change applies to. For ReorderChain, it lists all members of
+	// the write path, in their new order and head first. For every other ChainVerb, it has a single
 	// node.
 	Nodes []base.NodeID
 	// At is the position that a replica added by ExtendChain takes once it has caught up. 1 means
@@ -28,7 +28,7 @@ type ChainOrder struct {
 type ChainVerb uint8
 
 const (
-	ReorderChain ChainVerb = iota + 1 // reorder the members that accept writes
+	ReorderChain ChainVerb = iota + 1 // reorder the members of the write path
 	RecoverChain                      // restart the chain from the data of a single replica
 	DiscardChain                      // destroy a replica that RecoverChain has dropped from the chain
 	ExtendChain                       // add a replica on a node
@@ -88,8 +88,8 @@ func (p *Pass) Order(o *ChainOrder) (s ChainStep, loses string, err error) {
 	return s, loses, nil
 }
 
-// reordered plans a configuration change that rearranges the chain. Afterwards, the members that
-// accept writes are in the same order as the list `nodes`.
+// reordered plans a configuration change that rearranges the chain. Afterwards, the members of the
+// write path are in the same order as the list `nodes`.
 func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	to, err := c.inOrder(nodes)
 	if err != nil || slices.Equal(to, c.replicas()) {
@@ -99,7 +99,7 @@ func (c *Chain) reordered(nodes []base.NodeID) (next Decision, err error) {
 	return next, c.Allows(next.Record)
 }
 
-// inOrder returns the chain's members in a new order. The members that accept writes come first,
+// inOrder returns the chain's members in a new order. The members of the write path come first,
 // ordered like the list `nodes`. The other members follow.
 func (c *Chain) inOrder(nodes []base.NodeID) (to []base.ReplicaDescriptor, err error) {
 	var path []base.NodeID

@@ -184,8 +184,8 @@ func (p *Pass) chainHealth(id base.RangeID, c *Chain) (state, waits string) {
 	return ChainServing, ""
 }
 
-// longestLog returns the replica that has reported the longest log, or nil if no replica has
-// reported any data.
+// longestLog returns the replica with the longest log among those that are still reporting. It
+// returns nil if none of them has committed data.
 func (c *Chain) longestLog() (best *Member) {
 	for i := range c.Members {
 		if m := &c.Members[i]; m.reporting() && m.Report.Commit > 0 &&

@@ -15,8 +15,8 @@ import (
 // for every label that the two nodes share. The weights are chosen so that one shared outer label,
 // such as a region, outweighs any number of shared inner labels.
 //
-// A replica moves if the move lowers the score. If the score would stay equal, the replica moves
-// only to even out the nodes' replica counts. Replicas therefore never move back and forth.
+// Rebalancing moves a replica only if the score falls, or if the score stays equal and the nodes'
+// replica counts become more even. Replicas therefore never move back and forth.
 
 // nearBits sets the weights of locality labels in the nearness score. Each label weighs 2^nearBits
 // times as much as the next smaller one. For example, a region weighs that much more than a zone.

@@ -16,8 +16,8 @@ type Review struct {
 	// Create lists the range descriptors from which the node must create or update a replica. A
 	// descriptor is listed in two cases:
 	//   - The range is new, and the node has not created its initial replica yet.
-	//   - The range uses chain replication, and the node has not installed its latest
-	//     configuration.
+	//   - The node has not installed the latest configuration of a chain, or of a range that has
+	//     just switched its protocol.
 	Create   []base.RangeDescriptor
 	Describe []base.RangeID // ranges whose descriptors the node must send, because the catalogue is stale
 	// Except lists the ranges for which the node must not use its read lease. In each of these

@@ -97,8 +97,8 @@ func (s *Survey) Of(k base.KeyspaceID, t base.TopicID) Sum {
 	return s.Sums[i]
 }
 
-// FindLost checks whether a range has lost replicas because their nodes lost their stores. A range
-// that still has a quorum is added to s.Replaced. A range without a quorum is added to s.Lost. In a
+// FindLost checks whether a range has lost replicas because their nodes lost their stores. If so,
+// it adds the range to s.Replaced if the range still has a quorum, and to s.Lost otherwise. In a
 // joint configuration, both the old and the new voters need a quorum.
 func (s *Survey) FindLost(d *base.RangeDescriptor, instance func(base.NodeID) (base.InstanceID, bool)) {
 	some, half := false, false

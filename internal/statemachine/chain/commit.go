@@ -116,7 +116,7 @@ func (m *Machine) durableAfter(saved uint64) uint64 {
 }
 
 // advance raises the commit index if this replica is the tail or is syncing. The tail commits an
-// entry once every replica that accepts writes has persisted it. A syncing replica is still copying
+// entry once every replica in the write path has persisted it. A syncing replica is still copying
 // data from the tail, and adopts the tail's commit index.
 func (m *Machine) advance() {
 	p := &m.place

@@ -31,8 +31,9 @@ func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 // time at which the read arrived.
 //
 // The tail of the chain knows exactly which log entries are committed, so it can read any key. Any
-// other serving replica knows only that the entries in its log might be committed. Such a replica
-// can read a key locally only if none of its unapplied entries touches that key.
+// other serving replica has every entry that might be committed, but does not know exactly which
+// ones are. Such a replica can read a key locally only if none of its unapplied entries touches
+// that key.
 func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	m.now = now
 	p := &m.place

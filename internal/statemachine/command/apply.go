@@ -57,8 +57,8 @@ type Loader interface{ Load([]Record) error }
 // state.
 //
 // If the command is rejected, Apply sets Result.Rejection. There are two kinds of rejection:
-//   - The command is for the wrong range, lacks a timestamp, or has a timestamp at or below
-//     st.LastTimestamp. Nothing changes.
+//   - The whole command is rejected, and nothing changes. For example, it is for the wrong range,
+//     lacks a timestamp, or has a timestamp at or below st.LastTimestamp.
 //   - Only the command's body is rejected. st.Clock and st.LastTimestamp still advance.
 //
 // Apply returns an error if storage fails, if the command is corrupt, or if a newer version of

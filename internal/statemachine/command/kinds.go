@@ -98,8 +98,8 @@ var kinds = [...]kind{
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
 	KindSetGCThreshold: withBody(kind{name: "GC threshold", raisesClock: true},
 		encodeSetGCThreshold, decodeSetGCThreshold, applySetGCThreshold),
-	// The header of a SetBound command carries neither a commit timestamp nor the current time,
-	// unlike the headers of most commands (T3).
+	// The header of a SetBound command carries neither a commit timestamp nor the current time
+	// (T3).
 	KindSetBound: withBody(kind{name: "oracle bound", internal: true},
 		encodeSetBound, decodeSetBound, applySetBound),
 	KindRaiseFeature: withBody(kind{name: "feature level", raisesClock: true, internal: true, loads: true},

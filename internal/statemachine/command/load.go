@@ -45,7 +45,7 @@ type Load struct {
 	// GCThreshold and Gaps describe the history that the restored range lacks. They are used only
 	// if the flag Opens is set. Versions below GCThreshold are missing. Gaps lists the periods of
 	// history that the backup itself lacked. The restore adds one more such period, from
-	// Restore.Until to this command's timestamp.
+	// Restore.Until to this command's Header.Time.
 	GCThreshold base.Timestamp
 	Gaps        Gaps
 }
@@ -226,7 +226,7 @@ func (a *application) clearRange() error {
 	return nil
 }
 
-// used reports whether the range contains any live keys, locks or events.
+// used reports whether the range contains any live keys, locks or partition records.
 func (a *application) used() (bool, error) {
 	span := a.state.Descriptor.Span
 	keysLeft, err := mvcc.Range(a.view, span, mvcc.RangeOptions{Limit: 1, KeysOnly: true}, nil)

@@ -20,7 +20,8 @@ func AppendRecord(b, key, value []byte) []byte {
 }
 
 // Record is a key-value pair in its on-disk encoding. Key is the physical key in the storage
-// engine. Logical is the decoded form of Key, which determines the range that owns the record.
+// engine. Logical is the logical key that Key contains. It determines the range that owns the
+// record.
 type Record struct{ Key, Logical, Value []byte }
 
 // Check validates a record from a backup. It returns an error if no range could have written the

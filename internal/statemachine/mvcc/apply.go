@@ -49,8 +49,8 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		}
 		c.RequestLog.add(c.Request, c.At)
 	}
-	// If the range is closed or a key is locked, return without storing the request ID. Otherwise a
-	// retry of the request would be mistaken for a duplicate.
+	// If the range is closed or a key is locked, return without writing a trace of the request to
+	// the store. Otherwise a retry of the request would be mistaken for a duplicate.
 	if a.read.redo == 0 && (c.Touches != nil || c.Closed) {
 		if err := a.checkWritable(); err != nil {
 			return nil, 0, err
