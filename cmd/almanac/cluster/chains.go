@@ -325,7 +325,7 @@ func changeChain(
 }
 
 // changedRecord returns the record to print after a chain was changed. It omits orphans, which are
-// replicas that are no longer members of the chain.
+// replicas that a forced recovery left out of the chain.
 func changedRecord(c *almanacv1.Chain) *cli.Record {
 	var members []uint64
 	for _, m := range c.GetMembers() {

@@ -10,8 +10,8 @@ const (
 	// pipeTimeout is how long to wait for more output after a command has exited. Background
 	// processes that the command started can keep its pipes open.
 	pipeTimeout = time.Second
-	// maxStderrBytes limits the error text of a nack. That text is taken from the end of the
-	// command's stderr.
+	// maxStderrBytes limits how much of the command's stderr is kept for a nack. The end of the
+	// output is kept.
 	maxStderrBytes = 512
 	// maxPipeBytes exceeds the buffer size of a pipe. So if more bytes than this arrive after the
 	// command has exited, a background process must have written them.

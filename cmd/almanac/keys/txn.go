@@ -132,9 +132,9 @@ almanac txn --exit-code --file lock.txt`,
 	return cmd
 }
 
-// warnOfWipes prints a warning for each delete in a script that had no end key. The warning
-// explains how to read the deleted keys. It runs after the script has committed. Unlike `kv del`,
-// `txn` cannot ask for confirmation first, because stdin may hold the script.
+// warnOfWipes prints a warning for each delete in a script that reached to the end of a keyspace.
+// The warning explains how to read the deleted keys. It runs after the script has committed. Unlike
+// `kv del`, `txn` cannot ask for confirmation first, because stdin may hold the script.
 func warnOfWipes(a *cli.App, steps []step, committed uint64) {
 	for _, step := range steps {
 		w := step.wipes

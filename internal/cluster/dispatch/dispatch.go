@@ -103,7 +103,7 @@ type Dispatcher struct {
 	load    Load                      // totals as of the last call to Expire
 	reports []*item                   // failed deliveries that the leader has not yet recorded in the log
 	// deliveredUpTo maps each partition to the highest event position that may have been delivered.
-	// A partitionDispatcher saves its position here before it is discarded, because
+	// A partitionDispatcher saves its position here before it is discarded or reset, because
 	// MayHaveDelivered still needs that position.
 	deliveredUpTo map[base.PartitionID]base.Position
 }

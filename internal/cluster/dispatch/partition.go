@@ -119,10 +119,10 @@ func (l *partitionDispatcher) canDeliver() bool {
 	return !l.group.Policy.Paused && !l.awaitingOpen && !unknown && l.credit() > 0
 }
 
-// forgettable reports whether l can be discarded from memory. Normally this requires that l has no
-// sessions and no state that exists only in memory. When memory is low, l can be discarded even if
-// some delivery counts are not in the log yet. Losing those counts is acceptable, because a change
-// of leader would lose them too.
+// forgettable reports whether l can be discarded from memory. l must have no sessions. Normally it
+// must also have no state that exists only in memory. When memory is low, l can be discarded even
+// if some delivery counts are not in the log yet. Losing those counts is acceptable, because a
+// change of leader would lose them too.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
 	if len(l.sessions) > 0 || l.unlisted > 0 && !short {

@@ -312,7 +312,8 @@ func (o *Oracle) step(by time.Duration) {
 // that should take over leadership, and otherwise 0.
 //
 // A clock is wrong if it differs from the median by more than the maximum clock offset. Among the
-// voters with correct clocks, the one closest to the median is chosen.
+// voters with correct clocks, the one closest to the median is chosen. The result is 0 if there is
+// no such voter, or if a transfer was already requested in this term.
 func (o *Oracle) chooseTransferTarget() base.NodeID {
 	r := &o.round
 	i, ok := slices.BinarySearch(r.voters, o.self)

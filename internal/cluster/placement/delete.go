@@ -56,8 +56,8 @@ func (t *owners) drop(r *request, order catalogue.Deletion) {
 	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
 	if open := d.openRange(); d.caller != nil && open != nil && t.now >= until {
 		// Only one request at a time can wait for a deletion, and another request is already
-		// waiting. Newer requests can overtake r, so r might not get its turn before its deadline.
-		// Respond to r now, and report that the deletion is delayed.
+		// waiting. Newer requests can overtake r, so r might never get its turn. Its deadline is
+		// near, so respond now and report that the deletion is delayed.
 		r.respond(nil, d.overdue(open))
 		return
 	}

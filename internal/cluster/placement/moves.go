@@ -78,8 +78,8 @@ func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 	}
 }
 
-// cancelMove cancels a replica move that a user requested. If the move has already added a replica,
-// a later planning pass decides whether to keep it.
+// cancelMove cancels a replica move or a leadership transfer that a user requested. If the move has
+// already added a replica, a later planning pass decides whether to keep it.
 func (t *operators) cancelMove(r *request, id base.RangeID) error {
 	if t.view.Catalogue.Moves.Get(catalogue.MoveKey(id)) != nil {
 		return t.commit(r, &wire.PlacementReply{}, remove(base.PointSpan(catalogue.MoveKey(id))))
@@ -165,7 +165,7 @@ func (t *operators) all() (list []wire.Operator) {
 }
 
 // unfinished reports placement work that has not completed. It returns one Problem for each node
-// whose replicas are still being moved away, and one for each stuck placement task.
+// that is being drained or is already drained, and one for each stuck placement task.
 func (t *operators) unfinished() (list []wire.Problem) {
 	status := t.view.Status(t.now)
 	for _, d := range t.view.Catalogue.Drains.All() {

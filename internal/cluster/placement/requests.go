@@ -151,8 +151,8 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 }
 
 // problems returns the problems that the placement service cannot fix by itself. If the requesting
-// node runs an older version, each problem contains only its text, because that node cannot decode
-// the other fields.
+// node is below feature level command.NamesLevel, each problem contains only its text, because that
+// node cannot decode the other fields.
 func (t *term) problems(to base.NodeID) []wire.Problem {
 	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished())
 	if n := t.view.Catalogue.Node(to); n == nil || n.Level < command.NamesLevel {

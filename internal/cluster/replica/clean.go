@@ -17,8 +17,8 @@ import (
 // applied that entry yet. All other keys are clean. The unapplied entries are called the suffix.
 //
 // A replica can serve the newest version of a clean key from its local store, without contacting
-// another node. This is safe because a chain commits an entry only after every replica has accepted
-// it. Each replica therefore knows all entries that might be committed.
+// another node. This is safe because a chain commits an entry only after every replica on its write
+// path has accepted it. Each of those replicas therefore knows all entries that might be committed.
 //
 // For bounded-staleness reads, Clean also records when the replica was last known to be up to date.
 // Clean is safe for concurrent use.

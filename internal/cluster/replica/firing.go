@@ -133,7 +133,7 @@ func (f *firing) checkTimer(now clock.Mono) {
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
-		return // no event is due yet; firing.wake will schedule the next check
+		return // no further event would become due; firing.wake will schedule the next check
 	}
 	before := f.advanceTarget
 	f.lastAdvanceAt, f.advanceTarget, f.nextDueAfterTarget, f.clockPassedAt = now, t, -1,

@@ -23,7 +23,8 @@ type Collect struct {
 	Garbage    mvcc.Garbage
 	// Counted and Missing correct State.Old, the replica's running total of bytes in superseded
 	// versions. Counted is set if this GC pass has measured the true total. Missing is then the
-	// true total minus State.Old, and the replica adds it to State.Old.
+	// true total minus the value of State.Old at the start of the pass, and the replica adds it to
+	// State.Old.
 	Counted bool
 	Missing int64
 	Done    func(error) // called once, on the replica's worker goroutine; must not block

@@ -71,7 +71,7 @@ func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
 	l.sweeps.leader, l.guards.leader = l, l
 	// The range's replicated clock may be ahead of the timestamp oracle, because the previous
-	// leader was allowed to advance it by up to MaxLeadMS.
+	// leader was allowed to set it up to MaxLeadMS ahead.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
 		l.events = dispatch.New(r.opts.Dispatch)

@@ -79,7 +79,7 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 		s.Done(res.Outcome(err))
 	}})
 	r.switching.sealTerm = mark.Term
-	r.stopLeading(r.notLeader()) // clients retry the rejected requests, and the retries wait for the switch to finish
+	r.stopLeading(r.notLeader()) // retries of the rejected requests wait for the switch to finish
 }
 
 func sealRejected(r base.RangeID) *fault.Error {

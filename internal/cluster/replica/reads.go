@@ -161,8 +161,9 @@ func (l *leaderState) resumeReads(now clock.Mono) {
 	})
 }
 
-// completeReadIndex responds to a read index request once leadership has been confirmed. If b.Apply
-// is set, the response is delayed until this replica has applied its log up to the read index.
+// completeReadIndex responds to a read index request once the leader or a chain's tail has
+// confirmed the read index. If b.Apply is set, the response is delayed until this replica has
+// applied its log up to the read index.
 func (r *Replica) completeReadIndex(b *ReadIndex) {
 	if !b.Apply { // another replica serves the read, so it needs the commit index soon
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
