@@ -161,8 +161,8 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 		e.Message, e.Remedy = own.Message, own.Remedy
 	case errors.As(err, &record) || errors.Is(err, syscall.ECONNRESET) && d.afterReset:
 		// A port without TLS resets the connection on every handshake. A node that crashes also
-		// causes a reset, but only one. The client therefore reports missing TLS only after two
-		// consecutive resets.
+		// causes a reset, but only one. Resets therefore indicate missing TLS only if two occur in
+		// a row.
 		e.Message = address + " does not encrypt connections"
 		e.Remedy = "connect without certificates (--certs), or start the node with --certs"
 	case errors.As(err, &host):

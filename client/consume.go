@@ -13,7 +13,7 @@ type ConsumeOptions struct {
 	Limit int
 	// OnError is an optional callback that is called for each failed batch. It runs on the
 	// goroutine that called ConsumeWith. It is not called for transaction conflicts, or for events
-	// that another group member has acked or nacked.
+	// that another group member has acked or dead-lettered.
 	OnError func(ConsumeFailure)
 }
 
@@ -33,7 +33,7 @@ type ConsumeFailure struct {
 // Consume acks the events in the transaction that it passes to f. The changes that f makes through
 // the Tx therefore happen exactly once for each event. Any other side effects happen at least once,
 // because f may run several times for the same events. A retry omits the events that another group
-// member has acked or nacked in the meantime.
+// member has acked or dead-lettered in the meantime.
 //
 // If f returns an error, or the cluster rejects the transaction, Consume bisects the batch and
 // calls f with each half. It nacks an event only when a batch of just that event fails. The event

@@ -346,8 +346,9 @@ func markOpenUnknown(results []Published, e *Error) {
 	}
 }
 
-// failRest ends a publish call that failed with the error e. It marks every event that has no final
-// result as failed. It returns the error of the first failed event.
+// failRest ends a publish call that failed with the error e. It sets an error on every event that
+// has no final result. An event that may have been published keeps its unknown outcome, unless e
+// proves that the event was not published. It returns the error of the first failed event.
 func failRest(results []Published, e *Error) error {
 	for i := range results {
 		switch p := &results[i]; {

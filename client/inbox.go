@@ -83,8 +83,8 @@ func (b *inbox) expire(now time.Time) {
 	}
 }
 
-// arrive adds a new delivery to the queue. Pass true for `acked` if the client has already sent an
-// ack for this event, and is waiting for the server's confirmation.
+// arrive adds a new delivery to the queue. Pass true for `acked` if the client has already acked
+// the event or nacked this delivery, and is waiting for the server's confirmation.
 func (b *inbox) arrive(d *delivery, acked bool) {
 	d.usesCredit, d.attempt = true, d.event.Attempt
 	id := d.event.id()

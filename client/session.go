@@ -259,7 +259,7 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 	}
 	requests = append(requests, s.outgoingNacks()...)
 	// When the subscription closes, tell the server one last time how many events the application
-	// has received. Otherwise the server would count prefetched events as received too.
+	// has received. Only those events count as delivered; the prefetched ones do not.
 	if b := &s.inbox; s.closing {
 		b.credit = 0
 		return append(requests, b.creditMessage()), true

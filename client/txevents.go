@@ -107,8 +107,9 @@ func (tx *Tx) Reschedule(topic string, ref EventRef, to NewEvent) error {
 // Ack acks events of a subscription when the transaction commits. Until the transaction ends, the
 // client keeps extending the events' ack deadlines.
 //
-// Update fails with ReasonItemRefused if one of the events was already acked or nacked, for example
-// by another group member. [Events.Consume] calls Ack and handles that failure automatically.
+// Update fails with ReasonItemRefused if one of the events was already acked or dead-lettered, for
+// example by another group member. [Events.Consume] calls Ack and handles that failure
+// automatically.
 func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	events = slices.Clone(events)
 	r := &almanacv1.TxnAck{Topic: s.options.Topic, Group: s.options.Group}

@@ -89,8 +89,8 @@ func word(key []byte) string {
 
 // Guard is a condition on keys that is attached to an event. It holds if all its compares hold.
 type Guard struct {
-	// Keyspace is the keyspace of the compared keys. If it is empty, [Tx.Publish] uses the
-	// transaction's keyspace, and other calls use the default keyspace.
+	// Keyspace is the keyspace of the compared keys. If it is empty, [Tx.Publish] uses the keyspace
+	// of the Tx that it is called on, and other calls use the default keyspace.
 	Keyspace string
 	Compares []Compare
 }

@@ -4,7 +4,7 @@
 //
 // It differs from a real cluster in these ways:
 //   - Every keyspace exists.
-//   - Reads always return the newest state, even if they allow a stale result.
+//   - Reads that allow a stale result return the newest state.
 //   - Retention never deletes events or dead letters.
 //   - A group's retry list and ack window are unbounded.
 package clienttest

@@ -173,7 +173,8 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 
 // checkFilled rejects the restore of a topic whose event guards would read a keyspace that has lost
 // its data. A guard is an event's delivery condition on keys. The data counts as lost if the
-// keyspace is empty now, but may have had keys when the backup was taken.
+// keyspace is empty now, but may have had keys when the backup was taken. With --yes, checkFilled
+// only prints a warning.
 //
 // A guard waits for a keyspace that does not exist, but it does not wait for an empty one. It would
 // be evaluated immediately, against the wrong data.

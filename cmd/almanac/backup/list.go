@@ -124,7 +124,7 @@ func record(e archive.Entry) *cli.Record {
 		omitted = append(omitted, o.Keyspace+o.Topic)
 	}
 	slices.Sort(omitted)
-	omitted = slices.Compact(omitted) // a name appears twice if --exclude listed it as both a keyspace and a topic
+	omitted = slices.Compact(omitted) // --exclude omits both the keyspace and the topic of a name
 	text := cmp.Or(cli.Printable([]byte(strings.Join(omitted, ", "))), "none")
 	if !m.OmissionsKnown() {
 		text = "unknown"
