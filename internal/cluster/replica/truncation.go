@@ -26,8 +26,9 @@ func (t *truncation) grew(entries []base.Entry) (bytes int) {
 	return bytes
 }
 
-// retained returns how many entries and bytes of the log to keep. It keeps more while a replica is
-// catching up or has dropped out of the chain. That replica can then rejoin without a snapshot.
+// retained returns how many entries and bytes of the log to keep. It keeps more while a chain
+// replica is catching up or has dropped out of the chain. That replica can then rejoin without a
+// snapshot.
 func (t *truncation) retained(r *Replica) (entries uint64, bytes int) {
 	out := func(d base.ReplicaDescriptor) bool { return d.Role == base.RoleOut || d.Role == base.RoleSyncing }
 	if slices.ContainsFunc(r.state.Descriptor.Replicas, out) {

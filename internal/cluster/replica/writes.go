@@ -259,7 +259,7 @@ func (a *appendedWrites) take(mark base.LogMark, cause func() *fault.Error) *Pro
 // of an earlier term can follow it. The older writes therefore can never commit.
 //
 // Without this function, each such write would wait until another entry commits at its log index.
-// On an idle range, it would wait forever.
+// On an idle range, that might never happen.
 func (a *appendedWrites) rejectOlderTerms(term uint64, cause error) {
 	a.list = slices.DeleteFunc(a.list, func(w appendedWrite) bool {
 		old := w.mark.Term < term

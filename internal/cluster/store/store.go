@@ -424,9 +424,10 @@ func (s *Store) HandOver(attempt int) int {
 			n++
 		}
 	}
-	// Keep leading the system range until this node has left all its chains. The system range's
-	// leader runs the placement service, which removes the node from chains. A new leader would
-	// delay the removal, because it first waits for heartbeats from all nodes.
+	// Keep leading the system range until this node has left all its chains, but for at most
+	// oraclePrepareAttempts calls. The system range's leader runs the placement service, which
+	// removes the node from chains. A new leader would delay the removal, because it first waits
+	// for heartbeats from all nodes.
 	keepPlacement := n > 0 && attempt < oraclePrepareAttempts
 	for _, v := range replicas {
 		if !elsewhere(v, s.opts.Node, base.RoleVoter) {

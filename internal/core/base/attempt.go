@@ -19,7 +19,7 @@ func NewAttempt(expires Timestamp, coordinator NodeID, random uint64) Attempt {
 func (a Attempt) Coordinator() NodeID { return NodeID(a.Random & 0xffff) }
 
 // Holder identifies the transaction that holds the lock on a key. It also describes that
-// transaction's writes to the range that contains the key.
+// transaction's writes to the range that prewrote the key. That range may have split since.
 type Holder struct {
 	Attempt Attempt
 	// Primary is the lowest key that the transaction writes. The range that contains this key
@@ -27,10 +27,10 @@ type Holder struct {
 	Primary []byte
 	Request RequestID // the client request that the attempt executes
 	// At is the timestamp of the transaction's prewrite (the first phase of two-phase commit) in
-	// this range. The commit timestamp is at least At.
+	// that range. The commit timestamp is at least At.
 	At    Timestamp
-	First []byte // the lowest key that the transaction writes in this range; also called the anchor
-	Last  []byte // the highest key that the transaction writes in this range
+	First []byte // the lowest key that the transaction wrote in that range; also called the anchor
+	Last  []byte // the highest key that the transaction wrote in that range
 	Key   []byte // the locked key
 }
 

@@ -219,12 +219,12 @@ type NodeDescriptor struct {
 // node that was started from an outdated or copied data directory.
 type Incarnation struct {
 	Directory uint64 // 1 for the node's first data directory; increases with each new InstanceID
-	Starts    uint64 // number of times that the node has started with this data directory
+	Starts    uint64 // number of times that the node has started with this InstanceID
 	Process   uint64 // random number that identifies the process
 }
 
 // After reports whether the process i certainly started after the process j. That is the case if i
-// has a newer data directory, or has the same directory and a higher start count.
+// belongs to a later instance of the node, or has the same instance and a higher start count.
 func (i Incarnation) After(j Incarnation) bool {
 	if i.Directory != j.Directory {
 		return i.Directory > j.Directory

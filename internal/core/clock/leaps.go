@@ -36,9 +36,9 @@ type Leaps struct {
 // because the granting node honours a lease for longer than the holder uses it.
 const leapTolerance = 10 * time.Millisecond
 
-// Compare checks whether wall time has jumped ahead of monotonic time. Such a jump shows that the
-// machine was paused, and Compare records it. The parameter `ahead` is wall time minus monotonic
-// time. The parameter `now` is the monotonic time, read right after `ahead` was measured.
+// Compare checks whether wall time has jumped ahead of monotonic time. The machine might then have
+// been paused, so Compare records the jump as a pause. The parameter `ahead` is wall time minus
+// monotonic time. The parameter `now` is the monotonic time, read right after `ahead` was measured.
 func (l *Leaps) Compare(ahead time.Duration, now Mono) {
 	switch was := l.ahead.Load(); {
 	case int64(ahead)-was > int64(leapTolerance):

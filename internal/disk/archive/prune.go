@@ -127,8 +127,8 @@ func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (r
 	return reason, nil
 }
 
-// omittedOwner returns a keyspace or topic that the old backup contains but the later backup
-// excludes. It returns nil if there is none.
+// omittedOwner returns a keyspace or topic that the later backup excludes but the old backup does
+// not exclude. It returns nil if there is none.
 //
 // Manifests from older releases do not list their exclusions. With such a manifest, omittedOwner
 // treats everything that is missing from the later backup as excluded, even if it was in fact

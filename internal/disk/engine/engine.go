@@ -36,7 +36,7 @@ type KV interface {
 }
 
 // Engine is the storage engine of the state store, which holds the replicas' applied state. It has
-// no write-ahead log, so a commit becomes durable only with a later Flush or Ingest.
+// no write-ahead log, so a commit becomes durable only with a later flush or ingestion.
 type Engine interface {
 	KV
 	storage.Reader

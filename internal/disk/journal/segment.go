@@ -109,8 +109,8 @@ type segmentContent struct {
 }
 
 // readFrames reads a segment up to its first invalid frame. It passes the writes of each frame to
-// the callback `visit`, which may be nil. The segment's first frame holds no writes and is not
-// passed.
+// the callback `visit`, which may be nil. The segment's first frame only starts the segment, and is
+// not passed.
 func readFrames(file []byte, number uint32, visit func(at int64, writes []byte) error) (c segmentContent, err error) {
 	for {
 		h, writes, ok := frameAt(file, number, c.salt, int(c.size))
