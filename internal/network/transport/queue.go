@@ -52,9 +52,9 @@ func (q *queue) wake() {
 	}
 }
 
-// take dequeues messages and appends them to `batch`, up to a total size of `limit` bytes. It
-// always takes at least one message, even a larger one. It returns the batch and the total size
-// that it took. If messages remain, it signals q.ready again.
+// take dequeues messages and appends them to `batch`, up to a total size of `limit` bytes. Unless
+// the queue is empty, it takes at least one message, even a larger one. It returns the batch and
+// the total size that it took. If messages remain, it signals q.ready again.
 func (q *queue) take(batch []wire.Message, limit int) (_ []wire.Message, total int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -36,7 +36,7 @@ type ChangeAccess struct {
 // invalid.
 //
 // The user "root" is special, because it exists even without a record. When a record is added for
-// root, its valid credentials stay valid.
+// root, its valid credentials stay valid, and its revoked ones stay revoked.
 func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
@@ -92,7 +92,7 @@ func (x *ChangeAccess) PutRole(r *rbac.Role) {
 // DeleteUser deletes a user and the user's tokens, and revokes the user's certificates.
 //
 // The user "root" is special, because it always exists. Deleting it removes only its password and
-// roles. Its valid tokens and certificates stay valid.
+// roles. Its valid tokens and certificates stay valid, and its revoked ones stay revoked.
 func (x *ChangeAccess) DeleteUser(b *rbac.Snapshot, name string) {
 	u, _ := b.User(name)
 	former := rbac.User{Name: name, SinceMS: b.AsOfMS, Deleted: true}

@@ -6,7 +6,7 @@ import (
 )
 
 // EndRanges asks a node to shut down the ranges of a topic or keyspace that is being deleted. It
-// applies to the ranges within Span that the receiving node leads. The sender sends it twice:
+// applies to the ranges within Span that the receiving node leads. The sender uses it in two steps:
 //   - First with Close set to true. The ranges start to reject new writes. The response lists the
 //     closed ranges that no transaction needs any more.
 //   - Then with Close set to false. The ranges end their logs permanently.

@@ -120,7 +120,8 @@ func (b *Backups) ExcludedSpans(ctx context.Context, names []string) (list []bas
 
 // beingRestored reports whether a keyspace or topic is the target of an unfinished restore. It
 // recognizes a target by the temporary name that restores use. A user could choose such a name too,
-// so the result is false if clients have written data to the keyspace or topic.
+// so the result is false if the keyspace or topic has been written to and shows no sign of an
+// unfinished restore. If that cannot be checked, the result is true.
 func (b *Backups) beingRestored(ctx context.Context, o *Owner) bool {
 	if !o.hasInterimName() {
 		return false

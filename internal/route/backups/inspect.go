@@ -27,7 +27,8 @@ type contents struct {
 func (c *contents) modified() bool { return c.lastWrite > c.origin.Opened }
 
 // partial reports whether the restore of the keyspace or topic o is unfinished. It is unfinished if
-// a range is still loading, or if o still has the temporary name that a restore assigns.
+// a range is still loading, or if the catalogue records a restore into o and o does not have its
+// final name yet.
 func (c *contents) partial(o *Owner) bool {
 	return len(c.loading) > 0 || c.origin.Name != "" && c.origin.Name != o.Name()
 }

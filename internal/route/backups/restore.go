@@ -271,7 +271,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 // checkName returns an error if a keyspace or topic with the target's name already exists. There
 // are two exceptions:
 //   - A restore may overwrite the default keyspace if that keyspace is empty.
-//   - A resumed restore may reuse what it restored earlier, if the data is still unmodified.
+//   - A resumed restore may reuse what it restored earlier. A keyspace must still be unmodified.
 func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error {
 	o, err := b.find(ctx, &t.Owner, t.Name)
 	if o == nil {

@@ -55,8 +55,8 @@ func (g *Gateway) RestoreLostCursors(ctx context.Context) {
 	for pause := 100 * time.Millisecond; ; pause = min(2*pause, time.Minute) {
 		topics, err := g.Topics(ctx)
 		for i := range topics {
-			// A dedup window of WhilePending identifies the topics that were converted from data
-			// format 1.
+			// The conversion from data format 1 sets the dedup window to WhilePending. Users can
+			// choose that value too, so this may include other topics.
 			if topics[i].Limits.DedupWindowMS == base.WhilePending {
 				err = errors.Join(err, g.protectFromRetention(ctx, &topics[i]))
 			}

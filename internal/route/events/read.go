@@ -210,8 +210,8 @@ func (g *Gateway) List(
 }
 
 // list implements List. If the timestamp `at` is not 0, each range first promises to write nothing
-// more at or below it (the read watermark). From then on, the range accepts no new event with a due
-// time before `at`.
+// more at or below it (the read watermark). From then on, no event that is added to the range can
+// be due before `at`.
 func (g *Gateway) list(
 	ctx context.Context, topic string, only *base.Partition, from Mark, l timeline.List, at base.Timestamp,
 	found func([]timeline.Listed, Mark) error,

@@ -21,8 +21,8 @@ import (
 const commandBytes = 512 << 10
 
 // sendNextAfter is how long a command waits for the previous command to the same range. After that,
-// it is sent anyway. Without this limit, a command that was sent to a failed node could block the
-// queue forever.
+// it is sent anyway. Without this limit, a command that was sent to a failed node would block the
+// queue until it timed out.
 const sendNextAfter = 100 * time.Millisecond
 
 // publishPart is the portion of a publish request that is sent to one range. Its events are all

@@ -166,8 +166,8 @@ func (t *readTask) Send(*Request) {
 	}
 }
 
-// orphaned reports whether the local replica's data was abandoned when the range was recovered from
-// another replica. An orphaned replica must not serve any reads, not even stale ones.
+// orphaned reports whether a user has forced the chain to continue without the local replica. An
+// orphaned replica must not serve any reads, not even stale ones.
 func (t *readTask) orphaned() bool {
 	own, _ := t.route.Desc.ReplicaOn(t.router.store.Node())
 	return own.Role == base.RoleOrphan

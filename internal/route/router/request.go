@@ -34,7 +34,7 @@ type Request struct {
 	// Idempotent is set if the request is safe to repeat. The router then retries it even after an
 	// attempt with an unknown outcome.
 	Idempotent bool
-	// Last is the highest key that a transaction accesses. It is nil for all other requests. It
+	// Last is the highest key that a transaction names. It is nil for all other requests. It
 	// selects the error for a Span that lies in several ranges:
 	//   - A transaction fails with CrossRange. Package txn then runs a two-phase commit.
 	//   - Any other request fails with WrongRange. The caller then splits the request by range.
@@ -89,8 +89,7 @@ func (t Attempt) Send(q *Request) { t(q) }
 func (Attempt) Done(error) {}
 
 // These are the states of a request. A response can arrive just as the deadline expires. Both
-// handlers then try to change the state atomically, and only the one that succeeds ends the
-// request.
+// handlers then try to change the state atomically, and only the one that succeeds continues.
 const (
 	running int32 = iota // the request is being processed, or is waiting for its retry timer
 	waiting              // waiting for a response, but the request has not sent anything that could take effect

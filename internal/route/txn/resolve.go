@@ -24,7 +24,8 @@ const (
 )
 
 // resolution delivers a transaction's outcome (commit or abort) to the ranges that hold its locks,
-// one range after another. It starts with the range that holds the transaction record.
+// one range after another. If Anchor is set, it starts with the range that holds the transaction
+// record.
 //
 // If the field `decides` is set, the outcome is only a proposal. If the transaction record already
 // holds the opposite outcome, the proposal is not delivered to the other ranges.

@@ -60,8 +60,8 @@ func Convert(d *datadir.Dir, logger *slog.Logger) error {
 }
 
 // needsOldRelease returns the error for a data directory that cannot be converted because it is not
-// in a clean state. The administrator must first run the old release again and shut it down
-// cleanly.
+// in a clean state. The administrator must either run the old release again and shut it down
+// cleanly, or start the node with an empty directory.
 func needsOldRelease(format string, args ...any) *fault.Error {
 	return fault.New(fault.Invalid, format, args...).
 		WithRemedy("if the other nodes already run this version, give this node an empty --data-dir; otherwise " +
