@@ -201,7 +201,7 @@ type BackupOwner struct {
 	Record []byte `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`
 	// The consumer groups of the topic, in the cluster's internal encoding.
 	Groups [][]byte `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`
-	// For a keyspace: the revision at which the keyspace was created.
+	// For a keyspace: the revision at which the keyspace was created under its current name.
 	Made uint64 `protobuf:"varint,6,opt,name=made,proto3" json:"made,omitempty"`
 	// Earlier IDs of this keyspace, from before it was deleted and restored. An event's guard (its
 	// condition on keys) can still refer to one of these IDs. Such a guard reads this keyspace

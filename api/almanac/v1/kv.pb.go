@@ -1608,7 +1608,7 @@ func (*Op_Delete) isOp_Op() {}
 func (*Op_Txn) isOp_Op() {}
 
 // OpResult is the result of an Op. It uses the oneof field that has the same name as the operation.
-// Any revision in the result is that of the enclosing transaction.
+// The response's own `revision` field holds the revision of the enclosing transaction.
 type OpResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The result of the operation.
