@@ -81,10 +81,10 @@ func (s ReadSource) node() uint64 {
 type ReadInfo struct {
 	Node uint64 // the node that served the read; 0 if the keys span several ranges
 	// Path tells which other replica, if any, the serving replica consulted. Its values are:
-	//   - "clean": none, because the serving replica already knew of all writes.
-	//   - "local": none, because the read allowed stale data.
-	//   - "tail": the tail of the chain.
-	//   - "orderer": the Raft leader, or the head of the chain.
+	//   - `clean`: none, because the serving replica already knew of all writes.
+	//   - `local`: none, because the read allowed stale data.
+	//   - `tail`: the tail of the chain.
+	//   - `orderer`: the Raft leader, or the head of the chain.
 	Path string
 	// Staleness is an upper bound on the staleness of the result, with a resolution of 1 ms. It is
 	// negative if the node cannot determine it.

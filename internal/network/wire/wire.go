@@ -47,7 +47,7 @@ const (
 	MethodTimestamps  Method = 3 // body: Timestamps, sent to the oracle; reply: TimestampsReply
 	MethodClockSample Method = 4 // no body; reply: ClockSampleReply
 	// MethodReplicaCreate has a ReplicaCreate body and an empty reply. The node replies once the
-	// replica exists. If a chain replica exists already, the node replies once that replica has
+	// replica exists. If a chain replica already exists, the node replies once that replica has
 	// installed the requested configuration.
 	MethodReplicaCreate   Method = 5
 	MethodReplicaRemove   Method = 6  // body: ReplicaRemove

@@ -37,9 +37,9 @@ func (v *View) Lost(r base.ReplicaDescriptor) bool {
 // It also returns the reason for the change. The list is nil if no replica is lost, or if the range
 // is in a Raft joint configuration.
 //
-// Lost replicas are removed before replacements are added, because a replacement might have to go
-// on the same node. This order does not weaken fault tolerance, because a lost voter counts toward
-// the quorum size but can never vote.
+// Lost replicas are removed before replacements are added, because a replacement might have to be
+// placed on the same node. This order does not weaken fault tolerance, because a lost voter counts
+// toward the quorum size but can never vote.
 func (v *View) withoutLost(d *base.RangeDescriptor) ([]base.ReplicaDescriptor, string) {
 	i := slices.IndexFunc(d.Replicas, v.Lost)
 	if i < 0 || slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {
