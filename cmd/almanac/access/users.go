@@ -228,7 +228,7 @@ func newRoleAlterCommand(a *cli.App) *cobra.Command {
 func NewTokenCommand(a *cli.App) *cobra.Command {
 	token := &cobra.Command{
 		Use:     "token",
-		Example: "# Create a token named billing for the user ann.\nalmanac token add billing ann >billing.token",
+		Example: "almanac token add billing ann >billing.token",
 		Short:   "Create, list and revoke API tokens",
 		Long: `Create, list and revoke API tokens. A token is a secret that lets a program authenticate as a
 user without a password.`,
