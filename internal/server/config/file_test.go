@@ -64,7 +64,7 @@ func TestLoadDoesNotAbandonMisreadDataDir(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err := load(t, "data-dir: 007\n", nil)
-	wantInvalid(t, "007", err, `"7", which does exist`)
+	wantInvalid(t, "007", err, `but "7" does`)
 	for _, dir := range []string{"7", "007"} {
 		if c, err := load(t, `data-dir: "`+dir+`"`, nil); err != nil || c.Node.DataDir != dir {
 			t.Errorf("the quoted path %s gives %+v, %v", dir, c, err)
