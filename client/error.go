@@ -132,8 +132,7 @@ func fromStatus(err error) *Error {
 
 // RemedyUnreachable is the value of Error.Remedy when the client cannot reach any server. A program
 // that knows how its endpoints were configured can replace this text with more specific advice.
-const RemedyUnreachable = "check that a node is running at that address, and that each endpoint is a node's client " +
-	"address"
+const RemedyUnreachable = "check that a node runs there, and that the endpoints are client addresses of nodes"
 
 // remedyOf returns the suggested action for an error that came from the gRPC library rather than
 // from a server.
