@@ -156,7 +156,8 @@ func TestPictures(t *testing.T) {
 				w.until(`document.querySelectorAll("main td").length > 3`)
 				if page.zoom != "" {
 					w.do(page.zoom, chromedp.Click(page.zoom))
-					w.press("#due tbody button")
+					// Zooming redraws the list, so find and click the button in one step.
+					w.until(`(b => b !== null && (b.click(), true))(document.querySelector("#due tbody button"))`)
 					w.shows("#event", "State in each group")
 				}
 				w.until(
