@@ -29,7 +29,7 @@ func ZoneNamed(name string) (*time.Location, error) {
 	return zone, nil
 }
 
-// unknownZone stands in for the local time zone if the TZ variable names a zone that does not
+// unknownZone replaces the local time zone if the TZ variable names a zone that does not
 // exist. The program then prints times in UTC, with a UTC label, and rejects local times in its
 // input.
 var unknownZone = time.FixedZone("UTC", 0)

@@ -90,7 +90,7 @@ func TestProtocolSwitchHoldsRequestsAndResumes(t *testing.T) {
 	g.serve()
 	g.grant(base.Timestamp(1 << 40))
 	g.commit()
-	// nobody led when the read was taken up: it is asked again
+	// The range had no leader when the read arrived, so the read is retried.
 	if written.done != 1 || written.err != nil || answered.done != 1 {
 		t.Errorf("what waited for the next life got %v, %v", written, answered)
 	}

@@ -68,8 +68,8 @@ func (c *chained) effective(m *member) {
 	})
 }
 
-// latest reads the newest version of a key at a member, as routers do. clean waits until that needs
-// nobody else.
+// latest reads the newest version of a key at a member, as routers do. If clean is set, it waits
+// until the member can serve the read without another replica.
 func (m *member) latest(k string, clean bool) (value string) {
 	t, span, id := m.c.t, base.PointSpan(key(k)), m.c.owner(k).Range
 	t.Helper()

@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// seal ends the log of the default range, and waits until members say for good that they applied
-// the end.
+// seal ends the log of the default range, and waits until the members report that they have durably
+// applied the seal.
 func (c *chained) seal(to base.Protocol, members ...*member) {
 	c.t.Helper()
 	seal := func(m *member) error {

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lint"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the tables of docs/reference/metrics.md anew")
+var rewrite = flag.Bool("rewrite", false, "regenerate the tables of docs/reference/metrics.md")
 
 const metricsDoc = "../../../docs/reference/metrics.md"
 

@@ -116,7 +116,7 @@ func TestEveryMethodEnforcesAccessControl(t *testing.T) {
 }
 
 // bookOf returns the records of users who may do exactly what a call needs, half of that, or
-// something else. Each has a token of his name.
+// something else. Each user has a token with the same name as the user.
 func bookOf(needs, half []rbac.Grant) *rbac.Snapshot {
 	users := []*rbac.User{
 		{Name: "right", Grants: needs}, {Name: "half", Grants: half},

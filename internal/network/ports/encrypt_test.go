@@ -37,8 +37,8 @@ func user(t *testing.T, by certs.Dir, name string) certs.Dir {
 	return to
 }
 
-// sealed returns the ports of a node with these certificates, which answer everybody with the name
-// that he has proved.
+// sealed returns the ports of a node with these certificates. The ports respond to each client with
+// its authenticated name.
 func sealed(t *testing.T, d certs.Dir, both bool) *Ports {
 	t.Helper()
 	p, err := Open(Options{Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Observe: observe.Join()})

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write testdata/bodies.txt anew")
+var rewrite = flag.Bool("rewrite", false, "regenerate testdata/bodies.txt")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
 var level4 = []string{"RangeOptions.Changed"}
