@@ -99,6 +99,16 @@ func TestLostQuorum(t *testing.T) {
 	survivor := c.Nodes[1]
 	c.Kill(c.Nodes[0], "first of two")
 	c.Kill(c.Nodes[2], "second of two")
+	// If the survivor is a leader, it correctly serves reads until its lease expires.
+	for _, read := range [][]string{{"topic", "list"}, {"kv", "get", "before"}} {
+		poll.Until(t, time.Minute, "the expiry of the survivor's lease", func(context.Context) string {
+			args := append([]string{"--endpoints", survivor.Address, "--request-timeout", "2s"}, read...)
+			if run(t, time.Minute, "", binary, args...).code == 0 {
+				return strings.Join(read, " ") + " still succeeds"
+			}
+			return ""
+		})
+	}
 	var commands sync.WaitGroup
 	for i, command := range [][]string{
 		{"kv", "put", "during", "1"},
