@@ -10,6 +10,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
@@ -162,8 +163,9 @@ func FuzzToken(f *testing.F) {
 
 // Clients can send a delivery ID back to any node.
 func FuzzDeliveryID(f *testing.F) {
-	id := deliveryID{
-		base.PartitionID{Topic: 5, Partition: 300}, 9, 3, 2, base.Position{DueMS: 1_797_873_670_417, Seq: 7},
+	id := apimsg.DeliveryID{
+		Partition: base.PartitionID{Topic: 5, Partition: 300}, Group: 9, Generation: 3, Attempt: 2,
+		Position: base.Position{DueMS: 1_797_873_670_417, Seq: 7},
 	}
 	if got := id.String(); got != "BawCCQMCouT4mdNoB-kUdL8" {
 		f.Errorf("the id of the delivery is %s", got)
@@ -171,7 +173,7 @@ func FuzzDeliveryID(f *testing.F) {
 	f.Add(id.String())
 	f.Add("")
 	f.Fuzz(func(t *testing.T, text string) {
-		if d, err := parseDeliveryID(text); err == nil && d.String() != text {
+		if d, err := apimsg.ParseDeliveryID(text); err == nil && d.String() != text {
 			t.Errorf("%q is %+v, whose id is %q", text, d, d)
 		}
 	})

@@ -199,7 +199,7 @@ func (s *eventsServer) collect(
 func receiveResponse(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
 	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
 	for i := range list {
-		list[i].Id = idOf(&batch[i], to).String()
+		list[i].Id = apimsg.IDOf(&batch[i], to).String()
 	}
 	return &almanacv1.ReceiveResponse{Events: list}
 }

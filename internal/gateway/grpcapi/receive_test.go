@@ -9,6 +9,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -100,7 +101,7 @@ func TestSettle(t *testing.T) {
 		outcomes := slices.Repeat([]timeline.Outcome{timeline.Done}, len(batches[0].Acks))
 		return append(outcomes, slices.Repeat([]timeline.Outcome{timeline.Retrying}, len(batches[0].Failures))...), nil
 	}
-	id := func(d wire.Delivery, group base.GroupID) string { return idOf(&d, group).String() }
+	id := func(d wire.Delivery, group base.GroupID) string { return apimsg.IDOf(&d, group).String() }
 	good := id(due(1, 1), 9)
 	resp, err := s.events.settle(t.Context(),
 		&almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{

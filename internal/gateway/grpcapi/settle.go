@@ -2,56 +2,15 @@ package grpcapi
 
 import (
 	"context"
-	"encoding/base64"
-	"encoding/binary"
-	"hash/crc32"
 	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
-	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
-
-// deliveryID identifies one delivery of an event. It holds everything that is needed to ack or nack
-// the delivery, so any node can accept the ack or nack.
-type deliveryID struct {
-	partition  base.PartitionID
-	group      base.GroupID
-	generation uint64
-	attempt    uint32
-	position   base.Position
-}
-
-func idOf(d *wire.Delivery, to base.GroupID) deliveryID {
-	return deliveryID{d.Partition, to, d.Generation, d.Attempt, d.Event.Position}
-}
-
-// String encodes the ID as the opaque, checksummed string that clients see.
-func (d deliveryID) String() string {
-	b := codec.AppendNumbers(nil, uint64(d.partition.Topic), uint64(d.partition.Partition), uint64(d.group),
-		d.generation, uint64(d.attempt))
-	b = codec.AppendPosition(b, d.position)
-	return base64.RawURLEncoding.EncodeToString(binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b)))
-}
-
-func parseDeliveryID(text string) (d deliveryID, err error) {
-	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
-	if n := len(b) - 4; err == nil && n > 0 && crc32.ChecksumIEEE(b[:n]) == binary.BigEndian.Uint32(b[n:]) {
-		r := codec.NewReader(b[:n])
-		d.partition = base.PartitionID{Topic: base.TopicID(r.Uvarint()), Partition: base.Partition(r.Uint32())}
-		d.group, d.generation, d.attempt, d.position = base.GroupID(r.Uvarint()), r.Uvarint(), r.Uint32(), r.Position()
-		if r.End("a delivery ID") == nil {
-			return d, nil
-		}
-	}
-	return d, fault.New(fault.Invalid, "%.100q is not a valid delivery ID",
-		text).WithRemedy("send the ID that came with the event, unchanged")
-}
 
 // Settle implements almanacv1.EventsServer.
 func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
@@ -124,26 +83,26 @@ type settledBatch struct {
 }
 
 func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
-	id, err := parseDeliveryID(m.GetId())
+	id, err := apimsg.ParseDeliveryID(m.GetId())
 	if err != nil {
 		return err
 	}
-	if id.partition.Topic != x.topic || id.group != x.group {
+	if id.Partition.Topic != x.topic || id.Group != x.group {
 		return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
 			WithRemedy("specify the topic and group from which the event was received")
 	}
-	key := settleBatchKey{id.partition.Partition, id.generation, m.Error != nil || m.DelayMs != nil}
+	key := settleBatchKey{id.Partition.Partition, id.Generation, m.Error != nil || m.DelayMs != nil}
 	b := x.batches[key]
 	if b == nil {
 		b = &settledBatch{
-			SettleBatch: timeline.SettleBatch{Partition: id.partition, Group: id.group, Generation: id.generation},
+			SettleBatch: timeline.SettleBatch{Partition: id.Partition, Group: id.Group, Generation: id.Generation},
 		}
 	}
 	if key.nack {
-		at := &almanacv1.Position{DueMs: id.position.DueMS, Sequence: id.position.Seq}
+		at := &almanacv1.Position{DueMs: id.Position.DueMS, Sequence: id.Position.Seq}
 		failures, err := apimsg.Failures(&almanacv1.Nack{
 			Positions: []*almanacv1.Position{at},
-			Attempts:  []uint32{id.attempt},
+			Attempts:  []uint32{id.Attempt},
 			DelayMs:   m.GetDelayMs(),
 			Error:     m.GetError(),
 		})
@@ -152,7 +111,7 @@ func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
 		}
 		b.Failures = append(b.Failures, failures...)
 	} else {
-		b.Acks, b.Attempts = append(b.Acks, id.position), append(b.Attempts, id.attempt)
+		b.Acks, b.Attempts = append(b.Acks, id.Position), append(b.Attempts, id.Attempt)
 	}
 	if b.indexes = append(b.indexes, i); len(b.indexes) == 1 {
 		x.batches[key] = b

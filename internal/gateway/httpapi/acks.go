@@ -12,6 +12,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 // settlement is the JSON form of an ack for one delivery. If Error or DelayMS is set, it is a nack
@@ -90,7 +91,7 @@ func (x *exchange) settle(topic, group string) error {
 			continue
 		}
 		outcome := strings.ToLower(strings.TrimPrefix(result.GetOutcome().String(), "ACK_OUTCOME_"))
-		line, err := jsonLine(ackResult{item.line, item.ID, outcome})
+		line, err := apimsg.JSONLine(ackResult{item.line, item.ID, outcome})
 		if err != nil {
 			return err
 		}

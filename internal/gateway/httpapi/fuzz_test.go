@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 func FuzzParseAcks(f *testing.F) {
@@ -40,7 +41,7 @@ func FuzzSettlement(f *testing.F) {
 		if err != nil {
 			return
 		}
-		again, err := jsonLine(s)
+		again, err := apimsg.JSONLine(s)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 // receive serves a long poll from a member of a consumer group. It responds with due events, one
@@ -45,7 +46,7 @@ func (x *exchange) receive(topic, group string) error {
 	}
 	var lines bytes.Buffer
 	for _, d := range reply.(*almanacv1.ReceiveResponse).GetEvents() {
-		line, err := jsonLine(delivery{eventOf(d.GetId(), d), d.GetAttempt(), d.GetDeadlineMs()})
+		line, err := apimsg.JSONLine(apimsg.DeliveryJSONOf(d))
 		if err != nil {
 			return err
 		}
@@ -54,13 +55,6 @@ func (x *exchange) receive(topic, group string) error {
 	x.w.Header().Set("Cache-Control", "no-store")
 	x.respond(linesType, http.StatusOK, lines.Bytes())
 	return nil
-}
-
-// delivery is the JSON form of an event that is delivered to a member of a consumer group.
-type delivery struct {
-	*event
-	Attempt    uint32 `json:"attempt"`
-	DeadlineMS int64  `json:"deadline_ms"`
 }
 
 // statusOf converts the error of one item in a batch response to a gRPC status error.

@@ -4,16 +4,14 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/base64"
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"strconv"
-	"strings"
-	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 // tail streams the events of a topic as they become due, until the client disconnects. The format
@@ -61,7 +59,7 @@ func (x *exchange) tail(topic string) error {
 			fmt.Fprintf(&b, "id: %s\n", id)
 		}
 		for _, e := range piece.GetEvents() {
-			line, err := jsonLine(eventOf(id, e))
+			line, err := apimsg.JSONLine(apimsg.EventJSONOf(id, e))
 			if err != nil {
 				return nil, err
 			}
@@ -79,79 +77,4 @@ func (x *exchange) tail(topic string) error {
 		}
 		return b.Bytes(), nil
 	})
-}
-
-// event is the JSON form of an event. Bytes that are not valid UTF-8 are encoded in base64.
-type event struct {
-	ID            string            `json:"id"`
-	Partition     uint32            `json:"partition"`
-	Position      string            `json:"position"`
-	DueMS         int64             `json:"due_ms"`
-	MessageID     string            `json:"message_id,omitempty"`
-	Key           string            `json:"key,omitempty"`
-	KeyBase64     []byte            `json:"key_base64,omitempty"`
-	Headers       map[string]string `json:"headers,omitempty"`
-	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
-	Payload       *string           `json:"payload,omitempty"`
-	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
-}
-
-// eventSource has the getters that replayed events and delivered events have in common.
-type eventSource interface {
-	GetPartition() uint32
-	GetPosition() *almanacv1.Position
-	GetMessageId() string
-	GetOrderingKey() []byte
-	GetHeaders() []*almanacv1.Header
-	GetPayload() []byte
-}
-
-func eventOf(id string, e eventSource) *event {
-	at := e.GetPosition()
-	to := &event{
-		ID:        id,
-		Partition: e.GetPartition(),
-		Position:  positionText(at),
-		DueMS:     at.GetDueMs(),
-		MessageID: e.GetMessageId(),
-	}
-	if key := e.GetOrderingKey(); utf8.Valid(key) {
-		to.Key = string(key)
-	} else {
-		to.KeyBase64 = key
-	}
-	for _, h := range e.GetHeaders() {
-		if value := h.GetValue(); utf8.Valid(value) {
-			to.Headers = put(to.Headers, h.GetName(), string(value))
-		} else {
-			to.HeadersBase64 = put(to.HeadersBase64, h.GetName(), value)
-		}
-	}
-	if payload := string(e.GetPayload()); utf8.ValidString(payload) {
-		to.Payload = &payload
-	} else {
-		to.PayloadBase64 = e.GetPayload()
-	}
-	return to
-}
-
-func positionText(p *almanacv1.Position) string {
-	return fmt.Sprintf("%d-%d", p.GetDueMs(), p.GetSequence())
-}
-
-func put[V any](m map[string]V, name string, value V) map[string]V {
-	if m == nil {
-		m = make(map[string]V)
-	}
-	m[name] = value
-	return m
-}
-
-// jsonLine encodes v as one line of JSON, without HTML escaping.
-func jsonLine(v any) ([]byte, error) {
-	var b strings.Builder
-	to := json.NewEncoder(&b)
-	to.SetEscapeHTML(false)
-	err := to.Encode(v)
-	return []byte(b.String()), err
 }

@@ -10,6 +10,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 // topicsPath is the prefix of all topic paths.
@@ -83,9 +84,9 @@ func (x *exchange) publish(topic string) error {
 		return statusOf(e)
 	}
 	at := p.GetPosition()
-	line, err := jsonLine(published{
+	line, err := apimsg.JSONLine(published{
 		Outcome:   strings.ToLower(strings.TrimPrefix(p.GetOutcome().String(), "PUBLISH_OUTCOME_")),
-		Partition: p.GetPartition(), Position: positionText(at), DueMS: at.GetDueMs(),
+		Partition: p.GetPartition(), Position: apimsg.PositionText(at), DueMS: at.GetDueMs(),
 	})
 	if err == nil {
 		x.respond("application/json", http.StatusOK, line)
