@@ -98,12 +98,13 @@ func (f *firing) wake() clock.Mono {
 // nextUncovered returns the due time of the next event that needs another advance of the range
 // clock. It skips events that are due by the time of an advance that has already been proposed. The
 // result is in ms since 1970. It is 0 if there is no such event, and -1 if the event has not been
-// looked up yet.
+// looked up yet. The time at which a schedule needs its next run counts like a due time.
 func (f *firing) nextUncovered() int64 {
-	if f.advanceTarget > f.leader.r.state.Clock {
-		return f.nextDueAfterTarget
+	due, reached := f.nextDue, f.leader.r.state.Clock
+	if f.advanceTarget > reached {
+		due, reached = f.nextDueAfterTarget, f.advanceTarget
 	}
-	return f.nextDue
+	return earlier(due, f.leader.planner.nextAfter(reached.Millis()))
 }
 
 // checkTimer requests a timestamp from the oracle if the timer has expired. The timestamp is used

@@ -36,6 +36,7 @@ type leaderState struct {
 	// write must have a higher timestamp (K4).
 	readWatermark base.Timestamp
 	lastSplit     uint64 // index of the last split appended in this term
+	groupsIndex   uint64 // see Visible.GroupsIndex
 	beganMS       int64  // the range's replicated clock, in ms, at the start of this leadership
 
 	lazy         lazyQueue
@@ -44,6 +45,7 @@ type leaderState struct {
 	firing       firing
 	guards       guards
 	sweeps       sweeps
+	planner      planner
 	rates        rates
 	origins      origins
 	reservations reservation.Table
@@ -69,7 +71,7 @@ type leaderState struct {
 // reads (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
-	l.sweeps.leader, l.guards.leader = l, l
+	l.sweeps.leader, l.guards.leader, l.planner.leader = l, l, l
 	// The range's replicated clock may be ahead of the timestamp oracle, because the previous
 	// leader was allowed to set it up to MaxLeadMS ahead.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
@@ -195,7 +197,7 @@ func (r *Replica) notReady(Item) *fault.Error {
 // is waiting for a timestamp, for a timeout, or for confirmation that this replica is still the
 // leader.
 func (l *leaderState) hasWork() bool {
-	return l.oracle != nil || l.guards.notified || !l.reservations.Empty() ||
+	return l.oracle != nil || l.guards.notified || l.planner.due() || !l.reservations.Empty() ||
 		l.events != nil && l.events.Sessions() > 0 ||
 		l.reads.len() > 0 || l.shouldFetch()
 }
@@ -245,6 +247,7 @@ func (l *leaderState) work(now clock.Mono) bool {
 	if l.oracle != nil {
 		l.oracle.serveWaiting(now)
 	}
+	l.planner.work(now)
 	return l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
 }
 
@@ -278,6 +281,10 @@ func (l *leaderState) applied(now clock.Mono) {
 		l.guards.noteRemoved()
 	}
 	l.sweeps.applied(now)
+	l.planner.applied()
+	if fx.GroupsChanged {
+		l.groupsIndex = l.r.state.Applied.Index
+	}
 	if fx.Acked+fx.Failed+fx.Dead > 0 {
 		l.r.opts.Observe.Settled(observe.Settled{Acked: fx.Acked, Failed: fx.Failed, Dead: fx.Dead})
 	}

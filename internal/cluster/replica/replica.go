@@ -156,6 +156,8 @@ type Options struct {
 	// Unsaved limits the memory for log entries that have not been written to disk yet. All
 	// replicas of the node share it. Nil means no limit.
 	Unsaved *admission.Pool
+	// LowDisk reports whether the node has too little disk space to accept new data. It may be nil.
+	LowDisk func() bool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds
 	// the requests that wait for a timestamp.
 	MaxQueued int
@@ -310,8 +312,7 @@ func (r *Replica) Wake(now clock.Mono) clock.Mono {
 		return r.status.ReadyAt
 	}
 	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.firing.wake(), l.nextDispatchAt(now),
-		l.sweeps.wake(now),
-		l.fetches.retryAt)
+		l.sweeps.wake(now), l.planner.retryAt, l.fetches.retryAt)
 	if l.oracle != nil {
 		at = earliest(at, l.oracle.oracle.NextWake(now))
 	}

@@ -93,7 +93,7 @@ func (a *applier) endSplit(now clock.Mono) {
 	r.partitions = partitionsOf(&r.state.Descriptor)
 	r.rebuildTxnTable()
 	if l := r.leader; l != nil {
-		l.firing.pending, l.sweeps.at = nil, nil
+		l.firing.pending, l.sweeps.at, l.planner.firstMS = nil, nil, nil
 		r.deliverHeld(now)
 	}
 }

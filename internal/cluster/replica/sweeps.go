@@ -136,6 +136,9 @@ func (s *sweeps) applied(now clock.Mono) {
 	for i := range fx.Groups {
 		s.plan(index(fx.Groups[i].Partition), soon)
 	}
+	for i := range fx.Schedules {
+		s.plan(index(fx.Schedules[i].Partition), soon)
+	}
 	for i := range fx.Swept {
 		l.r.opts.Observe.Swept(observe.Swept{Bytes: fx.Swept[i].Freed.Bytes, Dropped: fx.Swept[i].Dropped})
 		if fx.Swept[i].More {

@@ -32,8 +32,11 @@ type Visible struct {
 	Oracle     *oracle.Status // set only on the leader of the system range
 	// when the next pending event falls due; 0 if there is none or this replica is not the leader
 	NextDueMS int64
-	Sessions  int
-	Dispatch  dispatch.Load // set only on the leader
+	// GroupsIndex increases whenever the leader applies a change to a consumer group. It is 0 on a
+	// follower, and at the start of a term.
+	GroupsIndex uint64
+	Sessions    int
+	Dispatch    dispatch.Load // set only on the leader
 	// number of writes that this replica has appended to its log and that have no outcome yet
 	PendingWrites int
 	// Live is the size in bytes of the range's keys and their newest values. It is valid only if
@@ -134,7 +137,7 @@ func (r *Replica) publish() {
 	}
 	v.Old, v.OldCounted = r.state.OldBytes()
 	if l := r.leader; l != nil {
-		v.NextDueMS, v.LockWaiters = l.firing.nextDue, len(l.lockWaiters)
+		v.NextDueMS, v.LockWaiters, v.GroupsIndex = l.firing.nextDue, len(l.lockWaiters), l.groupsIndex
 		if l.events != nil {
 			v.Sessions, v.Dispatch = l.events.Sessions(), l.events.Load()
 		}

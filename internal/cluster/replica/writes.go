@@ -152,16 +152,21 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 // proposeInternal proposes a command that the leader itself has created and that needs no write
 // timestamp. The argument `until` is the deadline, as in Proposal.Until; 0 means none.
 func (l *leaderState) proposeInternal(h command.Header, body any, until clock.Mono, done func(command.Result, error)) {
-	env, err := command.Encode(h, body)
-	if err != nil {
-		panic(fmt.Sprintf("invariant violated: the leader cannot encode an internal command: %v", err))
-	}
+	env := encodeInternal(h, body)
 	p := &Proposal{Envelope: env, Until: until, Done: done, needsTime: h.Timed, savesBegun: l.r.savesBegun}
 	if h.Timed {
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 		return
 	}
 	l.append(p, 0)
+}
+
+func encodeInternal(h command.Header, body any) []byte {
+	env, err := command.Encode(h, body)
+	if err != nil {
+		panic(fmt.Sprintf("invariant violated: the leader cannot encode an internal command: %v", err))
+	}
+	return env
 }
 
 // timestampUsable reports whether the leader can append a write with timestamp ts. The timestamp

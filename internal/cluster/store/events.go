@@ -86,6 +86,9 @@ func readEvents(
 	case req.Count != nil:
 		reply.Steps, err = timeline.ReadCount(snapshot, sizes, req.Topic, req.From, req.To, clockMS, req.Count)
 		return reply, err
+	case req.Schedules != nil:
+		reply.Schedules, err = timeline.ReadSchedules(snapshot, req.Topic, req.From, req.To, clockMS, req.Schedules)
+		return reply, err
 	case req.DeadLetters != nil:
 		id, l := base.PartitionID{Topic: req.Topic, Partition: req.From}, req.DeadLetters
 		page, err := timeline.ReadDeadLetters(snapshot, id, l.Group, l.From, l.Limit)

@@ -22,8 +22,7 @@ import (
 type Family byte
 
 // These are the key families. A key in FamilyRangeState contains a range ID. A key in any other
-// family contains a logical key and then a suffix, which the family's comment describes. A † marks
-// a family that is reserved for a planned feature (see docs/reference/roadmap.md).
+// family contains a logical key and then a suffix, which the family's comment describes.
 const (
 	FamilyRangeState Family = 0x01 // state record of a range
 	FamilyVersion    Family = 0x10 // MVCC versions of keys; the key suffix is the inverted timestamp
@@ -43,7 +42,7 @@ const (
 	FamilyRetry  Family = 0x26 // events awaiting redelivery; the key suffix is group ID and event position
 	FamilyDead   Family = 0x27 // dead-letter queues; the key suffix is group ID and entry number
 	FamilyIntent Family = 0x29 // transactions' uncommitted event operations, and their locks
-	FamilyTimer  Family = 0x2a // † reserved for timers
+	FamilyTimer  Family = 0x2a // schedules, and their index by the time up to which they are planned
 	// FamilyRequest records publish requests, so that their retries can be deduplicated. Each
 	// record describes consecutive events of one request. The key suffix consists of the request's
 	// time in minutes, the request ID, the index of the first event, and the number of events.

@@ -43,10 +43,12 @@ type Listener struct {
 
 	Oracle func(OracleEvent)
 
-	Swept          func(Swept)    // a leader on this node applied the retention policy to a partition
-	EventsRejected func(Rejected) // events were rejected by a topic's quota or rate limit
-	Settled        func(Settled)  // a leader on this node applied acks and delivery failures
-	Collected      func(int64)    // bytes of old versions that MVCC GC deleted from a local replica
+	Swept          func(Swept)      // a leader on this node applied the retention policy to a partition
+	EventsRejected func(Rejected)   // events were rejected by a topic's quota or rate limit
+	Settled        func(Settled)    // a leader on this node applied acks and delivery failures
+	Planned        func(Planned)    // a leader on this node published or skipped runs of schedules
+	Pushed         func(PushResult) // this node has tried to push an event to a URL
+	Collected      func(int64)      // bytes of old versions that MVCC GC deleted from a local replica
 
 	Transacted func(Transaction)   // a transaction that read keys has finished for a client of this node
 	Recovered  func(Recovery)      // this node tried to resolve a transaction whose coordinator stalled
@@ -108,6 +110,24 @@ type Settled struct {
 	Failed int // events that failed and will be redelivered
 	Dead   int // events that moved to the dead-letter queue
 }
+
+// Planned counts the runs of schedules that a leader has published, and those that it has skipped
+// because they were too long overdue.
+type Planned struct{ Published, Skipped uint64 }
+
+// PushResult is the result of one attempt to push an event.
+type PushResult uint8
+
+// These are the results of pushing an event.
+const (
+	PushAcked       PushResult = iota
+	PushFailed                 // the target rejected the event, or did not respond in time
+	PushUnavailable            // the target could not be reached, or asked for a later retry
+	PushResults                // the number of PushResult values
+)
+
+// String returns the result's label value in metrics.
+func (r PushResult) String() string { return [PushResults]string{"acked", "failed", "unavailable"}[r] }
 
 // Rejected describes events that a leader on this node rejected because their topic reached a
 // limit.
@@ -303,6 +323,8 @@ func Join(all ...Listener) *Listener {
 		Swept:              join(all, func(l *Listener) func(Swept) { return l.Swept }),
 		EventsRejected:     join(all, func(l *Listener) func(Rejected) { return l.EventsRejected }),
 		Settled:            join(all, func(l *Listener) func(Settled) { return l.Settled }),
+		Planned:            join(all, func(l *Listener) func(Planned) { return l.Planned }),
+		Pushed:             join(all, func(l *Listener) func(PushResult) { return l.Pushed }),
 		Collected:          join(all, func(l *Listener) func(int64) { return l.Collected }),
 		Transacted:         join(all, func(l *Listener) func(Transaction) { return l.Transacted }),
 		Recovered:          join(all, func(l *Listener) func(Recovery) { return l.Recovered }),

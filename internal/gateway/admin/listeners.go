@@ -91,7 +91,18 @@ func (s *Server) Listener() observe.Listener {
 		recovered[r] = m.counters[transactionRecoveries].WithLabelValues(observe.Recovery(r).String())
 	}
 	attempts, waited := m.histograms[transactionAttempts].WithLabelValues(), m.histograms[lockWait].WithLabelValues()
+	published, skipped := m.counters[scheduleRuns].WithLabelValues("published"),
+		m.counters[scheduleRuns].WithLabelValues("skipped")
+	var pushed [observe.PushResults]prometheus.Counter
+	for r := range pushed {
+		pushed[r] = m.counters[pushRequests].WithLabelValues(observe.PushResult(r).String())
+	}
 	return observe.Listener{
+		Planned: func(e observe.Planned) {
+			published.Add(float64(e.Published))
+			skipped.Add(float64(e.Skipped))
+		},
+		Pushed: func(r observe.PushResult) { pushed[r].Inc() },
 		Transacted: func(e observe.Transaction) {
 			form := 0
 			if e.Several {

@@ -27,6 +27,8 @@ type EventRead struct {
 	// range then get higher timestamps. Once the query has been answered, no event with a due time
 	// before At can be added. The field requires feature level command.FollowLevel.
 	At base.Timestamp
+	// Schedules asks for schedules. The field requires feature level command.ScheduleLevel.
+	Schedules *timeline.ScheduleQuery
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -46,10 +48,13 @@ type EventReadReply struct {
 	Status      []timeline.GroupStatus
 	DeadLetters *timeline.DeadLetterPage
 	Resets      []timeline.ResetEffect // the preview that EventRead.Reset asked for, with one entry per partition
+	Schedules   []timeline.FoundSchedule
 }
 
 // Scans reports whether the query may read many events.
-func (x *EventRead) Scans() bool { return x.List != nil || x.Count != nil || x.DeadLetters != nil }
+func (x *EventRead) Scans() bool {
+	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Schedules != nil && x.Schedules.Limit > 0
+}
 
 // Span returns the smallest key span that contains all of the queried partitions.
 func (x *EventRead) Span() base.Span {
@@ -74,8 +79,11 @@ func (x *EventRead) Append(b []byte) []byte {
 	b = appendSome(b, x.DeadLetters, func(b []byte, l *DeadLetters) []byte {
 		return appendInts(codec.AppendNumbers(b, uint64(l.Group), l.From), l.Limit)
 	})
-	if x.At > 0 {
+	if x.At > 0 || x.Schedules != nil {
 		b = binary.AppendUvarint(b, uint64(x.At))
+	}
+	if q := x.Schedules; q != nil {
+		b = appendInts(codec.AppendBytes(b, q.Name), q.Limit)
 	}
 	return b
 }
@@ -99,9 +107,12 @@ func (x *EventRead) Decode(b []byte) error {
 		l.Group, l.From, l.Limit = base.GroupID(d.Uvarint()), d.Uvarint(), int(d.Varint())
 	})
 	if d.Len() > 0 {
-		if x.At = base.Timestamp(d.Uvarint()); x.At == 0 {
-			d.Fail("the optional read timestamp must not be 0 when present")
+		if x.At = base.Timestamp(d.Uvarint()); x.At == 0 && d.Len() == 0 {
+			d.Fail("the optional read timestamp must not be 0 when it is the last field")
 		}
+	}
+	if d.Len() > 0 {
+		x.Schedules = &timeline.ScheduleQuery{Name: d.Text(), Limit: int(d.Varint())}
 	}
 	return d.End("EventRead")
 }
@@ -130,10 +141,16 @@ func (x *EventReadReply) Append(b []byte) []byte {
 		return codec.AppendNumbers(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Cursor),
 			e.Again, e.Skipped)
 	})
-	return appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters,
+	b = appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters,
 		func(b []byte, p *timeline.DeadLetterPage) []byte {
 			return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendDeadLetter), p.Next)
 		})
+	if len(x.Schedules) == 0 {
+		return b
+	}
+	return codec.AppendList(b, x.Schedules, func(b []byte, s *timeline.FoundSchedule) []byte {
+		return binary.AppendVarint(timeline.AppendSchedule(codec.AppendBytes(b, s.Name), &s.Schedule), s.PendingMS)
+	})
 }
 
 // Decode implements Body.
@@ -165,6 +182,14 @@ func (x *EventReadReply) Decode(b []byte) error {
 	x.DeadLetters = readSome(&d, func(d *codec.Reader, p *timeline.DeadLetterPage) {
 		p.DeadLetters, p.Next = codec.List(d, 16, readDeadLetter), d.Uvarint()
 	})
+	if d.Len() > 0 {
+		x.Schedules = codec.List(&d, 14, func(d *codec.Reader, s *timeline.FoundSchedule) {
+			s.Schedule, s.PendingMS = timeline.ReadSchedule(d, d.Text()), d.Varint()
+		})
+		if len(x.Schedules) == 0 {
+			d.Fail("the optional list of schedules must not be empty when present")
+		}
+	}
 	return d.End("EventReadReply")
 }
 

@@ -27,6 +27,19 @@ type Effects struct {
 	// Acked counts the events that consumer groups have acked. Failed counts the events that failed
 	// and will be retried. Dead counts the events that were moved to the dead-letter queue.
 	Acked, Failed, Dead int
+	Schedules           []ScheduleChange
+	// Runs and SkippedRuns count the runs of schedules that were published and skipped.
+	// DeferredPlans counts the schedules that could not be planned because of a lock.
+	Runs, SkippedRuns uint64
+	DeferredPlans     int
+	// GroupsChanged is set if a consumer group was created, altered, reset or deleted.
+	GroupsChanged bool
+}
+
+// ScheduleChange reports that a command has tried to change a schedule of a partition.
+type ScheduleChange struct {
+	Partition base.PartitionID
+	PlannedMS int64 // the schedule needs a Plan from this time on; 0 if the change calls for none
 }
 
 // GroupChange describes changes to the delivery state of a consumer group in one partition.
@@ -72,7 +85,19 @@ func (fx *Effects) Reset() {
 	clear(fx.Swept)
 	fx.OverQuota, fx.Acked, fx.Failed, fx.Dead, fx.Committed, fx.CommittedBytes = 0, 0, 0, 0, 0, 0
 	fx.Published, fx.Groups, fx.Cancelled, fx.Swept = fx.Published[:0], fx.Groups[:0], fx.Cancelled[:0], fx.Swept[:0]
-	fx.Released = fx.Released[:0]
+	fx.Released, fx.Schedules = fx.Released[:0], fx.Schedules[:0]
+	fx.Runs, fx.SkippedRuns, fx.DeferredPlans, fx.GroupsChanged = 0, 0, 0, false
+}
+
+func (fx *Effects) planned(p *timeline.Planned, clockMS int64) {
+	for i, run := range p.Published {
+		if i == 0 || run.Partition != p.Published[i-1].Partition {
+			fx.Published = append(fx.Published, NewEvents{Partition: run.Partition})
+		}
+		fx.Published[len(fx.Published)-1].add(run.DueMS, clockMS)
+	}
+	fx.Runs, fx.SkippedRuns = fx.Runs+uint64(len(p.Published)), fx.SkippedRuns+p.Skipped
+	fx.DeferredPlans += p.Deferred
 }
 
 // ended records how transactions that have just committed or aborted affect events.

@@ -180,6 +180,7 @@ func applyOpenGroup(a application, o *timeline.OpenGroup) (Result, error) {
 // is called after a command has created, reset or deleted consumer group g.
 func (a application) changed(g base.GroupID, partitions []base.PartitionID, err error) (Result, error) {
 	if err == nil && a.Effects != nil {
+		a.Effects.GroupsChanged = true
 		for _, p := range partitions {
 			a.Effects.Groups = append(a.Effects.Groups, GroupChange{Partition: p, Group: g})
 		}

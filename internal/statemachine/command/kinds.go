@@ -31,14 +31,16 @@ const (
 	KindOpenGroup      Kind = 17
 	KindSweep          Kind = 18
 	// like KindSettle, but includes a delivery that never reached the application (FailureUntaken)
-	KindSettleSparing Kind = 19
-	KindUpdate        Kind = 20
-	KindPrewrite      Kind = 21
-	KindResolve       Kind = 22
-	KindProbe         Kind = 23
-	KindSweepAttempts Kind = 24
-	KindClose         Kind = 25
-	KindLoad          Kind = 35
+	KindSettleSparing  Kind = 19
+	KindUpdate         Kind = 20
+	KindPrewrite       Kind = 21
+	KindResolve        Kind = 22
+	KindProbe          Kind = 23
+	KindSweepAttempts  Kind = 24
+	KindClose          Kind = 25
+	KindLoad           Kind = 35
+	KindChangeSchedule Kind = 36
+	KindPlan           Kind = 37
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -135,6 +137,13 @@ var kinds = [...]kind{
 		encodeLoad, decodeLoad, applyLoad),
 	KindClose: withBody(kind{name: "closing", loads: true, level: TwophaseLevel}, encodeNothing[twophase.Close],
 		decodeNothing[twophase.Close], applyClose),
+	KindChangeSchedule: withBody(kind{
+		name: "schedule change", needsTimestamp: true, raisesClock: true, gated: true, grows: putsSchedule,
+		level: ScheduleLevel,
+	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
+	KindPlan: withBody(kind{
+		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,
+	}, encodePlan, decodePlan, applyPlan),
 }
 
 // withBody completes k with the functions that encode, decode and apply a command body of type *T.

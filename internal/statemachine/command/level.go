@@ -80,6 +80,12 @@ const ChangedLevel = 4
 // on, a gateway searches for other attempts of the same request before it commits.
 const TraceLevel = 4
 
+// ScheduleLevel is the feature level that introduced recurring schedules.
+const ScheduleLevel = 4
+
+// PushLevel is the feature level that introduced consumer groups that push their events to a URL.
+const PushLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

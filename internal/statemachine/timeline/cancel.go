@@ -15,7 +15,7 @@ type Cancel struct {
 	Marked bool
 }
 
-// Changed is the result of cancelling or moving one event.
+// Changed is the result of cancelling or moving one event, or of changing a schedule.
 type Changed struct {
 	Result   ChangeResult
 	Position base.Position // the event's position; zero if there is no such event
@@ -40,6 +40,11 @@ const (
 	ResultNotFound         ChangeResult = 5 // the event does not exist
 	ResultMoved            ChangeResult = 6
 	ResultDue              ChangeResult = 7 // the event is already due, so it cannot be moved
+
+	// A change of a schedule has one of these results, or ResultNotFound.
+	ResultCreated   ChangeResult = 8
+	ResultUpdated   ChangeResult = 9  // the schedule was changed or deleted
+	ResultUnchanged ChangeResult = 10 // the schedule was already in the requested state
 )
 
 // ApplyCancel cancels events and returns one result for each, in order. The argument `clock` is the

@@ -33,6 +33,9 @@ const (
 	endedFormat  = 1
 
 	changesFormat = 1
+
+	scheduleFormat  = 1
+	planIndexFormat = 1
 )
 
 // appendEvent appends the stored value of an event. The fields are: format version, flags, original

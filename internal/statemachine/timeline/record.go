@@ -57,6 +57,8 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		}
 		_, err := decodeMoved(p, value)
 		return err
+	case keys.FamilyTimer:
+		return checkTimer(p, suffix, value, bad)
 	case keys.FamilyRequest:
 		return checkRequest(p, suffix, value, bad)
 	case keys.FamilyKeyIndex:

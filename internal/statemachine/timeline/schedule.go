@@ -1,0 +1,194 @@
+package timeline
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+	"strconv"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/recur"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Schedule is the stored record of a recurring schedule (E12). Its next run is an ordinary pending
+// event, whose ordering key is the schedule's name.
+type Schedule struct {
+	Name string
+	Definition
+	Paused bool
+	// Version is the timestamp of the last change. Unlike a counter, a timestamp cannot repeat
+	// after the schedule has been deleted and recreated.
+	Version base.Timestamp
+	// PlannedMS is the time up to which runs have been published or skipped.
+	PlannedMS int64
+	Pending   base.Position // handle of the most recently published run; zero if there is none
+	Skipped   uint64        // number of runs that were skipped after outages
+}
+
+// Definition is the part of a schedule that the user specifies.
+type Definition struct {
+	Rule    recur.Rule
+	CatchUp bool // after an outage, publish the newest overdue runs instead of skipping them
+	Headers []Header
+	Payload []byte
+}
+
+const (
+	// MaxScheduleBytes limits the total size of a schedule's name, rule, headers and payload.
+	MaxScheduleBytes = 64 << 10
+	// HeaderSchedule is the header that carries the schedule's name in each run.
+	HeaderSchedule = "almanac-schedule"
+	// HeaderRun is the header that carries a run's scheduled time, in Unix milliseconds.
+	HeaderRun = "almanac-run"
+)
+
+// Check validates the size and the headers of the schedule with the given name. It does not
+// evaluate the rule.
+func (d *Definition) Check(name string) *fault.Error {
+	if n := d.size(name); n > MaxScheduleBytes {
+		return fault.New(fault.TooLarge, "the schedule has %d bytes, which exceeds the limit of %d",
+			n, MaxScheduleBytes).WithRemedy("store the payload in a key, and put only the key's name into the schedule")
+	}
+	if limit := MaxHeaders - 2; len(d.Headers) > limit {
+		return fault.New(fault.TooLarge, "the schedule has %d headers, which exceeds the limit of %d",
+			len(d.Headers), limit).WithRemedy("move some of the headers into the payload")
+	}
+	for _, h := range d.Headers {
+		if h.Name == HeaderSchedule || h.Name == HeaderRun {
+			return fault.New(fault.Invalid, "the header %q is reserved: each run gets it automatically", h.Name).
+				WithRemedy("use another header name")
+		}
+	}
+	return nil
+}
+
+func (d *Definition) size(name string) int {
+	return len(name) + len(d.Rule.Cron) + len(d.Rule.Zone) + headerBytes(d.Headers) + len(d.Payload)
+}
+
+func (d *Definition) equal(to *Definition) bool {
+	sameHeader := func(a, b Header) bool { return a.Name == b.Name && bytes.Equal(a.Value, b.Value) }
+	return d.Rule == to.Rule && d.CatchUp == to.CatchUp && bytes.Equal(d.Payload, to.Payload) &&
+		slices.EqualFunc(d.Headers, to.Headers, sameHeader)
+}
+
+// run returns the event for the run at runMS. The event has no message ID, because the ID of a
+// cancelled event stays reserved, and would suppress the same run after a pause and a resume.
+func (s *Schedule) run(runMS int64) NewEvent {
+	name := []byte(s.Name)
+	return NewEvent{OrderingKey: name, Payload: s.Payload, DueMS: runMS, Headers: append(slices.Clip(s.Headers),
+		Header{HeaderSchedule, name}, Header{HeaderRun, strconv.AppendInt(nil, runMS, 10)})}
+}
+
+// RunWeight estimates the size of the event of one run, in bytes.
+func (s *Schedule) RunWeight() int { return Weight(s.size(s.Name)+len(s.Name), len(s.Headers)+2) }
+
+// indexed reports whether the schedule has an entry in the plan index, which lists the schedules of
+// a partition in the order in which they need their next Plan.
+func (s *Schedule) indexed() bool { return !s.Paused && s.PlannedMS != recur.Never }
+
+// The first byte of a key suffix in keys.FamilyTimer is one of these. They are stored on disk;
+// never renumber them.
+const (
+	timerSchedule  = 1 // followed by the name
+	timerPlanIndex = 2 // followed by Schedule.PlannedMS and the name
+)
+
+func (p *partition) scheduleKey(name string) []byte {
+	p.buf = append(append(p.prefix(keys.FamilyTimer), timerSchedule), name...)
+	return p.buf
+}
+
+func (p *partition) planIndexPrefix() []byte {
+	p.buf = append(p.prefix(keys.FamilyTimer), timerPlanIndex)
+	return p.buf
+}
+
+func (p *partition) planIndexKey(plannedMS int64, name string) []byte {
+	p.buf = append(binary.BigEndian.AppendUint64(p.planIndexPrefix(), uint64(plannedMS)), name...)
+	return p.buf
+}
+
+func (p *partition) readSchedule(r storage.Reader, name string) (s Schedule, ok bool, err error) {
+	value, ok, err := r.Get(p.scheduleKey(name))
+	if !ok || err != nil {
+		return s, false, err
+	}
+	s, err = decodeSchedule(p.id, name, value)
+	return s, err == nil, err
+}
+
+// replaceSchedule replaces a schedule's record and its entry in the plan index. `old` is nil for a
+// new schedule, and `s` is nil for a deletion.
+func (e *editor) replaceSchedule(old, s *Schedule) error {
+	if old != nil && old.indexed() {
+		if err := e.v.Delete(e.p.planIndexKey(old.PlannedMS, old.Name)); err != nil {
+			return err
+		}
+	}
+	if s == nil {
+		return e.v.Delete(e.p.scheduleKey(old.Name))
+	}
+	if s.indexed() {
+		if err := e.v.Set(e.p.planIndexKey(s.PlannedMS, s.Name), []byte{planIndexFormat}); err != nil {
+			return err
+		}
+	}
+	e.value = AppendSchedule(append(e.value[:0], scheduleFormat), s)
+	return e.v.Set(e.p.scheduleKey(s.Name), e.value)
+}
+
+// AppendDefinition appends the encoding of a schedule's definition.
+func AppendDefinition(b []byte, d *Definition) []byte {
+	b = codec.AppendBool(recur.AppendRule(b, &d.Rule), d.CatchUp)
+	return codec.AppendBytes(AppendHeaders(b, d.Headers), d.Payload)
+}
+
+// ReadDefinition decodes what AppendDefinition encoded. The result aliases the Reader's input.
+func ReadDefinition(r *codec.Reader) Definition {
+	return Definition{Rule: recur.ReadRule(r), CatchUp: r.Bool(), Headers: ReadHeaders(r), Payload: r.Bytes()}
+}
+
+// AppendSchedule appends the encoding of a schedule, without its name.
+func AppendSchedule(b []byte, s *Schedule) []byte {
+	b = codec.AppendNumbers(codec.AppendBool(b, s.Paused), uint64(s.Version), s.Skipped)
+	return AppendDefinition(codec.AppendPosition(binary.AppendVarint(b, s.PlannedMS), s.Pending), &s.Definition)
+}
+
+// ReadSchedule decodes what AppendSchedule encoded. The result aliases the Reader's input.
+func ReadSchedule(r *codec.Reader, name string) Schedule {
+	return Schedule{
+		Name: name, Paused: r.Bool(), Version: base.Timestamp(r.Uvarint()), Skipped: r.Uvarint(),
+		PlannedMS: r.Varint(), Pending: r.Position(), Definition: ReadDefinition(r),
+	}
+}
+
+func decodeSchedule(p base.PartitionID, name string, value []byte) (Schedule, error) {
+	r := codec.NewReader(value)
+	r.Format(scheduleFormat, "a schedule")
+	s := ReadSchedule(&r, name)
+	if s.PlannedMS < 0 {
+		r.Fail("the schedule is planned up to a negative time")
+	}
+	if err := r.End("a schedule"); err != nil {
+		return Schedule{}, corruptRecord(err, "partition %v has a corrupt record", p)
+	}
+	return s, nil
+}
+
+// checkTimer validates a record of keys.FamilyTimer. If the key is malformed, it returns `bad`.
+func checkTimer(p base.PartitionID, suffix, value []byte, bad error) error {
+	switch {
+	case len(suffix) > 1 && suffix[0] == timerSchedule:
+		_, err := decodeSchedule(p, string(suffix[1:]), value)
+		return err
+	case len(suffix) > 9 && suffix[0] == timerPlanIndex && suffix[1] < 0x80 &&
+		bytes.Equal(value, []byte{planIndexFormat}):
+		return nil
+	}
+	return bad
+}
