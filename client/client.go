@@ -105,6 +105,7 @@ type Client struct {
 	Cluster     *Cluster
 	Keyspaces   *Keyspaces
 	Groups      *Groups
+	Schedules   *Schedules
 	DeadLetters *DeadLetters
 	Access      *Access
 	Backups     *Backups
@@ -156,7 +157,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	c := &Client{opts: opts, explicit: chosen, requests: newRequestIDs(), servers: make(map[string]*server)}
 	c.ctx, c.end = context.WithCancel(context.Background())
 	c.KV, c.Events, c.Cluster, c.Keyspaces = &KV{c: c}, &Events{c: c}, &Cluster{c: c}, &Keyspaces{c: c}
-	c.Groups, c.DeadLetters = &Groups{c: c}, &DeadLetters{c: c}
+	c.Groups, c.DeadLetters, c.Schedules = &Groups{c: c}, &DeadLetters{c: c}, &Schedules{c: c}
 	c.Access, c.Backups = &Access{c: c}, &Backups{c: c}
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)

@@ -99,7 +99,11 @@ type Group struct {
 	// The group's ID, which is never reused.
 	GroupId uint64 `protobuf:"varint,2,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The group's policy, with every field set.
-	Policy        *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
+	Policy *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The URL to which the cluster pushes the group's events; empty for an ordinary group.
+	PushUrl string `protobuf:"bytes,4,opt,name=push_url,json=pushUrl,proto3" json:"push_url,omitempty"`
+	// Whether the pushed requests are signed. The secret itself is never returned.
+	PushSigned    bool `protobuf:"varint,5,opt,name=push_signed,json=pushSigned,proto3" json:"push_signed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -155,6 +159,78 @@ func (x *Group) GetPolicy() *GroupPolicy {
 	return nil
 }
 
+func (x *Group) GetPushUrl() string {
+	if x != nil {
+		return x.PushUrl
+	}
+	return ""
+}
+
+func (x *Group) GetPushSigned() bool {
+	if x != nil {
+		return x.PushSigned
+	}
+	return false
+}
+
+// PushSettings makes the cluster deliver a group's events itself, each as one HTTP POST. Fields that
+// are not set keep their values. A request with this message needs both the "manage" and the
+// "subscribe" permission on the topic.
+type PushSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The https:// or http:// URL of the target. An empty URL ends pushing and removes the secret.
+	Url *string `protobuf:"bytes,1,opt,name=url,proto3,oneof" json:"url,omitempty"`
+	// The secret that signs each request as in Standard Webhooks: "whsec_" followed by a key of 16 to
+	// 128 bytes in base64. An empty secret ends signing.
+	Secret        *string `protobuf:"bytes,2,opt,name=secret,proto3,oneof" json:"secret,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PushSettings) Reset() {
+	*x = PushSettings{}
+	mi := &file_almanac_v1_groups_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PushSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PushSettings) ProtoMessage() {}
+
+func (x *PushSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_groups_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PushSettings.ProtoReflect.Descriptor instead.
+func (*PushSettings) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *PushSettings) GetUrl() string {
+	if x != nil && x.Url != nil {
+		return *x.Url
+	}
+	return ""
+}
+
+func (x *PushSettings) GetSecret() string {
+	if x != nil && x.Secret != nil {
+		return *x.Secret
+	}
+	return ""
+}
+
 // GroupStart is the position in a topic at which a group starts. At most one field may be set. If
 // none is set, the group starts at the earliest event.
 type GroupStart struct {
@@ -173,7 +249,7 @@ type GroupStart struct {
 
 func (x *GroupStart) Reset() {
 	*x = GroupStart{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[1]
+	mi := &file_almanac_v1_groups_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -185,7 +261,7 @@ func (x *GroupStart) String() string {
 func (*GroupStart) ProtoMessage() {}
 
 func (x *GroupStart) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[1]
+	mi := &file_almanac_v1_groups_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -198,7 +274,7 @@ func (x *GroupStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupStart.ProtoReflect.Descriptor instead.
 func (*GroupStart) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{1}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *GroupStart) GetRule() StartRule {
@@ -232,14 +308,16 @@ type GroupsCreateRequest struct {
 	// Where the group starts.
 	Start *GroupStart `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
 	// The group's policy.
-	Policy        *GroupPolicy `protobuf:"bytes,4,opt,name=policy,proto3" json:"policy,omitempty"`
+	Policy *GroupPolicy `protobuf:"bytes,4,opt,name=policy,proto3" json:"policy,omitempty"`
+	// Where to push the group's events. If absent, the group has only the members that subscribe.
+	Push          *PushSettings `protobuf:"bytes,5,opt,name=push,proto3" json:"push,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupsCreateRequest) Reset() {
 	*x = GroupsCreateRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[2]
+	mi := &file_almanac_v1_groups_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -251,7 +329,7 @@ func (x *GroupsCreateRequest) String() string {
 func (*GroupsCreateRequest) ProtoMessage() {}
 
 func (x *GroupsCreateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[2]
+	mi := &file_almanac_v1_groups_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -264,7 +342,7 @@ func (x *GroupsCreateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsCreateRequest.ProtoReflect.Descriptor instead.
 func (*GroupsCreateRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{2}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *GroupsCreateRequest) GetTopic() string {
@@ -295,6 +373,13 @@ func (x *GroupsCreateRequest) GetPolicy() *GroupPolicy {
 	return nil
 }
 
+func (x *GroupsCreateRequest) GetPush() *PushSettings {
+	if x != nil {
+		return x.Push
+	}
+	return nil
+}
+
 // GroupsCreateResponse is the response to GroupsCreateRequest.
 type GroupsCreateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -306,7 +391,7 @@ type GroupsCreateResponse struct {
 
 func (x *GroupsCreateResponse) Reset() {
 	*x = GroupsCreateResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[3]
+	mi := &file_almanac_v1_groups_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -318,7 +403,7 @@ func (x *GroupsCreateResponse) String() string {
 func (*GroupsCreateResponse) ProtoMessage() {}
 
 func (x *GroupsCreateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[3]
+	mi := &file_almanac_v1_groups_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -331,7 +416,7 @@ func (x *GroupsCreateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsCreateResponse.ProtoReflect.Descriptor instead.
 func (*GroupsCreateResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *GroupsCreateResponse) GetGroup() *Group {
@@ -349,14 +434,16 @@ type GroupsAlterRequest struct {
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// The policy fields to change. Fields that are not set keep their values.
-	Policy        *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
+	Policy *GroupPolicy `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The push settings to change.
+	Push          *PushSettings `protobuf:"bytes,4,opt,name=push,proto3" json:"push,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupsAlterRequest) Reset() {
 	*x = GroupsAlterRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[4]
+	mi := &file_almanac_v1_groups_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -368,7 +455,7 @@ func (x *GroupsAlterRequest) String() string {
 func (*GroupsAlterRequest) ProtoMessage() {}
 
 func (x *GroupsAlterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[4]
+	mi := &file_almanac_v1_groups_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -381,7 +468,7 @@ func (x *GroupsAlterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsAlterRequest.ProtoReflect.Descriptor instead.
 func (*GroupsAlterRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GroupsAlterRequest) GetTopic() string {
@@ -405,6 +492,13 @@ func (x *GroupsAlterRequest) GetPolicy() *GroupPolicy {
 	return nil
 }
 
+func (x *GroupsAlterRequest) GetPush() *PushSettings {
+	if x != nil {
+		return x.Push
+	}
+	return nil
+}
+
 // GroupsAlterResponse is the response to GroupsAlterRequest.
 type GroupsAlterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -416,7 +510,7 @@ type GroupsAlterResponse struct {
 
 func (x *GroupsAlterResponse) Reset() {
 	*x = GroupsAlterResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[5]
+	mi := &file_almanac_v1_groups_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -428,7 +522,7 @@ func (x *GroupsAlterResponse) String() string {
 func (*GroupsAlterResponse) ProtoMessage() {}
 
 func (x *GroupsAlterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[5]
+	mi := &file_almanac_v1_groups_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -441,7 +535,7 @@ func (x *GroupsAlterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsAlterResponse.ProtoReflect.Descriptor instead.
 func (*GroupsAlterResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GroupsAlterResponse) GetGroup() *Group {
@@ -468,7 +562,7 @@ type GroupsListRequest struct {
 
 func (x *GroupsListRequest) Reset() {
 	*x = GroupsListRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[6]
+	mi := &file_almanac_v1_groups_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -480,7 +574,7 @@ func (x *GroupsListRequest) String() string {
 func (*GroupsListRequest) ProtoMessage() {}
 
 func (x *GroupsListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[6]
+	mi := &file_almanac_v1_groups_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -493,7 +587,7 @@ func (x *GroupsListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsListRequest.ProtoReflect.Descriptor instead.
 func (*GroupsListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GroupsListRequest) GetTopic() string {
@@ -537,7 +631,7 @@ type GroupsListResponse struct {
 
 func (x *GroupsListResponse) Reset() {
 	*x = GroupsListResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[7]
+	mi := &file_almanac_v1_groups_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -549,7 +643,7 @@ func (x *GroupsListResponse) String() string {
 func (*GroupsListResponse) ProtoMessage() {}
 
 func (x *GroupsListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[7]
+	mi := &file_almanac_v1_groups_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -562,7 +656,7 @@ func (x *GroupsListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsListResponse.ProtoReflect.Descriptor instead.
 func (*GroupsListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GroupsListResponse) GetGroups() []*Group {
@@ -592,7 +686,7 @@ type GroupsDescribeRequest struct {
 
 func (x *GroupsDescribeRequest) Reset() {
 	*x = GroupsDescribeRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[8]
+	mi := &file_almanac_v1_groups_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +698,7 @@ func (x *GroupsDescribeRequest) String() string {
 func (*GroupsDescribeRequest) ProtoMessage() {}
 
 func (x *GroupsDescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[8]
+	mi := &file_almanac_v1_groups_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +711,7 @@ func (x *GroupsDescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsDescribeRequest.ProtoReflect.Descriptor instead.
 func (*GroupsDescribeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GroupsDescribeRequest) GetTopic() string {
@@ -640,14 +734,19 @@ type GroupsDescribeResponse struct {
 	// The group.
 	Group *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The group's progress in each partition.
-	Partitions    []*GroupPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	Partitions []*GroupPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	// Since when the group's push target has been unavailable, in milliseconds since 1970; 0 if no
+	// event is waiting for the target.
+	PushUnavailableSinceMs int64 `protobuf:"varint,3,opt,name=push_unavailable_since_ms,json=pushUnavailableSinceMs,proto3" json:"push_unavailable_since_ms,omitempty"`
+	// Why the push target is unavailable, such as "HTTP 503 Service Unavailable".
+	PushError     string `protobuf:"bytes,4,opt,name=push_error,json=pushError,proto3" json:"push_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupsDescribeResponse) Reset() {
 	*x = GroupsDescribeResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[9]
+	mi := &file_almanac_v1_groups_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -659,7 +758,7 @@ func (x *GroupsDescribeResponse) String() string {
 func (*GroupsDescribeResponse) ProtoMessage() {}
 
 func (x *GroupsDescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[9]
+	mi := &file_almanac_v1_groups_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -672,7 +771,7 @@ func (x *GroupsDescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsDescribeResponse.ProtoReflect.Descriptor instead.
 func (*GroupsDescribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupsDescribeResponse) GetGroup() *Group {
@@ -687,6 +786,20 @@ func (x *GroupsDescribeResponse) GetPartitions() []*GroupPartition {
 		return x.Partitions
 	}
 	return nil
+}
+
+func (x *GroupsDescribeResponse) GetPushUnavailableSinceMs() int64 {
+	if x != nil {
+		return x.PushUnavailableSinceMs
+	}
+	return 0
+}
+
+func (x *GroupsDescribeResponse) GetPushError() string {
+	if x != nil {
+		return x.PushError
+	}
+	return ""
 }
 
 // GroupPartition describes the progress of a group in one partition. Partitions in the same range
@@ -723,7 +836,7 @@ type GroupPartition struct {
 
 func (x *GroupPartition) Reset() {
 	*x = GroupPartition{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[10]
+	mi := &file_almanac_v1_groups_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -735,7 +848,7 @@ func (x *GroupPartition) String() string {
 func (*GroupPartition) ProtoMessage() {}
 
 func (x *GroupPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[10]
+	mi := &file_almanac_v1_groups_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -748,7 +861,7 @@ func (x *GroupPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPartition.ProtoReflect.Descriptor instead.
 func (*GroupPartition) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GroupPartition) GetPartition() uint32 {
@@ -834,7 +947,7 @@ type GroupsLastHourRequest struct {
 
 func (x *GroupsLastHourRequest) Reset() {
 	*x = GroupsLastHourRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[11]
+	mi := &file_almanac_v1_groups_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -846,7 +959,7 @@ func (x *GroupsLastHourRequest) String() string {
 func (*GroupsLastHourRequest) ProtoMessage() {}
 
 func (x *GroupsLastHourRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[11]
+	mi := &file_almanac_v1_groups_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -859,7 +972,7 @@ func (x *GroupsLastHourRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsLastHourRequest.ProtoReflect.Descriptor instead.
 func (*GroupsLastHourRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GroupsLastHourRequest) GetTopic() string {
@@ -889,7 +1002,7 @@ type GroupsLastHourResponse struct {
 
 func (x *GroupsLastHourResponse) Reset() {
 	*x = GroupsLastHourResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[12]
+	mi := &file_almanac_v1_groups_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -901,7 +1014,7 @@ func (x *GroupsLastHourResponse) String() string {
 func (*GroupsLastHourResponse) ProtoMessage() {}
 
 func (x *GroupsLastHourResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[12]
+	mi := &file_almanac_v1_groups_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -914,7 +1027,7 @@ func (x *GroupsLastHourResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsLastHourResponse.ProtoReflect.Descriptor instead.
 func (*GroupsLastHourResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GroupsLastHourResponse) GetMinutes() []*GroupMinute {
@@ -944,7 +1057,7 @@ type GroupMinute struct {
 
 func (x *GroupMinute) Reset() {
 	*x = GroupMinute{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[13]
+	mi := &file_almanac_v1_groups_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -956,7 +1069,7 @@ func (x *GroupMinute) String() string {
 func (*GroupMinute) ProtoMessage() {}
 
 func (x *GroupMinute) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[13]
+	mi := &file_almanac_v1_groups_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -969,7 +1082,7 @@ func (x *GroupMinute) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMinute.ProtoReflect.Descriptor instead.
 func (*GroupMinute) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GroupMinute) GetStartMs() int64 {
@@ -1026,7 +1139,7 @@ type GroupsResetRequest struct {
 
 func (x *GroupsResetRequest) Reset() {
 	*x = GroupsResetRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[14]
+	mi := &file_almanac_v1_groups_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1151,7 @@ func (x *GroupsResetRequest) String() string {
 func (*GroupsResetRequest) ProtoMessage() {}
 
 func (x *GroupsResetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[14]
+	mi := &file_almanac_v1_groups_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1164,7 @@ func (x *GroupsResetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsResetRequest.ProtoReflect.Descriptor instead.
 func (*GroupsResetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GroupsResetRequest) GetTopic() string {
@@ -1101,7 +1214,7 @@ type GroupsResetResponse struct {
 
 func (x *GroupsResetResponse) Reset() {
 	*x = GroupsResetResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[15]
+	mi := &file_almanac_v1_groups_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1113,7 +1226,7 @@ func (x *GroupsResetResponse) String() string {
 func (*GroupsResetResponse) ProtoMessage() {}
 
 func (x *GroupsResetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[15]
+	mi := &file_almanac_v1_groups_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1126,7 +1239,7 @@ func (x *GroupsResetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsResetResponse.ProtoReflect.Descriptor instead.
 func (*GroupsResetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GroupsResetResponse) GetPartitions() []*GroupReset {
@@ -1159,7 +1272,7 @@ type GroupReset struct {
 
 func (x *GroupReset) Reset() {
 	*x = GroupReset{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[16]
+	mi := &file_almanac_v1_groups_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1284,7 @@ func (x *GroupReset) String() string {
 func (*GroupReset) ProtoMessage() {}
 
 func (x *GroupReset) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[16]
+	mi := &file_almanac_v1_groups_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1297,7 @@ func (x *GroupReset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupReset.ProtoReflect.Descriptor instead.
 func (*GroupReset) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GroupReset) GetPartition() uint32 {
@@ -1235,7 +1348,7 @@ type GroupsDeleteRequest struct {
 
 func (x *GroupsDeleteRequest) Reset() {
 	*x = GroupsDeleteRequest{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[17]
+	mi := &file_almanac_v1_groups_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1247,7 +1360,7 @@ func (x *GroupsDeleteRequest) String() string {
 func (*GroupsDeleteRequest) ProtoMessage() {}
 
 func (x *GroupsDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[17]
+	mi := &file_almanac_v1_groups_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1260,7 +1373,7 @@ func (x *GroupsDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsDeleteRequest.ProtoReflect.Descriptor instead.
 func (*GroupsDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{17}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GroupsDeleteRequest) GetTopic() string {
@@ -1286,7 +1399,7 @@ type GroupsDeleteResponse struct {
 
 func (x *GroupsDeleteResponse) Reset() {
 	*x = GroupsDeleteResponse{}
-	mi := &file_almanac_v1_groups_proto_msgTypes[18]
+	mi := &file_almanac_v1_groups_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1298,7 +1411,7 @@ func (x *GroupsDeleteResponse) String() string {
 func (*GroupsDeleteResponse) ProtoMessage() {}
 
 func (x *GroupsDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_groups_proto_msgTypes[18]
+	mi := &file_almanac_v1_groups_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1311,7 +1424,7 @@ func (x *GroupsDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsDeleteResponse.ProtoReflect.Descriptor instead.
 func (*GroupsDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{18}
+	return file_almanac_v1_groups_proto_rawDescGZIP(), []int{19}
 }
 
 var File_almanac_v1_groups_proto protoreflect.FileDescriptor
@@ -1319,27 +1432,37 @@ var File_almanac_v1_groups_proto protoreflect.FileDescriptor
 const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/groups.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/policy.proto\"g\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/policy.proto\"\xa3\x01\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\bgroup_id\x18\x02 \x01(\x04R\agroupId\x12/\n" +
-	"\x06policy\x18\x03 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\"~\n" +
+	"\x06policy\x18\x03 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12\x19\n" +
+	"\bpush_url\x18\x04 \x01(\tR\apushUrl\x12\x1f\n" +
+	"\vpush_signed\x18\x05 \x01(\bR\n" +
+	"pushSigned\"U\n" +
+	"\fPushSettings\x12\x15\n" +
+	"\x03url\x18\x01 \x01(\tH\x00R\x03url\x88\x01\x01\x12\x1b\n" +
+	"\x06secret\x18\x02 \x01(\tH\x01R\x06secret\x88\x01\x01B\x06\n" +
+	"\x04_urlB\t\n" +
+	"\a_secret\"~\n" +
 	"\n" +
 	"GroupStart\x12)\n" +
 	"\x04rule\x18\x01 \x01(\x0e2\x15.almanac.v1.StartRuleR\x04rule\x12\x13\n" +
 	"\x05at_ms\x18\x02 \x01(\x03R\x04atMs\x120\n" +
-	"\bposition\x18\x03 \x01(\v2\x14.almanac.v1.PositionR\bposition\"\xa0\x01\n" +
+	"\bposition\x18\x03 \x01(\v2\x14.almanac.v1.PositionR\bposition\"\xce\x01\n" +
 	"\x13GroupsCreateRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12,\n" +
 	"\x05start\x18\x03 \x01(\v2\x16.almanac.v1.GroupStartR\x05start\x12/\n" +
-	"\x06policy\x18\x04 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\"?\n" +
+	"\x06policy\x18\x04 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12,\n" +
+	"\x04push\x18\x05 \x01(\v2\x18.almanac.v1.PushSettingsR\x04push\"?\n" +
 	"\x14GroupsCreateResponse\x12'\n" +
-	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\"q\n" +
+	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\"\x9f\x01\n" +
 	"\x12GroupsAlterRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
-	"\x06policy\x18\x03 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\">\n" +
+	"\x06policy\x18\x03 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12,\n" +
+	"\x04push\x18\x04 \x01(\v2\x18.almanac.v1.PushSettingsR\x04push\">\n" +
 	"\x13GroupsAlterResponse\x12'\n" +
 	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\"q\n" +
 	"\x11GroupsListRequest\x12\x14\n" +
@@ -1352,12 +1475,15 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x05total\x18\x02 \x01(\rR\x05total\"C\n" +
 	"\x15GroupsDescribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"}\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xd7\x01\n" +
 	"\x16GroupsDescribeResponse\x12'\n" +
 	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\x12:\n" +
 	"\n" +
 	"partitions\x18\x02 \x03(\v2\x1a.almanac.v1.GroupPartitionR\n" +
-	"partitions\"\xbb\x02\n" +
+	"partitions\x129\n" +
+	"\x19push_unavailable_since_ms\x18\x03 \x01(\x03R\x16pushUnavailableSinceMs\x12\x1d\n" +
+	"\n" +
+	"push_error\x18\x04 \x01(\tR\tpushError\"\xbb\x02\n" +
 	"\x0eGroupPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12,\n" +
 	"\x06cursor\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\x06cursor\x12\x10\n" +
@@ -1436,69 +1562,72 @@ func file_almanac_v1_groups_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_groups_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_almanac_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_almanac_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_almanac_v1_groups_proto_goTypes = []any{
 	(GroupState)(0),                // 0: almanac.v1.GroupState
 	(*Group)(nil),                  // 1: almanac.v1.Group
-	(*GroupStart)(nil),             // 2: almanac.v1.GroupStart
-	(*GroupsCreateRequest)(nil),    // 3: almanac.v1.GroupsCreateRequest
-	(*GroupsCreateResponse)(nil),   // 4: almanac.v1.GroupsCreateResponse
-	(*GroupsAlterRequest)(nil),     // 5: almanac.v1.GroupsAlterRequest
-	(*GroupsAlterResponse)(nil),    // 6: almanac.v1.GroupsAlterResponse
-	(*GroupsListRequest)(nil),      // 7: almanac.v1.GroupsListRequest
-	(*GroupsListResponse)(nil),     // 8: almanac.v1.GroupsListResponse
-	(*GroupsDescribeRequest)(nil),  // 9: almanac.v1.GroupsDescribeRequest
-	(*GroupsDescribeResponse)(nil), // 10: almanac.v1.GroupsDescribeResponse
-	(*GroupPartition)(nil),         // 11: almanac.v1.GroupPartition
-	(*GroupsLastHourRequest)(nil),  // 12: almanac.v1.GroupsLastHourRequest
-	(*GroupsLastHourResponse)(nil), // 13: almanac.v1.GroupsLastHourResponse
-	(*GroupMinute)(nil),            // 14: almanac.v1.GroupMinute
-	(*GroupsResetRequest)(nil),     // 15: almanac.v1.GroupsResetRequest
-	(*GroupsResetResponse)(nil),    // 16: almanac.v1.GroupsResetResponse
-	(*GroupReset)(nil),             // 17: almanac.v1.GroupReset
-	(*GroupsDeleteRequest)(nil),    // 18: almanac.v1.GroupsDeleteRequest
-	(*GroupsDeleteResponse)(nil),   // 19: almanac.v1.GroupsDeleteResponse
-	(*GroupPolicy)(nil),            // 20: almanac.v1.GroupPolicy
-	(StartRule)(0),                 // 21: almanac.v1.StartRule
-	(*Position)(nil),               // 22: almanac.v1.Position
+	(*PushSettings)(nil),           // 2: almanac.v1.PushSettings
+	(*GroupStart)(nil),             // 3: almanac.v1.GroupStart
+	(*GroupsCreateRequest)(nil),    // 4: almanac.v1.GroupsCreateRequest
+	(*GroupsCreateResponse)(nil),   // 5: almanac.v1.GroupsCreateResponse
+	(*GroupsAlterRequest)(nil),     // 6: almanac.v1.GroupsAlterRequest
+	(*GroupsAlterResponse)(nil),    // 7: almanac.v1.GroupsAlterResponse
+	(*GroupsListRequest)(nil),      // 8: almanac.v1.GroupsListRequest
+	(*GroupsListResponse)(nil),     // 9: almanac.v1.GroupsListResponse
+	(*GroupsDescribeRequest)(nil),  // 10: almanac.v1.GroupsDescribeRequest
+	(*GroupsDescribeResponse)(nil), // 11: almanac.v1.GroupsDescribeResponse
+	(*GroupPartition)(nil),         // 12: almanac.v1.GroupPartition
+	(*GroupsLastHourRequest)(nil),  // 13: almanac.v1.GroupsLastHourRequest
+	(*GroupsLastHourResponse)(nil), // 14: almanac.v1.GroupsLastHourResponse
+	(*GroupMinute)(nil),            // 15: almanac.v1.GroupMinute
+	(*GroupsResetRequest)(nil),     // 16: almanac.v1.GroupsResetRequest
+	(*GroupsResetResponse)(nil),    // 17: almanac.v1.GroupsResetResponse
+	(*GroupReset)(nil),             // 18: almanac.v1.GroupReset
+	(*GroupsDeleteRequest)(nil),    // 19: almanac.v1.GroupsDeleteRequest
+	(*GroupsDeleteResponse)(nil),   // 20: almanac.v1.GroupsDeleteResponse
+	(*GroupPolicy)(nil),            // 21: almanac.v1.GroupPolicy
+	(StartRule)(0),                 // 22: almanac.v1.StartRule
+	(*Position)(nil),               // 23: almanac.v1.Position
 }
 var file_almanac_v1_groups_proto_depIdxs = []int32{
-	20, // 0: almanac.v1.Group.policy:type_name -> almanac.v1.GroupPolicy
-	21, // 1: almanac.v1.GroupStart.rule:type_name -> almanac.v1.StartRule
-	22, // 2: almanac.v1.GroupStart.position:type_name -> almanac.v1.Position
-	2,  // 3: almanac.v1.GroupsCreateRequest.start:type_name -> almanac.v1.GroupStart
-	20, // 4: almanac.v1.GroupsCreateRequest.policy:type_name -> almanac.v1.GroupPolicy
-	1,  // 5: almanac.v1.GroupsCreateResponse.group:type_name -> almanac.v1.Group
-	20, // 6: almanac.v1.GroupsAlterRequest.policy:type_name -> almanac.v1.GroupPolicy
-	1,  // 7: almanac.v1.GroupsAlterResponse.group:type_name -> almanac.v1.Group
-	1,  // 8: almanac.v1.GroupsListResponse.groups:type_name -> almanac.v1.Group
-	1,  // 9: almanac.v1.GroupsDescribeResponse.group:type_name -> almanac.v1.Group
-	11, // 10: almanac.v1.GroupsDescribeResponse.partitions:type_name -> almanac.v1.GroupPartition
-	22, // 11: almanac.v1.GroupPartition.cursor:type_name -> almanac.v1.Position
-	0,  // 12: almanac.v1.GroupPartition.state:type_name -> almanac.v1.GroupState
-	14, // 13: almanac.v1.GroupsLastHourResponse.minutes:type_name -> almanac.v1.GroupMinute
-	2,  // 14: almanac.v1.GroupsResetRequest.to:type_name -> almanac.v1.GroupStart
-	17, // 15: almanac.v1.GroupsResetResponse.partitions:type_name -> almanac.v1.GroupReset
-	22, // 16: almanac.v1.GroupReset.cursor:type_name -> almanac.v1.Position
-	3,  // 17: almanac.v1.Groups.Create:input_type -> almanac.v1.GroupsCreateRequest
-	5,  // 18: almanac.v1.Groups.Alter:input_type -> almanac.v1.GroupsAlterRequest
-	7,  // 19: almanac.v1.Groups.List:input_type -> almanac.v1.GroupsListRequest
-	9,  // 20: almanac.v1.Groups.Describe:input_type -> almanac.v1.GroupsDescribeRequest
-	12, // 21: almanac.v1.Groups.LastHour:input_type -> almanac.v1.GroupsLastHourRequest
-	15, // 22: almanac.v1.Groups.Reset:input_type -> almanac.v1.GroupsResetRequest
-	18, // 23: almanac.v1.Groups.Delete:input_type -> almanac.v1.GroupsDeleteRequest
-	4,  // 24: almanac.v1.Groups.Create:output_type -> almanac.v1.GroupsCreateResponse
-	6,  // 25: almanac.v1.Groups.Alter:output_type -> almanac.v1.GroupsAlterResponse
-	8,  // 26: almanac.v1.Groups.List:output_type -> almanac.v1.GroupsListResponse
-	10, // 27: almanac.v1.Groups.Describe:output_type -> almanac.v1.GroupsDescribeResponse
-	13, // 28: almanac.v1.Groups.LastHour:output_type -> almanac.v1.GroupsLastHourResponse
-	16, // 29: almanac.v1.Groups.Reset:output_type -> almanac.v1.GroupsResetResponse
-	19, // 30: almanac.v1.Groups.Delete:output_type -> almanac.v1.GroupsDeleteResponse
-	24, // [24:31] is the sub-list for method output_type
-	17, // [17:24] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	21, // 0: almanac.v1.Group.policy:type_name -> almanac.v1.GroupPolicy
+	22, // 1: almanac.v1.GroupStart.rule:type_name -> almanac.v1.StartRule
+	23, // 2: almanac.v1.GroupStart.position:type_name -> almanac.v1.Position
+	3,  // 3: almanac.v1.GroupsCreateRequest.start:type_name -> almanac.v1.GroupStart
+	21, // 4: almanac.v1.GroupsCreateRequest.policy:type_name -> almanac.v1.GroupPolicy
+	2,  // 5: almanac.v1.GroupsCreateRequest.push:type_name -> almanac.v1.PushSettings
+	1,  // 6: almanac.v1.GroupsCreateResponse.group:type_name -> almanac.v1.Group
+	21, // 7: almanac.v1.GroupsAlterRequest.policy:type_name -> almanac.v1.GroupPolicy
+	2,  // 8: almanac.v1.GroupsAlterRequest.push:type_name -> almanac.v1.PushSettings
+	1,  // 9: almanac.v1.GroupsAlterResponse.group:type_name -> almanac.v1.Group
+	1,  // 10: almanac.v1.GroupsListResponse.groups:type_name -> almanac.v1.Group
+	1,  // 11: almanac.v1.GroupsDescribeResponse.group:type_name -> almanac.v1.Group
+	12, // 12: almanac.v1.GroupsDescribeResponse.partitions:type_name -> almanac.v1.GroupPartition
+	23, // 13: almanac.v1.GroupPartition.cursor:type_name -> almanac.v1.Position
+	0,  // 14: almanac.v1.GroupPartition.state:type_name -> almanac.v1.GroupState
+	15, // 15: almanac.v1.GroupsLastHourResponse.minutes:type_name -> almanac.v1.GroupMinute
+	3,  // 16: almanac.v1.GroupsResetRequest.to:type_name -> almanac.v1.GroupStart
+	18, // 17: almanac.v1.GroupsResetResponse.partitions:type_name -> almanac.v1.GroupReset
+	23, // 18: almanac.v1.GroupReset.cursor:type_name -> almanac.v1.Position
+	4,  // 19: almanac.v1.Groups.Create:input_type -> almanac.v1.GroupsCreateRequest
+	6,  // 20: almanac.v1.Groups.Alter:input_type -> almanac.v1.GroupsAlterRequest
+	8,  // 21: almanac.v1.Groups.List:input_type -> almanac.v1.GroupsListRequest
+	10, // 22: almanac.v1.Groups.Describe:input_type -> almanac.v1.GroupsDescribeRequest
+	13, // 23: almanac.v1.Groups.LastHour:input_type -> almanac.v1.GroupsLastHourRequest
+	16, // 24: almanac.v1.Groups.Reset:input_type -> almanac.v1.GroupsResetRequest
+	19, // 25: almanac.v1.Groups.Delete:input_type -> almanac.v1.GroupsDeleteRequest
+	5,  // 26: almanac.v1.Groups.Create:output_type -> almanac.v1.GroupsCreateResponse
+	7,  // 27: almanac.v1.Groups.Alter:output_type -> almanac.v1.GroupsAlterResponse
+	9,  // 28: almanac.v1.Groups.List:output_type -> almanac.v1.GroupsListResponse
+	11, // 29: almanac.v1.Groups.Describe:output_type -> almanac.v1.GroupsDescribeResponse
+	14, // 30: almanac.v1.Groups.LastHour:output_type -> almanac.v1.GroupsLastHourResponse
+	17, // 31: almanac.v1.Groups.Reset:output_type -> almanac.v1.GroupsResetResponse
+	20, // 32: almanac.v1.Groups.Delete:output_type -> almanac.v1.GroupsDeleteResponse
+	26, // [26:33] is the sub-list for method output_type
+	19, // [19:26] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_groups_proto_init() }
@@ -1508,14 +1637,15 @@ func file_almanac_v1_groups_proto_init() {
 	}
 	file_almanac_v1_events_proto_init()
 	file_almanac_v1_policy_proto_init()
-	file_almanac_v1_groups_proto_msgTypes[14].OneofWrappers = []any{}
+	file_almanac_v1_groups_proto_msgTypes[1].OneofWrappers = []any{}
+	file_almanac_v1_groups_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_groups_proto_rawDesc), len(file_almanac_v1_groups_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -37,7 +37,7 @@ const (
 type GroupsClient interface {
 	// Create creates a consumer group.
 	Create(ctx context.Context, in *GroupsCreateRequest, opts ...grpc.CallOption) (*GroupsCreateResponse, error)
-	// Alter changes the policy of a group. The new policy applies to all later deliveries.
+	// Alter changes the policy or the push settings of a group, for all later deliveries.
 	Alter(ctx context.Context, in *GroupsAlterRequest, opts ...grpc.CallOption) (*GroupsAlterResponse, error)
 	// List returns the groups of a topic, sorted by name.
 	List(ctx context.Context, in *GroupsListRequest, opts ...grpc.CallOption) (*GroupsListResponse, error)
@@ -139,7 +139,7 @@ func (c *groupsClient) Delete(ctx context.Context, in *GroupsDeleteRequest, opts
 type GroupsServer interface {
 	// Create creates a consumer group.
 	Create(context.Context, *GroupsCreateRequest) (*GroupsCreateResponse, error)
-	// Alter changes the policy of a group. The new policy applies to all later deliveries.
+	// Alter changes the policy or the push settings of a group, for all later deliveries.
 	Alter(context.Context, *GroupsAlterRequest) (*GroupsAlterResponse, error)
 	// List returns the groups of a topic, sorted by name.
 	List(context.Context, *GroupsListRequest) (*GroupsListResponse, error)

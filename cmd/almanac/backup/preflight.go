@@ -62,6 +62,13 @@ func (w *restoreRun) check(ctx context.Context, dry bool) error {
 		t := &w.targets[i]
 		t.Note, t.Complete, t.ErasesUntil = checked[i].GetNote(), checked[i].GetComplete(), checked[i].GetErasesUntil()
 		t.GuardsCanWait = checked[i].GetGuardsCanWait()
+		for _, r := range t.parts {
+			if r.HasSchedules() && !checked[i].GetSupportsSchedules() {
+				return fault.New(fault.Unavailable,
+					"topic %q has schedules, but not every node of the cluster is known to support them", t.Name).
+					WithRemedy("upgrade all nodes to this version, and restore again")
+			}
+		}
 	}
 	if err := w.checkChunks(ctx, dry); err != nil {
 		return err

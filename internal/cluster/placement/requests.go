@@ -186,7 +186,9 @@ func (t *term) createGroup(r *request, req *wire.CreateGroup) error {
 		return nil
 	}
 	c := t.view.Catalogue.Counters
-	g := catalogue.Group{ID: c.Group, Topic: req.Topic, Name: req.Name, Start: req.Start, Policy: req.Policy}
+	g := catalogue.Group{
+		ID: c.Group, Topic: req.Topic, Name: req.Name, Start: req.Start, Policy: req.Policy, Push: req.Push,
+	}
 	c.Group++
 	return t.commit(r, &wire.PlacementReply{Group: &g}, putCounters(&c), put(key, catalogue.GroupTable.Encode(&g)))
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Saving is a backup in progress. The backup is incremental: it reuses chunks from the most recent
@@ -124,6 +125,7 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 	packed := s.encoder.EncodeAll(records, make([]byte, 0, s.encoder.MaxEncodedSize(len(records))))
 	c := Chunk{
 		Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed)),
+		Schedules: command.HasSchedules(records),
 	}
 	if err := s.files.write(ctx, c.path(), packed); err != nil {
 		return c, err
@@ -154,7 +156,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 			"the backup has taken more than a week, so some of its chunks may have been pruned").
 			WithRemedy("create a new backup, from a machine with a faster connection to the backup location")
 	}
-	m.Format, m.Name, m.Complete = Format, s.name, len(m.Omitted) == 0
+	m.Format, m.Name, m.Complete = m.format(), s.name, len(m.Omitted) == 0
 	text := encode(m)
 	file := m.Name + ".json"
 	// Write the draft manifest before checking that the base backup still exists. This order makes

@@ -21,6 +21,15 @@ var auditFields = map[string]auth.AuditFields{
 	},
 	almanacv1.Events_DeleteTopic_FullMethodName: {"name"},
 
+	almanacv1.Groups_Create_FullMethodName: {"topic", "group", "push.url"},
+	almanacv1.Groups_Alter_FullMethodName:  {"topic", "group", "push.url"},
+
+	almanacv1.Schedules_Put_FullMethodName: {
+		"topic", "name", "definition.cron", "definition.time_zone", "definition.every_ms", "definition.catch_up_all",
+	},
+	almanacv1.Schedules_SetPaused_FullMethodName: {"topic", "name", "paused"},
+	almanacv1.Schedules_Delete_FullMethodName:    {"topic", "name"},
+
 	almanacv1.Keyspaces_Create_FullMethodName: {
 		"name", "replicas", "split_bytes", "ranges", "split_at", "if_not_exists", "in", "leaders_in", "protocol",
 		"history_ms",

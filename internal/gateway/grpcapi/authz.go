@@ -155,13 +155,21 @@ var rules = map[string]auth.Rule{
 		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
 	}),
 
-	almanacv1.Groups_Create_FullMethodName:   onTopic(rbac.Subscribe),
-	almanacv1.Groups_Alter_FullMethodName:    onTopic(rbac.Subscribe),
+	almanacv1.Groups_Create_FullMethodName:   groupRule,
+	almanacv1.Groups_Alter_FullMethodName:    groupRule,
 	almanacv1.Groups_List_FullMethodName:     onTopic(rbac.Subscribe),
 	almanacv1.Groups_Describe_FullMethodName: onTopic(rbac.Subscribe),
 	almanacv1.Groups_Reset_FullMethodName:    onTopic(rbac.Subscribe),
 	almanacv1.Groups_Delete_FullMethodName:   onTopic(rbac.Subscribe),
 	almanacv1.Groups_LastHour_FullMethodName: onTopic(rbac.Subscribe),
+
+	// Runs bypass the topic's limits, so the permission to publish is not enough to change a
+	// schedule.
+	almanacv1.Schedules_Put_FullMethodName:       onTopic(rbac.Manage),
+	almanacv1.Schedules_SetPaused_FullMethodName: onTopic(rbac.Manage),
+	almanacv1.Schedules_Delete_FullMethodName:    onTopic(rbac.Manage),
+	almanacv1.Schedules_Get_FullMethodName:       onTopic(rbac.Subscribe),
+	almanacv1.Schedules_List_FullMethodName:      onTopic(rbac.Subscribe),
 
 	almanacv1.DeadLetters_List_FullMethodName:    deadLetterRule,
 	almanacv1.DeadLetters_Get_FullMethodName:     deadLetterRule,

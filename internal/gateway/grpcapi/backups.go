@@ -205,7 +205,7 @@ func (s *backupsServer) Load(
 // message m.
 func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
 	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
-	m.GuardsCanWait = t.GuardsCanWait
+	m.GuardsCanWait, m.SupportsSchedules = t.GuardsCanWait, t.SupportsSchedules
 }
 
 // abort discards the data of all unfinished restores.

@@ -81,7 +81,7 @@ type Events interface {
 // services.
 type Groups interface {
 	Create(ctx context.Context, topic, name string, as events.NewGroup) (catalogue.Group, error)
-	Alter(ctx context.Context, topic, name string, alter func(*timeline.Policy)) (catalogue.Group, error)
+	Alter(ctx context.Context, topic, name string, alter func(*catalogue.Group) error) (catalogue.Group, error)
 	Delete(ctx context.Context, topic, name string) error
 	Reset(
 		ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
@@ -99,6 +99,21 @@ type Groups interface {
 	) error
 	Redrive(ctx context.Context, s *events.DeadLetterSelection, rate int, progress func(done uint64) error) error
 	Purge(ctx context.Context, s *events.DeadLetterSelection, progress func(done uint64) error) error
+}
+
+// Pusher is the part of push.Pusher that the Groups service uses.
+type Pusher interface {
+	CheckURL(url string) error
+	Outage(ctx context.Context, g *catalogue.Group) (wire.PushOutage, error)
+}
+
+// Schedules manages recurring schedules, for the Schedules service.
+type Schedules interface {
+	Change(
+		ctx context.Context, id base.RequestID, topic string, c timeline.ChangeSchedule,
+	) (timeline.ChangeResult, error)
+	Get(ctx context.Context, topic, name string) (timeline.FoundSchedule, error)
+	List(ctx context.Context, topic, after string, limit int) (page []timeline.FoundSchedule, next string, err error)
 }
 
 // Backups takes and restores backups, for the Backups service.

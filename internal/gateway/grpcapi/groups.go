@@ -20,6 +20,7 @@ type groupsServer struct {
 	almanacv1.UnsafeGroupsServer
 	*errorEncoder
 	groups    Groups
+	pusher    Pusher
 	catalogue Catalogue
 	node      Node
 }
@@ -37,6 +38,9 @@ func (s *groupsServer) Create(
 	}
 	as := events.NewGroup{Start: start}
 	setPolicy(&as.Policy, r.Policy)
+	if err := s.setPush(&as.Push, r.Push); err != nil {
+		return nil, s.status(err)
+	}
 	group, err := s.groups.Create(ctx, r.Topic, r.Group, as)
 	if err != nil {
 		return nil, s.status(err)
@@ -51,7 +55,10 @@ func (s *groupsServer) Alter(
 	if err := checkPolicy(r.Policy); err != nil {
 		return nil, s.status(err)
 	}
-	group, err := s.groups.Alter(ctx, r.Topic, r.Group, func(p *timeline.Policy) { setPolicy(p, r.Policy) })
+	group, err := s.groups.Alter(ctx, r.Topic, r.Group, func(g *catalogue.Group) error {
+		setPolicy(&g.Policy, r.Policy)
+		return s.setPush(&g.Push, r.Push)
+	})
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -81,6 +88,13 @@ func (s *groupsServer) Describe(
 		return nil, s.status(err)
 	}
 	resp := &almanacv1.GroupsDescribeResponse{Group: groupMessage(&group)}
+	if group.Push.URL != "" {
+		outage, err := s.pusher.Outage(ctx, &group)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		resp.PushUnavailableSinceMs, resp.PushError = outage.SinceMS, outage.Cause
+	}
 	for i := range parts {
 		p := &parts[i]
 		g := &p.Group
@@ -215,7 +229,7 @@ func modeOf(m almanacv1.GroupMode) timeline.Mode { return timeline.Mode(min(uint
 
 func groupMessage(g *catalogue.Group) *almanacv1.Group {
 	p := g.Policy
-	return &almanacv1.Group{Name: g.Name, GroupId: uint64(g.ID), Policy: &almanacv1.GroupPolicy{
+	policy := &almanacv1.GroupPolicy{
 		Mode:            almanacv1.GroupMode(p.Mode),
 		AckDeadlineMs:   &p.AckDeadlineMS,
 		MaxAttempts:     &p.MaxAttempts,
@@ -226,5 +240,8 @@ func groupMessage(g *catalogue.Group) *almanacv1.Group {
 		RetryLimit:      &p.RetryLimit,
 		Paused:          &p.Paused,
 		DeadRetentionMs: &p.DeadRetentionMS,
-	}}
+	}
+	return &almanacv1.Group{
+		Name: g.Name, GroupId: uint64(g.ID), Policy: policy, PushUrl: g.Push.URL, PushSigned: g.Push.Secret != "",
+	}
 }

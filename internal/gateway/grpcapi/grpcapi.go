@@ -87,6 +87,8 @@ type Options struct {
 	Events       Events
 	Timeline     Timeline
 	Groups       Groups
+	Pusher       Pusher
+	Schedules    Schedules
 	Backups      Backups
 	Catalogue    Catalogue
 	Cluster      base.ClusterID
@@ -119,6 +121,7 @@ type Server struct {
 	keyspaces    *keyspacesServer
 	groups       *groupsServer
 	deadLetters  *deadLettersServer
+	schedules    *schedulesServer
 	backups      *backupsServer
 	access       *accessServer
 }
@@ -195,10 +198,13 @@ func New(o Options) *Server {
 	s.keyspaces = &keyspacesServer{
 		errorEncoder: errs, keys: o.Keys, catalogue: o.Catalogue, authorizer: o.Authorizer, limits: &o.Limits,
 	}
-	s.groups = &groupsServer{errorEncoder: errs, groups: o.Groups, catalogue: o.Catalogue, node: o.Node}
+	s.groups = &groupsServer{
+		errorEncoder: errs, groups: o.Groups, pusher: o.Pusher, catalogue: o.Catalogue, node: o.Node,
+	}
 	s.deadLetters = &deadLettersServer{
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
+	s.schedules = &schedulesServer{errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
 	s.backups = &backupsServer{
 		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
 	}
@@ -230,6 +236,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterKeyspacesServer(r, s.keyspaces)
 	almanacv1.RegisterGroupsServer(r, s.groups)
 	almanacv1.RegisterDeadLettersServer(r, s.deadLetters)
+	almanacv1.RegisterSchedulesServer(r, s.schedules)
 	almanacv1.RegisterBackupsServer(r, s.backups)
 	almanacv1.RegisterAccessServer(r, s.access)
 }

@@ -42,6 +42,7 @@ func (s idle) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterEventsServer(r, almanacv1.UnimplementedEventsServer{})
 	almanacv1.RegisterClusterServer(r, almanacv1.UnimplementedClusterServer{})
 	almanacv1.RegisterKeyspacesServer(r, almanacv1.UnimplementedKeyspacesServer{})
+	almanacv1.RegisterSchedulesServer(r, almanacv1.UnimplementedSchedulesServer{})
 	almanacv1.RegisterGroupsServer(r, almanacv1.UnimplementedGroupsServer{})
 	almanacv1.RegisterDeadLettersServer(r, almanacv1.UnimplementedDeadLettersServer{})
 	almanacv1.RegisterAccessServer(r, almanacv1.UnimplementedAccessServer{})

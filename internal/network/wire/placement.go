@@ -202,6 +202,7 @@ type CreateGroup struct {
 	Name      string
 	Start     timeline.Start
 	Policy    timeline.Policy // every field is set; defaults are already filled in
+	Push      catalogue.Push
 }
 
 // Split asks the placement service to split the range that contains Key, so that a new range starts
@@ -311,7 +312,7 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		g := x.CreateGroup
 		b = binary.AppendUvarint(append(b, adminCreateGroup), uint64(g.Topic))
 		b = codec.AppendBytes(codec.AppendBytes(b, g.TopicName), g.Name)
-		return timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)
+		return catalogue.AppendPush(timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy), &g.Push)
 	case x.SetGroup != nil:
 		return catalogue.AppendGroup(append(b, adminSetGroup), x.SetGroup)
 	case x.Register != nil:
@@ -381,6 +382,9 @@ func (x *PlacementRequest) Decode(b []byte) error {
 	case adminCreateGroup:
 		x.CreateGroup = &CreateGroup{Topic: base.TopicID(d.Uvarint()),
 			TopicName: d.Text(), Name: d.Text(), Start: timeline.ReadStart(&d), Policy: timeline.ReadPolicy(&d)}
+		if d.Len() > 0 {
+			x.CreateGroup.Push = catalogue.ReadPush(&d)
+		}
 	case adminSetGroup:
 		x.SetGroup = &catalogue.Group{}
 		catalogue.ReadGroup(&d, x.SetGroup)

@@ -136,6 +136,8 @@ type Target struct {
 	// name instead of by ID. A guard is an event's delivery condition on keys. A guard that uses a
 	// name waits until its keyspace exists.
 	GuardsCanWait bool
+	// SupportsSchedules is set by Backups.Check if all nodes support schedules and push delivery.
+	SupportsSchedules bool
 
 	placement wire.Place // the placement policy that the target is created with
 }
@@ -262,10 +264,21 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 				"correct the nodes' clocks if they are behind; otherwise wait, or restore an earlier backup")
 	}
 	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
+	t.SupportsSchedules = b.opts.Store.Level() >= max(command.ScheduleLevel, command.PushLevel)
+	if !t.SupportsSchedules && slices.ContainsFunc(t.Owner.Groups, func(g catalogue.Group) bool {
+		return g.Push.URL != ""
+	}) {
+		return errUnsupported("push groups")
+	}
 	if err := b.choosePlacement(ctx, t); err != nil {
 		return err
 	}
 	return b.checkName(ctx, t, resumes)
+}
+
+func errUnsupported(what string) error {
+	return fault.New(fault.Unavailable, "the backup has %s, but not every node is known to support them", what).
+		WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 }
 
 // checkName returns an error if a keyspace or topic with the target's name already exists. There
@@ -355,6 +368,9 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	for i := range all {
 		if err := all[i].Check(); err != nil {
 			return err
+		}
+		if keys.Family(all[i].Key[0]) == keys.FamilyTimer && b.opts.Store.Level() < command.ScheduleLevel {
+			return errUnsupported("schedules")
 		}
 		r, wanted, err := t.translate(all[i])
 		if err != nil {

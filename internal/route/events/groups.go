@@ -30,6 +30,7 @@ type Groups struct{ *Gateway }
 type NewGroup struct {
 	Start  timeline.Start
 	Policy timeline.Policy // zero fields mean the defaults
+	Push   catalogue.Push
 }
 
 // EnsureGroup returns a group of a topic, and creates the group if it does not exist. On success,
@@ -45,11 +46,11 @@ func (g *Gateway) EnsureGroup(
 	if fault.KindOf(err) != fault.NotFound {
 		return group, false, err
 	}
-	if err := checkStart(ctx, g.router, t, &as.Start); err != nil {
+	if err := cmp.Or(checkStart(ctx, g.router, t, &as.Start), g.checkPush(ctx, as.Push)); err != nil {
 		return group, false, err
 	}
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateGroup: &wire.CreateGroup{
-		Topic: t.ID, TopicName: t.Name, Name: name, Start: as.Start, Policy: as.Policy.WithDefaults(),
+		Topic: t.ID, TopicName: t.Name, Name: name, Start: as.Start, Policy: as.Policy.WithDefaults(), Push: as.Push,
 	}})
 	if err != nil {
 		return group, false, err
@@ -60,7 +61,16 @@ func (g *Gateway) EnsureGroup(
 			return g.EnsureGroup(ctx, t, name, as) // the ID belonged to a deleted group; retry with a new ID
 		}
 	}
-	return group, true, err
+	// A concurrent request may have created the group first, with another push target or none.
+	return group, err != nil || group.Push == as.Push, err
+}
+
+// checkPush returns an error if a group has a push target, but some node does not support that.
+func (g *Gateway) checkPush(ctx context.Context, p catalogue.Push) error {
+	if p.URL == "" {
+		return nil
+	}
+	return g.awaitLevel(ctx, command.PushLevel, "push delivery")
 }
 
 // checkStart validates the start position of a new group. In a topic with several partitions, a
@@ -196,9 +206,9 @@ func (g Groups) Create(ctx context.Context, topic, name string, as NewGroup) (gr
 	return group, err
 }
 
-// Alter changes the policy of a group.
+// Alter changes the policy or the push target of a group.
 func (g Groups) Alter(
-	ctx context.Context, topic, name string, alter func(*timeline.Policy),
+	ctx context.Context, topic, name string, alter func(*catalogue.Group) error,
 ) (group catalogue.Group, err error) {
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		if group, err = g.group(ctx, t, name); err != nil {
@@ -207,8 +217,10 @@ func (g Groups) Alter(
 		if err := g.restoreCursors(ctx, t, group); err != nil {
 			return err
 		}
-		alter(&group.Policy)
-		if err := group.Policy.Check(); err != nil {
+		if err := alter(&group); err != nil {
+			return err
+		}
+		if err := cmp.Or(group.Policy.Check(), g.checkPush(ctx, group.Push)); err != nil {
 			return err
 		}
 		group, err = g.change(ctx, t, group)

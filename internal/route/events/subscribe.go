@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Subscription receives a topic's due events as one member of a consumer group. It holds a delivery
@@ -108,6 +109,23 @@ func (g *Gateway) subscribeTo(
 	}
 	if err := as.Policy.CheckMatches(&joined.Policy); err != nil {
 		return nil, err
+	}
+	ranges, err := g.byRange(ctx, &t)
+	if err != nil {
+		return nil, err
+	}
+	return g.subscribe(t, joined, ranges), nil
+}
+
+// Join is like Subscribe, but never creates the group. It fails with fault.NotFound if the group
+// has been deleted, even if a new one has its name.
+func (g *Gateway) Join(ctx context.Context, t catalogue.Topic, group catalogue.Group) (*Subscription, error) {
+	joined, err := g.group(ctx, &t, group.Name)
+	if err != nil {
+		return nil, err
+	}
+	if joined.ID != group.ID {
+		return nil, groupDeleted(group.Name)
 	}
 	ranges, err := g.byRange(ctx, &t)
 	if err != nil {
@@ -328,6 +346,16 @@ func (s *Subscription) Extend(p base.Partition, positions []base.Position, by ti
 		}
 		l.poke()
 	}
+}
+
+// InFlight asks the leader whether the group still waits for an ack or nack of a delivered event.
+// It does not if the event was cancelled, the group was reset, or the delivery's session has ended.
+func (s *Subscription) InFlight(ctx context.Context, d *wire.Delivery) (bool, error) {
+	p := d.Partition
+	reply, err := s.gateway.router.DeliveryStatuses(ctx, &wire.EventRead{
+		Topic: p.Topic, From: p.Partition, To: p.Partition + 1, Find: &timeline.Ref{Position: d.Event.Position},
+	})
+	return slices.ContainsFunc(reply.Flights, func(f wire.Flight) bool { return f.Group == s.group.ID }), err
 }
 
 // release frees the memory of the deliveries that the client has received. The caller holds mu.

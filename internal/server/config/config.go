@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"io/fs"
 	"log/slog"
+	"net/netip"
 	"os"
 	"strconv"
 	"strings"
@@ -20,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/gateway/push"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/server/node"
 )
@@ -86,6 +88,10 @@ func Flags(f *pflag.FlagSet) {
 		"value reduces timer overhead, but can delay each event by up to this duration")
 	f.Int("metrics-groups", 100,
 		"maximum number of consumer groups that get their own metrics. The groups with the highest lag are chosen")
+	f.String("push-allow", "",
+		"comma-separated networks, such as 10.0.0.0/8, to which consumer groups may push events "+
+			"although the address is private or the URL uses plain HTTP. A node that listens only on loopback also "+
+			"allows loopback")
 	f.String("log-level", "info", "minimum level of log messages: debug, info, warn or error")
 	f.String("log-format", "text", "format of the log on stderr: text or json")
 }
@@ -185,6 +191,18 @@ func (s *settings) bytes(name string) int64 {
 	return v
 }
 
+func (s *settings) networks(name string, texts []string) (networks []netip.Prefix) {
+	for _, text := range texts {
+		network, err := push.ParseNetwork(text)
+		if err != nil && s.err == nil {
+			s.err = fault.New(fault.Invalid, "invalid network in --%s: %q", name, text).
+				WithRemedy("use CIDR notation or single addresses, such as 10.0.0.0/8,192.168.1.5")
+		}
+		networks = append(networks, network)
+	}
+	return networks
+}
+
 func (s *settings) path(name string) string {
 	v, err := datadir.LocalPath(s.text(name))
 	if err != nil && s.err == nil {
@@ -211,6 +229,7 @@ func build(k *koanf.Koanf) (*Config, error) {
 			Certs:           s.path("certs"),
 			Insecure:        setting(s, "insecure", strconv.ParseBool, "use true or false"),
 			Audit:           s.path("audit"),
+			PushAllow:       s.networks("push-allow", list(k, "push-allow")),
 			MaxClockOffset:  s.duration("max-clock-offset"),
 			RoundsOnly:      !setting(s, "leases", strconv.ParseBool, "use true or false"),
 			DownAfter:       s.duration("down-after"),

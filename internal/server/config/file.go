@@ -102,7 +102,7 @@ func settingValue(name string, n *yaml.Node) (any, error) {
 	if n.Kind == yaml.AliasNode {
 		n = n.Alias
 	}
-	if n.Kind == yaml.SequenceNode && (name == "join" || name == "locality") {
+	if n.Kind == yaml.SequenceNode && (name == "join" || name == "locality" || name == "push-allow") {
 		var items []string
 		if n.Decode(&items) != nil {
 			return nil, fault.New(fault.Invalid, "line %d: each item of %s must be a single value", n.Line, name).

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"math/rand/v2"
+	"net/netip"
 	"runtime"
 	"slices"
 	"sync"
@@ -21,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/gateway/push"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/transport"
@@ -47,6 +49,7 @@ type member struct {
 	router     *router.Router
 	txns       *txn.Transactions
 	events     *events.Gateway
+	pusher     *push.Pusher
 	backups    *backups.Backups
 	authorizer *auth.Authorizer
 	stats      *statsServer
@@ -55,13 +58,14 @@ type member struct {
 	// remove the node from all replication chains.
 	stopping       atomic.Bool
 	stopHeartbeats func()
+	stopPushing    func() // returns when all senders have stopped
 }
 
 // newMember creates the components of a member in dependency order. The components stay idle until
 // member.start is called: no messages arrive, and the store runs no goroutines.
 func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
-	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}}
+	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}, stopPushing: func() {}}
 	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
 	// Create the transport first, because the RPC layer and the store send messages through it.
 	m.transport, err = transport.NewLinks(transport.Options{
@@ -113,6 +117,10 @@ func newMember(n *Node) (m *member, err error) {
 	m.events = events.New(events.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions,
 	})
+	m.pusher = push.New(push.Options{
+		Store: m.store, Peers: m.peers, Router: m.router, Events: m.events, Network: push.Network{Allow: n.pushAllow()},
+		Memory: n.memory.subscriptions, Version: n.opts.Version, Logger: n.opts.Logger, Observe: n.listener,
+	})
 	m.backups = backups.New(backups.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
 	})
@@ -127,6 +135,15 @@ func newMember(n *Node) (m *member, err error) {
 	m.stats = newStatsServer(m)
 	m.servers = newServers(m)
 	return m, nil
+}
+
+// pushAllow returns the networks to which the node may push although they are not public. Only
+// local users can reach a node that listens only on loopback, and they can reach loopback anyway.
+func (n *Node) pushAllow() []netip.Prefix {
+	if n.ports.Client.Local() && n.ports.Peer.Local() && n.ports.HTTP.Local() {
+		return slices.Concat(n.opts.PushAllow, push.Loopback)
+	}
+	return n.opts.PushAllow
 }
 
 // start starts the member's components and servers.
@@ -161,6 +178,10 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { n.bootstrapper.FindMoved(ctx, h.learn) })
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
+	pushing, stopPushing := context.WithCancel(ctx)
+	var pusher sync.WaitGroup
+	pusher.Go(func() { m.pusher.Run(pushing) })
+	m.stopPushing = func() { stopPushing(); pusher.Wait() }
 	// Accept clients last, when all components that serve them are running.
 	n.serveOn(m.servers.client, n.ports.Client.Listener())
 	n.serveHTTPAPI(m.servers.web)
@@ -175,6 +196,7 @@ func (m *member) start(ctx context.Context) error {
 // and the peer server.
 func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
+	m.stopPushing() // first, while the acks of the last requests can still be committed
 	lingered := m.transferLeaderships(ctx)
 	m.servers.gateway.Stop()
 	_ = m.node.ports.Client.Close() // new connections fail at once, so clients try another node

@@ -3,6 +3,7 @@ package node
 import (
 	"cmp"
 	"log/slog"
+	"net/netip"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -34,7 +35,10 @@ type Options struct {
 	Insecure bool
 	// Audit is the path of the audit log, which records denied requests, logins and administrative
 	// changes. If it is empty, auditing is disabled.
-	Audit      string
+	Audit string
+	// PushAllow lists the networks to which the node may push events although they are private, or
+	// by plain HTTP. A node that listens only on loopback also allows loopback.
+	PushAllow  []netip.Prefix
 	Version    string
 	Logger     *slog.Logger
 	LogDropped func() uint64 // returns the number of dropped log lines; may be nil

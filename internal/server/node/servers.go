@@ -61,6 +61,8 @@ func newServers(m *member) *servers {
 		Events:          grpcapi.EventsOf(m.events),
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
+		Pusher:          m.pusher,
+		Schedules:       events.Schedules{Gateway: m.events},
 		Backups:         m.backups,
 		Catalogue:       m.router,
 		Cluster:         n.self.Identity().Bootstrap.Cluster,

@@ -53,7 +53,8 @@ func newStatsServer(m *member) *statsServer {
 	})
 	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 		f.inFlight.Go(func() {
-			done((&wire.Problems{Texts: append(m.problems(), m.undecidedGuards()...)}).Append(nil), nil)
+			texts := slices.Concat(m.problems(), m.undecidedGuards(), m.pusher.Problems())
+			done((&wire.Problems{Texts: texts}).Append(nil), nil)
 		})
 	})
 	return f

@@ -197,13 +197,46 @@ func ReadTopic(r *codec.Reader, t *Topic) {
 func AppendGroup(b []byte, g *Group) []byte {
 	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(g.ID), uint64(g.Topic)), g.Name)
 	b = timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)
-	return codec.AppendBool(codec.AppendBool(b, g.Ready), g.Deleted)
+	b = append(codec.AppendBool(b, g.Ready),
+		codec.Flag(groupDeleted, g.Deleted)|codec.Flag(groupPushes, g.Push.URL != ""))
+	return AppendPush(b, &g.Push)
+}
+
+// These are the flags of an encoded group. A group without a push target has the same encoding as
+// before feature level command.PushLevel, when this byte was a boolean.
+const (
+	groupDeleted = 1 << iota
+	groupPushes
+)
+
+// AppendPush appends the encoding of a push target, or nothing if it has no URL.
+func AppendPush(b []byte, p *Push) []byte {
+	if p.URL == "" {
+		return b
+	}
+	return codec.AppendBytes(codec.AppendBytes(b, p.URL), p.Secret)
+}
+
+// ReadPush decodes a push target that has a URL.
+func ReadPush(r *codec.Reader) Push {
+	p := Push{URL: r.Text(), Secret: r.Text()}
+	if p.URL == "" {
+		r.Fail("the optional push target must have a URL when present")
+	}
+	return p
 }
 
 // ReadGroup decodes a consumer group that AppendGroup encoded.
 func ReadGroup(r *codec.Reader, g *Group) {
 	g.ID, g.Topic, g.Name = base.GroupID(r.Uvarint()), base.TopicID(r.Uvarint()), r.Text()
-	g.Start, g.Policy, g.Ready, g.Deleted = timeline.ReadStart(r), timeline.ReadPolicy(r), r.Bool(), r.Bool()
+	g.Start, g.Policy, g.Ready = timeline.ReadStart(r), timeline.ReadPolicy(r), r.Bool()
+	flags := r.Byte()
+	if flags > groupDeleted|groupPushes {
+		r.Fail("a group has the unknown flags %#x", flags)
+	}
+	if g.Deleted, g.Push = flags&groupDeleted != 0, (Push{}); flags&groupPushes != 0 {
+		g.Push = ReadPush(r)
+	}
 }
 
 // AppendBootstrap appends the encoding of x to b.

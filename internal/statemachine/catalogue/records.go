@@ -115,6 +115,13 @@ type Group struct {
 	Policy  timeline.Policy // every field is set; defaults are already filled in
 	Ready   bool            // the group's cursor and policy have been written to every partition
 	Deleted bool            // the group is being deleted; the record stays until all partitions have removed it
+	Push    Push
+}
+
+// Push is the HTTP endpoint to which a group's events are pushed. It is zero for an ordinary group.
+type Push struct {
+	URL    string
+	Secret string // signs the requests; may be empty. Only backups return it to a client
 }
 
 // Drain records a user's request to move replicas or leadership off a node.

@@ -1,0 +1,270 @@
+// Package push delivers the events of consumer groups to HTTP endpoints (webhooks). The node that
+// leads a topic's first partition joins each of the topic's push groups as an ordinary member.
+// Ordering, retries and dead letters therefore work as for any other member, and correctness does
+// not depend on only one node pushing at a time.
+package push
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/router"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+// Options configure a Pusher.
+type Options struct {
+	Store   *store.Store
+	Peers   *rpc.Peers
+	Router  *router.Router
+	Events  *events.Gateway
+	Network Network
+	Memory  *admission.Pool // the memory share of subscriptions
+	Version string
+	Logger  *slog.Logger
+	Observe *observe.Listener
+}
+
+// Pusher runs the senders of one node. It is safe for concurrent use.
+type Pusher struct {
+	opts   Options
+	poster *poster
+
+	mu      sync.Mutex
+	members map[groupKey]*member
+}
+
+type groupKey struct {
+	topic base.TopicID
+	group base.GroupID
+}
+
+// assignment is a push group that this node is responsible for.
+type assignment struct {
+	topic catalogue.Topic
+	group catalogue.Group
+}
+
+// member is a sender together with the means to stop it.
+type member struct {
+	*sender
+	stop context.CancelFunc
+}
+
+// leadership identifies the state of the groups of a topic whose first partition this node leads.
+type leadership struct{ term, groupsIndex uint64 }
+
+const (
+	// checkInterval is how often a node checks its own replicas for changes of leaders and groups.
+	checkInterval = 200 * time.Millisecond
+	// reloadInterval is how often a node reads the groups from the catalogue without such a change.
+	// This covers a change whose gateway crashed before it could update the partitions.
+	reloadInterval = 30 * time.Second
+	// rejoinDelay is how long a node waits before it joins a group again after an error.
+	rejoinDelay = time.Second
+	// stopGrace is how long the requests in flight may continue when the node stops.
+	stopGrace = time.Second
+)
+
+// New returns a Pusher, and registers its RPC handler.
+func New(o Options) *Pusher {
+	p := &Pusher{opts: o, members: make(map[groupKey]*member)}
+	p.poster = newPoster(&p.opts.Network, o.Version)
+	o.Peers.Handle(wire.MethodPushOutage, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
+		var req wire.PushOutageRequest
+		if err := req.Decode(c.Body); err != nil {
+			done(nil, err)
+			return
+		}
+		var outage wire.PushOutage
+		p.mu.Lock()
+		if m := p.members[groupKey{req.Topic, req.Group}]; m != nil {
+			outage = m.outage()
+		}
+		p.mu.Unlock()
+		done(outage.Append(nil), nil)
+	})
+	return p
+}
+
+// Run starts and stops senders as leaders and groups change. It returns when ctx is done and all
+// senders have stopped.
+func (p *Pusher) Run(ctx context.Context) {
+	requests, abort := context.WithCancel(context.WithoutCancel(ctx))
+	var senders sync.WaitGroup
+	defer func() {
+		grace := time.AfterFunc(stopGrace, abort)
+		senders.Wait()
+		grace.Stop()
+		abort()
+		p.poster.close()
+	}()
+	ticker := time.NewTicker(checkInterval)
+	defer ticker.Stop()
+	var loadedFor map[base.TopicID]leadership
+	var loadedAt time.Time
+	var wanted map[groupKey]assignment
+	for {
+		led := p.leaderships()
+		if !maps.Equal(led, loadedFor) || time.Since(loadedAt) > reloadInterval {
+			// While the catalogue is unavailable, the senders continue with their last settings.
+			if loaded, err := p.load(ctx, led); err == nil {
+				wanted, loadedFor, loadedAt = loaded, led, time.Now()
+			}
+		}
+		p.reconcile(ctx, requests, &senders, wanted)
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		}
+	}
+}
+
+// leaderships returns the topics whose first partition this node leads.
+func (p *Pusher) leaderships() map[base.TopicID]leadership {
+	led := make(map[base.TopicID]leadership)
+	for _, v := range p.opts.Store.Replicas() {
+		if d := v.Descriptor; v.Serving && d.Topic != 0 && d.Span.ContainsKey(firstPartition(d.Topic)) {
+			led[d.Topic] = leadership{v.Term, v.GroupsIndex}
+		}
+	}
+	return led
+}
+
+func firstPartition(t base.TopicID) []byte { return keys.Partition(base.PartitionID{Topic: t}) }
+
+// load reads the push groups of the given topics from the catalogue, except for paused groups.
+func (p *Pusher) load(ctx context.Context, led map[base.TopicID]leadership) (map[groupKey]assignment, error) {
+	if len(led) == 0 {
+		return nil, nil
+	}
+	groups, err := router.Records(ctx, p.opts.Router, &catalogue.GroupTable, catalogue.AllGroupsSpan(), false)
+	groups = slices.DeleteFunc(groups, func(g catalogue.Group) bool {
+		_, leads := led[g.Topic]
+		return !leads || g.Push.URL == "" || g.Deleted || g.Policy.Paused
+	})
+	if err != nil || len(groups) == 0 {
+		return nil, err
+	}
+	topics, err := p.opts.Events.Topics(ctx)
+	byID := make(map[base.TopicID]*catalogue.Topic, len(topics))
+	for i := range topics {
+		byID[topics[i].ID] = &topics[i]
+	}
+	wanted := make(map[groupKey]assignment)
+	for _, g := range groups {
+		if t := byID[g.Topic]; t != nil {
+			wanted[groupKey{g.Topic, g.ID}] = assignment{*t, g}
+		}
+	}
+	return wanted, err
+}
+
+// reconcile makes the running senders match the assignments. A sender stays in p.members until its
+// last request has ended, so that its successor cannot exceed the limit of requests in flight.
+func (p *Pusher) reconcile(ctx, requests context.Context, senders *sync.WaitGroup, wanted map[groupKey]assignment) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for key, m := range p.members {
+		if a, ok := wanted[key]; ok {
+			m.update(a.group)
+		} else {
+			m.stop()
+		}
+	}
+	for key, a := range wanted {
+		if p.members[key] != nil {
+			continue
+		}
+		running, stop := context.WithCancel(ctx)
+		s := &sender{
+			topic: a.topic.Name, settle: p.opts.Events.Settle, poster: p.poster, memory: p.opts.Memory,
+			observe: p.opts.Observe.Pushed, held: make(map[eventKey]*job),
+		}
+		s.update(a.group)
+		p.members[key] = &member{s, stop}
+		senders.Go(func() {
+			defer stop()
+			p.serve(running, requests, s, &a)
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			delete(p.members, key)
+		})
+	}
+}
+
+// serve joins a group, and runs its sender until it stops or fails.
+func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignment) {
+	sub, err := p.opts.Events.Join(running, a.topic, a.group)
+	if err == nil {
+		s.sub = sub
+		err = s.run(running, requests)
+		sub.Close()
+	}
+	if running.Err() == nil && fault.KindOf(err) != fault.NotFound {
+		p.opts.Logger.Warn("cannot push the events of a group; retrying", "topic", a.topic.Name, "group", a.group.Name,
+			"err", err)
+	}
+	select {
+	case <-running.Done():
+	case <-time.After(rejoinDelay):
+	}
+}
+
+// CheckURL returns an error if a URL is invalid, or if this node could never connect to it.
+func (p *Pusher) CheckURL(url string) error { return p.opts.Network.CheckURL(url) }
+
+// Outage asks the node that pushes a group's events whether the group's target is unavailable.
+func (p *Pusher) Outage(ctx context.Context, g *catalogue.Group) (outage wire.PushOutage, err error) {
+	ctx, cancel := p.opts.Router.WithTimeout(ctx)
+	defer cancel()
+	body := (&wire.PushOutageRequest{Topic: g.Topic, Group: g.ID}).Append(nil)
+	var reply []byte
+	q := &router.Request{Span: base.PointSpan(firstPartition(g.Topic))}
+	q.Task = router.Attempt(func(q *router.Request) {
+		p.opts.Router.Call(q, wire.MethodPushOutage, body, func(b []byte, err error) {
+			reply = slices.Clone(b)
+			q.HandleResponse(err)
+		})
+	})
+	if err := p.opts.Router.Do(ctx, q); err != nil {
+		return outage, err
+	}
+	return outage, outage.Decode(reply)
+}
+
+// maxProblems is the number of unavailable targets that a node reports individually.
+const maxProblems = 10
+
+// Problems describes the unavailable targets of this node's senders.
+func (p *Pusher) Problems() (problems []string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, m := range p.members {
+		if o := m.outage(); o.SinceMS != 0 {
+			problems = append(problems, fmt.Sprintf(
+				"the push target of group %q of topic %q has been unavailable since %s: %s", m.settings().Name, m.topic,
+				time.UnixMilli(o.SinceMS).UTC().Format(time.RFC3339), o.Cause))
+		}
+	}
+	slices.Sort(problems)
+	if more := len(problems) - maxProblems; more > 1 {
+		problems = append(problems[:maxProblems], fmt.Sprintf("%d more push targets are unavailable", more))
+	}
+	return problems
+}

@@ -1,0 +1,151 @@
+package events
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Schedules provides the operations on recurring schedules. A schedule is stored in the partition
+// to which its name belongs as an ordering key.
+type Schedules struct{ *Gateway }
+
+func schedulePartition(t *catalogue.Topic, name string) base.Partition {
+	return hashed([]byte(name), t.Partitions)
+}
+
+func unknownSchedule(topic, name string) error {
+	return fault.New(fault.NotFound, "topic %q has no schedule %q", topic, name).
+		WithRemedy("see `almanac schedule list %s`", fault.ShellQuote(topic))
+}
+
+// Change puts, pauses, resumes or deletes a schedule; it ignores c.Partition. It returns
+// timeline.ResultCreated, ResultUpdated or ResultUnchanged. The request ID is optional.
+func (g Schedules) Change(
+	ctx context.Context, id base.RequestID, topic string, c timeline.ChangeSchedule,
+) (result timeline.ChangeResult, err error) {
+	if err := g.awaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
+		return 0, err
+	}
+	if id, err = g.changeID(ctx, id); err != nil {
+		return 0, err
+	}
+	var res command.Result
+	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
+		// Like a publish, a run needs its range to know whether the topic has a key index.
+		if t.Known == catalogue.LimitsUnknown {
+			if err := g.spreadLimits(ctx, t); err != nil {
+				return err
+			}
+		}
+		c.Partition = base.PartitionID{Topic: t.ID, Partition: schedulePartition(t, c.Name)}
+		res, err = g.router.Propose(ctx, base.PointSpan(keys.Partition(c.Partition)),
+			command.Header{Kind: command.KindChangeSchedule, RequestAttempt: base.RequestAttempt{Request: id}}, &c)
+		return err
+	})
+	if err != nil {
+		return 0, err
+	}
+	if result = res.Changes[0].Result; result == timeline.ResultNotFound {
+		return 0, unknownSchedule(topic, c.Name)
+	}
+	// The range clock can be ahead of the oracle, and the change has kept the runs that are due by
+	// that clock. Wait until their time has passed, or one of them could fire after an acknowledged
+	// pause.
+	if leadMS := min(res.Clock.Millis()-res.Timestamp.Millis(), replica.MaxLeadMS); leadMS > 0 {
+		err = sleep(ctx, time.Duration(leadMS+1)*time.Millisecond)
+	}
+	return result, fault.Partial(err, "the schedule was changed, but the request ended early", "repeat the request")
+}
+
+// Get returns a schedule. It fails with fault.NotFound if there is none.
+func (g Schedules) Get(ctx context.Context, topic, name string) (s timeline.FoundSchedule, err error) {
+	if err := g.awaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
+		return s, err
+	}
+	var reply *wire.EventReadReply
+	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
+		p := schedulePartition(t, name)
+		reply, err = g.router.ReadEvents(ctx,
+			&wire.EventRead{Topic: t.ID, From: p, To: p + 1, Schedules: &timeline.ScheduleQuery{Name: name}})
+		return err
+	})
+	if err != nil {
+		return s, err
+	}
+	if len(reply.Schedules) == 0 {
+		return s, unknownSchedule(topic, name)
+	}
+	return reply.Schedules[0], nil
+}
+
+// List returns up to `limit` schedules whose names follow `after`, sorted by name and without their
+// headers and payloads. If more may follow, `next` is the value of `after` for the next page.
+func (g Schedules) List(
+	ctx context.Context, topic, after string, limit int,
+) (page []timeline.FoundSchedule, next string, err error) {
+	if err := g.awaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
+		return nil, "", err
+	}
+	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
+		var mu sync.Mutex
+		page, next = nil, ""
+		return g.eachPart(ctx, t, wholeTopic(t), func(p part) error {
+			// Names are spread evenly over the partitions, so a range rarely has much more than its
+			// share of the page. If it does, the page ends early.
+			share := min(2*limit*int(p.to-p.from)/int(t.Partitions)+8, limit+1, timeline.MaxSchedulePage)
+			reply, err := g.router.ReadEvents(ctx, &wire.EventRead{
+				Topic: t.ID, From: p.from, To: p.to, Schedules: &timeline.ScheduleQuery{Name: after, Limit: share},
+			})
+			if err != nil {
+				return err
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			page = append(page, reply.Schedules...)
+			if len(reply.Schedules) == share && (next == "" || page[len(page)-1].Name < next) {
+				next = page[len(page)-1].Name
+			}
+			return nil
+		})
+	})
+	if err != nil {
+		return nil, "", err
+	}
+	page = slices.DeleteFunc(page, func(s timeline.FoundSchedule) bool { return next != "" && s.Name > next })
+	slices.SortFunc(page, func(a, b timeline.FoundSchedule) int { return strings.Compare(a.Name, b.Name) })
+	if len(page) > limit {
+		page, next = page[:limit], page[limit-1].Name
+	}
+	return page, next, nil
+}
+
+// levelTimeout is how long a request waits for the cluster's feature level. A node that has just
+// started learns the level from its first heartbeats.
+const levelTimeout = 2 * time.Second
+
+// awaitLevel returns an error unless all nodes support the given feature level.
+func (g *Gateway) awaitLevel(ctx context.Context, level uint32, feature string) error {
+	const interval = 20 * time.Millisecond
+	for waited := time.Duration(0); g.store.Level() < level; waited += interval {
+		if waited >= levelTimeout {
+			return fault.New(fault.Unavailable, "not all nodes have reported that they support %s", feature).
+				WithRemedy("check `almanac cluster status`, and upgrade all nodes to this version")
+		}
+		if err := sleep(ctx, interval); err != nil {
+			return err
+		}
+	}
+	return nil
+}
