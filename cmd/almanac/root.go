@@ -25,6 +25,7 @@ var commands = []func(*cli.App) *cobra.Command{
 	cluster.NewKeyspaceCommand,
 	events.NewTopicCommand,
 	events.NewEventCommand,
+	events.NewScheduleCommand,
 	events.NewGroupCommand,
 	events.NewDeadLettersCommand,
 	backup.NewCommand,

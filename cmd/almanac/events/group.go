@@ -1,6 +1,7 @@
 package events
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -141,6 +142,7 @@ func parseStart(s string) (*almanacv1.GroupStart, error) {
 func newGroupCreateCommand(a *cli.App) *cobra.Command {
 	var name, start string
 	var f policyFlags
+	var target pushFlags
 	cmd := &cobra.Command{
 		Use:   "create TOPIC --group GROUP",
 		Short: "Create a consumer group",
@@ -154,9 +156,12 @@ to the group's dead-letter queue.
 This command is optional: a group is created automatically when its first member subscribes.
 
 --start accepts an event position, which is an event's place in its partition, such as
-1797518888444-0.`,
-		Example: "almanac group create reminders --group mail --start latest --max-attempts 10",
-		Args:    cli.CheckArgs,
+1797518888444-0.
+
+` + pushHelp,
+		Example: `almanac group create reminders --group mail --start latest --max-attempts 10
+almanac group create reports --group hook --push https://example.com/hook --push-secret-file secret`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			from, err := parseStart(start)
 			if err != nil {
@@ -166,9 +171,16 @@ This command is optional: a group is created automatically when its first member
 			if err != nil {
 				return err
 			}
+			push, err := target.settings(a, cmd)
+			if err != nil {
+				return err
+			}
+			if push != nil && push.GetUrl() == "" {
+				return cli.Usage(errors.New("--push needs a URL"), "pass a URL, or omit the push flags")
+			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				g, err := createGroup(cmd.Context(), c, a.Err,
-					&almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p})
+					&almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p, Push: push})
 				if err != nil {
 					return err
 				}
@@ -182,6 +194,7 @@ This command is optional: a group is created automatically when its first member
 			"sequence number above 0 works only if the topic has one partition")
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
+	target.add(cmd)
 	return cmd
 }
 
@@ -212,12 +225,15 @@ func createGroup(
 func newGroupAlterCommand(a *cli.App) *cobra.Command {
 	var name string
 	var f policyFlags
+	var target pushFlags
 	cmd := &cobra.Command{
 		Use:   "alter TOPIC --group GROUP",
-		Short: "Change the delivery policy of a consumer group",
+		Short: "Change the delivery policy or the push target of a consumer group",
 		Long: `Change the delivery policy of a consumer group. The policy controls how events are ordered,
 retried and moved to the dead-letter queue. The command changes only the settings that you pass
-as flags.`,
+as flags.
+
+` + pushHelp,
 		Example: "almanac group alter reminders --group mail --retry-backoff 10s",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -225,28 +241,34 @@ as flags.`,
 			if err != nil {
 				return err
 			}
-			if p == nil {
+			push, err := target.settings(a, cmd)
+			if err != nil {
+				return err
+			}
+			if p == nil && push == nil {
 				return cli.Usagef(
 					"nothing to change: pass at least one policy flag, such as --max-attempts or --retry-backoff")
 			}
-			return alterGroup(cmd, a, args[0], name, "updated", p)
+			return alterGroup(cmd, a, "updated",
+				&almanacv1.GroupsAlterRequest{Topic: args[0], Group: name, Policy: p, Push: push})
 		},
 	}
 	groupFlag(cmd, &name)
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
+	target.add(cmd)
 	return cmd
 }
 
-// alterGroup changes a group's policy, using the fields that are set in p. The argument `done` is
-// the verb for the confirmation message, such as "paused".
-func alterGroup(cmd *cobra.Command, a *cli.App, topic, name, done string, p *almanacv1.GroupPolicy) error {
+// alterGroup changes a group. The argument `done` is the verb for the confirmation message, such as
+// "paused".
+func alterGroup(cmd *cobra.Command, a *cli.App, done string, r *almanacv1.GroupsAlterRequest) error {
 	return a.With(cmd.Context(), func(c *client.Client) error {
-		g, err := c.Groups.Alter(cmd.Context(), &almanacv1.GroupsAlterRequest{Topic: topic, Group: name, Policy: p})
+		g, err := c.Groups.Alter(cmd.Context(), r)
 		if err != nil {
 			return err
 		}
-		return a.Changed([]*cli.Record{groupRecord(topic, g)}, "%s group %s of topic %s", done, name, topic)
+		return a.Changed([]*cli.Record{groupRecord(r.Topic, g)}, "%s group %s of topic %s", done, r.Group, r.Topic)
 	})
 }
 
@@ -263,7 +285,10 @@ func newGroupPauseCommand(a *cli.App, pause bool) *cobra.Command {
 		Example: "almanac group " + use + " reminders --group mail",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return alterGroup(cmd, a, args[0], name, use+"d", &almanacv1.GroupPolicy{Paused: &pause})
+			return alterGroup(cmd, a, use+"d",
+				&almanacv1.GroupsAlterRequest{
+					Topic: args[0], Group: name, Policy: &almanacv1.GroupPolicy{Paused: &pause},
+				})
 		},
 	}
 	groupFlag(cmd, &name)
@@ -307,7 +332,11 @@ func groupRecord(topic string, g *almanacv1.Group) *cli.Record {
 	if p.GetDeadRetentionMs() > 0 {
 		r.Shown(span(p.GetDeadRetentionMs()))
 	}
-	return r
+	target := cli.Printable([]byte(cmp.Or(g.GetPushUrl(), "-")))
+	if g.GetPushSigned() {
+		target += " (signed)"
+	}
+	return r.Column("push", target, (&cli.Record{}).Str("push", g.GetPushUrl()).Flag("push_signed", g.GetPushSigned()))
 }
 
 func newGroupDescribeCommand(a *cli.App) *cobra.Command {
@@ -323,6 +352,7 @@ func newGroupDescribeCommand(a *cli.App) *cobra.Command {
   RETRYING   number of events that failed and are waiting for a retry
   DEAD       number of events in the dead-letter queue
   DROPPED    number of events that retention deleted before the group finished them
+  PUSH       only for a group that pushes its events: whether the target is unavailable
 
 An event is finished when it is acked or moved to the dead-letter queue. The cursor advances
 past finished events. It also advances past events that are waiting for a retry, because retries
@@ -338,6 +368,13 @@ are tracked separately.`,
 				records := make([]*cli.Record, len(d.GetPartitions()))
 				for i, p := range d.GetPartitions() {
 					records[i] = progressRecord(args[0], name, p)
+					if d.GetGroup().GetPushUrl() != "" {
+						addPushState(records[i], d)
+					}
+				}
+				if since := d.GetPushUnavailableSinceMs(); since != 0 && !a.JSON() {
+					defer fmt.Fprintf(a.Err, "the push target has been unavailable since %s: %s\n",
+						cli.ClockText(since, time.Local), cli.Printable([]byte(d.GetPushError())))
 				}
 				return a.List(records)
 			})

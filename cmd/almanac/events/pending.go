@@ -111,19 +111,25 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 			return filter, nil, cli.Usagef("--to must be later than --from")
 		}
 	}
-	for _, h := range f.headers {
+	filter.Headers, err = parseHeaders(f.headers)
+	return filter, zone, err
+}
+
+// parseHeaders parses the values of the flag --header.
+func parseHeaders(flags []string) (headers []client.Header, err error) {
+	for _, h := range flags {
 		name, value, ok := strings.Cut(h, "=")
 		if !ok {
-			return filter, nil, cli.Usagef("--header must have the form NAME=VALUE, not %q", h)
+			return nil, cli.Usagef("--header must have the form NAME=VALUE, not %q", h)
 		}
 		// Trim spaces only if there is one before the "=", as in "a = b". In "a= b", the space is
 		// part of the value.
 		if strings.HasSuffix(name, " ") {
 			name, value = strings.TrimSpace(name), strings.TrimSpace(value)
 		}
-		filter.Headers = append(filter.Headers, client.Header{Name: name, Value: []byte(value)})
+		headers = append(headers, client.Header{Name: name, Value: []byte(value)})
 	}
-	return filter, zone, nil
+	return headers, nil
 }
 
 func newEventListCommand(a *cli.App) *cobra.Command {
