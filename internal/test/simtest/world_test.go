@@ -40,7 +40,9 @@ type Config struct {
 	Backups bool
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
-	Dir      string // directory for the drawing of a history that is not linearizable
+	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
+	SchedulesOnly bool
+	Dir           string // directory for the drawing of a history that is not linearizable
 	// Trace receives every line of the trace. If it is nil, only the last lines are kept.
 	Trace func(string)
 }
