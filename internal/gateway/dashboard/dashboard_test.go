@@ -81,7 +81,7 @@ func TestPagesUseNoInlineCodeOrHTMLInjection(t *testing.T) {
 // Every list request that a page makes is bounded.
 func TestPagesLimitListRequests(t *testing.T) {
 	lists := regexp.MustCompile(
-		`call\('(Events/ListTopics|(?:Groups|Keyspaces)/List|Cluster/(?:Nodes|Operators|Ranges))'[^\n]*`)
+		`call\('(Events/ListTopics|(?:Groups|Keyspaces|Schedules)/List|Cluster/(?:Nodes|Operators|Ranges))'[^\n]*`)
 	bounded := regexp.MustCompile(`limit|largest|rangeIds|key: toBase64`)
 	pages, err := files.ReadDir("ui")
 	if err != nil {

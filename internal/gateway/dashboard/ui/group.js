@@ -5,7 +5,7 @@ import { call, callStream, poll, overview, requireFound, Failure } from './api.j
 import { confirmAction, toast } from './ask.js';
 import { eventName, prettyJSON, states } from './events.js';
 import { lineChart } from './timeline.js';
-import { $, $$, el, render, int, plural, formatDuration, formatDate, formatExact, decodeBytes, printable, now, pageURL, parseTime, sentence, topicLink, DAY } from './words.js';
+import { $, $$, el, render, int, plural, formatClock, formatDuration, formatDate, formatExact, decodeBytes, printable, now, pageURL, parseTime, sentence, topicLink, DAY } from './words.js';
 
 const parameters = new URLSearchParams(location.search), topic = parameters.get('topic') ?? '', group = parameters.get('name') ?? '';
 $('#up').href = pageURL('/ui/topics');
@@ -22,7 +22,8 @@ const initialPartitions = 5, fetchLimit = 200, maxRows = 12, maxPayloadBytes = 6
 let paused = false, showAll = false, backlog = 0;
 
 const loadPartitions = poll(requireFound(async () => {
-  const { group: g, partitions = [] } = await call('Groups/Describe', { topic, group }), policy = g.policy;
+  const described = await call('Groups/Describe', { topic, group });
+  const { group: g, partitions = [] } = described, policy = g.policy;
   const sum = k => partitions.reduce((n, p) => n + (+p[k] || 0), 0), order = Object.keys(states), stalled = p => states[p.state]?.[1] && +p.lag > 0;
   const worst = order.find(s => partitions.some(p => p.state === s)), stuck = partitions.filter(stalled), more = partitions.some(p => p.lagMore) ? '+' : '';
   paused = !!policy.paused;
@@ -31,11 +32,18 @@ const loadPartitions = poll(requireFound(async () => {
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);
 
-  $('#problems').hidden = !stuck.length;
+  // The URL is not a link, because opening it would send a request to the target.
+  $('#push').hidden = !g.pushUrl;
+  render($('#push'), 'Events are pushed to ', el('bdi', { class: 'mono' }, printable(g.pushUrl ?? '')),
+    g.pushSigned ? ' with a signature.' : ' without a signature.');
+
+  const problems = +described.pushUnavailableSinceMs ? [pushProblem(described)] : [];
   if (stuck.length) {
     const [description, , kind, remedy] = states[worst], colour = worst === 'GROUP_STATE_RETRY_FULL' ? 'fail' : 'late';
-    render($('#problems'), el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? 'The group is paused.' : sentence(description)), ` ${plural(backlog, 'event')}${more} ${backlog === 1 ? 'is' : 'are'} waiting. `, remedy)));
+    problems.push(el('li', { 'data-id': worst }, el('span', { class: 'kind ' + colour }, kind), el('p', {}, el('b', {}, paused ? 'The group is paused.' : sentence(description)), ` ${plural(backlog, 'event')}${more} ${backlog === 1 ? 'is' : 'are'} waiting. `, remedy)));
   }
+  $('#problems').hidden = !problems.length;
+  render($('#problems'), ...problems);
   render($('#stuck'), stuck.length ? `${stuck.length} of ${partitions.length} ${stuck.length === 1 ? 'is' : 'are'} stalled` : 'none is stalled');
   const sorted = partitions.toSorted((a, b) => !!stalled(b) - !!stalled(a) || (b.lag ?? 0) - (a.lag ?? 0));
   render($('#parts tbody'), ...sorted.slice(0, showAll ? fetchLimit : initialPartitions).map(p => {
@@ -53,6 +61,16 @@ const loadPartitions = poll(requireFound(async () => {
   $('#lag').classList.toggle('late', stuck.length > 0);
   render($('#oldest'), backlog ? `The oldest event has been waiting for ${oldest.length ? formatDuration(now() - Math.min(...oldest)) : '0 ms'}.` : 'No events are waiting.');
 }));
+
+// pushProblem returns the list item for an unavailable push target.
+function pushProblem({ pushUnavailableSinceMs, pushError = '' }) {
+  const since = +pushUnavailableSinceMs, when = `${formatDate(since)} ${formatClock(since, true)} UTC`;
+  return el('li', { 'data-id': 'push' }, el('span', { class: 'kind fail' }, 'Failing'), el('p', {},
+    el('b', {}, 'The push target is unavailable.'),
+    ` Requests have failed since ${when} (${formatDuration(now() - since)} ago). Last error: `,
+    el('code', {}, el('bdi', {}, printable(pushError) || 'none reported')),
+    '. Check the target. Delivery resumes automatically when it recovers.'));
+}
 
 poll(async () => {
   const { minutes = [] } = await call('Groups/LastHour', { topic, group });

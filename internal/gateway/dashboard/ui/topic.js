@@ -1,10 +1,11 @@
 // The page of a topic. It shows a chart of events by due time, the events in the selected bar, the
-// state of the selected event in each consumer group, and the topic's groups.
+// state of the selected event in each consumer group, and the topic's groups and schedules.
 import { call, callStream, poll, overview, requireFound, Failure } from './api.js';
 import { countEvents, groupsOf, eventName, prettyJSON } from './events.js';
 import { confirmAction, toast } from './ask.js';
 import { live } from './live.js';
 import { splitPage, pager } from './pages.js';
+import { listSchedules } from './schedules.js';
 import { Timeline } from './timeline.js';
 import { $, el, render, int, plural, formatDuration, parseDuration, formatInterval, formatDate, year, formatExact, decodeBytes, toBase64, printable, now, pageURL, parseTime, groupLink, DAY } from './words.js';
 
@@ -135,6 +136,9 @@ const loadGroups = poll(requireFound(async () => {
       el('td', { class: 'n wide' + colour }, g.oldest ? formatDuration(now() - g.oldest) : '–'), n(g.inFlight, ' wide'), n(g.retrying, ' wide' + (g.retrying ? ' late' : ' quiet')), n(g.dead, g.dead ? '' : ' quiet'));
   }));
 }));
+
+// This request starts last, so that the others do not wait for a connection if it is slow.
+listSchedules(topic);
 
 // ---- Changes ---------------------------------------------------------------------------------------------------------
 
