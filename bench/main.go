@@ -58,6 +58,7 @@ type settings struct {
 	settle           time.Duration
 	kills            int
 	pending          int64
+	schedules        int64
 	idle             time.Duration
 }
 
@@ -77,8 +78,10 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags.IntVar(&s.kills, "n", 50,
 		"number of kills of each leader (failover), or of replica outages (chain-failover)")
 	flags.Int64Var(&s.pending, "pending", 1_000_000, "number of events in the pending workload")
+	flags.Int64Var(&s.schedules, "schedules", 100_000,
+		"number of schedules in the schedules workload; a tenth of them fire at the same instant")
 	flags.DurationVar(&s.idle, "idle", 30*time.Second,
-		"how long nodes stay idle before their memory and CPU use is measured (pending, idle)")
+		"how long nodes stay idle before their memory and CPU use is measured (pending, idle; schedules: 10s at most)")
 	if err := flags.Parse(args); err != nil {
 		return nil, err
 	}
@@ -94,6 +97,8 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 		return nil, errors.New("-repeat must be at least 1")
 	case s.kills < 1 || s.pending < 1 || s.idle < 0:
 		return nil, errors.New("-n and -pending must be at least 1, and -idle must not be negative")
+	case s.schedules < 10:
+		return nil, errors.New("-schedules must be at least 10")
 	case s.duration <= 0 || s.warmup < 0 || s.settle < 0:
 		return nil, errors.New("-duration must be positive, and -warmup and -pause must not be negative")
 	}
@@ -133,7 +138,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 	}
 	r := report{
 		Repeat: s.repeat, Duration: s.duration.String(), Warmup: s.warmup.String(),
-		Kills: s.kills, Pending: s.pending, Idle: s.idle.String(),
+		Kills: s.kills, Pending: s.pending, Schedules: s.schedules, Idle: s.idle.String(),
 	}
 	if r.Origin, err = describeOrigin(ctx, root); err != nil {
 		return err

@@ -15,7 +15,7 @@ func TestParse(t *testing.T) {
 		s.output != "json" || s.repeat != 5 {
 		t.Errorf("%+v, %v", s, err)
 	}
-	for _, bad := range []string{"-o text", "-repeat 0", "-duration 0s", "-warmup -1s", "put"} {
+	for _, bad := range []string{"-o text", "-repeat 0", "-duration 0s", "-warmup -1s", "-schedules 9", "put"} {
 		if _, err := parse(strings.Fields(bad), p, io.Discard); err == nil {
 			t.Errorf("%s is no error", bad)
 		}

@@ -112,14 +112,15 @@ func (t target) met(value, ratio float64) bool {
 
 // report contains everything that a run has measured.
 type report struct {
-	Origin   origin   `json:"origin"`
-	Repeat   int      `json:"repeat"`
-	Duration string   `json:"duration"`
-	Warmup   string   `json:"warmup"`
-	Kills    int      `json:"kills"`
-	Pending  int64    `json:"pending_events"`
-	Idle     string   `json:"idle"`
-	Rows     []result `json:"rows"`
+	Origin    origin   `json:"origin"`
+	Repeat    int      `json:"repeat"`
+	Duration  string   `json:"duration"`
+	Warmup    string   `json:"warmup"`
+	Kills     int      `json:"kills"`
+	Pending   int64    `json:"pending_events"`
+	Schedules int64    `json:"schedules"`
+	Idle      string   `json:"idle"`
+	Rows      []result `json:"rows"`
 }
 
 // result is the result of a row. Times are in seconds.
@@ -201,8 +202,9 @@ func (r *report) markdown(w io.Writer) error {
 	fmt.Fprintf(&b,
 		"Median of %d, smallest and largest in parentheses; each load measured for %s after %s of warm-up. ",
 		r.Repeat, r.Duration, r.Warmup)
-	fmt.Fprintf(&b, "Failover: %d kills of each leader. Pending: %s events, memory after %s idle.\n\n",
+	fmt.Fprintf(&b, "Failover: %d kills of each leader. Pending: %s events, memory after %s idle. ",
 		r.Kills, thousands(float64(r.Pending)), r.Idle)
+	fmt.Fprintf(&b, "Schedules: %s.\n\n", thousands(float64(r.Schedules)))
 	b.WriteString("| workload | | Almanac | peer | ratio | target | met |\n|---|---|---|---|---|---|---|\n")
 	for _, row := range r.Rows {
 		b.WriteString(row.markdown())

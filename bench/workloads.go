@@ -15,6 +15,8 @@ func newPlan() *plan {
 	p.events()
 	p.lateness()
 	p.pendingEvents()
+	p.schedules()
+	p.push()
 	p.failovers()
 	p.pressure()
 	p.idleRanges()
@@ -161,6 +163,31 @@ func (p *plan) pendingEvents() {
 		ours.as("after SIGTERM"), ref{}, atMost(3))
 	p.row("pending", "time until a restarted node with the pending events is ready, after kill -9", seconds,
 		ours.as("after kill"), ref{}, atMost(3))
+	p.phases = append(p.phases, ph)
+}
+
+func (p *plan) schedules() {
+	ph := phase{name: "schedules", once: true}
+	ours := ph.add(schedulesMeasure())
+	p.row("schedules", fmt.Sprintf("creating schedules, %d clients", scheduleClients), perSecond, ours.as("created"),
+		ref{}, noTarget)
+	title := "a tenth of the schedules fire at the same instant: time until "
+	p.row("schedules", title+"each run has arrived, exactly once", seconds, ours.as("arrived"), ref{}, atMost(2))
+	p.row("schedules", title+"all are planned again", seconds, ours.as("planned"), ref{}, atMost(5))
+	title = " of the largest idle node with all schedules, above that with a thousandth of them"
+	// The target is above zero because the heap profile is sampled. With 100,000 schedules, it
+	// allows 100 bytes for each.
+	p.row("schedules", "live Go heap (without block cache and memtables)"+title, memory, ours.as("more heap"), ref{},
+		atMost(10e6))
+	p.row("schedules", "resident memory"+title, memory, ours.as("more resident"), ref{}, noTarget)
+	p.phases = append(p.phases, ph)
+}
+
+func (p *plan) push() {
+	ph := phase{name: "push"}
+	ours := ph.add(pushMeasure())
+	p.row("push", "push a backlog to a loopback HTTP server, one group, signed", perSecond, ours.as("rate"), ref{},
+		atLeast(2000))
 	p.phases = append(p.phases, ph)
 }
 
