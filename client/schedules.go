@@ -2,8 +2,11 @@ package client
 
 import (
 	"context"
+	"errors"
 	"iter"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
@@ -70,7 +73,7 @@ func (s *Schedules) Put(ctx context.Context, topic, name string, d ScheduleDefin
 		},
 	}
 	response := new(almanacv1.SchedulesPutResponse)
-	err := s.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Schedules_Put_FullMethodName, request, response)
+	err := s.change(ctx, request.RequestId, almanacv1.Schedules_Put_FullMethodName, request, response)
 	if err != nil {
 		return ScheduleChange{}, err
 	}
@@ -114,7 +117,7 @@ func (s *Schedules) List(ctx context.Context, topic string) iter.Seq2[Schedule, 
 func (s *Schedules) SetPaused(ctx context.Context, topic, name string, paused bool) (ScheduleChange, error) {
 	id, response := &almanacv1.RequestId{}, new(almanacv1.SchedulesSetPausedResponse)
 	request := &almanacv1.SchedulesSetPausedRequest{Topic: topic, Name: name, Paused: paused, RequestId: id}
-	err := s.c.unaryWriteWithRetries(ctx, id, almanacv1.Schedules_SetPaused_FullMethodName, request, response)
+	err := s.change(ctx, id, almanacv1.Schedules_SetPaused_FullMethodName, request, response)
 	if err != nil {
 		return ScheduleChange{}, err
 	}
@@ -124,8 +127,18 @@ func (s *Schedules) SetPaused(ctx context.Context, topic, name string, paused bo
 // Delete deletes a schedule and its pending run. Runs that are already due stay in the topic.
 func (s *Schedules) Delete(ctx context.Context, topic, name string) error {
 	request := &almanacv1.SchedulesDeleteRequest{Topic: topic, Name: name, RequestId: &almanacv1.RequestId{}}
-	return s.c.unaryWriteWithRetries(ctx, request.RequestId, almanacv1.Schedules_Delete_FullMethodName, request,
+	return s.change(ctx, request.RequestId, almanacv1.Schedules_Delete_FullMethodName, request,
 		new(almanacv1.SchedulesDeleteResponse))
+}
+
+func (s *Schedules) change(
+	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
+) error {
+	err := s.c.unaryWriteWithRetries(ctx, id, method, request, response)
+	if e, ok := errors.AsType[*Error](err); ok && e.Reason == ReasonUnknownOutcome {
+		e.Remedy = "check the schedule with `almanac schedule show`, or repeat the call, which is safe"
+	}
+	return err
 }
 
 func scheduleOf(name string, m *almanacv1.Schedule) Schedule {

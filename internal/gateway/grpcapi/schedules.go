@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -67,6 +68,9 @@ func (s *schedulesServer) definitionOf(r *almanacv1.SchedulesPutRequest) (d time
 	if f := cmp.Or(d.Check(r.GetName()), s.limits.checkEvent(run, 0)); f != nil {
 		return d, f
 	}
+	// A program may take its headers from a map, and their order must not make a repeated put a
+	// change.
+	slices.SortStableFunc(d.Headers, func(a, b timeline.Header) int { return cmp.Compare(a.Name, b.Name) })
 	d.Rule = d.Rule.Normalize()
 	_, err = recur.CompileRunning(d.Rule, time.Now().UnixMilli())
 	return d, err

@@ -50,8 +50,7 @@ func (g Schedules) Change(
 			}
 		}
 		c.Partition = base.PartitionID{Topic: t.ID, Partition: schedulePartition(t, c.Name)}
-		res, err = g.router.Propose(ctx, base.PointSpan(keys.Partition(c.Partition)),
-			command.Header{Kind: command.KindChangeSchedule, RequestAttempt: base.RequestAttempt{Request: id}}, &c)
+		res, err = g.propose(ctx, id, c)
 		return err
 	})
 	if err != nil {
@@ -67,6 +66,27 @@ func (g Schedules) Change(
 		err = sleep(ctx, time.Duration(leadMS+1)*time.Millisecond)
 	}
 	return result, fault.Partial(err, "the schedule was changed, but the request ended early", "repeat the request")
+}
+
+// planTimeout is how long a change waits for the leader to publish the schedule's overdue runs. The
+// wait is limited, because a pause must also work while the leader is overloaded or its disk is
+// full.
+const planTimeout = 2 * time.Second
+
+func (g Schedules) propose(ctx context.Context, id base.RequestID, c timeline.ChangeSchedule) (command.Result, error) {
+	h := command.Header{Kind: command.KindChangeSchedule, RequestAttempt: base.RequestAttempt{Request: id}}
+	for waited, delay := time.Duration(0), 10*time.Millisecond; ; waited, delay = waited+delay, 2*delay {
+		attempt := c
+		attempt.AwaitPlan = waited < planTimeout
+		res, err := g.router.Propose(ctx, base.PointSpan(keys.Partition(c.Partition)), h, &attempt)
+		if fault.KindOf(err) != fault.Conflict || !attempt.AwaitPlan {
+			return res, err
+		}
+		// The router may have sent an earlier attempt whose outcome it never learned.
+		if err := sleep(ctx, delay); err != nil {
+			return res, fault.Partial(err, "the schedule may have been changed", "repeat the request")
+		}
+	}
 }
 
 // Get returns a schedule. It fails with fault.NotFound if there is none.

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/recur"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
@@ -303,8 +304,31 @@ func drawBody(t *rapid.T, k Kind) any {
 			DelayMS: rapid.Int64().Draw(t, "delay"),
 			Replace: rapid.Bool().Draw(t, "replace"), Payload: drawBytes(t, "payload"),
 		}
+	case KindChangeSchedule:
+		c := &timeline.ChangeSchedule{
+			Partition: drawPartition(t), Name: "s", Op: timeline.ScheduleOp(rapid.IntRange(1, 4).Draw(t, "operation")),
+		}
+		if c.Op == timeline.PutSchedule {
+			c.Definition = timeline.Definition{
+				Rule: rapid.Make[recur.Rule]().Draw(t, "rule"), Payload: drawBytes(t, "payload"),
+			}
+		}
+		return c
+	case KindPlan:
+		return &timeline.Plan{ClockMS: rapid.Int64Min(0).Draw(t, "clock"), Batches: several(t, 3, "batches",
+			func(t *rapid.T) timeline.PlanBatch {
+				return timeline.PlanBatch{Partition: drawPartition(t), Steps: several(t, 3, "steps", drawPlanStep)}
+			})}
 	}
 	return nil
+}
+
+func drawPlanStep(t *rapid.T) timeline.PlanStep {
+	from := rapid.Int64Range(0, 1<<40).Draw(t, "from")
+	return timeline.PlanStep{
+		Name: "s", Version: base.Timestamp(rapid.Uint64().Draw(t, "version")), FromMS: from, ToMS: from + 2000,
+		RunsMS: []int64{from + 1000, from + 2000}, Skipped: rapid.Uint64().Draw(t, "skipped"),
+	}
 }
 
 func drawAttempt(t *rapid.T) base.Attempt { return rapid.Make[base.Attempt]().Draw(t, "attempt") }

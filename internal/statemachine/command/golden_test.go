@@ -49,6 +49,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Header{Kind: KindUpdate, SpanEpoch: 1, Timestamp: 2, Time: 3}, trace)
 	part := &timeline.Cancel{Partition: base.PartitionID{Topic: 1}, Events: []timeline.Ref{{MessageID: "a"}}, First: 2}
 	encodings["later part of a cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1}, part)
+	put := new(timeline.ChangeSchedule)
+	fuzztest.Fill(put)
+	put.Op = timeline.PutSchedule
+	encodings["put of a schedule"] = mustEncode(t, Header{Kind: KindChangeSchedule, SpanEpoch: 1, Timestamp: 2}, put)
 	fuzztest.Golden(t, "testdata/commands.txt",
 		"raise the directory's format version if a released version wrote it; then run this test with -rewrite",
 		*rewrite, encodings)

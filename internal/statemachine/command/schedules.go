@@ -13,7 +13,7 @@ import (
 
 func encodeChangeSchedule(c *timeline.ChangeSchedule) (p parts) {
 	p.partition(c.Partition)
-	p.body = append(codec.AppendBytes(nil, c.Name), byte(c.Op))
+	p.body = codec.AppendBool(append(codec.AppendBytes(nil, c.Name), byte(c.Op)), c.AwaitPlan)
 	if c.Op == timeline.PutSchedule {
 		p.body = timeline.AppendDefinition(p.body, &c.Definition)
 	}
@@ -22,6 +22,7 @@ func encodeChangeSchedule(c *timeline.ChangeSchedule) (p parts) {
 
 func decodeChangeSchedule(d bodyDecoder) (*timeline.ChangeSchedule, error) {
 	c := &timeline.ChangeSchedule{Partition: d.partition(), Name: d.Text(), Op: timeline.ScheduleOp(d.Byte())}
+	c.AwaitPlan = d.Bool()
 	switch {
 	case c.Name == "":
 		d.Fail("the name of a schedule must not be empty")

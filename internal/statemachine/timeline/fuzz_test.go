@@ -51,6 +51,7 @@ func FuzzDecodeRecords(f *testing.F) {
 	f.Add(appendRetry(nil, fullRetry()))
 	f.Add(appendCheckpoint(nil, Sum{3, 300, 1}))
 	f.Add(fullDead())
+	f.Add(AppendSchedule([]byte{scheduleFormat}, &Schedule{PlannedMS: 5, Definition: Definition{Payload: []byte("p")}}))
 	f.Add(appendMoved(nil, pos(5, 9)))
 	f.Add(appendCopies(nil, []uint64{3, 300}))
 	f.Add(AppendChanges([]byte{changesFormat}, []Changed{{ResultMoved, pos(5, 9)}}))
@@ -72,6 +73,10 @@ func FuzzDecodeRecords(f *testing.F) {
 		changes, err := decodeChanges(testPartition, 1, b)
 		if wantCorrupt(t, err); err == nil {
 			same(AppendChanges([]byte{changesFormat}, changes))
+		}
+		schedule, err := decodeSchedule(testPartition, "s", b)
+		if wantCorrupt(t, err); err == nil {
+			same(AppendSchedule([]byte{scheduleFormat}, &schedule))
 		}
 		id, err := decodeID(testPartition, b)
 		if wantCorrupt(t, err); err == nil {

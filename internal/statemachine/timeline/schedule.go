@@ -26,7 +26,10 @@ type Schedule struct {
 	// PlannedMS is the time up to which runs have been published or skipped.
 	PlannedMS int64
 	Pending   base.Position // handle of the most recently published run; zero if there is none
-	Skipped   uint64        // number of runs that were skipped after outages
+	// Postponed holds the handles of earlier runs that users have moved to a later time, and that
+	// were still pending at the last Plan. It has at most maxPostponed entries.
+	Postponed []base.Position
+	Skipped   uint64 // number of runs that were skipped after outages
 }
 
 // Definition is the part of a schedule that the user specifies.
@@ -86,6 +89,14 @@ func (s *Schedule) run(runMS int64) NewEvent {
 
 // RunWeight estimates the size of the event of one run, in bytes.
 func (s *Schedule) RunWeight() int { return Weight(s.size(s.Name)+len(s.Name), len(s.Headers)+2) }
+
+// handles returns the handles of all runs that may still be pending, oldest first.
+func (s *Schedule) handles() []base.Position {
+	if s.Pending == (base.Position{}) {
+		return s.Postponed
+	}
+	return append(slices.Clip(s.Postponed), s.Pending)
+}
 
 // indexed reports whether the schedule has an entry in the plan index, which lists the schedules of
 // a partition in the order in which they need their next Plan.
@@ -156,14 +167,18 @@ func ReadDefinition(r *codec.Reader) Definition {
 // AppendSchedule appends the encoding of a schedule, without its name.
 func AppendSchedule(b []byte, s *Schedule) []byte {
 	b = codec.AppendNumbers(codec.AppendBool(b, s.Paused), uint64(s.Version), s.Skipped)
-	return AppendDefinition(codec.AppendPosition(binary.AppendVarint(b, s.PlannedMS), s.Pending), &s.Definition)
+	b = codec.AppendPosition(binary.AppendVarint(b, s.PlannedMS), s.Pending)
+	b = codec.AppendList(b, s.Postponed, func(b []byte, p *base.Position) []byte { return codec.AppendPosition(b, *p) })
+	return AppendDefinition(b, &s.Definition)
 }
 
 // ReadSchedule decodes what AppendSchedule encoded. The result aliases the Reader's input.
 func ReadSchedule(r *codec.Reader, name string) Schedule {
 	return Schedule{
 		Name: name, Paused: r.Bool(), Version: base.Timestamp(r.Uvarint()), Skipped: r.Uvarint(),
-		PlannedMS: r.Varint(), Pending: r.Position(), Definition: ReadDefinition(r),
+		PlannedMS: r.Varint(), Pending: r.Position(),
+		Postponed:  codec.List(r, 2, func(r *codec.Reader, p *base.Position) { *p = r.Position() }),
+		Definition: ReadDefinition(r),
 	}
 }
 

@@ -12,6 +12,9 @@ type ChangeSchedule struct {
 	Name       string
 	Op         ScheduleOp
 	Definition Definition // used only by PutSchedule
+	// AwaitPlan rejects the change with fault.Conflict if it could discard overdue runs that the
+	// leader has not published yet. The caller then retries after the next Plan.
+	AwaitPlan bool
 	// Marked is set if the range might contain transaction locks. It is not encoded in the command.
 	Marked bool
 }
@@ -32,8 +35,8 @@ const (
 // or ResultNotFound. If the schedule now needs a Plan, the result's Position.DueMS is the time from
 // which it does. The argument `at` is the command's timestamp.
 //
-// A change deletes the schedule's pending event, unless that event is already due. The command is
-// rejected with fault.Locked if a transaction has locked the event, and with fault.TooLarge or
+// A change deletes the schedule's pending runs. The command is
+// rejected with fault.Locked if a transaction has locked one, and with fault.TooLarge or
 // fault.Invalid if the definition violates a limit. Every other error is fatal.
 func ApplyChangeSchedule(
 	v storage.View, clock, at base.Timestamp, policy *base.TopicPolicy, c *ChangeSchedule,
@@ -61,16 +64,33 @@ func ApplyChangeSchedule(
 			return Changed{}, f
 		}
 	}
-	if stored.Pending != (base.Position{}) {
-		pending := Ref{Position: stored.Pending}
-		if c.Marked {
-			if err := lockedFor(v, clock, []Item{{Partition: c.Partition, Cancel: &pending}}); err != nil {
-				return Changed{}, err
-			}
+	if c.AwaitPlan && exists && stored.indexed() && stored.PlannedMS < e.clockMS &&
+		(s == nil || s.Paused || s.PlannedMS != stored.PlannedMS) {
+		return Changed{}, fault.New(fault.Conflict, "schedule %q may have overdue runs that are not published yet",
+			c.Name)
+	}
+	handles := stored.handles()
+	if c.Marked {
+		items := make([]Item, len(handles))
+		for i := range handles {
+			items[i] = Item{Partition: c.Partition, Cancel: &Ref{Position: handles[i]}}
 		}
-		if err := e.removeIfPending(&pending); err != nil {
+		if err := lockedFor(v, clock, items); err != nil {
+			return Changed{}, err
+		}
+	}
+	var last ChangeResult
+	for _, handle := range handles {
+		if last, err = e.removeIfPending(handle); err != nil {
 			return Changed{}, fatal(err)
 		}
+	}
+	// A run that a user has moved to an earlier time has already happened, and must not be
+	// repeated. A run that a user has cancelled comes back after a resume, but not with a new
+	// payload.
+	if s != nil && s.Rule == stored.Rule && stored.PlannedMS > e.clockMS && stored.Pending != (base.Position{}) &&
+		(last == ResultDue || last == ResultNotFound && c.Op == PutSchedule) {
+		s.PlannedMS, s.Pending = stored.PlannedMS, stored.Pending
 	}
 	if err := e.replaceSchedule(old, s); err != nil {
 		return Changed{}, fatal(err)
@@ -122,11 +142,15 @@ func (s *Schedule) checkRuns(policy *base.TopicPolicy) *fault.Error {
 	return nil
 }
 
-// removeIfPending deletes an event unless it is due or no longer exists.
-func (e *editor) removeIfPending(ref *Ref) error {
-	ev, size, _, err := e.changeable(ref)
-	if size == 0 || err != nil || !ev.mutable(e.clockMS) {
-		return err
+// removeIfPending deletes an event if it is pending. It returns ResultCancelled, ResultDue or
+// ResultNotFound.
+func (e *editor) removeIfPending(handle base.Position) (ChangeResult, error) {
+	ev, size, _, err := e.changeable(&Ref{Position: handle})
+	if size == 0 || err != nil {
+		return ResultNotFound, err
 	}
-	return e.remove(&ev, size)
+	if !ev.mutable(e.clockMS) {
+		return ResultDue, nil
+	}
+	return ResultCancelled, e.remove(&ev, size)
 }

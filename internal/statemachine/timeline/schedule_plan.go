@@ -108,6 +108,10 @@ func (a *planner) step(step *PlanStep) error {
 	s := old
 	s.PlannedMS, s.Skipped = step.ToMS, old.Skipped+step.Skipped
 	a.result.Skipped += step.Skipped
+	if s.Postponed, err = a.stillPending(old.handles()); err != nil {
+		return err
+	}
+	s.Pending = base.Position{}
 	for _, runMS := range step.RunsMS {
 		run := s.run(runMS)
 		ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}
@@ -118,6 +122,25 @@ func (a *planner) step(step *PlanStep) error {
 		a.result.Published = append(a.result.Published, PlannedRun{a.p.id, ev.Position.DueMS})
 	}
 	return a.replaceSchedule(&old, &s)
+}
+
+// maxPostponed is the number of postponed runs that a schedule remembers, so that a change can
+// delete them.
+const maxPostponed = 100
+
+// stillPending returns the handles of those runs that are pending although their scheduled time has
+// passed. Only a run that was moved can be.
+func (a *planner) stillPending(handles []base.Position) (pending []base.Position, err error) {
+	for _, handle := range handles {
+		pos, moved, err := a.p.movedTo(a.v, handle.Seq)
+		if err != nil {
+			return nil, err
+		}
+		if moved && pos.DueMS > a.clockMS {
+			pending = append(pending, handle)
+		}
+	}
+	return pending[max(0, len(pending)-maxPostponed):], nil
 }
 
 // ScanUnplanned passes the schedules of a partition that need a Plan at the time clockMS to the

@@ -20,11 +20,11 @@ type ScheduleQuery struct {
 // MaxSchedulePage is the largest value of ScheduleQuery.Limit that a range honours.
 const MaxSchedulePage = 500
 
-// FoundSchedule is a schedule together with the state of its most recently published run.
+// FoundSchedule is a schedule together with the time of its first pending run.
 type FoundSchedule struct {
 	Schedule
 	// PendingMS is the due time of that run, which differs from PlannedMS if a user has moved it.
-	// It is 0 if the run is already due or was cancelled.
+	// It is 0 if no run is pending.
 	PendingMS int64
 }
 
@@ -91,12 +91,17 @@ func (p *partition) scheduleNames(r storage.Reader, after, before string, limit 
 }
 
 func (p *partition) findSchedule(r storage.Reader, clockMS int64, name string) (s FoundSchedule, ok bool, err error) {
-	if s.Schedule, ok, err = p.readSchedule(r, name); !ok || s.Pending == (base.Position{}) {
-		return s, ok, err
+	if s.Schedule, ok, err = p.readSchedule(r, name); !ok {
+		return s, false, err
 	}
-	pos, value, _, err := p.find(r, clockMS, &Ref{Position: s.Pending})
-	if value != nil && pos.DueMS > clockMS {
-		s.PendingMS = pos.DueMS
+	for _, handle := range s.handles() {
+		pos, value, _, err := p.find(r, clockMS, &Ref{Position: handle})
+		if err != nil {
+			return s, false, err
+		}
+		if value != nil && pos.DueMS > clockMS && (s.PendingMS == 0 || pos.DueMS < s.PendingMS) {
+			s.PendingMS = pos.DueMS
+		}
 	}
-	return s, err == nil, err
+	return s, true, nil
 }

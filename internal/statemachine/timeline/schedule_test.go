@@ -1,0 +1,256 @@
+package timeline
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/recur"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// scheduled is a partition with one schedule, named "s".
+type scheduled struct {
+	*testing.T
+	v      storage.View
+	policy base.TopicPolicy
+	ticks  base.Timestamp // makes the timestamps of one millisecond distinct
+}
+
+func newScheduled(t *testing.T) *scheduled {
+	s := &scheduled{T: t, v: newView(t), policy: keyIndexed}
+	s.change(500, PutSchedule, "a", ResultCreated)
+	return s
+}
+
+func (s *scheduled) try(clockMS int64, op ScheduleOp, payload string) (Changed, error) {
+	s.ticks++
+	return ApplyChangeSchedule(s.v, at(clockMS), at(clockMS)+s.ticks, &s.policy, &ChangeSchedule{
+		Partition: testPartition, Name: "s", Op: op, Marked: true,
+		Definition: Definition{Rule: recur.Rule{EveryMS: 1000}, Payload: []byte(payload)},
+	})
+}
+
+func (s *scheduled) change(clockMS int64, op ScheduleOp, payload string, want ChangeResult) {
+	s.Helper()
+	if got, err := s.try(clockMS, op, payload); err != nil || got.Result != want {
+		s.Fatalf("operation %d at %d: %+v, %v; want result %d", op, clockMS, got, err, want)
+	}
+}
+
+// plan returns the Plan that a leader would propose to publish the given runs.
+func (s *scheduled) plan(clockMS int64, runsMS ...int64) *Plan {
+	s.Helper()
+	p := &Plan{ClockMS: clockMS, Marked: true}
+	_, err := ScanUnplanned(s.v, testPartition, 0, clockMS, func(found *Schedule) bool {
+		step := PlanStep{found.Name, found.Version, found.PlannedMS, runsMS[len(runsMS)-1], runsMS, 0}
+		p.Batches = append(p.Batches, PlanBatch{testPartition, []PlanStep{step}})
+		return true
+	})
+	if err != nil || len(p.Batches) != 1 {
+		s.Fatalf("%d schedules need a plan at %d: %v", len(p.Batches), clockMS, err)
+	}
+	return p
+}
+
+func (s *scheduled) apply(clockMS int64, p *Plan) Planned {
+	s.Helper()
+	planned, err := ApplyPlan(s.v, at(clockMS), at(clockMS), &s.policy, p)
+	if err != nil {
+		s.Fatal(err)
+	}
+	return planned
+}
+
+// wantEvents compares the partition's events with a list of "scheduled time@due time:payload".
+func (s *scheduled) wantEvents(want ...string) {
+	s.Helper()
+	var got []string
+	events, err := newPartition(testPartition).events(s.v, base.Position{}, endOf(math.MaxInt64))
+	if err != nil {
+		s.Fatal(err)
+	}
+	defer events.Close()
+	for ; events.ok; events.next() {
+		value, _ := events.value()
+		e, err := decodeEvent(events.at, value)
+		if err != nil || string(e.OrderingKey) != "s" || e.MessageID != "" || string(e.Headers[0].Value) != "s" {
+			s.Fatalf("%+v, %v", e, err)
+		}
+		got = append(got, fmt.Sprintf("%s@%d:%s", e.Headers[1].Value, e.Position.DueMS, e.Payload))
+	}
+	if !slices.Equal(got, want) {
+		s.Errorf("the events are %q, want %q", got, want)
+	}
+}
+
+func TestPlanPublishesEachRunOnce(t *testing.T) {
+	s := newScheduled(t)
+	s.policy.QuotaBytes, s.policy.MaxHorizonMS = 1, 1
+	first := s.plan(500, 1000)
+	s.apply(500, first)
+	s.apply(600, first)
+	late := s.plan(3500, 2000, 3000, 4000)
+	s.apply(3500, late)
+	s.apply(3500, first)
+	s.apply(3600, late)
+	s.wantEvents("1000@1000:a", "2000@3500:a", "3000@3500:a", "4000@4000:a")
+}
+
+// Each change here leaves PlannedMS as it was, so only the version reveals it.
+func TestPlanOfAnEarlierVersionHasNoEffect(t *testing.T) {
+	for name, changes := range map[string][]ScheduleOp{
+		"pause": {PauseSchedule}, "put": {PutSchedule}, "recreate": {DeleteSchedule, PutSchedule},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newScheduled(t)
+			stale := s.plan(500, 1000)
+			for _, op := range changes {
+				if _, err := s.try(500, op, "b"); err != nil {
+					t.Fatal(err)
+				}
+			}
+			s.apply(500, stale)
+			s.wantEvents()
+		})
+	}
+}
+
+func TestPlanFromBeforeAnOutageHasNoEffect(t *testing.T) {
+	s := newScheduled(t)
+	s.apply(600_000, s.plan(500, 1000))
+	s.wantEvents()
+}
+
+func TestChangeScheduleDeletesOnlyThePendingRun(t *testing.T) {
+	s := newScheduled(t)
+	s.apply(500, s.plan(500, 1000))
+	s.change(600, PutSchedule, "a", ResultUnchanged)
+	s.change(600, ResumeSchedule, "", ResultUnchanged)
+	s.wantEvents("1000@1000:a")
+	s.change(600, PauseSchedule, "", ResultUpdated)
+	s.change(700, PutSchedule, "b", ResultUpdated)
+	s.change(700, PauseSchedule, "", ResultUnchanged)
+	s.wantEvents()
+	if first, err := ScanUnplanned(s.v, testPartition, 0, 9000, nil); first != 0 || err != nil {
+		t.Fatalf("a paused schedule needs a plan at %d: %v", first, err)
+	}
+	s.change(800, ResumeSchedule, "", ResultUpdated)
+	s.apply(800, s.plan(800, 1000))
+	// The leader is late, so the run at 2000 is not published yet. A new payload must not skip it.
+	s.change(2100, PutSchedule, "c", ResultUpdated)
+	p := s.plan(2100, 2000, 3000)
+	if from := p.Batches[0].Steps[0].FromMS; from != 1000 {
+		t.Errorf("the schedule is planned up to %d", from)
+	}
+	s.apply(2100, p)
+	_, err := ApplyMove(s.v, at(2200), at(2200), &s.policy,
+		&Move{Partition: testPartition, Event: Ref{Position: pos(3000, 3)}, DueMS: 9000})
+	want(t, err, 0)
+	s.wantEvents("1000@1000:b", "2000@2100:c", "3000@9000:c")
+	s.change(2300, DeleteSchedule, "", ResultUpdated)
+	s.change(2300, DeleteSchedule, "", ResultNotFound)
+	s.wantEvents("1000@1000:b", "2000@2100:c")
+}
+
+func TestChangeScheduleDoesNotRepeatARunThatWasMovedEarlier(t *testing.T) {
+	s := newScheduled(t)
+	s.apply(500, s.plan(500, 1000))
+	_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
+		&Move{Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 600})
+	want(t, err, 0)
+	s.change(700, PauseSchedule, "", ResultUpdated)
+	s.change(800, ResumeSchedule, "", ResultUpdated)
+	if first, err := ScanUnplanned(s.v, testPartition, 0, 0, nil); first != 1000 || err != nil {
+		t.Errorf("the schedule is planned up to %d: %v", first, err)
+	}
+}
+
+func TestChangeScheduleDeletesPostponedRuns(t *testing.T) {
+	s := newScheduled(t)
+	s.apply(500, s.plan(500, 1000))
+	_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
+		&Move{Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 9000})
+	want(t, err, 0)
+	s.apply(1000, s.plan(1000, 2000))
+	s.apply(2000, s.plan(2000, 3000))
+	s.wantEvents("2000@2000:a", "3000@3000:a", "1000@9000:a")
+	s.change(2500, PauseSchedule, "", ResultUpdated)
+	s.wantEvents("2000@2000:a")
+}
+
+func TestChangeScheduleRestoresACancelledRunOnlyOnResume(t *testing.T) {
+	s := newScheduled(t)
+	s.apply(500, s.plan(500, 1000))
+	_, err := ApplyCancel(s.v, at(500), &s.policy,
+		&Cancel{Partition: testPartition, Events: []Ref{{Position: pos(1000, 0)}}})
+	want(t, err, 0)
+	if got, err := s.try(600, PutSchedule, "b"); err != nil || got.Position.DueMS != 1000 {
+		t.Errorf("after a put, the schedule is planned up to %d: %v", got.Position.DueMS, err)
+	}
+	s.change(700, PauseSchedule, "", ResultUpdated)
+	s.change(800, ResumeSchedule, "", ResultUpdated)
+	s.apply(800, s.plan(800, 1000))
+	s.wantEvents("1000@1000:b")
+}
+
+func TestChangeScheduleCanWaitForOverdueRuns(t *testing.T) {
+	s := newScheduled(t)
+	pause := &ChangeSchedule{Partition: testPartition, Name: "s", Op: PauseSchedule, AwaitPlan: true}
+	_, err := ApplyChangeSchedule(s.v, at(2500), at(2500), &s.policy, pause)
+	want(t, err, fault.Conflict)
+	s.apply(2500, s.plan(2500, 1000, 2000, 3000))
+	_, err = ApplyChangeSchedule(s.v, at(2600), at(2600), &s.policy, pause)
+	want(t, err, 0)
+	s.wantEvents("1000@2500:a", "2000@2500:a")
+}
+
+func TestScheduleCommandsWaitForLocks(t *testing.T) {
+	s := newScheduled(t)
+	want(t, prepare(t, s.v, 1, 1, Item{Publish: &NewEvent{OrderingKey: []byte("s"), Expects: true, LastSeq: -1}}), 0)
+	if got := s.apply(1000, s.plan(1000, 5000)); got.Deferred != 1 || len(got.Published) != 0 {
+		t.Errorf("a plan for a locked ordering key: %+v", got)
+	}
+	end(t, s.v, 1, 0)
+	s.apply(1000, s.plan(1000, 5000))
+	want(t, prepare(t, s.v, 2, 2, Item{Move: &Move{Event: Ref{Position: pos(5000, 0)}, DueMS: 6000}}), 0)
+	_, err := s.try(1000, PauseSchedule, "")
+	want(t, err, fault.Locked)
+	commit(t, s.v, 2)
+	s.change(2000, PauseSchedule, "", ResultUpdated)
+	s.wantEvents()
+}
+
+func TestPutScheduleEnforcesLimits(t *testing.T) {
+	s := newScheduled(t)
+	_, err := s.try(600, PutSchedule, string(make([]byte, MaxScheduleBytes)))
+	want(t, err, fault.TooLarge)
+	s.policy.MaxEventBytes = 100
+	_, err = s.try(600, PutSchedule, string(make([]byte, 90)))
+	want(t, err, fault.TooLarge)
+	want(t, (&Definition{Headers: []Header{{Name: HeaderRun}}}).Check("s"), fault.Invalid)
+}
+
+func TestCheckRecordAcceptsSchedules(t *testing.T) {
+	s := newScheduled(t)
+	it, err := s.v.NewIter(keys.FamilySpan(keys.FamilyTimer, base.PointSpan(keys.Partition(testPartition))))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer it.Close()
+	n := 0
+	for ok := it.First(); ok; ok, n = it.Next(), n+1 {
+		f, _, suffix, _ := keys.Decode(it.Key())
+		value, _ := it.Value()
+		want(t, CheckRecord(testPartition, f, suffix, value), 0)
+		want(t, CheckRecord(testPartition, f, suffix[:1], value), fault.Corrupt)
+		want(t, CheckRecord(testPartition, f, suffix, append(slices.Clone(value), 0)), fault.Corrupt)
+	}
+	if n != 2 {
+		t.Errorf("a schedule has %d records", n)
+	}
+}
