@@ -18,16 +18,28 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
-	return response.GetGroup(), nil
+	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
 }
 
-// Alter changes the policy of a group.
+// Alter changes the policy or the push settings of a group.
 func (g *Groups) Alter(ctx context.Context, r *almanacv1.GroupsAlterRequest) (*almanacv1.Group, error) {
 	response := new(almanacv1.GroupsAlterResponse)
 	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Alter_FullMethodName, r, response); err != nil {
 		return nil, err
 	}
-	return response.GetGroup(), nil
+	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
+}
+
+// checkPush detects that a node of an earlier release has ignored the push settings of a request.
+func checkPush(requested *almanacv1.PushSettings, got *almanacv1.Group) error {
+	if requested.GetUrl()+requested.GetSecret() == "" || got.GetPushUrl() != "" {
+		return nil
+	}
+	return &Error{
+		Reason:  ReasonUnimplemented,
+		Message: "the node does not support push delivery, so the group exists but does not push its events",
+		Remedy:  "upgrade all nodes, and then set the URL with `almanac group alter --push`",
+	}
 }
 
 // List returns the groups of a topic, sorted by name.

@@ -306,7 +306,7 @@ func newScheduleNextCommand(a *cli.App) *cobra.Command {
 			zone, err := time.LoadLocation(rule.Zone)
 			start := time.Now()
 			if err == nil && cmd.Flags().Changed("from") {
-				start, err = parseFrom(from, start, zone)
+				start, err = startOfRuns(from, start, zone)
 			}
 			if err != nil {
 				return err
@@ -330,8 +330,9 @@ func newScheduleNextCommand(a *cli.App) *cobra.Command {
 	return cmd
 }
 
-// parseFrom parses the value of --from. A date without a time means the start of that day.
-func parseFrom(text string, now time.Time, zone *time.Location) (time.Time, error) {
+// startOfRuns returns the time that --from specifies. A date without a time means the start of that
+// day.
+func startOfRuns(text string, now time.Time, zone *time.Location) (time.Time, error) {
 	if day, err := time.ParseInLocation(time.DateOnly, strings.TrimSpace(text), zone); err == nil {
 		return day, nil
 	}

@@ -293,7 +293,10 @@ func eventRecord(e *client.Event) *cli.Record {
 	r.Str("position", e.Position.String()).Str("id", e.MessageID).Bytes("key", e.OrderingKey)
 	r.Num("due_ms", e.Position.DueMS).Num("delivered_ms", e.ReceivedAt.UnixMilli())
 	r.Num("lateness_ms", e.ReceivedAt.UnixMilli()-e.Position.DueMS)
-	return r.Num("attempt", int64(e.Attempt)).Bytes("payload", e.Payload)
+	if r.Num("attempt", int64(e.Attempt)); len(e.Headers) > 0 {
+		r.Headers(e.Headers)
+	}
+	return r.Bytes("payload", e.Payload)
 }
 
 func eventText(e *client.Event) string {

@@ -22,7 +22,11 @@ func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		needs, _ := rule(t.Context(), request.New().Interface()) // an empty request may be invalid
+		empty := request.New()
+		if push := input.Fields().ByName("push"); push != nil { // only push settings make a group's change audited
+			empty.Mutable(push)
+		}
+		needs, _ := rule(t.Context(), empty.Interface()) // an empty request may be invalid
 		fields, listed := auditFields[method]
 		if listed != auth.Audited(needs) {
 			t.Errorf("%s: auditFields must list a method exactly if it needs manage or admin", method)

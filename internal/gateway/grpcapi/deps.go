@@ -104,7 +104,8 @@ type Groups interface {
 // Pusher is the part of push.Pusher that the Groups service uses.
 type Pusher interface {
 	CheckURL(url string) error
-	Outage(ctx context.Context, g *catalogue.Group) (wire.PushOutage, error)
+	Await(ctx context.Context, g *catalogue.Group) error
+	Status(ctx context.Context, g *catalogue.Group) (wire.PushStatus, error)
 }
 
 // Schedules manages recurring schedules, for the Schedules service.

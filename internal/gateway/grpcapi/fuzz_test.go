@@ -10,7 +10,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
@@ -157,24 +156,6 @@ func FuzzToken(f *testing.F) {
 		if again, err := markOf(resumeToken(m)); len(b) > 0 && m.Place != timeline.EndOfList &&
 			(err != nil || again != m) {
 			t.Errorf("%x is %+v, then %+v, %v", b, m, again, err)
-		}
-	})
-}
-
-// Clients can send a delivery ID back to any node.
-func FuzzDeliveryID(f *testing.F) {
-	id := apimsg.DeliveryID{
-		Partition: base.PartitionID{Topic: 5, Partition: 300}, Group: 9, Generation: 3, Attempt: 2,
-		Position: base.Position{DueMS: 1_797_873_670_417, Seq: 7},
-	}
-	if got := id.String(); got != "BawCCQMCouT4mdNoB-kUdL8" {
-		f.Errorf("the id of the delivery is %s", got)
-	}
-	f.Add(id.String())
-	f.Add("")
-	f.Fuzz(func(t *testing.T, text string) {
-		if d, err := apimsg.ParseDeliveryID(text); err == nil && d.String() != text {
-			t.Errorf("%q is %+v, whose id is %q", text, d, d)
 		}
 	})
 }

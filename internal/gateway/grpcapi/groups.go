@@ -55,10 +55,16 @@ func (s *groupsServer) Alter(
 	if err := checkPolicy(r.Policy); err != nil {
 		return nil, s.status(err)
 	}
+	pushed := false
 	group, err := s.groups.Alter(ctx, r.Topic, r.Group, func(g *catalogue.Group) error {
+		pushed = g.Push.URL != ""
 		setPolicy(&g.Policy, r.Policy)
 		return s.setPush(&g.Push, r.Push)
 	})
+	if err == nil && pushed {
+		err = fault.Partial(s.pusher.Await(ctx, &group),
+			"the group was changed, but its events may still be pushed with the old settings", "repeat the request")
+	}
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -89,11 +95,11 @@ func (s *groupsServer) Describe(
 	}
 	resp := &almanacv1.GroupsDescribeResponse{Group: groupMessage(&group)}
 	if group.Push.URL != "" {
-		outage, err := s.pusher.Outage(ctx, &group)
+		sender, err := s.pusher.Status(ctx, &group)
 		if err != nil {
 			return nil, s.status(err)
 		}
-		resp.PushUnavailableSinceMs, resp.PushError = outage.SinceMS, outage.Cause
+		resp.PushUnavailableSinceMs, resp.PushError = sender.SinceMS, sender.Cause
 	}
 	for i := range parts {
 		p := &parts[i]

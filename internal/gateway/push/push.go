@@ -43,6 +43,7 @@ type Options struct {
 type Pusher struct {
 	opts   Options
 	poster *poster
+	budget *budget
 
 	mu      sync.Mutex
 	members map[groupKey]*member
@@ -82,21 +83,21 @@ const (
 
 // New returns a Pusher, and registers its RPC handler.
 func New(o Options) *Pusher {
-	p := &Pusher{opts: o, members: make(map[groupKey]*member)}
+	p := &Pusher{opts: o, budget: newBudget(o.Memory), members: make(map[groupKey]*member)}
 	p.poster = newPoster(&p.opts.Network, o.Version)
-	o.Peers.Handle(wire.MethodPushOutage, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
-		var req wire.PushOutageRequest
+	o.Peers.Handle(wire.MethodPushStatus, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
+		var req wire.PushStatusRequest
 		if err := req.Decode(c.Body); err != nil {
 			done(nil, err)
 			return
 		}
-		var outage wire.PushOutage
+		var status wire.PushStatus
 		p.mu.Lock()
 		if m := p.members[groupKey{req.Topic, req.Group}]; m != nil {
-			outage = m.outage()
+			status = m.status()
 		}
 		p.mu.Unlock()
-		done(outage.Append(nil), nil)
+		done(status.Append(nil), nil)
 	})
 	return p
 }
@@ -148,6 +149,8 @@ func (p *Pusher) leaderships() map[base.TopicID]leadership {
 
 func firstPartition(t base.TopicID) []byte { return keys.Partition(base.PartitionID{Topic: t}) }
 
+func pushes(g *catalogue.Group) bool { return g.Push.URL != "" && !g.Deleted && !g.Policy.Paused }
+
 // load reads the push groups of the given topics from the catalogue, except for paused groups.
 func (p *Pusher) load(ctx context.Context, led map[base.TopicID]leadership) (map[groupKey]assignment, error) {
 	if len(led) == 0 {
@@ -156,7 +159,7 @@ func (p *Pusher) load(ctx context.Context, led map[base.TopicID]leadership) (map
 	groups, err := router.Records(ctx, p.opts.Router, &catalogue.GroupTable, catalogue.AllGroupsSpan(), false)
 	groups = slices.DeleteFunc(groups, func(g catalogue.Group) bool {
 		_, leads := led[g.Topic]
-		return !leads || g.Push.URL == "" || g.Deleted || g.Policy.Paused
+		return !leads || !pushes(&g)
 	})
 	if err != nil || len(groups) == 0 {
 		return nil, err
@@ -193,7 +196,7 @@ func (p *Pusher) reconcile(ctx, requests context.Context, senders *sync.WaitGrou
 		}
 		running, stop := context.WithCancel(ctx)
 		s := &sender{
-			topic: a.topic.Name, settle: p.opts.Events.Settle, poster: p.poster, memory: p.opts.Memory,
+			topic: a.topic.Name, settle: p.opts.Events.Settle, poster: p.poster, budget: p.budget,
 			observe: p.opts.Observe.Pushed, held: make(map[eventKey]*job),
 		}
 		s.update(a.group)
@@ -213,10 +216,14 @@ func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignme
 	sub, err := p.opts.Events.Join(running, a.topic, a.group)
 	if err == nil {
 		s.sub = sub
-		err = s.run(running, requests)
+		// The assignment may be older than the group's record, which Join has just read.
+		if s.update(sub.Group()); pushes(new(sub.Group())) {
+			err = s.run(running, requests)
+		}
 		sub.Close()
 	}
-	if running.Err() == nil && fault.KindOf(err) != fault.NotFound {
+	s.markStopped()
+	if err != nil && running.Err() == nil && fault.KindOf(err) != fault.NotFound {
 		p.opts.Logger.Warn("cannot push the events of a group; retrying", "topic", a.topic.Name, "group", a.group.Name,
 			"err", err)
 	}
@@ -229,23 +236,43 @@ func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignme
 // CheckURL returns an error if a URL is invalid, or if this node could never connect to it.
 func (p *Pusher) CheckURL(url string) error { return p.opts.Network.CheckURL(url) }
 
-// Outage asks the node that pushes a group's events whether the group's target is unavailable.
-func (p *Pusher) Outage(ctx context.Context, g *catalogue.Group) (outage wire.PushOutage, err error) {
+// Await waits until the node that pushes a group's events has taken over the given version of the
+// group, or has stopped pushing. No later request then uses the earlier URL or secret.
+func (p *Pusher) Await(ctx context.Context, g *catalogue.Group) error {
 	ctx, cancel := p.opts.Router.WithTimeout(ctx)
 	defer cancel()
-	body := (&wire.PushOutageRequest{Topic: g.Topic, Group: g.ID}).Append(nil)
+	for {
+		status, err := p.Status(ctx, g)
+		if err != nil || !status.Running || status.Version >= g.Policy.Version && pushes(g) ||
+			status.Version > g.Policy.Version {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return fault.Wrap(fault.Deadline, ctx.Err(), "the node that pushes the events still has the old settings")
+		case <-time.After(checkInterval / 10):
+		}
+	}
+}
+
+// Status asks the node that pushes a group's events for the state of its sender.
+func (p *Pusher) Status(ctx context.Context, g *catalogue.Group) (status wire.PushStatus, err error) {
+	ctx, cancel := p.opts.Router.WithTimeout(ctx)
+	defer cancel()
+	body := (&wire.PushStatusRequest{Topic: g.Topic, Group: g.ID}).Append(nil)
 	var reply []byte
 	q := &router.Request{Span: base.PointSpan(firstPartition(g.Topic))}
 	q.Task = router.Attempt(func(q *router.Request) {
-		p.opts.Router.Call(q, wire.MethodPushOutage, body, func(b []byte, err error) {
+		p.opts.Router.Call(q, wire.MethodPushStatus, body, func(b []byte, err error) {
 			reply = slices.Clone(b)
 			q.HandleResponse(err)
 		})
 	})
 	if err := p.opts.Router.Do(ctx, q); err != nil {
-		return outage, err
+		return status, err
 	}
-	return outage, outage.Decode(reply)
+	err = status.Decode(reply)
+	return status, err
 }
 
 // maxProblems is the number of unavailable targets that a node reports individually.
@@ -256,7 +283,7 @@ func (p *Pusher) Problems() (problems []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, m := range p.members {
-		if o := m.outage(); o.SinceMS != 0 {
+		if o := m.status(); o.SinceMS != 0 {
 			problems = append(problems, fmt.Sprintf(
 				"the push target of group %q of topic %q has been unavailable since %s: %s", m.settings().Name, m.topic,
 				time.UnixMilli(o.SinceMS).UTC().Format(time.RFC3339), o.Cause))

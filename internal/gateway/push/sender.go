@@ -2,14 +2,11 @@ package push
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/gateway/apimsg"
-	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -38,6 +35,7 @@ type subscription interface {
 	Taken(n int)
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
 	InFlight(context.Context, *wire.Delivery) (bool, error)
+	Reread(context.Context, *wire.Delivery) (*timeline.Event, error)
 }
 
 // sender is a member of one consumer group that posts each event to the group's URL.
@@ -46,7 +44,7 @@ type sender struct {
 	sub     subscription
 	settle  func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
 	poster  *poster
-	memory  *admission.Pool
+	budget  *budget
 	observe func(observe.PushResult)
 
 	mu      sync.Mutex
@@ -65,23 +63,14 @@ type eventKey struct {
 	position  base.Position
 }
 
-// job is one delivery that the sender holds.
-type job struct {
-	wire.Delivery
-	abandon context.CancelFunc // ends the retries, but not a request in flight
-	// since is when the target first was unavailable for this event, or zero. The sender's mutex
-	// guards it and `cause`.
-	since time.Time
-	cause string
-}
-
-func (j *job) key() eventKey { return eventKey{j.Partition.Partition, j.Event.Position} }
-
-// update passes a new version of the group's record to the sender. If the target has changed, the
-// events that wait for a retry are posted immediately.
+// update passes the group's record to the sender, which ignores an outdated one. If the target has
+// changed, the events that wait for a retry are posted immediately.
 func (s *sender) update(g catalogue.Group) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if g.Policy.Version < s.group.Policy.Version {
+		return
+	}
 	if s.changed != nil && g.Push != s.group.Push {
 		close(s.changed)
 		s.changed = nil
@@ -95,16 +84,14 @@ func (s *sender) update(g catalogue.Group) {
 // run pushes events until the subscription fails or `running` is done. It then lets the requests in
 // flight finish, so that their events are not pushed again. Cancelling `requests` aborts those too.
 func (s *sender) run(running, requests context.Context) error {
-	running, stop := context.WithCancel(running)
+	holding, abandonAll := context.WithCancel(requests)
 	var jobs, keeper sync.WaitGroup
 	finished := make(chan struct{})
 	keeper.Go(func() { s.keepDeadlines(finished) })
 	defer func() {
-		s.mu.Lock()
-		s.stopped = true
-		s.mu.Unlock()
+		s.markStopped()
 		s.sub.SetDemand(0)
-		stop()
+		abandonAll()
 		jobs.Wait()
 		close(finished)
 		keeper.Wait()
@@ -117,8 +104,15 @@ func (s *sender) run(running, requests context.Context) error {
 		}
 		s.sub.Taken(len(batch))
 		for i := range batch {
-			retries, abandon := context.WithCancel(running)
-			j := &job{Delivery: batch[i], abandon: abandon}
+			retries, abandon := context.WithCancel(holding)
+			if running.Err() != nil {
+				abandon()
+			}
+			d := &batch[i]
+			j := &job{
+				key: eventKey{d.Partition.Partition, d.Event.Position}, weight: d.Event.Weight(), abandon: abandon,
+				delivery: *d,
+			}
 			s.hold(j)
 			jobs.Go(func() { s.process(retries, requests, j) })
 		}
@@ -126,15 +120,14 @@ func (s *sender) run(running, requests context.Context) error {
 	return nil
 }
 
-// requestMore grants the subscription as many credits as the sender has capacity for. While a
-// target is unavailable, its events stay in memory for hours, so a sender takes fewer events if
-// they are large.
+// requestMore grants the subscription as many credits as the sender has capacity for. It takes
+// fewer events if they are large, so that one slow target leaves most of the budget to the others.
 func (s *sender) requestMore() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	window := 1
 	if s.largest > 0 {
-		window = min(max(s.active+(int(s.memory.Limit()/32)-s.bytes)/s.largest, 1), maxInFlight)
+		window = min(max(s.active+(s.budget.limit/8-s.bytes)/s.largest, 1), maxInFlight)
 	}
 	if n := window - s.active - s.credit; n > 0 && !s.stopped {
 		s.credit += n
@@ -143,38 +136,36 @@ func (s *sender) requestMore() {
 }
 
 func (s *sender) hold(j *job) {
-	weight := j.Event.Weight()
-	s.memory.Hold(weight)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// A new leader delivers the unacked events again. Only the newest delivery is retried.
-	if older := s.held[j.key()]; older != nil {
+	if older := s.held[j.key]; older != nil {
 		older.abandon()
 		j.since, j.cause = older.since, older.cause
 	}
-	s.held[j.key()] = j
-	s.active, s.credit, s.bytes = s.active+1, s.credit-1, s.bytes+weight
-	s.largest = max(weight, s.largest-s.largest/8, 1)
+	s.held[j.key] = j
+	s.active, s.credit, s.bytes = s.active+1, s.credit-1, s.bytes+j.weight
+	s.largest = max(j.weight, s.largest-s.largest/8, 1)
 	if s.group.Policy.AckDeadlineMS < extension.Milliseconds() {
 		s.extend(j)
 	}
 }
 
-func (s *sender) release(j *job) {
+// release removes a job from the sender, and reports whether it was the event's newest delivery.
+func (s *sender) release(j *job) (newest bool) {
 	j.abandon()
-	weight := j.Event.Weight()
-	s.memory.Put(weight)
 	s.mu.Lock()
-	if s.held[j.key()] == j {
-		delete(s.held, j.key())
+	if newest = s.held[j.key] == j; newest {
+		delete(s.held, j.key)
 	}
-	s.active, s.bytes = s.active-1, s.bytes-weight
+	s.active, s.bytes = s.active-1, s.bytes-j.weight
 	s.mu.Unlock()
 	s.requestMore()
+	return newest
 }
 
 func (s *sender) extend(j *job) {
-	s.sub.Extend(j.Partition.Partition, []base.Position{j.Event.Position}, extension)
+	s.sub.Extend(j.key.partition, []base.Position{j.key.position}, extension)
 }
 
 func (s *sender) keepDeadlines(finished <-chan struct{}) {
@@ -194,111 +185,40 @@ func (s *sender) keepDeadlines(finished <-chan struct{}) {
 	}
 }
 
-// process pushes one event, and acks or nacks it.
-func (s *sender) process(retries, requests context.Context, j *job) {
-	result, cause, decided := s.push(retries, requests, j)
-	// The next event need not wait for the ack to be committed.
-	s.release(j)
-	if !decided {
-		return
-	}
-	b := timeline.SettleBatch{Partition: j.Partition, Group: s.settings().ID, Generation: j.Generation}
-	if result == observe.PushAcked {
-		b.Acks, b.Attempts = []base.Position{j.Event.Position}, []uint32{j.Attempt}
-	} else {
-		b.Failures = []timeline.Failure{
-			{Position: j.Event.Position, Kind: timeline.FailureNack, Attempt: j.Attempt, Error: cause},
-		}
-	}
-	// If this fails, the event misses its ack deadline and is delivered again.
-	_, _ = s.settle(requests, []timeline.SettleBatch{b})
-}
-
 func (s *sender) settings() catalogue.Group {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.group
 }
 
-// push posts an event until the target accepts or rejects it, or has been unavailable for
-// maxOutage. If `decided` is false, the sender has abandoned the delivery, and must neither ack nor
-// nack it.
-func (s *sender) push(retries, requests context.Context, j *job) (_ observe.PushResult, cause string, decided bool) {
-	for backoff, current := minBackoff, true; ; backoff = min(2*backoff, maxBackoff) {
-		s.mu.Lock()
-		group, changed := s.group, s.changed
-		s.mu.Unlock()
-		if current {
-			result, cause := s.post(requests, &group, j)
-			if result != observe.PushAcked && requests.Err() != nil {
-				return 0, "", false
-			}
-			s.observe(result)
-			if result != observe.PushUnavailable {
-				return result, cause, true
-			}
-			if s.noteUnavailable(j, cause) >= maxOutage {
-				return result, truncate(fmt.Sprintf("the target was unavailable for %.0f hours: %s",
-					maxOutage.Hours(), cause)), true
-			}
-		}
-		select {
-		case <-retries.Done():
-			return 0, "", false
-		case <-changed:
-			backoff = minBackoff / 2
-		case <-time.After(backoff):
-		}
-		// The event may have been cancelled in the meantime, or the group reset. If the leader
-		// cannot be asked, wait: another node may already be pushing the group's events.
-		inFlight, err := s.sub.InFlight(retries, &j.Delivery)
-		if current = err == nil; current && !inFlight || retries.Err() != nil {
-			return 0, "", false
-		}
-	}
-}
-
-// noteUnavailable records a failed attempt, and returns how long the target has been unavailable.
-func (s *sender) noteUnavailable(j *job, cause string) time.Duration {
+func (s *sender) targetChanged() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if j.cause = cause; j.since.IsZero() {
-		j.since = time.Now()
-	}
-	return time.Since(j.since)
+	return s.changed
 }
 
-// outage returns the state of the event that has waited longest for the target. It returns the zero
-// value if no event is waiting.
-func (s *sender) outage() (o wire.PushOutage) {
+func (s *sender) markStopped() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.stopped = true
+}
+
+func (s *sender) isStopped() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.stopped
+}
+
+// status returns the version of the sender's settings, and the state of the event that has waited
+// longest for the target.
+func (s *sender) status() wire.PushStatus {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	o := wire.PushStatus{Running: !s.stopped, Version: s.group.Policy.Version}
 	for _, j := range s.held {
 		if ms := j.since.UnixMilli(); !j.since.IsZero() && (o.SinceMS == 0 || ms < o.SinceMS) {
-			o = wire.PushOutage{SinceMS: ms, Cause: j.cause}
+			o.SinceMS, o.Cause = ms, j.cause
 		}
 	}
 	return o
-}
-
-// message is the body of a request.
-type message struct {
-	apimsg.DeliveryJSON
-	Topic string `json:"topic"`
-	Group string `json:"group"`
-}
-
-func (s *sender) post(ctx context.Context, g *catalogue.Group, j *job) (observe.PushResult, string) {
-	d := apimsg.Deliveries([]wire.Delivery{j.Delivery}).GetDeliveries().GetEvents()[0]
-	d.Id, d.DeadlineMs = apimsg.IDOf(&j.Delivery, g.ID).String(), time.Now().Add(requestTimeout).UnixMilli()
-	body, err := apimsg.JSONLine(message{apimsg.DeliveryJSONOf(d), s.topic, g.Name})
-	if err != nil {
-		return observe.PushFailed, describe(err)
-	}
-	s.memory.Hold(len(body))
-	defer s.memory.Put(len(body))
-	// Receivers deduplicate by this ID. A message ID would not do, because it can be reused.
-	id := fmt.Sprintf("evt_%d_%d_%d_%d-%d", j.Partition.Topic, g.ID, j.Partition.Partition,
-		j.Event.Handle.DueMS, j.Event.Handle.Seq)
-	return s.poster.post(ctx, g.Push, id, body)
 }

@@ -5,6 +5,7 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
@@ -12,7 +13,9 @@ import (
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/bodies.txt")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
-var level4 = []string{"RangeOptions.Changed"}
+var level4 = []string{
+	"RangeOptions.Changed", "EventRead.Schedules", "EventReadReply.Schedules", "Group.Push", "CreateGroup.Push",
+}
 
 // The encoding of messages is the same in all releases that use the same version of the peer
 // protocol.
@@ -26,7 +29,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 			continue
 		}
 		all := new(PlacementRequest)
-		fuzztest.Fill(all)
+		fuzztest.Fill(all, level4...)
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
 			if one := new(PlacementRequest); field.Name != "Of" {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
@@ -36,6 +39,15 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	}
 	changed := &ReadRequest{Reads: []Read{{Options: mvcc.RangeOptions{Changed: true, MinMod: 2}}}}
 	encodings["ReadRequest.Changed"] = changed.Append(nil)
+	for name, b := range map[string]Body{
+		"EventRead.Schedules": new(EventRead), "EventReadReply.Schedules": new(EventReadReply),
+	} {
+		fuzztest.Fill(b)
+		encodings[name] = b.Append(nil)
+	}
+	push := catalogue.Push{URL: "u", Secret: "s"}
+	encodings["CreateGroup.Push"] = (&PlacementRequest{CreateGroup: &CreateGroup{Push: push}}).Append(nil)
+	encodings["Group.Push"] = (&PlacementRequest{SetGroup: &catalogue.Group{Push: push}}).Append(nil)
 	fuzztest.Golden(t, "testdata/bodies.txt", "raise protocolVersion in internal/network/transport if a released "+
 		"version speaks it; then run this test with -rewrite", *rewrite, encodings)
 }

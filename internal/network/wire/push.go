@@ -7,39 +7,42 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
-// PushOutageRequest asks a node whether the push target of a consumer group is unavailable.
-type PushOutageRequest struct {
+// PushStatusRequest asks a node about its sender for a consumer group that pushes its events.
+type PushStatusRequest struct {
 	Topic base.TopicID
 	Group base.GroupID
 }
 
 // Append implements Body.
-func (x *PushOutageRequest) Append(b []byte) []byte {
+func (x *PushStatusRequest) Append(b []byte) []byte {
 	return codec.AppendNumbers(b, uint64(x.Topic), uint64(x.Group))
 }
 
 // Decode implements Body.
-func (x *PushOutageRequest) Decode(b []byte) error {
+func (x *PushStatusRequest) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.Group = base.TopicID(d.Uvarint()), base.GroupID(d.Uvarint())
-	return d.End("PushOutageRequest")
+	return d.End("PushStatusRequest")
 }
 
-// PushOutage is the response to a PushOutageRequest. It is zero if no event is waiting for the
-// target.
-type PushOutage struct {
-	SinceMS int64  // when the oldest waiting event first found the target unavailable
+// PushStatus is the response to a PushStatusRequest. It is zero if the node has no sender for the
+// group.
+type PushStatus struct {
+	Running bool   // the sender may still start requests
+	Version uint64 // the version of the group's policy that the sender uses
+	SinceMS int64  // when the oldest waiting event first found the target unavailable; 0 if none is waiting
 	Cause   string // the result of that event's last attempt
 }
 
 // Append implements Body.
-func (x *PushOutage) Append(b []byte) []byte {
+func (x *PushStatus) Append(b []byte) []byte {
+	b = binary.AppendUvarint(codec.AppendBool(b, x.Running), x.Version)
 	return codec.AppendBytes(binary.AppendVarint(b, x.SinceMS), x.Cause)
 }
 
 // Decode implements Body.
-func (x *PushOutage) Decode(b []byte) error {
+func (x *PushStatus) Decode(b []byte) error {
 	d := codec.NewReader(b)
-	x.SinceMS, x.Cause = d.Varint(), d.Text()
-	return d.End("PushOutage")
+	x.Running, x.Version, x.SinceMS, x.Cause = d.Bool(), d.Uvarint(), d.Varint(), d.Text()
+	return d.End("PushStatus")
 }

@@ -86,5 +86,5 @@ const (
 	MethodBackupEnd  Method = 38 // body: BackupEnd; reply: empty
 	MethodLocks      Method = 27 // body: LocksRequest; reply: Locks
 	MethodParts      Method = 28 // body: PartsRequest; reply: Parts
-	MethodPushOutage Method = 29 // body: PushOutageRequest; reply: PushOutage
+	MethodPushStatus Method = 29 // body: PushStatusRequest; reply: PushStatus
 )

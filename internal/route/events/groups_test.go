@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -158,7 +159,10 @@ func TestGroupLifecycle(t *testing.T) {
 
 		pause := func(on bool) {
 			t.Helper()
-			_, err := groups.Alter(t.Context(), "t", "g", func(p *timeline.Policy) { p.Paused = on })
+			_, err := groups.Alter(t.Context(), "t", "g", func(g *catalogue.Group) error {
+				g.Policy.Paused = on
+				return nil
+			})
 			must(err)
 			for want := map[bool]wire.Pause{true: wire.Paused}[on]; sub.Pause() != want; {
 				if list, err := sub.Next(t.Context()); err != nil || len(list) > 0 {

@@ -351,11 +351,25 @@ func (s *Subscription) Extend(p base.Partition, positions []base.Position, by ti
 // InFlight asks the leader whether the group still waits for an ack or nack of a delivered event.
 // It does not if the event was cancelled, the group was reset, or the delivery's session has ended.
 func (s *Subscription) InFlight(ctx context.Context, d *wire.Delivery) (bool, error) {
-	p := d.Partition
-	reply, err := s.gateway.router.DeliveryStatuses(ctx, &wire.EventRead{
-		Topic: p.Topic, From: p.Partition, To: p.Partition + 1, Find: &timeline.Ref{Position: d.Event.Position},
-	})
+	reply, err := s.gateway.router.DeliveryStatuses(ctx, findDelivered(d))
 	return slices.ContainsFunc(reply.Flights, func(f wire.Flight) bool { return f.Group == s.group.ID }), err
+}
+
+// Reread reads a delivered event from its partition again. It returns nil if retention has deleted
+// the event.
+func (s *Subscription) Reread(ctx context.Context, d *wire.Delivery) (*timeline.Event, error) {
+	reply, err := s.gateway.router.ReadEvents(ctx, findDelivered(d))
+	if err != nil || reply.Found == nil {
+		return nil, err
+	}
+	return &reply.Found.Event, nil
+}
+
+func findDelivered(d *wire.Delivery) *wire.EventRead {
+	p := d.Partition
+	return &wire.EventRead{
+		Topic: p.Topic, From: p.Partition, To: p.Partition + 1, Find: &timeline.Ref{Position: d.Event.Position},
+	}
 }
 
 // release frees the memory of the deliveries that the client has received. The caller holds mu.

@@ -198,7 +198,7 @@ func AppendGroup(b []byte, g *Group) []byte {
 	b = codec.AppendBytes(codec.AppendNumbers(b, uint64(g.ID), uint64(g.Topic)), g.Name)
 	b = timeline.AppendPolicy(timeline.AppendStart(b, &g.Start), &g.Policy)
 	b = append(codec.AppendBool(b, g.Ready),
-		codec.Flag(groupDeleted, g.Deleted)|codec.Flag(groupPushes, g.Push.URL != ""))
+		codec.Flag(groupDeleted, g.Deleted)|codec.Flag(groupPushes, g.Push != Push{}))
 	return AppendPush(b, &g.Push)
 }
 
@@ -209,19 +209,19 @@ const (
 	groupPushes
 )
 
-// AppendPush appends the encoding of a push target, or nothing if it has no URL.
+// AppendPush appends the encoding of a push target, or nothing if it is zero.
 func AppendPush(b []byte, p *Push) []byte {
-	if p.URL == "" {
+	if *p == (Push{}) {
 		return b
 	}
 	return codec.AppendBytes(codec.AppendBytes(b, p.URL), p.Secret)
 }
 
-// ReadPush decodes a push target that has a URL.
+// ReadPush decodes a push target that is not zero.
 func ReadPush(r *codec.Reader) Push {
 	p := Push{URL: r.Text(), Secret: r.Text()}
-	if p.URL == "" {
-		r.Fail("the optional push target must have a URL when present")
+	if p == (Push{}) {
+		r.Fail("the optional push target must not be empty when present")
 	}
 	return p
 }

@@ -154,8 +154,8 @@ var panicsAllowed = map[string]string{
 	"internal/statemachine/raft/step.go (*received).panicLostLog": "the disk lost acknowledged entries; the " +
 		"node needs new stores",
 	"internal/cluster/replica/apply.go (*applier).applyTo": "a violated invariant: a gap in the log",
-	"internal/cluster/replica/writes.go (*leaderState).proposeInternal": "a violated invariant: an internal " +
-		"command cannot be encoded",
+	"internal/cluster/replica/writes.go encodeInternal": "a violated invariant: an internal command cannot be " +
+		"encoded",
 }
 
 // exitCalls are the functions that terminate the process or panic.

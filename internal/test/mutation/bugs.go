@@ -432,6 +432,17 @@ const (
 	// S9: the groups of a restored topic are not paused.
 	GroupsRun
 
+	// Schedules and push delivery.
+
+	// E12: a Plan takes effect although its schedule has been changed since.
+	PlanIgnoresVersion
+	// E12: pausing a schedule leaves its pending event.
+	PauseLeavesEvent
+	// A sender acks an event before the target has responded.
+	AckBeforeResponse
+	// A sender nacks an event when the target is unavailable.
+	OutageCountsAsFailure
+
 	// Security and API servers.
 
 	// The peer port accepts any certificate of the cluster's CA as a node certificate.

@@ -1,0 +1,161 @@
+package push
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// job is one delivery that a sender holds. It has its own goroutine.
+type job struct {
+	key     eventKey
+	weight  int
+	abandon context.CancelFunc // ends the retries, but not a request in flight
+
+	// Only the job's goroutine uses these fields.
+	delivery wire.Delivery
+	unloaded bool // the event's contents were dropped, and must be read again
+
+	// since is when the target first was unavailable for this event, or zero. The sender's mutex
+	// guards it and `cause`.
+	since time.Time
+	cause string
+}
+
+// noRequest stands for the result of an attempt that ended without a verdict on the target.
+const noRequest = observe.PushResults
+
+// process pushes one event, and acks or nacks it.
+func (s *sender) process(retries, requests context.Context, j *job) {
+	result, cause := s.push(retries, requests, j)
+	// The next event need not wait for the ack to be committed.
+	newest := s.release(j)
+	d := &j.delivery
+	b := timeline.SettleBatch{Partition: d.Partition, Group: s.settings().ID, Generation: d.Generation}
+	failure := timeline.Failure{Position: j.key.position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: cause}
+	switch {
+	case result == observe.PushAcked:
+		b.Acks, b.Attempts = []base.Position{j.key.position}, []uint32{d.Attempt}
+	case result != noRequest:
+		b.Failures = append(b.Failures, failure)
+	case newest && s.isStopped():
+		// Return the event without using up one of its deliveries. Otherwise pauses and restarts
+		// during an outage would dead-letter it.
+		failure.Kind = timeline.FailureUntaken
+		b.Failures = append(b.Failures, failure)
+	default:
+		return
+	}
+	// If this fails, the event misses its ack deadline and is delivered again.
+	_, _ = s.settle(requests, []timeline.SettleBatch{b})
+}
+
+// push posts an event until the target accepts or rejects it, or has been unavailable for
+// maxOutage. It returns noRequest if the sender has stopped or the delivery has become obsolete.
+func (s *sender) push(retries, requests context.Context, j *job) (result observe.PushResult, cause string) {
+	for backoff, current := minBackoff, true; retries.Err() == nil; backoff = min(2*backoff, maxBackoff) {
+		changed := s.targetChanged()
+		if result = noRequest; current {
+			result, cause = s.attempt(retries, requests, j)
+		}
+		switch {
+		case result == observe.PushAcked || result == observe.PushFailed:
+			return result, cause
+		case result == observe.PushUnavailable && s.noteUnavailable(j, cause) >= maxOutage:
+			return result, truncate(fmt.Sprintf("the target was unavailable for %.0f hours: %s",
+				maxOutage.Hours(), cause))
+		}
+		s.unload(retries, j)
+		select {
+		case <-retries.Done():
+			return noRequest, ""
+		case <-changed:
+			backoff = minBackoff / 2
+		case <-time.After(backoff):
+		}
+		// The event may have been cancelled in the meantime, or the group reset. If the leader
+		// cannot be asked, wait: another node may already be pushing the group's events.
+		inFlight, err := s.sub.InFlight(retries, &j.delivery)
+		if current = err == nil; current && !inFlight {
+			break
+		}
+	}
+	return noRequest, ""
+}
+
+// attempt sends one request, as soon as the node's memory budget allows.
+func (s *sender) attempt(retries, requests context.Context, j *job) (result observe.PushResult, cause string) {
+	if !s.budget.tryAcquire(j.weight) {
+		if s.unload(retries, j); s.budget.acquire(retries, j.weight) != nil {
+			return noRequest, ""
+		}
+	}
+	defer s.budget.release(j.weight)
+	if j.unloaded {
+		event, err := s.sub.Reread(retries, &j.delivery)
+		if err != nil {
+			return noRequest, ""
+		}
+		if event == nil {
+			return observe.PushFailed, "the event was deleted by retention while it waited for the target"
+		}
+		j.delivery.Event, j.unloaded = *event, false
+	}
+	if result, cause = s.post(requests, &j.delivery); result != observe.PushAcked && requests.Err() != nil {
+		return noRequest, ""
+	}
+	s.observe(result)
+	return result, cause
+}
+
+// maxKeptBytes is the weight up to which an event keeps its contents while it waits.
+const maxKeptBytes = 2 << 10
+
+// unload drops the contents of a waiting event, so that an unavailable target does not pin them for
+// hours. It keeps them if the topic no longer has the event, which can happen to a redriven dead
+// letter.
+func (s *sender) unload(ctx context.Context, j *job) {
+	if j.weight <= maxKeptBytes || j.unloaded {
+		return
+	}
+	if event, err := s.sub.Reread(ctx, &j.delivery); err == nil && event != nil {
+		j.delivery.Event, j.unloaded = timeline.Event{Position: j.key.position}, true
+	}
+}
+
+// noteUnavailable records a failed attempt, and returns how long the target has been unavailable.
+func (s *sender) noteUnavailable(j *job, cause string) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if j.cause = cause; j.since.IsZero() {
+		j.since = time.Now()
+	}
+	return time.Since(j.since)
+}
+
+// message is the body of a request.
+type message struct {
+	apimsg.DeliveryJSON
+	Topic string `json:"topic"`
+	Group string `json:"group"`
+}
+
+func (s *sender) post(ctx context.Context, d *wire.Delivery) (observe.PushResult, string) {
+	g := s.settings()
+	m := apimsg.Deliveries([]wire.Delivery{*d}).GetDeliveries().GetEvents()[0]
+	m.Id, m.DeadlineMs = apimsg.IDOf(d, g.ID).String(), requestTimeout.Milliseconds()
+	body, err := apimsg.JSONLine(message{apimsg.DeliveryJSONOf(m), s.topic, g.Name})
+	if err != nil {
+		return observe.PushFailed, describe(err)
+	}
+	// Receivers deduplicate by this ID. A message ID would not do, because it can be reused.
+	id := fmt.Sprintf("evt_%d_%d_%d_%d-%d", d.Partition.Topic, g.ID, d.Partition.Partition,
+		d.Event.Handle.DueMS, d.Event.Handle.Seq)
+	return s.poster.post(ctx, g.Push, id, body)
+}

@@ -1,0 +1,261 @@
+package push
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const testSecret = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
+
+// rig runs a sender in simulated time, between a scripted subscription and a scripted target. The
+// tests in package node use real ones.
+type rig struct {
+	*sender
+	began   time.Time
+	payload []byte
+	arrived chan wire.Delivery
+
+	lock      sync.Mutex
+	backlog   int // events that are waiting for credit
+	granted   int
+	sequence  uint64
+	cancelled bool
+	deadline  time.Time // the ack deadline after the last extension
+	missed    bool
+	response  int           // the target's response; 0 refuses connections
+	delay     time.Duration // how long the target takes to respond
+	attempts  []time.Duration
+	settled   []string
+	settledAt time.Duration
+}
+
+func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, stop func()) {
+	r = &rig{began: time.Now(), arrived: make(chan wire.Delivery, 100), backlog: backlog, response: status}
+	r.sender = &sender{
+		sub: r, settle: r.record, poster: newPoster(&Network{Allow: Loopback, Dial: r.dial}, "test"),
+		budget: newBudget(admission.NewPool(32 << 20)), observe: func(observe.PushResult) {},
+		held: make(map[eventKey]*job),
+	}
+	for _, f := range adjust {
+		f(r)
+	}
+	r.update(catalogue.Group{Push: catalogue.Push{URL: "http://127.0.0.1/a"}})
+	running, cancel := context.WithCancel(t.Context())
+	var done sync.WaitGroup
+	done.Go(func() { _ = r.run(running, context.Background()) })
+	stop = func() { cancel(); done.Wait() }
+	t.Cleanup(func() {
+		stop()
+		r.poster.close()
+		<-time.After(time.Hour) // lets the target's delays end
+		if used := r.budget.pool.Used(); used != 0 {
+			t.Errorf("%d bytes are still charged", used)
+		}
+	})
+	return r, stop
+}
+
+// after lets time pass, and then calls f while nothing else runs.
+func (r *rig) after(d time.Duration, f func()) {
+	<-time.After(d)
+	synctest.Wait()
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	f()
+}
+
+func (r *rig) Next(ctx context.Context) ([]wire.Delivery, error) {
+	select {
+	case d := <-r.arrived:
+		return []wire.Delivery{d}, nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func (r *rig) Grant(n int) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	for r.granted += n; r.granted > 0 && r.backlog > 0; r.granted, r.backlog = r.granted-1, r.backlog-1 {
+		r.sequence++
+		r.arrived <- wire.Delivery{
+			Attempt: 1, Event: timeline.Event{Position: base.Position{DueMS: 1, Seq: r.sequence}, Payload: r.payload},
+		}
+	}
+}
+
+func (*rig) SetDemand(int) {}
+
+func (*rig) Taken(int) {}
+
+func (r *rig) Extend(_ base.Partition, _ []base.Position, by time.Duration) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.missed = r.missed || !r.deadline.IsZero() && time.Now().After(r.deadline)
+	r.deadline = time.Now().Add(by)
+}
+
+func (r *rig) InFlight(context.Context, *wire.Delivery) (bool, error) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	return !r.cancelled, nil
+}
+
+func (r *rig) Reread(_ context.Context, d *wire.Delivery) (*timeline.Event, error) {
+	return &timeline.Event{Position: d.Event.Position, Payload: r.payload}, nil
+}
+
+func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	result := "ack"
+	if f := batches[0].Failures; len(f) > 0 {
+		result = f[0].Error
+	}
+	r.settled, r.settledAt = append(r.settled, result), time.Since(r.began)
+	r.missed = r.missed || time.Now().After(r.deadline)
+	return nil, nil
+}
+
+func (r *rig) dial(context.Context, netip.AddrPort) (net.Conn, error) {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.attempts = append(r.attempts, time.Since(r.began))
+	status, delay := r.response, r.delay
+	if status == 0 {
+		return nil, errors.New("connection refused")
+	}
+	ours, theirs := net.Pipe()
+	go func() {
+		defer theirs.Close()
+		if request, err := http.ReadRequest(bufio.NewReader(theirs)); err == nil {
+			_, _ = io.Copy(io.Discard, request.Body)
+			<-time.After(delay)
+			fmt.Fprintf(theirs, "HTTP/1.1 %d X\r\nConnection: close\r\n\r\n", status)
+		}
+	}()
+	return ours, nil
+}
+
+func TestSenderAcksOnlyAfterTheResponse(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, stop := startRig(t, 100, 204, func(r *rig) { r.delay = 5 * time.Second })
+		r.after(4*time.Second, func() {
+			if len(r.attempts) != maxInFlight || len(r.settled) != 0 {
+				t.Errorf("%d requests are in flight, and these events are settled: %q", len(r.attempts), r.settled)
+			}
+		})
+		stop() // the requests in flight must still be acked
+		if !slices.Equal(r.settled, slices.Repeat([]string{"ack"}, maxInFlight)) || len(r.attempts) != maxInFlight {
+			t.Errorf("after %d requests, the results are %q", len(r.attempts), r.settled)
+		}
+	})
+}
+
+func TestSenderNacksAfterTenSeconds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, _ := startRig(t, 1, 200, func(r *rig) { r.delay = time.Minute })
+		r.after(time.Minute, func() {
+			if !slices.Equal(r.settled, []string{errTimeout.Error()}) || r.settledAt != 10*time.Second {
+				t.Errorf("the results are %q after %v", r.settled, r.settledAt)
+			}
+		})
+	})
+}
+
+func TestSenderRetriesAnOutageForSixHours(t *testing.T) {
+	for _, status := range []int{0, 429, 502, 503} {
+		synctest.Test(t, func(t *testing.T) {
+			r, _ := startRig(t, 1, status)
+			r.after(maxOutage-time.Second, func() {
+				if len(r.settled) != 0 || len(r.attempts) < 9 {
+					t.Fatalf("status %d: %d attempts gave the results %q", status, len(r.attempts), r.settled)
+				}
+				if got := fmt.Sprint(r.attempts[:9]); got != "[0s 1s 3s 7s 15s 31s 1m3s 2m3s 3m3s]" {
+					t.Errorf("status %d: the attempts came at %s", status, got)
+				}
+			})
+			if o := r.status(); o.SinceMS != r.began.UnixMilli() || o.Cause == "" {
+				t.Errorf("status %d: the outage is %+v", status, o)
+			}
+			r.after(2*maxBackoff, func() {
+				if len(r.settled) != 1 || !strings.Contains(r.settled[0], "unavailable for 6 hours") || r.missed {
+					t.Errorf("status %d: the results are %q; missed a deadline: %t", status, r.settled, r.missed)
+				}
+			})
+		})
+	}
+}
+
+func TestSenderRetriesAtOnceWithANewTarget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, _ := startRig(t, 1, 503)
+		r.after(time.Hour, func() { r.response = 200 })
+		r.update(catalogue.Group{Push: catalogue.Push{URL: "http://127.0.0.1/b"}})
+		r.after(0, func() {
+			if !slices.Equal(r.settled, []string{"ack"}) {
+				t.Errorf("the results are %q", r.settled)
+			}
+		})
+		if o := r.status(); o.SinceMS != 0 {
+			t.Errorf("the outage is still %+v", o)
+		}
+	})
+}
+
+func TestSenderDropsCancelledAndSupersededDeliveries(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, _ := startRig(t, 1, 503)
+		r.after(10*time.Second, func() { r.backlog, r.sequence = 1, 0 })
+		r.Grant(0) // a new leader delivers the same event again
+		r.after(time.Hour, func() { r.attempts = nil })
+		r.after(maxBackoff, func() {
+			if len(r.attempts) != 1 {
+				t.Errorf("one event was posted %d times in a minute", len(r.attempts))
+			}
+			r.cancelled, r.attempts = true, nil
+		})
+		r.after(time.Hour, func() {
+			if len(r.attempts)+len(r.settled) != 0 {
+				t.Errorf("a cancelled event has %d attempts and the results %q", len(r.attempts), r.settled)
+			}
+		})
+	})
+}
+
+func TestSenderChargesMemoryOnlyDuringRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, _ := startRig(t, 100, 503, func(r *rig) {
+			r.payload, r.delay = []byte(strings.Repeat("x", 300<<10)), 5*time.Second
+		})
+		r.after(time.Second, func() {
+			if used := r.budget.pool.Used(); r.sequence != 3 || used < 1800<<10 || used > 2<<20 {
+				t.Errorf("the sender holds %d events, charged with %d bytes", r.sequence, used)
+			}
+		})
+		r.after(4500*time.Millisecond, func() {
+			if used := r.budget.pool.Used(); used != 0 {
+				t.Errorf("waiting events are charged with %d bytes", used)
+			}
+		})
+	})
+}

@@ -1,0 +1,237 @@
+package node
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+const pushSecret = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
+
+// pushed is a node with a topic "t", whose group "g" pushes to a server on loopback. The group
+// dead-letters an event after one failure, and has a short ack deadline.
+type pushed struct {
+	*client.Client
+	t   *testing.T
+	ctx context.Context
+	url string
+
+	mu  sync.Mutex
+	ids map[string][]string // the webhook IDs of the requests, by payload
+}
+
+func startPushed(t *testing.T, respond func(w http.ResponseWriter, r *http.Request, payload string)) *pushed {
+	p := &pushed{t: t, ctx: poll.Context(t, 2*time.Minute), ids: make(map[string][]string)}
+	verifier, err := standardwebhooks.NewWebhook(pushSecret)
+	if err != nil {
+		t.Fatal(err)
+	}
+	target := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		var e struct {
+			Topic, Group, Payload string
+			DeadlineMS            int64 `json:"deadline_ms"`
+		}
+		if err := verifier.Verify(body, r.Header); err != nil || json.Unmarshal(body, &e) != nil ||
+			e.Topic != "t" || e.Group[0] != 'g' || r.URL.Path != "/hook" || e.DeadlineMS != 10_000 {
+			t.Errorf("%s %.200s: %v", r.URL, body, err)
+		}
+		p.mu.Lock()
+		p.ids[e.Payload] = append(p.ids[e.Payload], r.Header.Get("webhook-id"))
+		p.mu.Unlock()
+		respond(w, r, e.Payload)
+	}))
+	t.Cleanup(target.Close)
+	p.url = target.URL + "/hook"
+	p.Client = connect(t, start(t, testOptions(t.TempDir())))
+	if _, err := p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
+		t.Fatal(err)
+	}
+	_, err = p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{
+		Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{
+			MaxAttempts: new(uint32(1)), MaxDeliveries: new(uint32(1)), AckDeadlineMs: new(int64(2000)),
+		},
+		Push: &almanacv1.PushSettings{Url: new(p.url), Secret: new(pushSecret)},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return p
+}
+
+func (p *pushed) publish(payloads ...string) {
+	for _, payload := range payloads {
+		if _, err := p.Events.Publish(p.ctx, "t",
+			client.NewEvent{Payload: []byte(payload)}); err != nil {
+			p.t.Fatal(err)
+		}
+	}
+}
+
+func (p *pushed) alter(policy *almanacv1.GroupPolicy, push *almanacv1.PushSettings) *almanacv1.Group {
+	g, err := p.Groups.Alter(p.ctx, &almanacv1.GroupsAlterRequest{Topic: "t", Group: "g", Policy: policy, Push: push})
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	return g
+}
+
+func (p *pushed) requests() map[string][]string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return maps.Clone(p.ids)
+}
+
+func (p *pushed) await(what string, holds func(*almanacv1.GroupsDescribeResponse, *almanacv1.GroupPartition) bool) {
+	p.t.Helper()
+	poll.Until(p.t, time.Minute, what, func(ctx context.Context) string {
+		if d, err := p.Groups.Describe(ctx, "t", "g"); err != nil || !holds(d, d.GetPartitions()[0]) {
+			return fmt.Sprint(d, err)
+		}
+		return ""
+	})
+}
+
+func TestPushSettlesEveryKindOfResponse(t *testing.T) {
+	t.Parallel()
+	p := startPushed(t, func(w http.ResponseWriter, r *http.Request, payload string) {
+		code, how, _ := strings.Cut(payload, " ")
+		status, _ := strconv.Atoi(code)
+		if status == 0 {
+			conn, _, _ := http.NewResponseController(w).Hijack()
+			_, _ = io.WriteString(conn, how)
+			_ = conn.Close()
+			return
+		}
+		w.Header().Set("Location", "/elsewhere")
+		w.WriteHeader(status)
+		_, err := io.WriteString(w, "the reason\xff")
+		for how == "endless" && err == nil {
+			_, err = w.Write([]byte(strings.Repeat("x", 4096)))
+		}
+		if how == "stalled" {
+			_ = http.NewResponseController(w).Flush()
+			<-r.Context().Done()
+		}
+	})
+	wantDead := map[string]string{
+		"307": "HTTP 307: the reason", "404": "HTTP 404: the reason", "500 endless": "HTTP 500: the reasonxxx",
+		"504 stalled": "HTTP 504: the reason", "0": "EOF", "0 not HTTP\r\n\r\n": "malformed",
+	}
+	payloads := append(slices.Collect(maps.Keys(wantDead)), "200", "204", "202 endless", "200 stalled")
+	p.publish(payloads...)
+	p.await("the end of all deliveries", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetLag() == 0
+	})
+	for letter, err := range p.DeadLetters.List(p.ctx, &almanacv1.DeadLetterSelection{Topic: "t", Group: "g"}, 0) {
+		payload := string(letter.GetEvent().GetPayload())
+		if want, ok := wantDead[payload]; err != nil || !ok || !strings.Contains(letter.GetError(), want) {
+			t.Errorf("the dead letter %q has the error %.80q: %v", payload, letter.GetError(), err)
+		}
+		delete(wantDead, payload)
+	}
+	if len(wantDead) > 0 {
+		t.Errorf("these responses were not nacked: %q", wantDead)
+	}
+	ids := slices.Concat(slices.Collect(maps.Values(p.requests()))...)
+	if slices.Sort(ids); len(ids) != len(payloads) || len(slices.Compact(ids)) != len(payloads) {
+		t.Errorf("the requests were %q", p.requests())
+	}
+}
+
+// The third attempt comes after 3 s, so the outage outlasts the ack deadline.
+func TestPushKeepsEventsDuringAnOutage(t *testing.T) {
+	t.Parallel()
+	var status atomic.Int64
+	status.Store(http.StatusServiceUnavailable)
+	p := startPushed(t, func(w http.ResponseWriter, _ *http.Request, _ string) { w.WriteHeader(int(status.Load())) })
+	p.publish("kept")
+	p.await("three attempts", func(d *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetDead() > 0 || len(p.requests()["kept"]) >= 3 && strings.Contains(d.GetPushError(), "503")
+	})
+	poll.Until(t, time.Minute, "the problem in the cluster's status", func(ctx context.Context) string {
+		if s, err := p.Cluster.Status(ctx); err != nil || !strings.Contains(fmt.Sprint(s), "push target of group") {
+			return fmt.Sprint(s, err)
+		}
+		return ""
+	})
+	// A pause returns the event to the group, which must not count as its only delivery.
+	p.alter(&almanacv1.GroupPolicy{Paused: new(true)}, nil)
+	p.await("the sender to leave", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetInFlight() == 0
+	})
+	status.Store(http.StatusOK)
+	p.alter(&almanacv1.GroupPolicy{Paused: new(false)}, nil)
+	p.await("the ack", func(d *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetLag() == 0 && g.GetDead() == 0 && d.GetPushUnavailableSinceMs() == 0
+	})
+	if ids := slices.Compact(p.requests()["kept"]); len(ids) != 1 {
+		t.Errorf("the attempts had the IDs %q", ids)
+	}
+}
+
+func TestPushUsesNewSettingsOnceAlterReturns(t *testing.T) {
+	t.Parallel()
+	p := startPushed(t, func(_ http.ResponseWriter, r *http.Request, payload string) {
+		if r.URL.RawQuery != payload {
+			t.Errorf("the event for the URL %q was pushed to %q", payload, r.URL.RawQuery)
+		}
+	})
+	for round := range strings.SplitSeq("abcde", "") {
+		p.alter(nil, &almanacv1.PushSettings{Url: new(p.url + "?" + round)})
+		p.publish(round)
+		poll.True(t, "the request", func() bool { return len(p.requests()[round]) > 0 })
+	}
+	if g := p.alter(nil, &almanacv1.PushSettings{Url: new("")}); g.GetPushUrl() != "" || g.GetPushSigned() {
+		t.Fatalf("after the end of pushing, the group is %v", g)
+	}
+	p.publish("not pushed")
+	p.await("the sender to leave", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetState() == almanacv1.GroupState_GROUP_STATE_NO_MEMBERS && g.GetLag() == 1
+	})
+}
+
+// Three such events exceed the node's whole memory share for subscriptions.
+func TestUnavailableTargetsDoNotStarveOtherGroups(t *testing.T) {
+	t.Parallel()
+	large := strings.Repeat("x", 3<<20)
+	p := startPushed(t, func(w http.ResponseWriter, r *http.Request, _ string) {
+		if r.URL.RawQuery == "down" {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+	})
+	p.alter(&almanacv1.GroupPolicy{Paused: new(true), AckDeadlineMs: new(int64(30_000))}, nil)
+	for _, name := range []string{"g1", "g2", "g3"} {
+		_, err := p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{
+			Topic: "t", Group: name, Push: &almanacv1.PushSettings{Url: new(p.url + "?down"), Secret: new(pushSecret)},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	p.publish(large)
+	poll.Until(t, time.Minute, "a retry of each group", func(context.Context) bool {
+		return len(p.requests()[large]) < 6
+	})
+	p.alter(&almanacv1.GroupPolicy{Paused: new(false)}, nil)
+	p.await("the ack", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetLag() == 0 && g.GetDead() == 0
+	})
+}
