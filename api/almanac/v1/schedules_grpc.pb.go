@@ -34,8 +34,8 @@ const (
 // run. The event's ordering key is the schedule's name. Its headers "almanac-schedule" and
 // "almanac-run" hold the name and the scheduled time, in milliseconds since 1970.
 //
-// The next run is an ordinary pending event. Changing, pausing or deleting a schedule deletes that
-// event. Once the call has returned, no run of the earlier definition is scheduled for a later time.
+// The next run is an ordinary pending event. A put updates or replaces that event. Pausing or deleting
+// the schedule deletes it, and once that call has returned, no run is scheduled for a later time.
 type SchedulesClient interface {
 	// Put creates a schedule or replaces its definition. It changes nothing if the definition is the
 	// same, and never resumes a paused schedule, so a program can call it each time it starts.
@@ -116,8 +116,8 @@ func (c *schedulesClient) Delete(ctx context.Context, in *SchedulesDeleteRequest
 // run. The event's ordering key is the schedule's name. Its headers "almanac-schedule" and
 // "almanac-run" hold the name and the scheduled time, in milliseconds since 1970.
 //
-// The next run is an ordinary pending event. Changing, pausing or deleting a schedule deletes that
-// event. Once the call has returned, no run of the earlier definition is scheduled for a later time.
+// The next run is an ordinary pending event. A put updates or replaces that event. Pausing or deleting
+// the schedule deletes it, and once that call has returned, no run is scheduled for a later time.
 type SchedulesServer interface {
 	// Put creates a schedule or replaces its definition. It changes nothing if the definition is the
 	// same, and never resumes a paused schedule, so a program can call it each time it starts.

@@ -59,6 +59,9 @@ func (g Schedules) Change(
 	if result = res.Changes[0].Result; result == timeline.ResultNotFound {
 		return 0, unknownSchedule(topic, c.Name)
 	}
+	if plannedMS := res.Changes[0].Position.DueMS; plannedMS != 0 && plannedMS <= res.Clock.Millis() {
+		g.awaitPlan(ctx, topic, c.Name, plannedMS)
+	}
 	// The range clock can be ahead of the oracle, and the change has kept the runs that are due by
 	// that clock. Wait until their time has passed, or one of them could fire after an acknowledged
 	// pause.
@@ -85,6 +88,18 @@ func (g Schedules) propose(ctx context.Context, id base.RequestID, c timeline.Ch
 		// The router may have sent an earlier attempt whose outcome it never learned.
 		if err := sleep(ctx, delay); err != nil {
 			return res, fault.Partial(err, "the schedule may have been changed", "repeat the request")
+		}
+	}
+}
+
+// awaitPlan waits until the leader has published the first run after a change, so that the caller
+// can list, cancel or move it. The change is complete even if this wait fails.
+func (g Schedules) awaitPlan(ctx context.Context, topic, name string, plannedMS int64) {
+	ctx, cancel := context.WithTimeout(ctx, planTimeout)
+	defer cancel()
+	for delay := 2 * time.Millisecond; sleep(ctx, delay) == nil; delay *= 2 {
+		if s, err := g.Get(ctx, topic, name); err != nil || s.PlannedMS != plannedMS || s.Paused {
+			return
 		}
 	}
 }
@@ -159,9 +174,14 @@ const levelTimeout = 2 * time.Second
 func (g *Gateway) awaitLevel(ctx context.Context, level uint32, feature string) error {
 	const interval = 20 * time.Millisecond
 	for waited := time.Duration(0); g.store.Level() < level; waited += interval {
-		if waited >= levelTimeout {
-			return fault.New(fault.Unavailable, "not all nodes have reported that they support %s", feature).
-				WithRemedy("check `almanac cluster status`, and upgrade all nodes to this version")
+		switch {
+		case waited < levelTimeout:
+		case g.store.Level() == 0:
+			return fault.New(fault.Unavailable, "this node does not know yet whether all nodes support %s", feature).
+				WithRemedy("check `almanac cluster status`, and retry")
+		default:
+			return fault.New(fault.Unimplemented, "not all nodes have reported that they support %s", feature).
+				WithRemedy("upgrade all nodes to this version")
 		}
 		if err := sleep(ctx, interval); err != nil {
 			return err

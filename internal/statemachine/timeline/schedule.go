@@ -27,9 +27,13 @@ type Schedule struct {
 	PlannedMS int64
 	Pending   base.Position // handle of the most recently published run; zero if there is none
 	// Postponed holds the handles of earlier runs that users have moved to a later time, and that
-	// were still pending at the last Plan. It has at most maxPostponed entries.
+	// were still pending at the last Plan. It has at most maxMoved entries.
 	Postponed []base.Position
-	Skipped   uint64 // number of runs that were skipped after outages
+	// EarlyMS holds the scheduled times of runs that users have moved to an earlier time, and that
+	// had fired before a change reset PlannedMS. A Plan does not publish them again. It has at most
+	// maxMoved entries.
+	EarlyMS []int64
+	Skipped uint64 // number of runs that were skipped after outages
 }
 
 // Definition is the part of a schedule that the user specifies.
@@ -169,7 +173,9 @@ func AppendSchedule(b []byte, s *Schedule) []byte {
 	b = codec.AppendNumbers(codec.AppendBool(b, s.Paused), uint64(s.Version), s.Skipped)
 	b = codec.AppendPosition(binary.AppendVarint(b, s.PlannedMS), s.Pending)
 	b = codec.AppendList(b, s.Postponed, func(b []byte, p *base.Position) []byte { return codec.AppendPosition(b, *p) })
-	return AppendDefinition(b, &s.Definition)
+	return AppendDefinition(codec.AppendList(b, s.EarlyMS, func(b []byte, ms *int64) []byte {
+		return binary.AppendVarint(b, *ms)
+	}), &s.Definition)
 }
 
 // ReadSchedule decodes what AppendSchedule encoded. The result aliases the Reader's input.
@@ -178,6 +184,7 @@ func ReadSchedule(r *codec.Reader, name string) Schedule {
 		Name: name, Paused: r.Bool(), Version: base.Timestamp(r.Uvarint()), Skipped: r.Uvarint(),
 		PlannedMS: r.Varint(), Pending: r.Position(),
 		Postponed:  codec.List(r, 2, func(r *codec.Reader, p *base.Position) { *p = r.Position() }),
+		EarlyMS:    codec.List(r, 1, func(r *codec.Reader, ms *int64) { *ms = r.Varint() }),
 		Definition: ReadDefinition(r),
 	}
 }

@@ -1,6 +1,8 @@
 package timeline
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -35,7 +37,8 @@ const (
 // or ResultNotFound. If the schedule now needs a Plan, the result's Position.DueMS is the time from
 // which it does. The argument `at` is the command's timestamp.
 //
-// A change deletes the schedule's pending runs. The command is
+// A pause or a deletion deletes the schedule's pending runs. A put gives them its payload and
+// headers, but a new rule deletes the run whose scheduled time is still to come. The command is
 // rejected with fault.Locked if a transaction has locked one, and with fault.TooLarge or
 // fault.Invalid if the definition violates a limit. Every other error is fatal.
 func ApplyChangeSchedule(
@@ -64,33 +67,23 @@ func ApplyChangeSchedule(
 			return Changed{}, f
 		}
 	}
-	if c.AwaitPlan && exists && stored.indexed() && stored.PlannedMS < e.clockMS &&
-		(s == nil || s.Paused || s.PlannedMS != stored.PlannedMS) {
+	if c.AwaitPlan && exists && stored.indexed() && stored.PlannedMS < e.clockMS && !c.keepsPlan(&stored) {
 		return Changed{}, fault.New(fault.Conflict, "schedule %q may have overdue runs that are not published yet",
 			c.Name)
 	}
-	handles := stored.handles()
 	if c.Marked {
-		items := make([]Item, len(handles))
-		for i := range handles {
-			items[i] = Item{Partition: c.Partition, Cancel: &Ref{Position: handles[i]}}
+		var items []Item
+		for _, handle := range stored.handles() {
+			items = append(items, Item{Partition: c.Partition, Cancel: &Ref{Position: handle}})
 		}
 		if err := lockedFor(v, clock, items); err != nil {
 			return Changed{}, err
 		}
 	}
-	var last ChangeResult
-	for _, handle := range handles {
-		if last, err = e.removeIfPending(handle); err != nil {
+	for _, handle := range stored.handles() {
+		if err := c.changeRun(&e, handle, &stored, s); err != nil {
 			return Changed{}, fatal(err)
 		}
-	}
-	// A run that a user has moved to an earlier time has already happened, and must not be
-	// repeated. A run that a user has cancelled comes back after a resume, but not with a new
-	// payload.
-	if s != nil && s.Rule == stored.Rule && stored.PlannedMS > e.clockMS && stored.Pending != (base.Position{}) &&
-		(last == ResultDue || last == ResultNotFound && c.Op == PutSchedule) {
-		s.PlannedMS, s.Pending = stored.PlannedMS, stored.Pending
 	}
 	if err := e.replaceSchedule(old, s); err != nil {
 		return Changed{}, fatal(err)
@@ -106,19 +99,22 @@ func (c *ChangeSchedule) isNoop(s *Schedule) bool {
 		c.Op == PauseSchedule && s.Paused || c.Op == ResumeSchedule && !s.Paused
 }
 
+// keepsPlan reports whether the change leaves the times of a schedule's runs as they are.
+func (c *ChangeSchedule) keepsPlan(old *Schedule) bool {
+	return c.Op == PutSchedule && c.Definition.Rule == old.Rule
+}
+
 // applyTo returns the schedule after the change, or nil after a deletion. `old` is nil if the
 // schedule does not exist yet.
 func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp) *Schedule {
 	s := &Schedule{Name: c.Name, Version: at, PlannedMS: clockMS}
 	if old != nil {
-		s.Definition, s.Paused, s.Skipped = old.Definition, old.Paused, old.Skipped
+		s.Definition, s.Paused, s.Skipped, s.EarlyMS = old.Definition, old.Paused, old.Skipped, old.EarlyMS
 	}
 	switch c.Op {
 	case PutSchedule:
-		s.Definition = c.Definition
-		// A new payload must not cost the runs that the leader has not planned yet.
-		if old != nil && !old.Paused && old.Rule == s.Rule {
-			s.PlannedMS = min(old.PlannedMS, clockMS)
+		if s.Definition = c.Definition; old != nil && c.keepsPlan(old) {
+			s.PlannedMS, s.Pending = old.PlannedMS, old.Pending
 		}
 	case PauseSchedule, ResumeSchedule:
 		s.Paused = c.Op == PauseSchedule
@@ -126,6 +122,35 @@ func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp
 		return nil
 	}
 	return s
+}
+
+// changeRun applies the change to one published run of the schedule `old`, and records in s what
+// must be remembered about that run. s is nil for a deletion.
+func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Schedule) error {
+	ev, size, _, err := e.changeable(&Ref{Position: handle})
+	if size == 0 || err != nil {
+		return err
+	}
+	next := handle == old.Pending && old.PlannedMS > e.clockMS // the run's scheduled time is still to come
+	switch {
+	case !ev.mutable(e.clockMS):
+		if next && s != nil && !c.keepsPlan(old) {
+			s.EarlyMS = append(s.EarlyMS[max(0, len(s.EarlyMS)-maxMoved+1):], old.PlannedMS)
+		}
+		return nil
+	case c.Op != PutSchedule || next && !c.keepsPlan(old):
+		return e.remove(&ev, size)
+	case handle != s.Pending:
+		s.Postponed = append(s.Postponed, handle)
+	}
+	// The run stays where it is, and gets the new payload and headers. Its last two headers hold
+	// the schedule's name and the scheduled time.
+	ev.Revision, ev.Payload = s.Version, s.Payload
+	ev.Headers = slices.Concat(s.Headers, ev.Headers[max(0, len(ev.Headers)-2):])
+	e.value = appendEvent(e.value[:0], &ev)
+	e.meta.sub(e.sum(&ev, size))
+	e.meta.add(e.sum(&ev, len(e.value)))
+	return e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
 
 // checkRuns returns an error if the schedule's runs would not be valid events of the topic.
@@ -140,17 +165,4 @@ func (s *Schedule) checkRuns(policy *base.TopicPolicy) *fault.Error {
 			WithRemedy("use a smaller payload, or raise max_event_bytes")
 	}
 	return nil
-}
-
-// removeIfPending deletes an event if it is pending. It returns ResultCancelled, ResultDue or
-// ResultNotFound.
-func (e *editor) removeIfPending(handle base.Position) (ChangeResult, error) {
-	ev, size, _, err := e.changeable(&Ref{Position: handle})
-	if size == 0 || err != nil {
-		return ResultNotFound, err
-	}
-	if !ev.mutable(e.clockMS) {
-		return ResultDue, nil
-	}
-	return ResultCancelled, e.remove(&ev, size)
 }

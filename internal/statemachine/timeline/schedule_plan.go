@@ -3,6 +3,7 @@ package timeline
 import (
 	"bytes"
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -112,7 +113,11 @@ func (a *planner) step(step *PlanStep) error {
 		return err
 	}
 	s.Pending = base.Position{}
+	s.EarlyMS = slices.DeleteFunc(slices.Clone(old.EarlyMS), func(ms int64) bool { return ms <= a.clockMS })
 	for _, runMS := range step.RunsMS {
+		if slices.Contains(old.EarlyMS, runMS) {
+			continue
+		}
 		run := s.run(runMS)
 		ev := Event{Revision: a.revision, OrderingKey: run.OrderingKey, Headers: run.Headers, Payload: run.Payload}
 		if err := a.add(dueMS(a.clockMS, &run), &ev); err != nil {
@@ -124,9 +129,8 @@ func (a *planner) step(step *PlanStep) error {
 	return a.replaceSchedule(&old, &s)
 }
 
-// maxPostponed is the number of postponed runs that a schedule remembers, so that a change can
-// delete them.
-const maxPostponed = 100
+// maxMoved is how many postponed runs a schedule remembers, and also how many that fired early.
+const maxMoved = 100
 
 // stillPending returns the handles of those runs that are pending although their scheduled time has
 // passed. Only a run that was moved can be.
@@ -140,7 +144,7 @@ func (a *planner) stillPending(handles []base.Position) (pending []base.Position
 			pending = append(pending, handle)
 		}
 	}
-	return pending[max(0, len(pending)-maxPostponed):], nil
+	return pending[max(0, len(pending)-maxMoved):], nil
 }
 
 // ScanUnplanned passes the schedules of a partition that need a Plan at the time clockMS to the

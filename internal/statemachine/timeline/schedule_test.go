@@ -16,13 +16,14 @@ import (
 // scheduled is a partition with one schedule, named "s".
 type scheduled struct {
 	*testing.T
-	v      storage.View
-	policy base.TopicPolicy
-	ticks  base.Timestamp // makes the timestamps of one millisecond distinct
+	v       storage.View
+	policy  base.TopicPolicy
+	everyMS int64
+	ticks   base.Timestamp // makes the timestamps of one millisecond distinct
 }
 
 func newScheduled(t *testing.T) *scheduled {
-	s := &scheduled{T: t, v: newView(t), policy: keyIndexed}
+	s := &scheduled{T: t, v: newView(t), policy: keyIndexed, everyMS: 1000}
 	s.change(500, PutSchedule, "a", ResultCreated)
 	return s
 }
@@ -31,7 +32,7 @@ func (s *scheduled) try(clockMS int64, op ScheduleOp, payload string) (Changed, 
 	s.ticks++
 	return ApplyChangeSchedule(s.v, at(clockMS), at(clockMS)+s.ticks, &s.policy, &ChangeSchedule{
 		Partition: testPartition, Name: "s", Op: op, Marked: true,
-		Definition: Definition{Rule: recur.Rule{EveryMS: 1000}, Payload: []byte(payload)},
+		Definition: Definition{Rule: recur.Rule{EveryMS: s.everyMS}, Payload: []byte(payload)},
 	})
 }
 
@@ -165,12 +166,14 @@ func TestChangeScheduleDoesNotRepeatARunThatWasMovedEarlier(t *testing.T) {
 	want(t, err, 0)
 	s.change(700, PauseSchedule, "", ResultUpdated)
 	s.change(800, ResumeSchedule, "", ResultUpdated)
-	if first, err := ScanUnplanned(s.v, testPartition, 0, 0, nil); first != 1000 || err != nil {
-		t.Errorf("the schedule is planned up to %d: %v", first, err)
-	}
+	s.apply(800, s.plan(800, 1000))
+	s.everyMS = 500
+	s.change(900, PutSchedule, "b", ResultUpdated)
+	s.apply(1000, s.plan(1000, 1000, 1500))
+	s.wantEvents("1000@600:a", "1500@1500:b")
 }
 
-func TestChangeScheduleDeletesPostponedRuns(t *testing.T) {
+func TestPostponedRunSurvivesAPutButNotAPause(t *testing.T) {
 	s := newScheduled(t)
 	s.apply(500, s.plan(500, 1000))
 	_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
@@ -179,8 +182,17 @@ func TestChangeScheduleDeletesPostponedRuns(t *testing.T) {
 	s.apply(1000, s.plan(1000, 2000))
 	s.apply(2000, s.plan(2000, 3000))
 	s.wantEvents("2000@2000:a", "3000@3000:a", "1000@9000:a")
+	s.change(2100, PutSchedule, "bb", ResultUpdated)
+	s.wantEvents("2000@2000:a", "3000@3000:bb", "1000@9000:bb")
+	s.everyMS = 5000
+	s.change(2200, PutSchedule, "c", ResultUpdated)
+	s.wantEvents("2000@2000:a", "1000@9000:c")
 	s.change(2500, PauseSchedule, "", ResultUpdated)
 	s.wantEvents("2000@2000:a")
+	value, _, _ := s.v.Get(newPartition(testPartition).eventKey(pos(2000, 2)))
+	if meta, _, err := newPartition(testPartition).readMeta(s.v); err != nil || meta.Bytes != uint64(len(value)) {
+		t.Errorf("the partition counts %d bytes for an event of %d: %v", meta.Bytes, len(value), err)
+	}
 }
 
 func TestChangeScheduleRestoresACancelledRunOnlyOnResume(t *testing.T) {
