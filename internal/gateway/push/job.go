@@ -24,8 +24,9 @@ type job struct {
 
 	// since is when the target first was unavailable for this event, or zero. The sender's mutex
 	// guards it and `cause`.
-	since time.Time
-	cause string
+	since   time.Time
+	cause   string
+	counted int // the part of sender.bytes that belongs to this job; also guarded by that mutex
 }
 
 // noRequest stands for the result of an attempt that ended without a verdict on the target.
@@ -71,7 +72,9 @@ func (s *sender) push(retries, requests context.Context, j *job) (result observe
 			return result, truncate(fmt.Sprintf("the target was unavailable for %.0f hours: %s",
 				maxOutage.Hours(), cause))
 		}
-		s.unload(retries, j)
+		if s.unload(retries, j); j.unloaded || j.weight <= maxKeptBytes {
+			s.uncount(j)
+		}
 		select {
 		case <-retries.Done():
 			return noRequest, ""

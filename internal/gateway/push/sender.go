@@ -54,7 +54,7 @@ type sender struct {
 	stopped bool
 	active  int // jobs that have not finished their requests; may exceed len(held)
 	credit  int // deliveries that were requested and have not arrived
-	bytes   int // weight of the active jobs' events
+	bytes   int // sum of job.counted over the active jobs
 	largest int // weight of the largest recent event; 0 before the first
 }
 
@@ -125,11 +125,14 @@ func (s *sender) run(running, requests context.Context) error {
 func (s *sender) requestMore() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	window := 1
+	room := 0
 	if s.largest > 0 {
-		window = min(max(s.active+(s.budget.limit/8-s.bytes)/s.largest, 1), maxInFlight)
+		room = (s.budget.half/4 - s.bytes) / s.largest
 	}
-	if n := window - s.active - s.credit; n > 0 && !s.stopped {
+	if s.bytes == 0 {
+		room = max(room, 1)
+	}
+	if n := min(room, maxInFlight-s.active) - s.credit; n > 0 && !s.stopped {
 		s.credit += n
 		s.sub.Grant(n)
 	}
@@ -143,7 +146,7 @@ func (s *sender) hold(j *job) {
 		older.abandon()
 		j.since, j.cause = older.since, older.cause
 	}
-	s.held[j.key] = j
+	s.held[j.key], j.counted = j, j.weight
 	s.active, s.credit, s.bytes = s.active+1, s.credit-1, s.bytes+j.weight
 	s.largest = max(j.weight, s.largest-s.largest/8, 1)
 	if s.group.Policy.AckDeadlineMS < extension.Milliseconds() {
@@ -158,10 +161,19 @@ func (s *sender) release(j *job) (newest bool) {
 	if newest = s.held[j.key] == j; newest {
 		delete(s.held, j.key)
 	}
-	s.active, s.bytes = s.active-1, s.bytes-j.weight
+	s.active, s.bytes = s.active-1, s.bytes-j.counted
 	s.mu.Unlock()
 	s.requestMore()
 	return newest
+}
+
+// uncount frees a waiting job's share of the sender's bytes, so that an event that the target
+// cannot take does not hold back the others.
+func (s *sender) uncount(j *job) {
+	s.mu.Lock()
+	s.bytes, j.counted = s.bytes-j.counted, 0
+	s.mu.Unlock()
+	s.requestMore()
 }
 
 func (s *sender) extend(j *job) {

@@ -252,10 +252,31 @@ func TestSenderChargesMemoryOnlyDuringRequests(t *testing.T) {
 				t.Errorf("the sender holds %d events, charged with %d bytes", r.sequence, used)
 			}
 		})
-		r.after(4500*time.Millisecond, func() {
-			if used := r.budget.pool.Used(); used != 0 {
-				t.Errorf("waiting events are charged with %d bytes", used)
+		r.after(0, func() { r.delay = 0 })
+		r.after(time.Minute+time.Second/2, func() {
+			if used := r.budget.pool.Used(); used != 0 || r.sequence != maxInFlight {
+				t.Errorf("%d waiting events are charged with %d bytes", r.sequence, used)
 			}
 		})
 	})
+}
+
+func TestSenderContinuesBesideALargeWaitingEvent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, _ := startRig(t, 1, 503, func(r *rig) { r.payload = []byte(strings.Repeat("x", 2<<20)) })
+		r.after(time.Second/2, func() { r.response, r.backlog = 200, 3 })
+		r.Grant(0)
+		r.after(0, func() {
+			if len(r.settled) != 3 {
+				t.Errorf("the results are %q", r.settled)
+			}
+		})
+	})
+}
+
+func TestBudgetAdmitsSmallRequestsWhileLargeOnesWait(t *testing.T) {
+	b := newBudget(admission.NewPool(8 << 20))
+	if !b.tryAcquire(4<<20) || b.tryAcquire(1<<20) || !b.tryAcquire(1000) || b.pool.Used() > 2<<20 {
+		t.Errorf("the budget has admitted %d bytes", b.pool.Used())
+	}
 }
