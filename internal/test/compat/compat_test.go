@@ -3,6 +3,7 @@ package compat
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/client"
@@ -12,11 +13,14 @@ import (
 
 // TestProgramOfLastReleaseStillWorks runs a program that was written against the last release.
 func TestProgramOfLastReleaseStillWorks(t *testing.T) {
+	// This part of the program allows only 50 ms for connecting, so it needs simulated time.
+	synctest.Test(t, func(t *testing.T) {
+		if err := program.InMemory(t.Context()); err != nil {
+			t.Errorf("in memory: %v", err)
+		}
+	})
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
-	if err := program.InMemory(ctx); err != nil {
-		t.Errorf("in memory: %v", err)
-	}
 	n, err := node.Start(node.Options{
 		DataDir: t.TempDir(), Listen: "127.0.0.1:0", Peer: "127.0.0.1:0", HTTP: "127.0.0.1:0", Memory: 128 << 20,
 		TimerResolution: time.Millisecond,
