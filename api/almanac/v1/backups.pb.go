@@ -768,11 +768,8 @@ type BackupTarget struct {
 	// reads. The guard then refers to the keyspace by name, and waits until it exists. This requires
 	// support from all nodes. Returned only if BackupsLoadRequest.check is set.
 	GuardsCanWait bool `protobuf:"varint,12,opt,name=guards_can_wait,json=guardsCanWait,proto3" json:"guards_can_wait,omitempty"`
-	// Whether all nodes support schedules and push delivery, and can therefore restore them. Returned
-	// only if BackupsLoadRequest.check is set.
-	SupportsSchedules bool `protobuf:"varint,13,opt,name=supports_schedules,json=supportsSchedules,proto3" json:"supports_schedules,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *BackupTarget) Reset() {
@@ -885,13 +882,6 @@ func (x *BackupTarget) GetErasesUntil() uint64 {
 func (x *BackupTarget) GetGuardsCanWait() bool {
 	if x != nil {
 		return x.GuardsCanWait
-	}
-	return false
-}
-
-func (x *BackupTarget) GetSupportsSchedules() bool {
-	if x != nil {
-		return x.SupportsSchedules
 	}
 	return false
 }
@@ -1190,7 +1180,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x11BackupsEndRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\"\x14\n" +
-	"\x12BackupsEndResponse\"\x96\x04\n" +
+	"\x12BackupsEndResponse\"\xe7\x03\n" +
 	"\fBackupTarget\x12-\n" +
 	"\x05owner\x18\x01 \x01(\v2\x17.almanac.v1.BackupOwnerR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x0e\n" +
@@ -1205,8 +1195,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\bcomplete\x18\n" +
 	" \x01(\bR\bcomplete\x12!\n" +
 	"\ferases_until\x18\v \x01(\x04R\verasesUntil\x12&\n" +
-	"\x0fguards_can_wait\x18\f \x01(\bR\rguardsCanWait\x12-\n" +
-	"\x12supports_schedules\x18\r \x01(\bR\x11supportsSchedules\x1a<\n" +
+	"\x0fguards_can_wait\x18\f \x01(\bR\rguardsCanWait\x1a<\n" +
 	"\x0eKeyspacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xa1\x02\n" +

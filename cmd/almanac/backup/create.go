@@ -19,7 +19,6 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
-	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // NewCommand returns the `almanac backup` command.
@@ -209,7 +208,7 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	for _, o := range m.GetOwners() {
 		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{
 			Keyspace: o.GetKeyspace(), Topic: o.GetTopic(), ID: o.GetId(), Record: o.GetRecord(), Groups: o.GetGroups(),
-			Made: o.GetMade(), FormerIDs: o.GetFormerIds(), Pushes: slices.ContainsFunc(o.GetGroups(), pushes),
+			Made: o.GetMade(), FormerIDs: o.GetFormerIds(),
 		})
 	}
 	for finished := false; !finished && err == nil; {
@@ -232,12 +231,6 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 		}
 	}
 	return err
-}
-
-// pushes reports whether the encoded record of a consumer group has a push target.
-func pushes(record []byte) bool {
-	g, err := catalogue.GroupTable.Decode(record)
-	return err == nil && g.Push.URL != ""
 }
 
 // save stores the chunks of the i-th range of the snapshot. It reuses chunks that the previous

@@ -9,7 +9,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -56,13 +55,6 @@ func (w *restoreRun) check(ctx context.Context, dry bool) error {
 		request.Users, request.Roles = w.backup.Users, w.backup.Roles
 	}
 	checked, err := w.do(ctx, request)
-	// A node of an earlier release cannot decode the record of a push group.
-	if client.ReasonOf(err) == "corrupt" && slices.ContainsFunc(w.backup.Owners, func(o archive.Owner) bool {
-		return o.Pushes
-	}) {
-		return fault.New(fault.Unimplemented, "the backup has push groups, which the node does not support").
-			WithRemedy("upgrade all nodes to this version, and restore again")
-	}
 	if err != nil {
 		return err
 	}
@@ -70,13 +62,6 @@ func (w *restoreRun) check(ctx context.Context, dry bool) error {
 		t := &w.targets[i]
 		t.Note, t.Complete, t.ErasesUntil = checked[i].GetNote(), checked[i].GetComplete(), checked[i].GetErasesUntil()
 		t.GuardsCanWait = checked[i].GetGuardsCanWait()
-		for _, r := range t.parts {
-			if r.HasSchedules() && !checked[i].GetSupportsSchedules() {
-				return fault.New(fault.Unavailable,
-					"topic %q has schedules, but not every node of the cluster is known to support them", t.Name).
-					WithRemedy("upgrade all nodes to this version, and restore again")
-			}
-		}
 	}
 	if err := w.checkChunks(ctx, dry); err != nil {
 		return err

@@ -1,7 +1,7 @@
 // Package archive stores backups in a local directory or in S3. A backup consists of a manifest,
 // which describes its contents, and compressed chunks of records. Backups are incremental: a
-// manifest can refer to the chunks of earlier backups. The package does not decode the values of
-// records, and does not communicate with the cluster.
+// manifest can refer to the chunks of earlier backups. The package does not interpret records, and
+// does not communicate with the cluster.
 package archive
 
 import (
@@ -23,6 +23,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
@@ -32,9 +33,10 @@ const Format = 2
 
 // format returns the lowest format version that can describe the backup.
 func (m *Manifest) format() int {
-	if slices.ContainsFunc(m.Owners, func(o Owner) bool { return o.Pushes }) ||
-		slices.ContainsFunc(m.Ranges, Range.HasSchedules) {
-		return 2
+	for _, o := range m.Owners {
+		if o.Topic != "" && bytes.HasPrefix(o.Record, []byte{catalogue.ExtendedTopic}) {
+			return 2
+		}
 	}
 	return 1
 }
@@ -71,7 +73,6 @@ type Owner struct {
 	Made     uint64   `json:"made,omitempty"`
 	// FormerIDs are the IDs that a restored keyspace had in earlier clusters.
 	FormerIDs []uint64 `json:"former_ids,omitempty"`
-	Pushes    bool     `json:"pushes,omitempty"` // one of the groups has a push target
 }
 
 // String returns a description for messages, such as `topic "orders"`.
@@ -98,11 +99,6 @@ type Range struct {
 	Chunks    []Chunk `json:"chunks"`
 }
 
-// HasSchedules reports whether the range's records include a schedule.
-func (r Range) HasSchedules() bool {
-	return slices.ContainsFunc(r.Chunks, func(c Chunk) bool { return c.Schedules })
-}
-
 // Gap is a period that is missing from a range's history, because the range was restored from a
 // backup. It lies between the revisions After and Before.
 type Gap struct {
@@ -113,12 +109,11 @@ type Gap struct {
 // Chunk identifies a file of compressed records. The file's path is built from two fields: Backup
 // names the backup that wrote the file, and Sum is the SHA-256 of the records.
 type Chunk struct {
-	Backup    string `json:"backup"`
-	Sum       string `json:"sum"`
-	From      []byte `json:"from,omitempty"`      // key of the first record; empty for the first chunk of a range
-	Bytes     int    `json:"bytes"`               // uncompressed size of the records
-	Stored    int64  `json:"stored"`              // size of the compressed file, in bytes
-	Schedules bool   `json:"schedules,omitempty"` // the records include a schedule
+	Backup string `json:"backup"`
+	Sum    string `json:"sum"`
+	From   []byte `json:"from,omitempty"` // key of the first record; empty for the first chunk of a range
+	Bytes  int    `json:"bytes"`          // uncompressed size of the records
+	Stored int64  `json:"stored"`         // size of the compressed file, in bytes
 }
 
 const (

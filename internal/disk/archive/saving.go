@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Saving is a backup in progress. The backup is incremental: it reuses chunks from the most recent
@@ -125,7 +124,6 @@ func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk
 	packed := s.encoder.EncodeAll(records, make([]byte, 0, s.encoder.MaxEncodedSize(len(records))))
 	c := Chunk{
 		Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed)),
-		Schedules: command.HasSchedules(records),
 	}
 	if err := s.files.write(ctx, c.path(), packed); err != nil {
 		return c, err

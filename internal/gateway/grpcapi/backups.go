@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"bytes"
 	"context"
 	"slices"
 
@@ -57,6 +58,7 @@ func (s *backupsServer) Begin(
 		s.backups.End(m.Number, m.Nodes())
 		return nil, s.status(err)
 	}
+	s.backups.MarkExtended(ctx, m, owners)
 	for i := range owners {
 		o := &owners[i]
 		if slices.ContainsFunc(without, func(s base.Span) bool { return s.Contains(o.Span()) }) {
@@ -108,6 +110,9 @@ func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
 	m := &almanacv1.BackupOwner{
 		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic),
 	}
+	if o.Extended {
+		m.Record = append([]byte{catalogue.ExtendedTopic}, m.Record...)
+	}
 	for i := range o.Groups {
 		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
 	}
@@ -124,8 +129,9 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
 		return o, err
 	}
-	t, err := catalogue.TopicTable.Decode(m.GetRecord())
-	o.Topic = &t
+	record, extended := bytes.CutPrefix(m.GetRecord(), []byte{catalogue.ExtendedTopic})
+	t, err := catalogue.TopicTable.Decode(record)
+	o.Topic, o.Extended = &t, extended
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
 		g, err = catalogue.GroupTable.Decode(m.GetGroups()[i])
@@ -205,7 +211,7 @@ func (s *backupsServer) Load(
 // message m.
 func describeTarget(m *almanacv1.BackupTarget, t *backups.Target) {
 	m.Note, m.Complete, m.ErasesUntil = t.Note(), t.Complete, uint64(t.ErasesUntil)
-	m.GuardsCanWait, m.SupportsSchedules = t.GuardsCanWait, t.SupportsSchedules
+	m.GuardsCanWait = t.GuardsCanWait
 }
 
 // abort discards the data of all unfinished restores.

@@ -33,6 +33,9 @@ type Owner struct {
 	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. If an event's
 	// delivery condition (guard) refers to one of these IDs, it is evaluated against this keyspace.
 	Former []base.KeyspaceID
+	// Extended is set if the topic has schedules or push groups, which not every release can
+	// restore.
+	Extended bool
 }
 
 // Span returns the span of the keyspace or topic.
@@ -136,8 +139,6 @@ type Target struct {
 	// name instead of by ID. A guard is an event's delivery condition on keys. A guard that uses a
 	// name waits until its keyspace exists.
 	GuardsCanWait bool
-	// SupportsSchedules is set by Backups.Check if all nodes support schedules and push delivery.
-	SupportsSchedules bool
 
 	placement wire.Place // the placement policy that the target is created with
 }
@@ -255,6 +256,10 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	case b.opts.Store.Level() < command.LoadLevel:
 		return fault.New(fault.Unavailable, "not every node of the cluster is known to support backups").
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
+	case t.Owner.Extended && b.opts.Store.Level() < max(command.ScheduleLevel, command.PushLevel):
+		return fault.New(fault.Unimplemented,
+			"topic %q has schedules or push groups, but not all nodes have reported that they support them",
+			t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
 	case now.Millis() <= from.Millis()+maxClockLeadMS:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,
@@ -264,21 +269,10 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 				"correct the nodes' clocks if they are behind; otherwise wait, or restore an earlier backup")
 	}
 	t.GuardsCanWait = b.opts.Store.Level() >= command.NameRefLevel
-	t.SupportsSchedules = b.opts.Store.Level() >= max(command.ScheduleLevel, command.PushLevel)
-	if !t.SupportsSchedules && slices.ContainsFunc(t.Owner.Groups, func(g catalogue.Group) bool {
-		return g.Push.URL != ""
-	}) {
-		return errUnsupported("push groups")
-	}
 	if err := b.choosePlacement(ctx, t); err != nil {
 		return err
 	}
 	return b.checkName(ctx, t, resumes)
-}
-
-func errUnsupported(what string) error {
-	return fault.New(fault.Unavailable, "the backup has %s, but not every node is known to support them", what).
-		WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 }
 
 // checkName returns an error if a keyspace or topic with the target's name already exists. There
@@ -368,9 +362,6 @@ func (b *Backups) Load(ctx context.Context, t *Target, packed []byte, resumes bo
 	for i := range all {
 		if err := all[i].Check(); err != nil {
 			return err
-		}
-		if keys.Family(all[i].Key[0]) == keys.FamilyTimer && b.opts.Store.Level() < command.ScheduleLevel {
-			return errUnsupported("schedules")
 		}
 		r, wanted, err := t.translate(all[i])
 		if err != nil {

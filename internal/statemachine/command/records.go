@@ -64,16 +64,6 @@ func Records(b []byte) ([]Record, error) {
 	return list, nil
 }
 
-// HasSchedules reports whether a sequence of records that AppendRecord encoded contains a schedule.
-func HasSchedules(b []byte) bool {
-	for d := codec.NewReader(b); d.Len() > 0 && !d.Failed(); d.Bytes() {
-		if key := d.Bytes(); len(key) > 0 && keys.Family(key[0]) == keys.FamilyTimer {
-			return true
-		}
-	}
-	return false
-}
-
 // Pack compresses records for a Load command. The caller must encode them with AppendRecord, in key
 // order.
 func Pack(records []byte) []byte { return s2.Encode(nil, records) }

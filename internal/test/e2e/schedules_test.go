@@ -146,28 +146,45 @@ func TestSchedulesAndPushWaitForTheUpgrade(t *testing.T) {
 		"t=old"); a.code == 0 || !strings.Contains(a.err, "format 2") {
 		t.Errorf("the last release does not refuse the backup: %+v", a)
 	}
+	// The last release writes format 1, and must still not start a restore of such a backup.
+	unmarked := t.TempDir()
+	if a := run(t, time.Minute, "", before, "--endpoints", source.Endpoints(), "backup", "create",
+		unmarked); a.code != 0 {
+		t.Fatalf("the last release cannot create a backup: %+v", a)
+	}
 
 	c := layOut(t, 3)
-	runs(c.Nodes[2], before)
+	for _, n := range c.Nodes {
+		runs(n, before)
+	}
 	c.Form()
+	if a := run(t, time.Minute, "", before, "--endpoints", c.Endpoints(), "restore", unmarked, "--topic", "t=old",
+		"--dry-run"); a.code == 0 || !strings.Contains(a.err, "unimplemented") {
+		t.Errorf("the last release does not refuse its own backup of schedules: %+v", a)
+	}
+	upgrade := func(n int) {
+		c.Terminate(c.Nodes[n])
+		runs(c.Nodes[n], binary)
+		c.Restart(c.Nodes[n])
+		c.Healthy(3)
+	}
+	upgrade(0)
+	upgrade(1)
 	c.mustRun("topic", "create", "t", "--partitions", "1")
 	for _, n := range []int{0, 2} {
 		for _, command := range [][]string{
 			{"schedule", "put", "t", "s", "--every", "1s"},
 			{"group", "create", "t", "--group", fmt.Sprint(n), "--push", r.URL},
-			{"restore", dir, "--topic", "t=copy"},
+			{"restore", dir, "--topic", "t=copy", "--dry-run"},
 		} {
 			a := run(t, time.Minute, "", binary,
 				append([]string{"--endpoints", c.Nodes[n].Address, "--request-timeout", "8s"}, command...)...)
-			if a.code == 0 || !strings.Contains(a.err, "upgrade") {
+			if a.code == 0 || !strings.Contains(a.err, "unimplemented") {
 				t.Errorf("%q at node %d of a mixed cluster: %+v", command, n+1, a)
 			}
 		}
 	}
-	c.Terminate(c.Nodes[2])
-	runs(c.Nodes[2], binary)
-	c.Restart(c.Nodes[2])
-	c.Healthy(3)
+	upgrade(2)
 	poll.True(t, "the new feature level", func() bool { return c.cli("schedule", "list", "t").code == 0 })
 	c.pushEverySecond(r)
 	r.awaitNewRun(t, "t")

@@ -1,0 +1,55 @@
+package backups
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+)
+
+// maxParallelProbes is the number of ranges that MarkExtended reads at a time.
+const maxParallelProbes = 8
+
+// MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot.
+//
+// If a range cannot be read, the snapshot is probably lost, and the client will find out and start
+// again. MarkExtended then marks all topics, because a needless mark is harmless.
+func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner) {
+	var mu sync.Mutex
+	scheduled := make(map[base.TopicID]bool)
+	probes, ctx := errgroup.WithContext(ctx)
+	probes.SetLimit(maxParallelProbes)
+	for _, r := range s.Ranges {
+		if r.Topic == 0 || ctx.Err() != nil {
+			continue
+		}
+		probes.Go(func() error {
+			from, _ := keys.FamilySpan(keys.FamilyTimer, r.Span)
+			chunk, err := b.Read(ctx, r.Node, r.Range,
+				&wire.BackupRead{Backup: s.Number, From: from, Bytes: 1, NoThrottle: true})
+			if err != nil {
+				return err
+			}
+			records, err := command.Records(chunk.Records)
+			if len(records) > 0 && keys.Family(records[0].Key[0]) == keys.FamilyTimer {
+				mu.Lock()
+				defer mu.Unlock()
+				scheduled[r.Topic] = true
+			}
+			return err
+		})
+	}
+	failed := probes.Wait() != nil
+	for i := range owners {
+		o := &owners[i]
+		o.Extended = o.Topic != nil && (failed || scheduled[o.Topic.ID] ||
+			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" }))
+	}
+}
