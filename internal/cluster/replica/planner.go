@@ -42,6 +42,10 @@ const (
 	maxCatchUp = 1000
 
 	planRetryDelay = 50 * time.Millisecond
+
+	// unscanned is the value of planner.firstMS for a partition that has not been read yet. It is
+	// below every range clock, so a range without schedules needs no advance to find that out.
+	unscanned = -1
 )
 
 // due reports whether some schedule may need a Plan that is not in flight yet.
@@ -70,7 +74,7 @@ func (p *planner) work(now clock.Mono) {
 		return
 	}
 	if p.firstMS == nil {
-		p.firstMS, p.nextMS, p.start = slices.Repeat([]int64{1}, len(r.partitions)), 1, 0
+		p.firstMS, p.nextMS, p.start = slices.Repeat([]int64{unscanned}, len(r.partitions)), unscanned, 0
 	}
 	if p.retryAt != 0 || !p.due() {
 		return
@@ -108,7 +112,7 @@ func (p *planner) scan() (*timeline.Plan, error) {
 		}
 		batch := timeline.PlanBatch{Partition: r.partitions[i]}
 		var err error
-		p.firstMS[i], err = timeline.ScanUnplanned(r.opts.Engine, batch.Partition, p.firstMS[i], b.plan.ClockMS,
+		p.firstMS[i], err = timeline.ScanUnplanned(r.opts.Engine, batch.Partition, max(p.firstMS[i], 0), b.plan.ClockMS,
 			func(s *timeline.Schedule) bool {
 				batch.Steps = append(batch.Steps, b.step(s))
 				return !b.full()
