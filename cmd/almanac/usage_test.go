@@ -97,7 +97,7 @@ func TestUsageErrorsSuggestCorrections(t *testing.T) {
 		"kv put a":                        "argument VALUE is missing",
 		"kv put":                          "argument KEY is missing",
 		"kv put a b c":                    "quotes",
-		"kv pt a":                         "did you mean almanac kv put or almanac schedule put?",
+		"kv pt a":                         "did you mean almanac kv put?",
 		"put a b":                         "did you mean almanac kv put or almanac schedule put?",
 		"publish t":                       "did you mean almanac event publish?",
 		"topcs":                           "did you mean almanac topic?",

@@ -6,9 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
-// Join subscribes to a topic that lies in these ranges, of so many partitions each, without
+// JoinRanges subscribes to a topic that lies in these ranges, of so many partitions each, without
 // asking a catalogue.
-func (g *Gateway) Join(
+func (g *Gateway) JoinRanges(
 	t catalogue.Topic, group catalogue.Group, ranges []base.RangeDescriptor, each int,
 ) *Subscription {
 	var list [][]base.Partition

@@ -226,7 +226,7 @@ type faces struct {
 }
 
 func (f faces) Subscribe(context.Context, string, string, events.NewGroup) (subscriber.Subscription, error) {
-	return f.w.events.Join(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
+	return f.w.events.JoinRanges(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
 }
 
 func (f faces) RangeOf(_ context.Context, p base.PartitionID) (base.RangeID, error) {

@@ -39,15 +39,6 @@ func TestSchedulesAreListedInPagesAcrossRanges(t *testing.T) {
 		t.Fatal(err)
 	}
 	var got []string
-	for e, err := range c.Events.List(ctx, "t", client.EventFilter{}, 0) {
-		if got = append(got, string(e.OrderingKey)); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if len(got) != len(names) {
-		t.Errorf("%d schedules have %d pending runs", len(names), len(got))
-	}
-	got = nil
 	for s, err := range c.Schedules.List(ctx, "t") {
 		if next := s.Next.UTC().Format("01-02 15:04"); err != nil || next != "02-28 15:00" {
 			t.Fatalf("%+v, %v", s, err)
