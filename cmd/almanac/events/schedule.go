@@ -26,7 +26,8 @@ func NewScheduleCommand(a *cli.App) *cobra.Command {
 whichever nodes fail. The event's ordering key is the schedule's name. The headers
 almanac-schedule and almanac-run hold the name and the scheduled time in Unix milliseconds.
 
-The next run is an ordinary pending event, so "almanac event" can list, cancel or reschedule it.`,
+The next run is an ordinary pending event, so "almanac event" can list, cancel or reschedule it.
+The run after it appears when its scheduled time has passed.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}

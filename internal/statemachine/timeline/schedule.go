@@ -29,10 +29,10 @@ type Schedule struct {
 	// Postponed holds the handles of earlier runs that users have moved to a later time, and that
 	// were still pending at the last Plan. It has at most maxMoved entries.
 	Postponed []base.Position
-	// EarlyMS holds the scheduled times of runs that users have moved to an earlier time, and that
-	// had fired before a change reset PlannedMS. A Plan does not publish them again. It has at most
-	// maxMoved entries.
-	EarlyMS []int64
+	// SpentMS holds the scheduled times of future runs that users had cancelled or fired early when
+	// a change reset PlannedMS. A Plan does not publish them again. It has at most maxMoved
+	// entries.
+	SpentMS []int64
 	Skipped uint64 // number of runs that were skipped after outages
 }
 
@@ -173,7 +173,7 @@ func AppendSchedule(b []byte, s *Schedule) []byte {
 	b = codec.AppendNumbers(codec.AppendBool(b, s.Paused), uint64(s.Version), s.Skipped)
 	b = codec.AppendPosition(binary.AppendVarint(b, s.PlannedMS), s.Pending)
 	b = codec.AppendList(b, s.Postponed, func(b []byte, p *base.Position) []byte { return codec.AppendPosition(b, *p) })
-	return AppendDefinition(codec.AppendList(b, s.EarlyMS, func(b []byte, ms *int64) []byte {
+	return AppendDefinition(codec.AppendList(b, s.SpentMS, func(b []byte, ms *int64) []byte {
 		return binary.AppendVarint(b, *ms)
 	}), &s.Definition)
 }
@@ -184,7 +184,7 @@ func ReadSchedule(r *codec.Reader, name string) Schedule {
 		Name: name, Paused: r.Bool(), Version: base.Timestamp(r.Uvarint()), Skipped: r.Uvarint(),
 		PlannedMS: r.Varint(), Pending: r.Position(),
 		Postponed:  codec.List(r, 2, func(r *codec.Reader, p *base.Position) { *p = r.Position() }),
-		EarlyMS:    codec.List(r, 1, func(r *codec.Reader, ms *int64) { *ms = r.Varint() }),
+		SpentMS:    codec.List(r, 1, func(r *codec.Reader, ms *int64) { *ms = r.Varint() }),
 		Definition: ReadDefinition(r),
 	}
 }

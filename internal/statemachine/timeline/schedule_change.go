@@ -109,7 +109,7 @@ func (c *ChangeSchedule) keepsPlan(old *Schedule) bool {
 func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp) *Schedule {
 	s := &Schedule{Name: c.Name, Version: at, PlannedMS: clockMS}
 	if old != nil {
-		s.Definition, s.Paused, s.Skipped, s.EarlyMS = old.Definition, old.Paused, old.Skipped, old.EarlyMS
+		s.Definition, s.Paused, s.Skipped, s.SpentMS = old.Definition, old.Paused, old.Skipped, old.SpentMS
 	}
 	switch c.Op {
 	case PutSchedule:
@@ -128,14 +128,17 @@ func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp
 // must be remembered about that run. s is nil for a deletion.
 func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Schedule) error {
 	ev, size, _, err := e.changeable(&Ref{Position: handle})
-	if size == 0 || err != nil {
+	if err != nil {
 		return err
 	}
 	next := handle == old.Pending && old.PlannedMS > e.clockMS // the run's scheduled time is still to come
 	switch {
-	case !ev.mutable(e.clockMS):
+	case size == 0 || !ev.mutable(e.clockMS):
+		// Before its scheduled time, a run is due or missing only if a user has moved or cancelled
+		// it. The two cases look alike once retention has deleted the event, so neither run is
+		// repeated.
 		if next && s != nil && !c.keepsPlan(old) {
-			s.EarlyMS = append(s.EarlyMS[max(0, len(s.EarlyMS)-maxMoved+1):], old.PlannedMS)
+			s.SpentMS = append(s.SpentMS[max(0, len(s.SpentMS)-maxMoved+1):], old.PlannedMS)
 		}
 		return nil
 	case c.Op != PutSchedule || next && !c.keepsPlan(old):

@@ -113,9 +113,9 @@ func (a *planner) step(step *PlanStep) error {
 		return err
 	}
 	s.Pending = base.Position{}
-	s.EarlyMS = slices.DeleteFunc(slices.Clone(old.EarlyMS), func(ms int64) bool { return ms <= a.clockMS })
+	s.SpentMS = slices.DeleteFunc(slices.Clone(old.SpentMS), func(ms int64) bool { return ms <= a.clockMS })
 	for _, runMS := range step.RunsMS {
-		if slices.Contains(old.EarlyMS, runMS) {
+		if slices.Contains(old.SpentMS, runMS) {
 			continue
 		}
 		run := s.run(runMS)
@@ -129,7 +129,7 @@ func (a *planner) step(step *PlanStep) error {
 	return a.replaceSchedule(&old, &s)
 }
 
-// maxMoved is how many postponed runs a schedule remembers, and also how many that fired early.
+// maxMoved is how many postponed runs a schedule remembers, and also how many spent ones.
 const maxMoved = 100
 
 // stillPending returns the handles of those runs that are pending although their scheduled time has

@@ -195,7 +195,8 @@ func TestPostponedRunSurvivesAPutButNotAPause(t *testing.T) {
 	}
 }
 
-func TestChangeScheduleRestoresACancelledRunOnlyOnResume(t *testing.T) {
+// The event of a run that fired early is missing too, once retention has deleted it.
+func TestChangeScheduleDoesNotRepeatARunWhoseEventIsGone(t *testing.T) {
 	s := newScheduled(t)
 	s.apply(500, s.plan(500, 1000))
 	_, err := ApplyCancel(s.v, at(500), &s.policy,
@@ -207,7 +208,8 @@ func TestChangeScheduleRestoresACancelledRunOnlyOnResume(t *testing.T) {
 	s.change(700, PauseSchedule, "", ResultUpdated)
 	s.change(800, ResumeSchedule, "", ResultUpdated)
 	s.apply(800, s.plan(800, 1000))
-	s.wantEvents("1000@1000:b")
+	s.apply(1000, s.plan(1000, 2000))
+	s.wantEvents("2000@2000:b")
 }
 
 func TestChangeScheduleCanWaitForOverdueRuns(t *testing.T) {
