@@ -16,7 +16,7 @@ import (
 
 const (
 	schedulesTopic = "schedules"
-	// scheduleClients is high because a put has no batch form, and waits for the range's clock.
+	// scheduleClients is high because a put has no batch form, and waits for its first run.
 	scheduleClients = 512
 	// maxSchedulesIdle limits -idle in this workload. The live heap is measured after a forced
 	// garbage collection, so the nodes need only the time to finish their background work.

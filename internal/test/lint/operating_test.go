@@ -32,6 +32,14 @@ var limits = [][2]string{
 		"[bytes client.maxReceiveBytes]."},
 	{"headers per event", "[internal/statemachine/timeline.MaxHeaders]"},
 	{"message ID, ordering key", "[bytes internal/statemachine/timeline.MaxMessageID] each."},
+	{"schedule", "[bytes internal/statemachine/timeline.MaxScheduleBytes] for its name, rule, headers and payload, " +
+		"and one run per second. A cron rule can have [bytes internal/statemachine/recur.maxCronBytes], and an " +
+		"interval can be up to 10 years."},
+	{"push delivery", "[internal/gateway/push.maxInFlight] requests in flight per consumer group, and fewer if its " +
+		"events together exceed 1/512 of the node's memory budget. On each node, the requests with events of up to " +
+		"[bytes internal/gateway/push.maxSmallBytes] share 1/128 of the budget, and so do those with larger events. " +
+		"A slow target can therefore delay the large events of other groups. A URL can have " +
+		"[bytes internal/gateway/push.maxURLBytes]."},
 	{"partitions per topic", "[internal/statemachine/catalogue.MaxPartitions]. The default is 8, and the number " +
 		"cannot change after the topic is created."},
 	{"deliveries in flight per subscriber", "10,000"},
