@@ -235,7 +235,7 @@ func newScheduleShowCommand(a *cli.App) *cobra.Command {
 func newSchedulePauseCommand(a *cli.App, pause bool) *cobra.Command {
 	use, short := "resume", "Resume a paused schedule. Runs whose time passed during the pause are not published"
 	if pause {
-		use, short = "pause", "Pause a schedule, and delete its pending run"
+		use, short = "pause", "Pause a schedule, and delete its pending runs, including moved ones"
 	}
 	return &cobra.Command{
 		Use:     use + " TOPIC NAME",

@@ -26,10 +26,10 @@ type Schedule struct {
 	// PlannedMS is the time up to which runs have been published or skipped.
 	PlannedMS int64
 	Pending   base.Position // handle of the most recently published run; zero if there is none
-	// Postponed holds the handles of earlier runs that users have moved to a later time, and that
+	// Postponed holds the handles of earlier runs that users have moved, and that
 	// were still pending at the last Plan. It has at most maxMoved entries.
 	Postponed []base.Position
-	// SpentMS holds the scheduled times of future runs that users had cancelled or fired early when
+	// SpentMS holds the scheduled times of future runs that users had cancelled or moved when
 	// a change reset PlannedMS. A Plan does not publish them again. It has at most maxMoved
 	// entries.
 	SpentMS []int64
@@ -78,9 +78,13 @@ func (d *Definition) size(name string) int {
 }
 
 func (d *Definition) equal(to *Definition) bool {
+	return d.Rule == to.Rule && d.CatchUp == to.CatchUp && d.sameEvent(to)
+}
+
+// sameEvent reports whether two definitions have the same headers and payload.
+func (d *Definition) sameEvent(as *Definition) bool {
 	sameHeader := func(a, b Header) bool { return a.Name == b.Name && bytes.Equal(a.Value, b.Value) }
-	return d.Rule == to.Rule && d.CatchUp == to.CatchUp && bytes.Equal(d.Payload, to.Payload) &&
-		slices.EqualFunc(d.Headers, to.Headers, sameHeader)
+	return bytes.Equal(d.Payload, as.Payload) && slices.EqualFunc(d.Headers, as.Headers, sameHeader)
 }
 
 // run returns the event for the run at runMS. The event has no message ID, because the ID of a

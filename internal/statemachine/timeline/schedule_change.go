@@ -38,9 +38,9 @@ const (
 // which it does. The argument `at` is the command's timestamp.
 //
 // A pause or a deletion deletes the schedule's pending runs. A put gives them its payload and
-// headers, but a new rule deletes the run whose scheduled time is still to come. The command is
-// rejected with fault.Locked if a transaction has locked one, and with fault.TooLarge or
-// fault.Invalid if the definition violates a limit. Every other error is fatal.
+// headers, but a new rule deletes the next run unless a user has moved it. The command is rejected
+// with fault.Locked if a transaction has locked one, and with fault.TooLarge or fault.Invalid if
+// the definition violates a limit. Every other error is fatal.
 func ApplyChangeSchedule(
 	v storage.View, clock, at base.Timestamp, policy *base.TopicPolicy, c *ChangeSchedule,
 ) (Changed, error) {
@@ -131,20 +131,23 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 	if err != nil {
 		return err
 	}
-	next := handle == old.Pending && old.PlannedMS > e.clockMS // the run's scheduled time is still to come
-	switch {
-	case size == 0 || !ev.mutable(e.clockMS):
-		// Before its scheduled time, a run is due or missing only if a user has moved or cancelled
-		// it. The two cases look alike once retention has deleted the event, so neither run is
-		// repeated.
-		if next && s != nil && !c.keepsPlan(old) {
-			s.SpentMS = append(s.SpentMS[max(0, len(s.SpentMS)-maxMoved+1):], old.PlannedMS)
-		}
-		return nil
-	case c.Op != PutSchedule || next && !c.keepsPlan(old):
+	// replanned is set if the run's scheduled time is still to come, so that a Plan could publish
+	// it again.
+	replanned := handle == old.Pending && old.PlannedMS > e.clockMS && !c.keepsPlan(old)
+	pending := size > 0 && ev.mutable(e.clockMS)
+	if pending && (c.Op != PutSchedule || replanned && ev.Position == ev.Handle) {
 		return e.remove(&ev, size)
-	case handle != s.Pending:
+	}
+	// A user has moved or cancelled such a run. A run that fired early looks like a cancelled one
+	// once retention has deleted its event, so none of them is repeated.
+	if replanned && s != nil {
+		s.SpentMS = append(s.SpentMS[max(0, len(s.SpentMS)-maxMoved+1):], old.PlannedMS)
+	}
+	if pending && handle != s.Pending {
 		s.Postponed = append(s.Postponed, handle)
+	}
+	if !pending || s.sameEvent(&old.Definition) {
+		return nil
 	}
 	// The run stays where it is, and gets the new payload and headers. Its last two headers hold
 	// the schedule's name and the scheduled time.

@@ -212,6 +212,22 @@ func TestChangeScheduleDoesNotRepeatARunWhoseEventIsGone(t *testing.T) {
 	s.wantEvents("2000@2000:b")
 }
 
+func TestNewRuleKeepsAMovedRunWithItsPayload(t *testing.T) {
+	s := newScheduled(t)
+	s.apply(500, s.plan(500, 1000))
+	_, err := ApplyMove(s.v, at(600), at(600), &s.policy, &Move{
+		Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 9000, Replace: true,
+		Payload: []byte("own"),
+	})
+	want(t, err, 0)
+	s.everyMS = 500
+	s.change(700, PutSchedule, "a", ResultUpdated)
+	s.apply(1000, s.plan(1000, 1000, 1500))
+	s.wantEvents("1500@1500:a", "1000@9000:own")
+	s.change(1100, DeleteSchedule, "", ResultUpdated)
+	s.wantEvents()
+}
+
 func TestChangeScheduleCanWaitForOverdueRuns(t *testing.T) {
 	s := newScheduled(t)
 	pause := &ChangeSchedule{Partition: testPartition, Name: "s", Op: PauseSchedule, AwaitPlan: true}
