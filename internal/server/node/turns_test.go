@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"strconv"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/cluster/reservation"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -97,45 +97,73 @@ func TestSlowWorkerGetsToPopQueue(t *testing.T) {
 }
 
 // A transaction that locks a counter before reading it commits its increment on the first attempt,
-// regardless of contention, and all clients progress at a similar rate.
+// although the next transaction is already competing for the counter. Each transaction starts only
+// when its predecessor holds the lock, because an older one that arrived late would preempt it.
 func TestLockForUpdate(t *testing.T) {
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)
 	c := connect(t, n)
 	ctx := poll.Context(t, time.Minute)
-	counter := client.Key([]byte("counter"))
+	const transactions = 80
+	var wg sync.WaitGroup
+	for i := range transactions {
+		locked := make(chan struct{})
+		startNext := sync.OnceFunc(func() { close(locked) })
+		wg.Go(func() {
+			defer startNext()
+			began, attempts := time.Now(), 0
+			err := incrementLocked(ctx, c, func() { attempts++; startNext() })
+			// A reservation expires if the machine stalls for long enough.
+			if err != nil || attempts > 1 && time.Since(began) < reservation.MaxDuration {
+				t.Errorf("transaction %d needed %d attempts: %v", i, attempts, err)
+			}
+		})
+		<-locked
+	}
+	wg.Wait()
+	wantValue(t, c, "counter", strconv.Itoa(transactions))
+}
+
+// Transactions that request a lock in any order may preempt each other, but lose no update.
+func TestLockForUpdateUnderContention(t *testing.T) {
+	n := start(t, testOptions(t.TempDir()))
+	defer stop(n)
+	c := connect(t, n)
+	ctx := poll.Context(t, time.Minute)
 	const clients, each = 8, 10
-	var failed atomic.Int64
 	var wg sync.WaitGroup
 	for range clients {
 		wg.Go(func() {
 			for range each {
-				tries := 0
-				if _, err := c.Update(ctx, func(tx *client.Tx) error {
-					tries++
-					if err := tx.LockForUpdate(ctx, counter); err != nil {
-						return err
-					}
-					kv, err := tx.Get(ctx, []byte("counter"))
-					if err != nil {
-						return err
-					}
-					was := 0
-					if kv != nil {
-						was, _ = strconv.Atoi(string(kv.Value))
-					}
-					tx.Put([]byte("counter"), []byte(strconv.Itoa(was+1)))
-					return nil
-				}); err != nil {
+				if err := incrementLocked(ctx, c, func() {}); err != nil {
 					t.Error(err)
 				}
-				failed.Add(int64(tries - 1))
 			}
 		})
 	}
 	wg.Wait()
 	wantValue(t, c, "counter", strconv.Itoa(clients*each))
-	if n := failed.Load(); n > clients*each/10 { // an older one may take the turn of a younger one away
-		t.Errorf("%d tries failed", n)
-	}
+}
+
+// incrementLocked locks the key "counter" and increments it. Each attempt calls `locked` once it
+// holds the lock.
+func incrementLocked(ctx context.Context, c *client.Client, locked func()) error {
+	counter := []byte("counter")
+	_, err := c.Update(ctx, func(tx *client.Tx) error {
+		if err := tx.LockForUpdate(ctx, client.Key(counter)); err != nil {
+			return err
+		}
+		locked()
+		kv, err := tx.Get(ctx, counter)
+		if err != nil {
+			return err
+		}
+		value := 0
+		if kv != nil {
+			value, _ = strconv.Atoi(string(kv.Value))
+		}
+		tx.Put(counter, []byte(strconv.Itoa(value+1)))
+		return nil
+	})
+	return err
 }
