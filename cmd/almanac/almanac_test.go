@@ -445,24 +445,30 @@ func TestChainAddWaitsForReplica(t *testing.T) {
 	})
 }
 
+// TestDeadlineExit needs simulated time, because a busy machine can use up the timeout while it
+// connects, which is a different error.
 func TestDeadlineExit(t *testing.T) {
-	s := newShell(t)
-	s.server.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
-		<-s.server.Stopped()
-		return nil
-	}
-	if r := s.run("kv", "put", "k", "v", "--request-timeout", "30ms", "-o", "json"); r.code != 3 {
-		t.Errorf("got %+v", r)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s := newShell(t)
+		s.server.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
+			<-s.server.Stopped()
+			return nil
+		}
+		if r := s.run("kv", "put", "k", "v", "--request-timeout", "30ms", "-o", "json"); r.code != 3 {
+			t.Errorf("got %+v", r)
+		}
+	})
 }
 
 func TestUnreachable(t *testing.T) {
-	s := newShell(t)
-	r := s.run("kv", "get", "k", "--endpoints", "b:1,c:1", "-o", "json")
-	if r.code != 1 || !strings.Contains(r.err, `"reason":"unavailable"`) {
-		t.Errorf("got %+v", r)
-	}
-	s.ok("kv", "get", "k", "--endpoints", "b:1,a:1")
+	synctest.Test(t, func(t *testing.T) {
+		s := newShell(t)
+		r := s.run("kv", "get", "k", "--endpoints", "b:1,c:1", "-o", "json")
+		if r.code != 1 || !strings.Contains(r.err, `"reason":"unavailable"`) {
+			t.Errorf("got %+v", r)
+		}
+		s.ok("kv", "get", "k", "--endpoints", "b:1,a:1")
+	})
 }
 
 func TestErrorInText(t *testing.T) {
