@@ -101,7 +101,7 @@ func TestRestoreRejectsFutureTimestampOrFormat(t *testing.T) {
 			t.Errorf("%q: %s%s", flags, a.out, a.err)
 		}
 	}
-	change(t, dir, func(m *archive.Manifest) { m.Format++ })
+	change(t, dir, func(m *archive.Manifest) { m.Format = archive.Format + 1 })
 	if a := c.cli("restore", dir, "--keyspace", "shop=again"); a.code == 0 ||
 		!strings.Contains(a.err, "use the version that created the backup") {
 		t.Errorf("a later format: %s%s", a.out, a.err)
