@@ -14,6 +14,11 @@ const LogicalBits = 18
 // positive int64.
 const MaxTimestamp = Timestamp(1<<63 - 1)
 
+// TimestampStep is the distance between the timestamps that nodes use, all of which are multiples
+// of it. A 64-bit float represents such a timestamp exactly until the year 2109, so JavaScript
+// clients do not round a revision.
+const TimestampStep = 128
+
 // TimestampAt returns the lowest timestamp within the millisecond ms, which is counted from 1970.
 func TimestampAt(ms int64) Timestamp { return Timestamp(ms) << LogicalBits }
 

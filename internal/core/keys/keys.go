@@ -28,6 +28,7 @@ const (
 	FamilyVersion    Family = 0x10 // MVCC versions of keys; the key suffix is the inverted timestamp
 	FamilyLock       Family = 0x11 // locks held by multi-range transactions
 	FamilyTxn        Family = 0x12 // records of multi-range transactions; the key suffix is the attempt ID
+	FamilyLease      Family = 0x13 // key leases, and their lists of keys; see package lease
 	FamilyPartition  Family = 0x20 // metadata record of a partition
 	FamilyTimeline   Family = 0x21 // events; the key suffix is the event's position (due time and sequence)
 	// FamilyMessageID holds the message IDs that are reserved for deduplication. IDs are grouped
@@ -61,7 +62,7 @@ const (
 // SpanFamilies lists the key families whose keys contain a logical key, in sort order. In each of
 // these families, a range owns the keys whose logical key is within the range's span.
 var SpanFamilies = []Family{
-	FamilyVersion, FamilyLock, FamilyTxn, FamilyPartition, FamilyTimeline, FamilyMessageID,
+	FamilyVersion, FamilyLock, FamilyTxn, FamilyLease, FamilyPartition, FamilyTimeline, FamilyMessageID,
 	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead,
 	FamilyIntent, FamilyTimer, FamilyRequest, FamilyCountCheckpoint, FamilyKeyIndex, FamilyGuard,
 }

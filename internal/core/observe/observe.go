@@ -48,6 +48,7 @@ type Listener struct {
 	Settled        func(Settled)    // a leader on this node applied acks and delivery failures
 	Planned        func(Planned)    // a leader on this node published or skipped runs of schedules
 	Pushed         func(PushResult) // this node has tried to push an event to a URL
+	LeasesExpired  func(int)        // number of key leases that a leader on this node has expired
 	Collected      func(int64)      // bytes of old versions that MVCC GC deleted from a local replica
 
 	Transacted func(Transaction)   // a transaction that read keys has finished for a client of this node
@@ -325,6 +326,7 @@ func Join(all ...Listener) *Listener {
 		Settled:            join(all, func(l *Listener) func(Settled) { return l.Settled }),
 		Planned:            join(all, func(l *Listener) func(Planned) { return l.Planned }),
 		Pushed:             join(all, func(l *Listener) func(PushResult) { return l.Pushed }),
+		LeasesExpired:      join(all, func(l *Listener) func(int) { return l.LeasesExpired }),
 		Collected:          join(all, func(l *Listener) func(int64) { return l.Collected }),
 		Transacted:         join(all, func(l *Listener) func(Transaction) { return l.Transacted }),
 		Recovered:          join(all, func(l *Listener) func(Recovery) { return l.Recovered }),

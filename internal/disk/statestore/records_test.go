@@ -51,7 +51,7 @@ func TestReplicasGiveTheSameRecords(t *testing.T) {
 		everything := read(1 << 20)
 		st.GCThreshold, st.Clock = 500, base.TimestampAt(1e9)
 		whole, cut := read(1<<20), read(1)
-		walk, err := mvcc.Collect(e, st.Descriptor.Span, st.GCThreshold)
+		walk, err := mvcc.Collect(e, st.Descriptor.Span, command.Collectable(st.GCThreshold, st.Clock))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
@@ -31,6 +32,7 @@ func (a *application) commit() mvcc.Commit {
 		Live:           &st.Live,
 		Old:            &st.Old,
 		RequestLog:     a.RequestLog,
+		Written:        a.Written,
 		RequestAttempt: a.RequestAttempt,
 		Touches:        a.spans,
 		Closed:         st.Closing,
@@ -44,6 +46,8 @@ type Local struct {
 	Effects    *Effects             // if not nil, Apply adds the command's effects to it
 	RequestLog mvcc.RangeRequestLog // recently applied request IDs, which speed up deduplication
 	TxnTable   *twophase.TxnTable   // if not nil, Apply keeps it up to date
+	Written    mvcc.WriteObserver   // if not nil, it is notified of each put and delete
+	Leases     lease.Observer       // if not nil, it is notified of each changed key lease
 	Loader     Loader               // writes restored records; if nil, Apply writes them to its storage batch
 }
 
@@ -162,7 +166,7 @@ func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,
-		fault.ItemRefused,
+		fault.ItemRefused, fault.PermissionDenied,
 		fault.WrongRange, fault.Locked, fault.Busy, fault.Compacted, fault.FutureRevision,
 		fault.Unimplemented:
 		return true

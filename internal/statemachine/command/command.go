@@ -7,6 +7,7 @@ package command
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
@@ -88,7 +89,7 @@ type State struct {
 }
 
 // Result is the result of applying a command. At most one of the fields Txn, Published, Outcomes,
-// Changes, Split and Responses is set, depending on the command's kind.
+// Changes, Split, Responses and Leases is set, depending on the command's kind.
 type Result struct {
 	// Rejection is set if the command was rejected, in which case it changed no keys or events.
 	// Typical error kinds are WrongRange, Compacted, and Restamp. Restamp means that the command's
@@ -104,6 +105,7 @@ type Result struct {
 	// Responses holds the results of a two-phase commit command. A Resolve command has one response
 	// per transaction. The other two-phase commit commands have a single response.
 	Responses []twophase.Response
+	Leases    []lease.Result // one result per operation on key leases
 }
 
 // Outcome combines the two ways in which a command can fail. It returns err if that is not nil, and

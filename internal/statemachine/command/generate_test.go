@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/recur"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -314,6 +315,17 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 		}
 		return c
+	case KindLeases, KindEndLeases:
+		last := map[Kind]lease.OpKind{KindLeases: lease.Release, KindEndLeases: lease.Expire}[k]
+		return &lease.Batch{Ops: several(t, 3, "operations", func(t *rapid.T) lease.Op {
+			return lease.Op{
+				Kind:  lease.OpKind(rapid.IntRange(1, int(last)).Draw(t, "operation")),
+				Lease: lease.Key(base.DefaultKeyspace, rapid.Int64Range(1, 2).Draw(t, "lease")),
+				TTL:   rapid.Int64Range(lease.MinTTL, lease.MaxTTL).Draw(t, "time to live"),
+				User:  rapid.SampledFrom([]string{"", "ann"}).Draw(t, "user"), Last: rapid.Bool().Draw(t, "last"),
+				At: base.Timestamp(rapid.Uint64().Draw(t, "at")), Keys: [][]byte{lease.Key(base.DefaultKeyspace, 9)},
+			}
+		})}
 	case KindPlan:
 		return &timeline.Plan{ClockMS: rapid.Int64Min(0).Draw(t, "clock"), Batches: several(t, 3, "batches",
 			func(t *rapid.T) timeline.PlanBatch {

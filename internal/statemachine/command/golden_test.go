@@ -16,7 +16,7 @@ import (
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/commands.txt")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
-var level4 = []string{"Write.Trace", "Item.IfPending", "Cancel.First"}
+var level4 = []string{"Write.Trace", "Write.Lease", "Item.IfPending", "Cancel.First"}
 
 // Logs and state records keep the form in which they were written.
 func TestCommandEncodingsAreStable(t *testing.T) {
@@ -44,6 +44,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		}
 		encodings[kinds[k].name] = mustEncode(t, Header{Kind: k, SpanEpoch: 1, Timestamp: 2, Time: 3}, body)
 	}
+	leased := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Lease: 4, LeaseUser: "u"})
+	encodings["put with a key lease"] = mustEncode(t, Header{Kind: KindTxn, SpanEpoch: 1, Timestamp: 2}, leased)
+	encodings["update with a key lease"] = mustEncode(t, Header{Kind: KindUpdate, SpanEpoch: 1, Timestamp: 2},
+		&mvcc.Update{Writes: []mvcc.Write{{Key: []byte("k"), Lease: 4}}})
 	trace := &mvcc.Update{Writes: []mvcc.Write{{Key: []byte("k"), Trace: true}}}
 	encodings["update with a trace"] = mustEncode(t,
 		Header{Kind: KindUpdate, SpanEpoch: 1, Timestamp: 2, Time: 3}, trace)

@@ -41,6 +41,8 @@ const (
 	KindLoad           Kind = 35
 	KindChangeSchedule Kind = 36
 	KindPlan           Kind = 37
+	KindLeases         Kind = 38
+	KindEndLeases      Kind = 39 // like KindLeases, but may delete any key of the range
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -144,6 +146,14 @@ var kinds = [...]kind{
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,
 	}, encodePlan, decodePlan, applyPlan),
+	// Commands on key leases bypass admission control, so that an overload cannot make leases
+	// expire.
+	KindLeases: withBody(kind{
+		name: "key leases", needsTimestamp: true, raisesClock: true, grows: leasesGrow, level: KeyLeaseLevel,
+	}, encodeLeases, decodeLeases(false), applyLeases),
+	KindEndLeases: withBody(kind{
+		name: "end of key leases", needsTimestamp: true, raisesClock: true, level: KeyLeaseLevel,
+	}, encodeLeases, decodeLeases(true), applyLeases),
 }
 
 // withBody completes k with the functions that encode, decode and apply a command body of type *T.

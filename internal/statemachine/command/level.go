@@ -86,6 +86,12 @@ const ScheduleLevel = 4
 // PushLevel is the feature level that introduced consumer groups that push their events to a URL.
 const PushLevel = 4
 
+// WatchLevel is the feature level that introduced watches (wire.MethodChanges).
+const WatchLevel = 4
+
+// KeyLeaseLevel is the feature level that introduced key leases.
+const KeyLeaseLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

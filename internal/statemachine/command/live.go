@@ -55,7 +55,10 @@ func (st *State) OldBytes() (n int64, counted bool) {
 // For `clock`, pass the range's replicated time as of the last entry that this replica has applied.
 // A later time would be unsafe on a lagging replica. Such a replica might still have to apply a
 // retried request. To detect the retry, it needs the version that the first attempt wrote.
+//
+// The result is below the GC threshold, because a watch may start at the threshold. It then needs
+// the tombstones of that revision, and the versions that the revision replaced.
 func Collectable(gcThreshold, clock base.Timestamp) base.Timestamp {
 	kept := base.TimestampAt(HistoryKept.Milliseconds())
-	return min(gcThreshold, clock-min(clock, kept))
+	return min(max(gcThreshold, 1)-1, clock-min(clock, kept))
 }

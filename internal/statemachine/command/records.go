@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -37,6 +38,9 @@ func (r *Record) Check() error {
 			return fault.New(fault.Corrupt, "the backup record with key %x has an invalid version timestamp", r.Key)
 		}
 		return mvcc.CheckVersion(r.Value, at)
+	}
+	if f == keys.FamilyLease {
+		return lease.CheckRecord(logical, suffix, r.Value)
 	}
 	p, err := keys.DecodePartition(logical)
 	if err != nil {

@@ -26,7 +26,11 @@ func EncodeResult(b []byte, r *Result) []byte {
 	for _, a := range r.Outcomes {
 		b = append(b, byte(a))
 	}
-	return appendResponses(appendSplit(timeline.AppendChanges(b, r.Changes), r.Split), r.Responses)
+	b = appendSplit(timeline.AppendChanges(b, r.Changes), r.Split)
+	if len(r.Leases) > 0 {
+		return appendLeaseResults(b, r.Leases)
+	}
+	return appendResponses(b, r.Responses)
 }
 
 // DecodeResult decodes a result that EncodeResult appended. The result aliases b. Errors are of
@@ -46,7 +50,11 @@ func DecodeResult(b []byte) (*Result, error) {
 	}
 	r.Changes = timeline.ReadChanges(&d)
 	r.Split = readSplit(&d)
-	r.Responses = readResponses(&d)
+	if d.Len() > 0 {
+		if r.Responses = readResponses(&d); len(r.Responses) == 0 {
+			r.Leases = readLeaseResults(&d)
+		}
+	}
 	if err := d.End("a result"); err != nil {
 		return nil, err
 	}

@@ -88,7 +88,8 @@ func prewriteGrows(body any) bool {
 const (
 	writePut = iota
 	writeDelete
-	writeTrace // only records the request ID; requires feature level TraceLevel
+	writeTrace  // only records the request ID; requires feature level TraceLevel
+	writeLeased // a put with a key lease; requires feature level KeyLeaseLevel
 )
 
 // keyWrites encodes a list of single-key writes. The caller must pass at least one write.
@@ -101,6 +102,8 @@ func (p *parts) keyWrites(writes []mvcc.Write) {
 			p.body = append(p.body, writeTrace)
 		case w.Delete:
 			p.body = append(p.body, writeDelete)
+		case w.Lease != 0:
+			p.body = codec.AppendBytes(binary.AppendVarint(append(p.body, writeLeased), w.Lease), w.Value)
 		default:
 			p.body = codec.AppendBytes(append(p.body, writePut), w.Value)
 		}
@@ -120,9 +123,14 @@ func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 		}
 		kind := d.Byte()
 		w := mvcc.Write{Key: key.Start, Delete: kind == writeDelete, Trace: kind == writeTrace}
-		if kind == writePut {
+		switch {
+		case kind == writePut:
 			w.Value = d.Bytes()
-		} else if kind > writeTrace {
+		case kind == writeLeased:
+			if w.Lease, w.Value = d.Varint(), d.Bytes(); w.Lease == 0 {
+				d.Fail("the lease ID of a put must not be zero")
+			}
+		case kind > writeLeased:
 			d.Fail("a write has the unknown kind %d", kind)
 		}
 		writes = append(writes, w)
@@ -241,10 +249,7 @@ func appendResponses(b []byte, responses []twophase.Response) []byte {
 }
 
 func readResponses(d *codec.Reader) []twophase.Response {
-	if d.Len() == 0 {
-		return nil
-	}
-	responses := codec.List(d, 4, func(d *codec.Reader, a *twophase.Response) {
+	return codec.List(d, 4, func(d *codec.Reader, a *twophase.Response) {
 		a.State = twophase.State(d.Byte())
 		flags := d.Byte()
 		if flags >= responseLeft<<1 {
@@ -254,10 +259,6 @@ func readResponses(d *codec.Reader) []twophase.Response {
 		a.Done, a.InUse = flags&responseDone != 0, flags&responseLeft != 0
 		a.At, a.Parts = base.Timestamp(d.Uvarint()), twophase.ReadParts(d)
 	})
-	if len(responses) == 0 {
-		d.Fail("the list of two-phase commit responses is present but empty")
-	}
-	return responses
 }
 
 // transactions returns the parts of the range's state that the two-phase commit commands need.

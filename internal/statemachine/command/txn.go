@@ -14,11 +14,13 @@ const (
 	putIgnoreLease
 	putPrevKV
 	putLease
+	putLeaseUser
 )
 
 func putFlags(op *mvcc.Op) byte {
 	return codec.Flag(putIgnoreValue, op.IgnoreValue) | codec.Flag(putIgnoreLease, op.IgnoreLease) |
-		codec.Flag(putPrevKV, op.PrevKV) | codec.Flag(putLease, op.Lease != 0)
+		codec.Flag(putPrevKV, op.PrevKV) | codec.Flag(putLease, op.Lease != 0) |
+		codec.Flag(putLeaseUser, op.LeaseUser != "")
 }
 
 func encodeTxn(t *mvcc.Txn) (p parts) {
@@ -32,7 +34,11 @@ func decodeTxn(d bodyDecoder) (*mvcc.Txn, error) {
 }
 
 func applyTxn(a application, t *mvcc.Txn) (res Result, err error) {
-	res.Txn, res.Timestamp, err = mvcc.Apply(a.view, t, a.commit())
+	c := a.commit()
+	if t.UsesLeases() {
+		c.Leases = a.leases()
+	}
+	res.Txn, res.Timestamp, err = mvcc.Apply(a.view, t, c)
 	if res.Timestamp != a.Timestamp && fault.KindOf(err) == fault.Compacted {
 		return Result{
 			Rejection: fault.Wrap(fault.UnknownOutcome, err,
@@ -84,6 +90,9 @@ func (p *parts) op(op *mvcc.Op, depth int) {
 		p.body = append(p.body, putFlags(op))
 		if op.Lease != 0 {
 			p.body = binary.AppendVarint(p.body, op.Lease)
+		}
+		if op.LeaseUser != "" {
+			p.body = codec.AppendBytes(p.body, op.LeaseUser)
 		}
 		p.body = codec.AppendBytes(p.body, op.Value)
 	case mvcc.OpDelete:
@@ -152,6 +161,9 @@ func (d *bodyDecoder) op(depth int) mvcc.Op {
 		op.PrevKV = flags&putPrevKV != 0
 		if flags&putLease != 0 {
 			op.Lease = d.Varint()
+		}
+		if flags&putLeaseUser != 0 {
+			op.LeaseUser = d.Text()
 		}
 		if putFlags(&op) != flags || !d.Failed() && !op.Span.IsPoint() {
 			d.Fail("a put has invalid flags (%#x), or specifies a span instead of a key", flags)

@@ -18,11 +18,29 @@ type Commit struct {
 	Live        *int64          // optional counter for the bytes in the keys' newest versions; Apply updates it
 	Old         *int64          // optional counter for the bytes in old versions and tombstones; Apply updates it
 	RequestLog  RangeRequestLog // recently applied request IDs, which speed up deduplication
+	Written     WriteObserver   // may be nil
+	Leases      Leases          // if nil, puts store their lease ID without checking it
 	// Touches lists the spans that the transaction may read or write. Apply checks these spans for
 	// locks. Touches is nil if the range has no locks.
 	Touches []base.Span
 	Closed  bool // the range rejects new writes
 	base.RequestAttempt
+}
+
+// WriteObserver is notified of the versions that puts and deletes store.
+type WriteObserver interface {
+	// Written receives the physical key of a version, which is valid only during the call.
+	Written(physicalKey []byte)
+}
+
+// Leases gives a transaction access to the key leases of its range.
+type Leases interface {
+	// CheckLease returns an error if the put cannot attach its key to its lease.
+	CheckLease(put *Op) error
+	// Attach records that the key is attached to the lease.
+	Attach(key []byte, id int64) error
+	// NotFound returns the error for a lease that does not exist.
+	NotFound(id int64) error
 }
 
 // Apply evaluates a transaction at its commit timestamp. All compares, including nested ones, see
@@ -36,9 +54,9 @@ type Commit struct {
 // If c.Respond is false, Apply skips range reads and does not fetch previous values, because only a
 // client needs them. The result then contains only Succeeded.
 //
-// An error of kind Invalid, NotFound, Locked, Compacted or FutureRevision rejects the transaction,
-// which then changes no key. Any other error is a storage failure or corruption, after which the
-// caller must discard v.
+// An error of kind Invalid, NotFound, PermissionDenied, Locked, Compacted or FutureRevision rejects
+// the transaction, which then changes no key. Any other error is a storage failure or corruption,
+// after which the caller must discard v.
 func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, error) {
 	a := c.applier(v)
 	defer a.end()
@@ -163,6 +181,11 @@ func (a *applier) check(op *Op, depth int) error {
 	case OpRange:
 		return CheckAt(op.Range.At, a.GCThreshold, a.At)
 	case OpPut:
+		if op.Lease != 0 && a.Leases != nil {
+			if err := a.checkLease(op); err != nil {
+				return err
+			}
+		}
 		if !op.IgnoreValue && !op.IgnoreLease {
 			return nil
 		}
@@ -175,6 +198,19 @@ func (a *applier) check(op *Op, depth int) error {
 		return a.decide(op.Txn, depth+1)
 	}
 	return nil
+}
+
+// checkLease returns an error if a put cannot attach its key. Leases have no history, so a replay
+// checks instead whether the earlier attempt has written the key.
+func (a *applier) checkLease(op *Op) error {
+	if a.read.redo == 0 {
+		return a.Leases.CheckLease(op)
+	}
+	kv, _, err := (&reader{r: a.view}).get(op.Span.Start, a.At, false)
+	if err == nil && kv.ModRevision != a.At {
+		err = a.Leases.NotFound(op.Lease)
+	}
+	return err
 }
 
 func errNoKeyToKeep() error {
@@ -316,6 +352,12 @@ func (a *applier) put(op *Op, out *OpResult) error {
 	if op.IgnoreLease {
 		kv.Lease = prev.Lease
 	}
+	// A key that carries the lease is already in the lease's list.
+	if op.Lease != 0 && a.Leases != nil && a.read.redo == 0 && (!found || prev.Lease != op.Lease) {
+		if err := a.Leases.Attach(op.Span.Start, op.Lease); err != nil {
+			return err
+		}
+	}
 	if found && wantPrev {
 		prev.Key = bytes.Clone(prev.Key)
 		out.Prev = []KeyValue{prev}
@@ -345,6 +387,9 @@ func (a *applier) write(key, value []byte, live, old int) error {
 	}
 	if a.Live != nil {
 		*a.Live += int64(live)
+	}
+	if a.Written != nil {
+		a.Written.Written(key)
 	}
 	return a.set(key, value, old)
 }

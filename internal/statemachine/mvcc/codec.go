@@ -103,19 +103,26 @@ func AppendKeyValues(b []byte, kvs []KeyValue) []byte {
 		size += len(kvs[i].Key) + len(kvs[i].Value) + 4*binary.MaxVarintLen64 // an estimate; rarely exceeded
 	}
 	b = slices.Grow(b, size) // avoids copying a large result repeatedly as it grows
-	return codec.AppendList(b, kvs, func(b []byte, kv *KeyValue) []byte {
-		b = codec.AppendBytes(codec.AppendBytes(b, kv.Key), kv.Value)
-		b = codec.AppendNumbers(b, uint64(kv.CreateRevision), uint64(kv.ModRevision))
-		return binary.AppendVarint(binary.AppendVarint(b, kv.Version), kv.Lease)
-	})
+	return codec.AppendList(b, kvs, AppendKeyValue)
+}
+
+// AppendKeyValue appends the encoding of one key version to b.
+func AppendKeyValue(b []byte, kv *KeyValue) []byte {
+	b = codec.AppendBytes(codec.AppendBytes(b, kv.Key), kv.Value)
+	b = codec.AppendNumbers(b, uint64(kv.CreateRevision), uint64(kv.ModRevision))
+	return binary.AppendVarint(binary.AppendVarint(b, kv.Version), kv.Lease)
 }
 
 // ReadKeyValues decodes a list of key versions. It returns nil for an empty list. The keys and
 // values share memory with the Reader's input.
-func ReadKeyValues(r *codec.Reader) []KeyValue {
-	return codec.List(r, 6, func(r *codec.Reader, kv *KeyValue) {
-		kv.Key, kv.Value = r.Bytes(), r.Bytes()
-		kv.CreateRevision, kv.ModRevision = base.Timestamp(r.Uvarint()), base.Timestamp(r.Uvarint())
-		kv.Version, kv.Lease = r.Varint(), r.Varint()
-	})
+func ReadKeyValues(r *codec.Reader) []KeyValue { return codec.List(r, MinKeyValue, ReadKeyValue) }
+
+// MinKeyValue is the minimum size of an encoded KeyValue, in bytes.
+const MinKeyValue = 6
+
+// ReadKeyValue decodes one key version into kv.
+func ReadKeyValue(r *codec.Reader, kv *KeyValue) {
+	kv.Key, kv.Value = r.Bytes(), r.Bytes()
+	kv.CreateRevision, kv.ModRevision = base.Timestamp(r.Uvarint()), base.Timestamp(r.Uvarint())
+	kv.Version, kv.Lease = r.Varint(), r.Varint()
 }

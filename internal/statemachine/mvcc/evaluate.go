@@ -146,9 +146,13 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 			}
 		case OpPut:
 			if len(was) == 0 && (s.IgnoreValue || s.IgnoreLease) {
+				e.steps = e.steps[:i+1] // the later puts attach nothing
 				return nil, errNoKeyToKeep()
 			}
-			w := Write{Key: s.Span.Start, Value: s.Value}
+			w := Write{Key: s.Span.Start, Value: s.Value, Lease: s.Lease}
+			if s.IgnoreLease {
+				w.Lease = was[0].Lease
+			}
 			if s.IgnoreValue {
 				w.Value = was[0].Value
 			}
@@ -176,6 +180,16 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 	return u, nil
 }
 
+// Attachments returns the puts of the chosen branches that attach their keys to a key lease.
+func (e *Evaluation) Attachments() (puts []*Op) {
+	for _, s := range e.steps {
+		if s.Lease != 0 {
+			puts = append(puts, s.Op)
+		}
+	}
+	return puts
+}
+
 // find reads the existing keys that the transaction's writes depend on. It returns one result for
 // each step of the transaction. The result is nil for a step that needs no keys.
 func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
@@ -184,7 +198,9 @@ func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 	var of []int
 	for i := range e.steps {
 		s := &e.steps[i]
-		if s.Kind == OpDelete && !empty(s.Span) || s.Kind == OpPut && (s.IgnoreValue || s.IgnoreLease || s.PrevKV) {
+		// A put with a lease needs no data, but must conflict with the end of its lease.
+		if s.Kind == OpDelete && !empty(s.Span) ||
+			s.Kind == OpPut && (s.IgnoreValue || s.IgnoreLease || s.PrevKV || s.Lease != 0) {
 			reads, of = append(reads, readOp(s.Span, s.IgnoreValue || s.PrevKV)), append(of, i)
 		}
 		if s.Kind == OpDelete && !s.Span.IsPoint() && !empty(s.Span) {

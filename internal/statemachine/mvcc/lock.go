@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"bytes"
+	"encoding/binary"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -19,6 +20,7 @@ import (
 type Lock struct {
 	base.Holder
 	Value  []byte
+	Lease  int64
 	Delete bool
 	Trace  bool // the write only records the request ID; see Write.Trace
 }
@@ -27,13 +29,18 @@ type Lock struct {
 const (
 	lockDeletes = 1 << iota
 	lockTraces
+	lockLeased // the ID of a key lease follows the holder
 )
 
 func appendLock(b []byte, l *Lock) []byte {
 	holder := l.Holder
 	holder.Key = nil // omitted because it is part of the record's storage key
-	b = append(b, codec.Flag(lockDeletes, l.Delete)|codec.Flag(lockTraces, l.Trace))
-	return append(codec.AppendHolder(b, &holder), l.Value...)
+	b = append(b, codec.Flag(lockDeletes, l.Delete)|codec.Flag(lockTraces, l.Trace)|
+		codec.Flag(lockLeased, l.Lease != 0))
+	if b = codec.AppendHolder(b, &holder); l.Lease != 0 {
+		b = binary.AppendVarint(b, l.Lease)
+	}
+	return append(b, l.Value...)
 }
 
 // decodeLock decodes a lock record into l. The slices in l then share memory with b.
@@ -41,6 +48,11 @@ func decodeLock(b []byte, l *Lock) error {
 	r := codec.NewReader(b)
 	flags := r.Byte()
 	r.Holder(&l.Holder)
+	if l.Lease = 0; flags == lockLeased {
+		if l.Lease = r.Varint(); l.Lease != 0 {
+			flags = 0
+		}
+	}
 	l.Delete, l.Trace, l.Value = flags == lockDeletes, flags == lockTraces, r.Take(uint64(r.Len()))
 	if flags > lockTraces || flags != 0 && len(l.Value) > 0 || l.Key != nil {
 		r.Fail("invalid combination of flags %#x, key %q and a value of %d bytes", flags, l.Key, len(l.Value))
@@ -143,7 +155,8 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	for i := range u.Writes {
 		w := &u.Writes[i]
 		a.key = keys.AppendPrefix(a.key[:0], keys.FamilyLock, w.Key)
-		a.val = appendLock(a.val[:0], &Lock{Holder: by, Value: w.Value, Delete: w.Delete, Trace: w.Trace})
+		a.val = appendLock(a.val[:0],
+			&Lock{Holder: by, Value: w.Value, Lease: w.Lease, Delete: w.Delete, Trace: w.Trace})
 		if err := v.Set(a.key, a.val); err != nil {
 			return err
 		}
@@ -192,5 +205,5 @@ func commitLock(v storage.View, l *Lock, c Commit) error {
 	}
 	a := c.applier(v)
 	defer a.end()
-	return a.setOrDelete(&Write{Key: l.Key, Value: l.Value, Delete: l.Delete, Trace: l.Trace})
+	return a.setOrDelete(&Write{Key: l.Key, Value: l.Value, Lease: l.Lease, Delete: l.Delete, Trace: l.Trace})
 }

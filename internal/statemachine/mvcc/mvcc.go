@@ -94,6 +94,7 @@ type Op struct {
 	Range       RangeOptions // used by OpRange
 	Value       []byte       // used by OpPut
 	Lease       int64        // used by OpPut
+	LeaseUser   string       // for OpPut with a lease: if not empty, the lease must be usable by this user
 	IgnoreValue bool         // for OpPut: keep the current value; the key must exist
 	IgnoreLease bool         // for OpPut: keep the current lease; the key must exist
 	PrevKV      bool         // for OpPut and OpDelete: also return the previous versions of the keys
@@ -127,6 +128,19 @@ func (t *Txn) Any(match func(*Op) bool) bool {
 		}
 	}
 	return false
+}
+
+// UsesLeases reports whether a put in either branch attaches its key to a key lease.
+func (t *Txn) UsesLeases() bool { return t.Any(func(op *Op) bool { return op.Lease != 0 }) }
+
+// SetLeaseUser sets Op.LeaseUser in all puts with a key lease.
+func (t *Txn) SetLeaseUser(user string) {
+	t.Any(func(op *Op) bool {
+		if op.Lease != 0 {
+			op.LeaseUser = user
+		}
+		return false
+	})
 }
 
 // SortTarget is the property that a range read sorts by. The values are stored on disk and must

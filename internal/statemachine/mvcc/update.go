@@ -21,6 +21,7 @@ type Update struct {
 type Write struct {
 	Key    []byte
 	Value  []byte
+	Lease  int64 // the key lease that a put carries; the key must already be in that lease's list
 	Delete bool
 	// Trace, if set, makes the write record only the request ID, and leave the key's value
 	// unchanged. A retry of the request finds that ID, and so knows that the request was already
@@ -106,7 +107,7 @@ func (a *applier) setOrDelete(w *Write) error {
 		return a.trace(w.Key)
 	}
 	if !w.Delete {
-		return a.put(&Op{Kind: OpPut, Span: base.PointSpan(w.Key), Value: w.Value}, &OpResult{})
+		return a.put(&Op{Kind: OpPut, Span: base.PointSpan(w.Key), Value: w.Value, Lease: w.Lease}, &OpResult{})
 	}
 	_, size, err := a.previous(w.Key, false)
 	if err != nil {

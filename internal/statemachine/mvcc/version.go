@@ -102,6 +102,12 @@ func CheckVersion(value []byte, at base.Timestamp) error {
 	return err
 }
 
+// HasLease reports whether a stored version is attached to a key lease.
+func HasLease(value []byte) bool { return len(value) > 0 && value[0]&flagLease != 0 }
+
+// Tombstone returns the stored value of a version that deletes its key.
+func Tombstone() []byte { return appendTombstone(nil, base.RequestID{}) }
+
 func corruptVersion(b []byte) error {
 	if len(b) > 32 {
 		b = b[:32]

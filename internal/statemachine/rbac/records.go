@@ -299,6 +299,18 @@ func (c *Caller) May(needs ...Grant) error {
 	return nil
 }
 
+// MaySome reports whether the caller has the given grant for at least one of its keys.
+func (c *Caller) MaySome(need Grant) bool {
+	if c.Restriction == nil {
+		_, ok := c.Permissions.Part(need)
+		return ok
+	}
+	return slices.ContainsFunc(c.Restriction.Grants(), func(g Grant) bool {
+		_, ok := c.Permissions.Part(g)
+		return ok && g.Action == need.Action && g.Keyspace == need.Keyspace && g.Span.Overlaps(need.Span)
+	})
+}
+
 // Admitted returns nil if the caller is authenticated. It also returns nil for a caller without
 // credentials if the user "anonymous" has at least one grant. Otherwise it returns an error.
 func (c *Caller) Admitted() error {

@@ -49,8 +49,10 @@ var siblingImports = map[string][]string{
 	"statemachine/raft":      {"replication", "entrycache"},
 	"statemachine/chain":     {"replication"},
 	"statemachine/mvcc":      {"storage"},
+	"statemachine/feed":      {"storage", "mvcc"},
+	"statemachine/lease":     {"storage", "mvcc"},
 	"statemachine/timeline":  {"storage", "recur"},
-	"statemachine/command":   {"storage", "mvcc", "timeline", "twophase", "recur"},
+	"statemachine/command":   {"storage", "mvcc", "timeline", "twophase", "recur", "lease"},
 	"statemachine/twophase":  {"storage", "mvcc", "timeline"},
 	"statemachine/allocator": {"catalogue", "replication"},
 	"statemachine/catalogue": {"timeline", "rbac"},
@@ -78,6 +80,8 @@ var siblingImports = map[string][]string{
 
 	"route/events":  {"router"},
 	"route/txn":     {"router"},
+	"route/watch":   {"router"},
+	"route/leases":  {"router"},
 	"route/backups": {"router", "events"},
 
 	"gateway/diagnosis":  {"apimsg"},

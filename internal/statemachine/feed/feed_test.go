@@ -1,0 +1,89 @@
+package feed
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/property"
+)
+
+func key(name string) []byte { return keys.User(base.DefaultKeyspace, []byte(name)) }
+
+func describe(c *Change) string {
+	s := fmt.Sprintf("%d %q=%q deleted %v", uint64(c.ModRevision), keys.UserKey(c.Key), c.Value, c.Deleted())
+	if c.Prev != nil {
+		s += fmt.Sprintf(" was %q at %d", c.Prev.Value, uint64(c.Prev.ModRevision))
+	}
+	return s
+}
+
+// Random puts, deletes and traces are read back in pages, from the buffer and by scans. Traces and
+// deletes of missing keys are not changes.
+func TestPagesHaveEachChangeOnce(t *testing.T) {
+	names := []string{"a", "a\x00", "a\x00b", "b", "c", "d"}
+	property.Check(t, func(t *rapid.T) {
+		store := memengine.New(memengine.Options{})
+		buffer := NewBuffer(0, rapid.IntRange(100, 4000).Draw(t, "buffer"))
+		span := base.Span{Start: key("a\x00"), End: key("d")}
+		current, last := make(map[string]*mvcc.KeyValue), base.Timestamp(rapid.IntRange(1, 20).Draw(t, "revisions"))
+		from := base.Timestamp(rapid.IntRange(1, int(last)).Draw(t, "from"))
+		var want []string
+		for at := base.Timestamp(1); at <= last+1; at++ {
+			u := &mvcc.Update{}
+			for _, name := range names {
+				kind := rapid.IntRange(0, 5).Draw(t, "kind")
+				w := mvcc.Write{Key: key(name), Delete: kind == 1, Trace: kind == 2}
+				c := Change{KeyValue: mvcc.KeyValue{Key: w.Key, ModRevision: at}, Prev: current[name]}
+				switch {
+				case kind > 2:
+					continue
+				case kind == 0:
+					w.Value = fmt.Appendf(nil, "v%d", uint64(at))
+					c.Value, c.Version, current[name] = w.Value, 1, &c.KeyValue
+				case w.Delete:
+					delete(current, name)
+				}
+				u.Writes = append(u.Writes, w)
+				if changes := kind == 0 || w.Delete && c.Prev != nil; changes && span.ContainsKey(w.Key) && at >= from &&
+					at <= last {
+					want = append(want, describe(&c))
+				}
+			}
+			slices.Reverse(u.Writes)
+			batch := store.NewBatch(true)
+			if _, err := mvcc.ApplyUpdate(batch, u, mvcc.Commit{At: at, Written: buffer}); err != nil {
+				t.Fatal(err)
+			}
+			if err := batch.Commit(false); err != nil {
+				t.Fatal(err)
+			}
+		}
+		var got []string
+		for p, end := (Position{At: from}), After(last); p.Before(end); {
+			maxBytes := rapid.IntRange(1, 600).Draw(t, "page")
+			page, buffered := buffer.Page(span, p, end)
+			var err error
+			if !buffered || rapid.Bool().Draw(t, "scan") {
+				page, err = Scan(store, span, p, end, maxBytes)
+			}
+			changes, next, readErr := Read(store, page, true, maxBytes)
+			if err != nil || readErr != nil || !p.Before(next) {
+				t.Fatalf("the page at %v ends at %v: %v, %v", p, next, err, readErr)
+			}
+			for i := range changes {
+				got = append(got, describe(&changes[i]))
+			}
+			p = next
+		}
+		if !slices.Equal(got, want) || buffer.Bytes() > buffer.maxBytes {
+			t.Fatalf("got %q\nwant %q\nthe buffer has %d bytes", got, want, buffer.Bytes())
+		}
+	})
+}
