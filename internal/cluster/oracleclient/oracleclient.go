@@ -57,6 +57,9 @@ type request struct {
 	done func(base.Timestamp, error)
 }
 
+// MaxBatch is the maximum number of timestamps in one call of FetchTimestamps.
+const MaxBatch = oracle.MaxBatch / base.TimestampStep
+
 const (
 	// maxFetches limits the number of fetches in flight. With two, a new request does not have to
 	// wait for the current fetch to return.
@@ -69,12 +72,13 @@ const (
 func New(o Options) *Fetcher {
 	f := &Fetcher{opts: o}
 	f.requests.Senders = maxFetches
-	f.requests.Weigh, f.requests.Limit = func(r request) int { return r.n }, oracle.MaxBatch
+	f.requests.Weigh, f.requests.Limit = func(r request) int { return r.n }, MaxBatch
 	return f
 }
 
-// FetchTimestamps fetches n consecutive timestamps, all higher than any timestamp issued before the
-// call. The callback `done` receives the first of them, and must not block.
+// FetchTimestamps fetches n consecutive multiples of base.TimestampStep, all higher than any
+// timestamp issued before the call. The callback `done` receives the first of them, and must not
+// block.
 func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err error)) {
 	if f.requests.Add(struct{}{}, request{n, done}) {
 		f.fetch()
@@ -146,14 +150,14 @@ func (f *Fetcher) fetch() {
 	f.mu.Lock()
 	to := f.candidate()
 	f.mu.Unlock()
-	m, began := wire.Timestamps{N: uint32(total)}, f.opts.Clock.Mono()
+	m, began := wire.Timestamps{N: uint32(total * base.TimestampStep)}, f.opts.Clock.Mono()
 	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout,
 		func(body []byte, err error) {
 			first, err := f.handleResponse(to, began, body, err)
 			for _, r := range batch {
 				r.done(first, err)
 				if err == nil {
-					first += base.Timestamp(r.n)
+					first += base.Timestamp(r.n * base.TimestampStep)
 				}
 			}
 			f.fetch()
@@ -217,7 +221,7 @@ func (f *Fetcher) handleResponse(
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
-	return m.First, nil
+	return (m.First + base.TimestampStep - 1) / base.TimestampStep * base.TimestampStep, nil
 }
 
 // anchor updates the cached reading of the oracle's clock with a newly fetched time, ms. The

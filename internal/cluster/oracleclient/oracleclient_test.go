@@ -92,14 +92,15 @@ func TestRequestsShareTheNextFetch(t *testing.T) {
 	if len(w.calls) != 2 {
 		t.Fatalf("%d fetches are under way", len(w.calls))
 	}
-	answer(1, 200)
+	answer(1, 2000)
 	var m wire.Timestamps
-	if err := m.Decode(w.calls[2].Body); err != nil || m.N != 3+4 || len(w.calls) != 3 {
+	if err := m.Decode(w.calls[2].Body); err != nil || m.N != (3+4)*base.TimestampStep || len(w.calls) != 3 {
 		t.Fatalf("the next fetch of %d is for %d timestamps, %v", len(w.calls), m.N, err)
 	}
-	answer(0, 100)
-	answer(2, 300)
-	if want := map[int]base.Timestamp{1: 100, 2: 200, 3: 300, 4: 303}; !maps.Equal(got, want) {
+	answer(0, 1024)
+	answer(2, 3000)
+	// The timestamps are rounded up to multiples of base.TimestampStep.
+	if want := map[int]base.Timestamp{1: 1024, 2: 2048, 3: 3072, 4: 3456}; !maps.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
 }

@@ -96,6 +96,7 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 	r, loading := a.r, a.r.state.Restoring()
 	batch := r.opts.Engine.NewBatch(true)
 	defer batch.Close()
+	r.leaseTimers.now = now
 	responses, err := a.applyTo(batch, entries)
 	if err != nil {
 		r.fatal(err)
@@ -169,9 +170,14 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 	}
 	switch e.Type {
 	case base.EntryCommand:
-		local := command.Local{Respond: p != nil, RequestLog: a.requestLog, TxnTable: &r.txnTable, Loader: a}
+		local := command.Local{
+			Respond: p != nil, RequestLog: a.requestLog, TxnTable: &r.txnTable, Leases: &r.leaseTimers, Loader: a,
+		}
 		if l := r.leader; l != nil && l.events != nil {
 			local.Effects = &l.effects
+		}
+		if recent := r.changes.recent; recent != nil {
+			local.Written = recent
 		}
 		result, err := command.Apply(batch, r.state, e.Data, local)
 		if p != nil {

@@ -207,19 +207,21 @@ type fakeEnv struct {
 	outs     []dispatch.Batch
 	sent     []replication.Message
 	noRoom   bool // for snapshots
+	released [][]byte
 	fatal    error
 
-	busy    bool           // ClaimSplit is refused
-	removed bool           // the new range's replica was
-	split   *command.State // with which it begins
-	leads   bool
+	busy      bool           // ClaimSplit is refused
+	removed   bool           // the new range's replica was
+	split     *command.State // with which it begins
+	leads     bool
+	inherited Item
 }
 
 func (e *fakeEnv) ClaimSplit(base.RangeID, *command.Split) (removed, ok bool) {
 	return e.removed, !e.busy
 }
-func (e *fakeEnv) EndSplit(_ base.RangeID, first *command.State, lead bool) {
-	e.split, e.leads = first, lead
+func (e *fakeEnv) EndSplit(_ base.RangeID, first *command.State, lead bool, inherited Item) {
+	e.split, e.leads, e.inherited = first, lead, inherited
 }
 func (e *fakeEnv) Timestamps(_ base.RangeID, n int, token uint64) {
 	e.asks = append(e.asks, stampAsk{n, token, e.turn})
@@ -231,6 +233,7 @@ func (e *fakeEnv) Samples(base.RangeID, []base.NodeID)          { e.samples++ }
 func (e *fakeEnv) SendSession(_ base.RangeID, o dispatch.Batch) { e.outs = append(e.outs, o) }
 func (e *fakeEnv) Recover(*base.Holder)                         {}
 func (e *fakeEnv) Decide(base.RangeID)                          {}
+func (e *fakeEnv) ReleaseKeys(leaseKey []byte)                  { e.released = append(e.released, leaseKey) }
 func (e *fakeEnv) Changed(_ base.RangeID, serving bool) {
 	if serving {
 		e.served++

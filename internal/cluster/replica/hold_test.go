@@ -64,7 +64,7 @@ func TestARangeIsHeldUntilItsSnapshotIsTaken(t *testing.T) {
 	if len(g.env.asks) == 0 {
 		t.Fatal("a write got a stamp that is not above the moment of the backup")
 	}
-	g.grant(502)
+	g.grant(1000)
 	g.commit()
 	if o2.done != 1 || o3.done != 1 || g.value("a") != "after" || g.value("b") != "during" {
 		t.Errorf("what was held: %v, %v", o2, o3)

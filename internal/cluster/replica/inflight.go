@@ -39,7 +39,7 @@ func (c *appendedCommand) changes(read []base.Span) bool {
 		switch h, err := command.DecodeHeader(c.envelope); {
 		case err != nil:
 		case h.Kind == command.KindTxn, h.Kind == command.KindUpdate, h.Kind == command.KindPrewrite,
-			h.Kind == command.KindResolve:
+			h.Kind == command.KindResolve, h.Kind == command.KindLeases:
 			c.writes, c.all = command.Changes(c.envelope)
 		}
 		c.envelope = nil

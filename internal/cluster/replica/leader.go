@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // leaderState holds the state that a replica has only while it leads its range, as Raft leader or
@@ -46,6 +47,7 @@ type leaderState struct {
 	guards       guards
 	sweeps       sweeps
 	planner      planner
+	expiry       expiry
 	rates        rates
 	origins      origins
 	reservations reservation.Table
@@ -71,7 +73,7 @@ type leaderState struct {
 // reads (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
-	l.sweeps.leader, l.guards.leader, l.planner.leader = l, l, l
+	l.sweeps.leader, l.guards.leader, l.planner.leader, l.expiry.leader = l, l, l, l
 	// The range's replicated clock may be ahead of the timestamp oracle, because the previous
 	// leader was allowed to set it up to MaxLeadMS ahead.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
@@ -89,6 +91,7 @@ func (r *Replica) startLeading(now clock.Mono) {
 // data.
 func (r *Replica) restoreFinished(now clock.Mono) {
 	r.applier.requestLog = r.opts.RequestLog.Above(r.state.LastTimestamp)
+	r.leaseTimers.load(r)
 	if l := r.leader; l != nil {
 		l.end(r.notLeader())
 		r.startLeading(now) // this also makes the leader ignore replies to its earlier timestamp requests
@@ -199,7 +202,7 @@ func (r *Replica) notReady(Item) *fault.Error {
 func (l *leaderState) hasWork() bool {
 	return l.oracle != nil || l.guards.notified || l.planner.due() || !l.reservations.Empty() ||
 		l.events != nil && l.events.Sessions() > 0 ||
-		l.reads.len() > 0 || l.shouldFetch()
+		l.reads.len() > 0 || l.expiry.probed || l.shouldFetch()
 }
 
 // tick does the leader's periodic work. For example, it expires key reservations and idle sessions,
@@ -210,6 +213,7 @@ func (l *leaderState) tick(now clock.Mono) {
 	l.recoverStaleTxns(now)
 	l.reservations.Expire(now)
 	l.resumeLockWaiters(now)
+	l.expiry.tick(now)
 	if l.events != nil {
 		l.events.Expire(now, l.r.emit)
 		l.proposeDispatchReports()
@@ -248,6 +252,7 @@ func (l *leaderState) work(now clock.Mono) bool {
 		l.oracle.serveWaiting(now)
 	}
 	l.planner.work(now)
+	l.expiry.work(now)
 	return l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
 }
 
@@ -255,6 +260,11 @@ func (l *leaderState) work(now clock.Mono) bool {
 // applied and made visible to readers.
 func (l *leaderState) applied(now clock.Mono) {
 	l.inFlight.prune(l.r.state.Applied.Index)
+	// With no further entry to carry the commit index, the protocol would delay it by some
+	// milliseconds, and with it the watches on other replicas.
+	if now < l.r.changes.followerWatchesUntil && len(l.inFlight) == 0 {
+		l.r.machine.Notice(now, replication.Awaited{Index: l.r.state.Applied.Index})
+	}
 	l.resumeLockWaiters(now)
 	if l.oracle != nil {
 		l.oracle.boundApplied(now)

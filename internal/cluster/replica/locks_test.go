@@ -21,8 +21,8 @@ func (g *rig) lockKeys(a, z string) {
 	})
 	g.must(err)
 	g.do(env, 500)
-	if v := g.r.Visible(); v.Locks != 2 || v.Settled != 499 || !g.r.txnTable.Needed() {
-		g.t.Fatalf("%d locks, settled up to %d", v.Locks, v.Settled)
+	if v := g.r.Visible(); v.Locks != 2 || v.ClosedTimestamp != 499 || !g.r.txnTable.Needed() {
+		g.t.Fatalf("%d locks, settled up to %d", v.Locks, v.ClosedTimestamp)
 	}
 }
 
@@ -47,8 +47,8 @@ func TestTxnTableIsRebuiltAfterRestart(t *testing.T) {
 	g.lockKeys("a", "z")
 	o := g.r.opts
 	o.State, o.Machine = g.r.state, g.m
-	if v := New(o).Visible(); v.Locks != 2 || v.Settled != 499 {
-		t.Errorf("after a restart, %d locks, settled up to %d", v.Locks, v.Settled)
+	if v := New(o).Visible(); v.Locks != 2 || v.ClosedTimestamp != 499 {
+		t.Errorf("after a restart, %d locks, settled up to %d", v.Locks, v.ClosedTimestamp)
 	}
 }
 
@@ -68,8 +68,8 @@ func TestTxnTableIsRebuiltAfterSplit(t *testing.T) {
 		}})
 	g.must(err)
 	g.do(env, 0)
-	if v := g.r.Visible(); v.Locks != 0 || v.Settled != 600 || g.r.txnTable.Needed() || g.value("a") != "1" {
-		t.Errorf("%d locks are left, settled up to %d, and a is %q", v.Locks, v.Settled, g.value("a"))
+	if v := g.r.Visible(); v.Locks != 0 || v.ClosedTimestamp != 600 || g.r.txnTable.Needed() || g.value("a") != "1" {
+		t.Errorf("%d locks are left, settled up to %d, and a is %q", v.Locks, v.ClosedTimestamp, g.value("a"))
 	}
 }
 
@@ -90,8 +90,8 @@ func TestTxnTableIsRebuiltAfterSnapshot(t *testing.T) {
 	}
 	g.m.follow(102, g.m.st.LastIndex)
 	g.turn(s)
-	if v := g.r.Visible(); f.installed != 1 || v.Locks != 0 || v.Settled != 900 || g.r.txnTable.Needed() {
-		t.Errorf("installed %d times; %d locks, settled up to %d", f.installed, v.Locks, v.Settled)
+	if v := g.r.Visible(); f.installed != 1 || v.Locks != 0 || v.ClosedTimestamp != 900 || g.r.txnTable.Needed() {
+		t.Errorf("installed %d times; %d locks, settled up to %d", f.installed, v.Locks, v.ClosedTimestamp)
 	}
 }
 

@@ -34,6 +34,16 @@ type ReadIndex struct {
 	reply wire.ReadIndexReply
 }
 
+// Closes returns the timestamp to which the request raises the closed timestamp (K6) of a replica
+// that has applied the log up to the reply's index, or 0 if it does not raise it. A request that
+// lists spans does not, because its read index omits the pending writes to other keys.
+func (b *ReadIndex) Closes(reply wire.ReadIndexReply) base.Timestamp {
+	if len(b.Spans) > 0 {
+		return 0
+	}
+	return reply.At
+}
+
 // Reject implements Item.
 func (b *ReadIndex) Reject(cause error) { b.Done(wire.ReadIndexReply{}, cause) }
 
@@ -167,21 +177,28 @@ func (l *leaderState) resumeReads(now clock.Mono) {
 func (r *Replica) completeReadIndex(b *ReadIndex) {
 	if !b.Apply { // another replica serves the read, so it needs the commit index soon
 		r.machine.Notice(b.since, replication.Awaited{Index: b.reply.Mark.Index})
-	}
-	if !b.Apply || r.state.Applied.Index >= b.reply.Mark.Index {
+		if b.Closes(b.reply) != 0 {
+			r.changes.followerWatchesUntil = b.since.Add(watchedTimeout)
+		}
 		b.Done(b.reply, nil)
 		return
 	}
-	r.waits = append(r.waits, &Wait{Mark: b.reply.Mark, Until: b.Until, Done: func(err error) {
-		b.Done(b.reply, err)
-	}})
+	if r.state.Applied.Index >= b.reply.Mark.Index {
+		r.closeAt(b.Closes(b.reply))
+		b.Done(b.reply, nil)
+		return
+	}
+	r.waits = append(r.waits, &Wait{
+		Mark: b.reply.Mark, Closes: b.Closes(b.reply), Until: b.Until, Done: func(err error) { b.Done(b.reply, err) },
+	})
 }
 
 // Wait asks a replica to respond once it has applied its log up to Mark.Index. The replica need not
 // be the leader.
 type Wait struct {
-	Mark  base.LogMark
-	Until clock.Mono // deadline; 0 means none
+	Mark   base.LogMark
+	Closes base.Timestamp // see ReadIndex.Closes
+	Until  clock.Mono     // deadline; 0 means none
 	// Done is called once, on the replica's worker goroutine. It must not block. It receives a
 	// NotLeader error if a higher term has begun. The caller must then request a new read index
 	// from the leader.
@@ -207,6 +224,7 @@ func (w *Wait) deliver(r *Replica, _ clock.Mono) {
 func (r *Replica) completeWait(w *Wait) bool {
 	switch {
 	case r.state.Applied.Index >= w.Mark.Index:
+		r.closeAt(w.Closes)
 		w.Done(nil)
 	case r.status.Term > w.Mark.Term:
 		w.Done(r.notLeader())

@@ -108,11 +108,15 @@ type Env interface {
 	// argument `first` is that replica's initial state, which the caller must already have written
 	// to the engine. If `first` is nil, EndSplit starts no replica. If `lead` is true, the replica
 	// campaigns for leadership immediately.
-	EndSplit(right base.RangeID, first *command.State, lead bool)
+	// The new replica must receive `inherited` as its first item.
+	EndSplit(right base.RangeID, first *command.State, lead bool, inherited Item)
 	// Recover starts recovery of a transaction that has held a lock in this range for too long.
 	Recover(*base.Holder)
 	// Decide starts evaluating the guards (conditions on keys) of the range's due events.
 	Decide(base.RangeID)
+	// ReleaseKeys starts to delete the keys of an ending key lease, or to prune the list of keys of
+	// a live one.
+	ReleaseKeys(leaseKey []byte)
 	// Changed tells the node that the replica has published a new status (a Visible). The flag
 	// `serving` is true if the placement service must learn of the new status promptly. The replica
 	// sets the flag in these cases:
@@ -156,6 +160,9 @@ type Options struct {
 	// Unsaved limits the memory for log entries that have not been written to disk yet. All
 	// replicas of the node share it. Nil means no limit.
 	Unsaved *admission.Pool
+	// Watches is the memory pool for the recent changes of watched ranges, and for the timers of
+	// key leases. Nil means no limit.
+	Watches *admission.Pool
 	// LowDisk reports whether the node has too little disk space to accept new data. It may be nil.
 	LowDisk func() bool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds
@@ -176,12 +183,17 @@ type Replica struct {
 	leader *leaderState // nil unless this replica leads and has applied its term's first entry
 	held   []Item       // requests that wait until the leader is ready; see Replica.hold
 
-	applier  applier
-	txnTable twophase.TxnTable // the transactions that hold locks in this range
-	appended appendedWrites    // writes that are in the log but whose outcome is not known yet
-	newest   []*ReadIndex      // reads that are waiting to be served, and that need the newest versions
-	waits    []*Wait           // requests that wait for entries to be applied
-	token    uint64            // ID of the most recent request to the timestamp oracle
+	applier     applier
+	txnTable    twophase.TxnTable // the transactions that hold locks in this range
+	appended    appendedWrites    // writes that are in the log but whose outcome is not known yet
+	newest      []*ReadIndex      // reads that are waiting to be served, and that need the newest versions
+	waits       []*Wait           // requests that wait for entries to be applied
+	changes     changeFeed        // serves the watches of the range's keys
+	leaseTimers leaseTimers
+	// readClosed is the highest timestamp of a read index request for all keys whose index this
+	// replica has applied. See closedTimestamp.
+	readClosed base.Timestamp
+	token      uint64 // ID of the most recent request to the timestamp oracle
 	// savesBegun counts the log writes that this replica has started, and savesEnded counts those
 	// that have completed. The difference is the number in flight.
 	savesBegun, savesEnded uint64
@@ -213,6 +225,7 @@ func New(o Options) *Replica {
 	r.status = r.machine.Status()
 	r.switching = switchState{r: r, durable: r.state.Next != 0}
 	r.rebuildTxnTable()
+	r.leaseTimers.load(r)
 	r.publish()
 	return r
 }
@@ -278,6 +291,7 @@ func (r *Replica) Tick(now clock.Mono) bool {
 		r.clean.accept(&r.status, r.state.Applied.Index, nil)
 	}
 	r.expire(now)
+	r.leaseTimers.startUndated(now)
 	if r.leader != nil {
 		r.leader.tick(now)
 	}
@@ -288,7 +302,9 @@ func (r *Replica) Tick(now clock.Mono) bool {
 // Quiescent implements scheduler.Replica.
 func (r *Replica) Quiescent() bool {
 	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthwhile(r) &&
-		(r.leader == nil || len(r.leader.fetches.inFlight) == 0 && r.txnTable.Empty() && r.leader.reservations.Empty())
+		r.changes.recent == nil &&
+		(r.leader == nil || len(r.leader.fetches.inFlight) == 0 && r.txnTable.Empty() &&
+			r.leader.reservations.Empty() && !r.leader.expiry.pending())
 }
 
 // expire rejects the queued requests whose deadline has passed.
@@ -297,6 +313,7 @@ func (r *Replica) expire(now clock.Mono) {
 	r.appended.expire(now, r.id)
 	r.newest = expire(r.newest, now, func(*ReadIndex) *fault.Error { return r.noQuorum() })
 	r.waits = expire(r.waits, now, func(*Wait) *fault.Error { return r.noQuorum() })
+	r.expireChangeRequests(now)
 	if r.leader != nil {
 		r.leader.expire(now)
 	}
@@ -439,7 +456,8 @@ func (r *Replica) Finish(now clock.Mono) bool {
 	r.readNewest(now)
 	r.waits = slices.DeleteFunc(r.waits, r.completeWait)
 	r.publish()
-	return more || r.machine.Status().Pending
+	r.serveChanges()
+	return more || r.leader != nil && r.leader.expiry.probed || r.machine.Status().Pending
 }
 
 // noteRole refreshes r.status, and creates or discards the leader state if the term or the role has
@@ -476,6 +494,10 @@ func (r *Replica) Stop() {
 	rejectAll(r.newest, cause)
 	rejectAll(r.waits, cause)
 	r.newest, r.waits = nil, nil
+	rejectAll(r.changes.waiting, cause)
+	r.changes.waiting = nil
+	r.dropRecentChanges()
+	r.leaseTimers.drop()
 	r.snap.drop()
 	r.unsaved.drop()
 	r.machine.Stop()

@@ -64,7 +64,7 @@ func (l *leaderState) checkReservations(now clock.Mono, p *Proposal) error {
 		return nil
 	}
 	h, err := command.DecodeHeader(p.Envelope)
-	if err != nil {
+	if err != nil || h.Kind == command.KindLeases || h.Kind == command.KindEndLeases {
 		return err
 	}
 	_, writes, err := command.Touches(p.Envelope)

@@ -109,6 +109,8 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.applier.drop() // the snapshot supersedes all queued entries
 	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
 	r.rebuildTxnTable()
+	r.leaseTimers.load(r)
+	r.dropRecentChanges() // the snapshot has changes that this replica did not apply
 	t.Batch.Reset(r.opts.Log, meta.Mark)
 	t.MustSync()
 	r.trunc, r.switching = truncation{}, switchState{r: r, durable: st.Next != 0}

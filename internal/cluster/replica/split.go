@@ -89,9 +89,10 @@ func (a *applier) splitOff(batch engine.Batch, right *base.RangeDescriptor) erro
 func (a *applier) endSplit(now clock.Mono) {
 	r, s := a.r, a.split
 	a.split = split{}
-	r.env.EndSplit(s.right, s.first, r.status.IsLeader)
+	r.env.EndSplit(s.right, s.first, r.status.IsLeader, r.leaseTimers.bequeath())
 	r.partitions = partitionsOf(&r.state.Descriptor)
 	r.rebuildTxnTable()
+	r.leaseTimers.load(r)
 	if l := r.leader; l != nil {
 		l.firing.pending, l.sweeps.at, l.planner.firstMS = nil, nil, nil
 		r.deliverHeld(now)

@@ -4,13 +4,14 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // TimestampGrant is the response to Env.Timestamps. On success, it grants the requested number of
-// consecutive timestamps, and the field `First` holds the lowest one. Otherwise it holds an error.
+// timestamps, which start at First and are base.TimestampStep apart. Otherwise it holds an error.
 type TimestampGrant struct {
 	notice
 	Token uint64
@@ -26,8 +27,8 @@ func (g TimestampGrant) deliver(r *Replica, now clock.Mono) {
 
 // timestampFetch is one in-flight request to the timestamp oracle, together with the operations
 // that are waiting for it. These can be reads, writes, and an advance of the range's replicated
-// clock. The response has several consecutive timestamps. The reads and the advance share the first
-// one, and the writes use the others.
+// clock. The response has several timestamps. The reads and the advance share the first one,
+// and the writes use the others.
 type timestampFetch struct {
 	token   uint64
 	reads   []*ReadIndex
@@ -55,6 +56,8 @@ type timestampFetches struct {
 const (
 	// maxFetches limits the number of in-flight timestamp fetches per range.
 	maxFetches = 4
+	// maxFetchWrites is the most writes that the oracle can serve in one fetch, beside the reads.
+	maxFetchWrites = oracle.MaxBatch/base.TimestampStep - 1
 
 	minFetchBackoff = 10 * time.Millisecond
 	maxFetchBackoff = 100 * time.Millisecond
@@ -108,6 +111,9 @@ func (l *leaderState) fetchTimestamps(now clock.Mono) {
 	l.reads.awaitingTimestamp, l.firing.needsTimestamp = nil, false
 	if l.writesReadyToFetch() {
 		a.writes, l.awaitingTimestamp = l.awaitingTimestamp, nil
+		if len(a.writes) > maxFetchWrites {
+			a.writes, l.awaitingTimestamp = a.writes[:maxFetchWrites:maxFetchWrites], a.writes[maxFetchWrites:]
+		}
 	}
 	if a.advance {
 		l.firing.fetching = true
@@ -140,7 +146,7 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		if a.advance {
 			l.firing.advance(now, next)
 		}
-		next++
+		next += base.TimestampStep
 	}
 	if l.r.holds() { // writes are paused; requeue them, so that they get new timestamps later
 		l.awaitingTimestamp = append(l.dropPrewrites(a.writes), l.awaitingTimestamp...)
@@ -161,7 +167,7 @@ func (l *leaderState) granted(now clock.Mono, g TimestampGrant) {
 		default:
 			l.retryTimestamp(p)
 		}
-		next++
+		next += base.TimestampStep
 	}
 }
 

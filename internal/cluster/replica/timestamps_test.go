@@ -47,7 +47,7 @@ func TestK3RequestDoesNotUseEarlierFetch(t *testing.T) {
 	}
 	g.grant(200)
 	g.commit()
-	if o2.result.Timestamp != 201 || read.reply.At != 200 {
+	if o2.result.Timestamp != 200+base.TimestampStep || read.reply.At != 200 {
 		t.Errorf("second %v at %d, read %v", o2, o2.result.Timestamp, read)
 	}
 }
@@ -416,7 +416,7 @@ func TestFailedFetchIsRetriedWithBackoff(t *testing.T) {
 	}
 	g.grant(100)
 	g.commit()
-	if o.done != 1 || o.result.Timestamp != 101 || read.reply.At != 100 {
+	if o.done != 1 || o.result.Timestamp != 100+base.TimestampStep || read.reply.At != 100 {
 		t.Errorf("write %v, read %v", o, read)
 	}
 }

@@ -35,6 +35,7 @@ type Visible struct {
 	// GroupsIndex increases whenever the leader applies a change to a consumer group. It is 0 on a
 	// follower, and at the start of a term.
 	GroupsIndex uint64
+	KeyLeases   int
 	Sessions    int
 	Dispatch    dispatch.Load // set only on the leader
 	// number of writes that this replica has appended to its log and that have no outcome yet
@@ -47,14 +48,16 @@ type Visible struct {
 	// if OldCounted is set.
 	Old         int64
 	OldCounted  bool
-	Locks       uint64         // number of locks that two-phase transactions hold in the range
-	LockWaiters int            // commands that are waiting for a lock or a key reservation
-	Settled     base.Timestamp // this replica has all data up to this timestamp, and that data is final
-	Loading     bool           // the range is being restored from a backup and serves no reads
-	Gaps        *command.Gaps  // periods between a backup and its restore, for which the range has no history to read
-	Closing     bool           // the keyspace is being deleted, so new writes are rejected
-	Closed      bool           // the keyspace is being deleted (Closing), and no transaction needs the range any more
-	Clean       *Clean         // tracks which keys have writes in flight; unlike the other fields, it is mutable
+	Locks       uint64        // number of locks that two-phase transactions hold in the range
+	LockWaiters int           // commands that are waiting for a lock or a key reservation
+	Loading     bool          // the range is being restored from a backup and serves no reads
+	Gaps        *command.Gaps // periods between a backup and its restore, for which the range has no history to read
+	Closing     bool          // the keyspace is being deleted, so new writes are rejected
+	Closed      bool          // the keyspace is being deleted (Closing), and no transaction needs the range any more
+	Clean       *Clean        // tracks which keys have writes in flight; unlike the other fields, it is mutable
+	// ClosedTimestamp is the timestamp up to which this replica has every change of the keys in its
+	// span. No further change can commit at or below it (K6).
+	ClosedTimestamp base.Timestamp
 	// Next is the replication protocol that the range is switching to, or 0. It becomes set when
 	// this replica has durably applied the last log entry under the old protocol. It returns to 0
 	// when the switch has completed.
@@ -116,6 +119,7 @@ func (r *Replica) publish() {
 		CommitNode:    r.state.Descriptor.NodeOf(r.status.Commits),
 		Serving:       r.leader != nil,
 		PendingWrites: len(r.appended.list),
+		KeyLeases:     len(r.leaseTimers.byID),
 		Clean:         &r.clean,
 	}
 	if st := &r.status; st.Role != 0 || st.Fenced {
@@ -129,7 +133,7 @@ func (r *Replica) publish() {
 	if r.switching.durable {
 		v.Next = r.state.Next
 	}
-	v.Locks, v.Settled = r.state.Locks, r.txnTable.ClosedTimestamp(v.LastTimestamp)
+	v.Locks, v.ClosedTimestamp = r.state.Locks, r.closedTimestamp()
 	v.Loading, v.Gaps = r.state.Restoring(), r.state.Gaps
 	v.Closing, v.Closed = r.state.Closing, r.state.Closing && !r.txnTable.Needed()
 	if live, counted := r.state.LiveBytes(); counted {

@@ -74,6 +74,12 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 			return
 		}
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
+	case h.Kind == command.KindLeases:
+		if err := r.admitLeases(p); err != nil {
+			p.Reject(err)
+			return
+		}
+		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 	case p.needsTimestamp || p.needsTime:
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 	case h.Lazy && l.mayDeferLazy():

@@ -60,6 +60,8 @@ func (e env) Recover(h *base.Holder) { e.store.opts.Recover(h) }
 
 func (e env) Decide(r base.RangeID) { e.store.opts.Decide(r) }
 
+func (e env) ReleaseKeys(leaseKey []byte) { e.store.opts.ReleaseKeys(leaseKey) }
+
 func (e env) Changed(r base.RangeID, serving bool) { e.store.spans.changes.add(r, serving) }
 
 func (e env) Fatal(err error) { e.store.opts.Fatal(err) }

@@ -114,7 +114,7 @@ func (c *collector) beginNextPass() {
 func gcLimit(v *replica.Visible) base.Timestamp {
 	limit := command.Collectable(v.GCThreshold, v.Clock)
 	if v.Locks > 0 { // a transaction that holds locks may still commit with a timestamp below limit
-		limit = min(limit, v.Settled)
+		limit = min(limit, v.ClosedTimestamp)
 	}
 	return limit
 }

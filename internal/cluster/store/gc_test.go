@@ -57,16 +57,16 @@ func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
 		o.Collect = Collect{Interval: time.Millisecond, MinBytes: 1, VersionsPerStep: 7, PieceBytes: 200}
 	})
 	c.found()
-	var last base.Timestamp
 	for i := range 100 {
-		last = c.put(fmt.Sprint("k", i%5), fmt.Sprint("value ", i))
+		c.put(fmt.Sprint("k", i%5), fmt.Sprint("value ", i))
 	}
+	last := c.put("later", "")
 	c.compact(last)
 	span := keys.KeyspaceSpan(base.DefaultKeyspace)
 	for _, m := range c.members { // as if a pass had ended just below the horizon
 		m.store.gc.mu.Lock()
 		m.store.gc.last[base.DefaultRange] = passRecord{
-			limit: last - 1, clock: last + base.TimestampAt(time.Hour.Milliseconds()),
+			limit: last - 2, clock: last + base.TimestampAt(time.Hour.Milliseconds()),
 		}
 		m.store.gc.mu.Unlock()
 	}
@@ -143,12 +143,11 @@ func TestGCSurvivesPowerCuts(t *testing.T) {
 	c.found()
 	m := c.members[0]
 	for round := range 12 {
-		last := base.Timestamp(0)
 		for i := range 20 {
-			last = c.put(fmt.Sprint("k", i%4), fmt.Sprint(round, i))
+			c.put(fmt.Sprint("k", i%4), fmt.Sprint(round, i))
 		}
-		last = max(last, c.remove("k0"))
-		c.compact(last)
+		c.remove("k0")
+		c.compact(c.put(fmt.Sprint("round ", round), ""))
 		before := m.store.Replica(base.DefaultRange).Old
 		poll.True(t, "a part of a pass", func() bool {
 			m.store.Learn(Cluster{Level: command.Level})
@@ -268,13 +267,14 @@ func TestAReplicaCollectsByItsOwnClock(t *testing.T) {
 // A transaction that holds locks may still commit below the GC threshold.
 func TestVersionsStayAboveTheOldestLock(t *testing.T) {
 	v := &replica.Visible{
-		GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1, Settled: base.TimestampAt(900),
+		GCThreshold: base.TimestampAt(1000), Clock: base.TimestampAt(1 << 30), Locks: 1,
+		ClosedTimestamp: base.TimestampAt(900),
 	}
-	if got := gcLimit(v); got != v.Settled {
+	if got := gcLimit(v); got != v.ClosedTimestamp {
 		t.Errorf("versions up to %v go", got)
 	}
-	v.Locks, v.Settled = 0, 5 // nothing was written since
-	if got := gcLimit(v); got != v.GCThreshold {
+	v.Locks, v.ClosedTimestamp = 0, 5 // nothing was written since
+	if got := gcLimit(v); got != v.GCThreshold-1 {
 		t.Errorf("without a lock, versions up to %v go", got)
 	}
 }
@@ -291,14 +291,15 @@ func TestCollectorVisitsEveryRangeInOneRound(t *testing.T) {
 	names := []string{"a", "m", "t"}
 	for _, k := range names {
 		c.put(k, "old")
+		c.put(k, "new")
 		d := c.owner(k)
-		c.compactRange(d, c.put(k, "new"))
+		c.compactRange(d, c.put(k+" other", ""))
 	}
 	for _, k := range names {
 		poll.True(t, "the range's clock to pass its old version", func() bool {
 			c.put(k+" later", "")
 			v := s.Replica(c.owner(k).Range)
-			return gcLimit(v) == v.GCThreshold
+			return gcLimit(v) == v.GCThreshold-1
 		})
 	}
 	poll.True(t, "the collector to be idle", func() bool {

@@ -29,6 +29,8 @@ func (h handlers) register() {
 	p.Handle(wire.MethodPropose, h.propose)
 	p.Handle(wire.MethodReadIndex, h.readIndex)
 	p.Handle(wire.MethodRead, h.read)
+	p.Handle(wire.MethodChanges, h.changes)
+	p.Handle(wire.MethodKeyLeases, h.keyLeases)
 	p.Handle(wire.MethodEventRead, h.readEvents)
 	p.Handle(wire.MethodDeliveryStatuses, h.deliveryStatuses)
 	p.Handle(wire.MethodTimestamps, h.timestamps)

@@ -17,8 +17,8 @@ type Lease struct {
 	Except []base.RangeID // ranges that the lease does not cover
 }
 
-// lease holds the node's most recent Lease.
-type lease struct {
+// nodeLease holds the node's most recent Lease.
+type nodeLease struct {
 	last   atomic.Pointer[Lease]
 	steady clock.Steady
 }
@@ -28,7 +28,7 @@ type lease struct {
 //
 // The caller must read the clock first, because a suspension is detected only when the clock is
 // read.
-func (l *lease) current() *Lease {
+func (l *nodeLease) current() *Lease {
 	if last := l.last.Load(); last != nil && l.steady.Since(last.Sent) {
 		return last
 	}
@@ -38,7 +38,7 @@ func (l *lease) current() *Lease {
 // This method returns a function that reports the start and the expiry of the node's lease for
 // range r. The function returns zeros if the node has no lease for that range. See
 // replication.Start.
-func (l *lease) of(r base.RangeID) func() (sent, until clock.Mono) {
+func (l *nodeLease) of(r base.RangeID) func() (sent, until clock.Mono) {
 	return func() (sent, until clock.Mono) {
 		if last := l.current(); last != nil && !slices.Contains(last.Except, r) {
 			return last.Sent, last.Until

@@ -11,7 +11,7 @@ import (
 // stopped too.
 func TestAPausedNodeHoldsNoLease(t *testing.T) {
 	var leaps clock.Leaps
-	l := lease{steady: leaps.Steady}
+	l := nodeLease{steady: leaps.Steady}
 	l.last.Store(&Lease{Sent: 10, Until: clock.Mono(time.Hour)})
 	if sent, _ := l.of(7)(); sent != 10 {
 		t.Fatal("no lease before the pause")

@@ -20,7 +20,7 @@ func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		for _, span := range req.Spans {
 			for _, rep := range h.store.spans.in(span) {
 				v := rep.Visible()
-				if !v.Serving || v.Locks == 0 || v.Settled+1 >= req.Before ||
+				if !v.Serving || v.Locks == 0 || v.ClosedTimestamp+1 >= req.Before ||
 					req.Range != 0 && v.Descriptor.Range != req.Range {
 					continue
 				}

@@ -52,6 +52,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		KeepEntries:      cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
 		MaxQueued:        s.opts.Limits.MaxQueued,
 		Unsaved:          s.unsaved(d.Range),
+		Watches:          s.opts.Watches,
 		LowDisk:          func() bool { return s.Disk().Scarce(d.Range) != nil },
 	}
 	if d.Range == base.SystemRange {

@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -59,7 +59,7 @@ func (s *Store) AwaitReadIndex(
 			}
 			now := s.opts.Clock.Mono()
 			until := now.Add(min(maxLagWait, b.Until.Sub(now)/3)) // leave time to retry on another replica
-			s.Submit(r, &replica.Wait{Mark: m.Mark, Until: until, Done: func(err error) {
+			s.Submit(r, &replica.Wait{Mark: m.Mark, Closes: b.Closes(m), Until: until, Done: func(err error) {
 				if v != nil && fault.KindOf(err) == fault.Deadline {
 					v.Clean.Missed(m.Mark)
 					err = fault.New(fault.Deadline,
@@ -144,6 +144,9 @@ func (s *Store) evaluate(
 	reply := wire.ReadReply{At: at, GCThreshold: v.GCThreshold, Results: make([]mvcc.RangeResult, len(reads))}
 	if at == 0 {
 		reply.At = v.LastTimestamp // read at this timestamp, so that later writes are not seen
+		if local {
+			reply.At = max(reply.At, v.ClosedTimestamp)
+		}
 	}
 	from := storage.Reader(s.opts.Engine)
 	if v.Locks != 0 {
@@ -212,8 +215,8 @@ func (s *Store) checkLocks(
 	end = func() {}
 	switch {
 	case at != 0: // at a fixed timestamp only locked keys can still change, so no engine snapshot is needed
-	case local && v.Settled >= v.GCThreshold:
-		reply.At = v.Settled
+	case local && v.ClosedTimestamp >= v.GCThreshold:
+		reply.At = v.ClosedTimestamp
 		return end, nil
 		// A read of the newest versions needs the range's last timestamp, the locks and the
 		// versions. All three must come from one engine snapshot. A transaction's commit timestamp
@@ -224,14 +227,7 @@ func (s *Store) checkLocks(
 		end = func() { _ = snapshot.Close() }
 		*from = snapshot
 		var st *command.State
-		record, here, e := snapshot.Get(keys.RangeState(v.Descriptor.Range))
-		if err = e; err == nil && !here {
-			err = scheduler.NotHosted(v.Descriptor.Range)
-		}
-		if err == nil {
-			st, err = command.DecodeState(record)
-		}
-		if err == nil {
+		if st, err = statestore.StateIn(snapshot, v.Descriptor.Range); err == nil {
 			reply.At = st.LastTimestamp
 		}
 	}

@@ -1,7 +1,7 @@
 package store
 
 import (
-	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -63,8 +63,13 @@ func TestReadFailsAfterConcurrentGCSplitOrRemoval(t *testing.T) {
 		t.Errorf("the horizon passed the read: %v", err)
 	}
 	first = second
-	var once sync.Once
-	if err = read(func() { once.Do(func() { c.split("m", 10) }) }); fault.KindOf(err) != fault.WrongRange {
+	var splitting atomic.Bool // the split reads through the same engine
+	err = read(func() {
+		if !splitting.Swap(true) {
+			c.split("m", 10)
+		}
+	})
+	if fault.KindOf(err) != fault.WrongRange {
 		t.Errorf("the range was split: %v", err)
 	}
 	rep := s.spans.get(base.DefaultRange)

@@ -29,13 +29,13 @@ func (e env) ClaimSplit(r base.RangeID, split *command.Split) (removed, ok bool)
 }
 
 // EndSplit implements replica.Env.
-func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
+func (e env) EndSplit(right base.RangeID, first *command.State, lead bool, inherited replica.Item) {
 	if first == nil {
 		e.store.spans.release(right)
 		return
 	}
 	e.store.spans.begins(&first.Descriptor)
-	e.store.begin(first, lead)
+	e.store.begin(first, lead, inherited)
 }
 
 // begin starts a replica from a state that is already in the engine. The caller must have claimed
@@ -44,7 +44,7 @@ func (e env) EndSplit(right base.RangeID, first *command.State, lead bool) {
 // The work runs on the worker that will own the replica, because only that worker is allowed to use
 // the range's log. If a log survives from before a crash, begin keeps it. Other replicas rely on
 // the entries and the vote in that log.
-func (s *Store) begin(st *command.State, lead bool) {
+func (s *Store) begin(st *command.State, lead bool, first ...replica.Item) {
 	r := st.Descriptor.Range
 	s.worker(r).Do(func(w *scheduler.Worker) {
 		defer s.spans.release(r)
@@ -55,6 +55,9 @@ func (s *Store) begin(st *command.State, lead bool) {
 		}
 		s.spans.add(rep)
 		now := s.opts.Clock.Mono()
+		for _, item := range first {
+			rep.Deliver(now, item)
+		}
 		rep.Deliver(now, replica.Configure{
 			Protocol: st.Descriptor.Protocol, Configuration: replication.ConfigurationOf(&st.Descriptor),
 		})

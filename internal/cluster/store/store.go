@@ -68,16 +68,21 @@ type Options struct {
 	Reads   *admission.MemoryLimiter
 	// Snapshots is the memory pool for outgoing snapshots.
 	Snapshots *admission.Pool
-	Limits    Limits
-	Collect   Collect
-	Logger    *slog.Logger
-	Observe   *observe.Listener // must be created with observe.Join; nil means no listener
+	// Watches is the memory pool for the recent changes of watched ranges, and for lease timers.
+	Watches *admission.Pool
+	Limits  Limits
+	Collect Collect
+	Logger  *slog.Logger
+	Observe *observe.Listener // must be created with observe.Join; nil means no listener
 	// Recover finishes a transaction whose coordinator is unresponsive. It must not block. Nil
 	// disables recovery.
 	Recover func(*base.Holder)
 	// Decide evaluates the guards of a range's due events. A guard is a delivery condition on keys.
 	// Decide must not block. If it is nil, guards are not evaluated.
 	Decide func(base.RangeID)
+	// ReleaseKeys deletes the keys of an ending key lease, or prunes the list of a live one. It
+	// must not block. If it is nil, a lease ends only if one command can delete all its keys.
+	ReleaseKeys func(leaseKey []byte)
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
 	// After runs a callback on another goroutine after a delay. The callback is allowed to block.
@@ -146,6 +151,9 @@ func (o *Options) setDefaults() {
 	if o.Decide == nil {
 		o.Decide = func(base.RangeID) {}
 	}
+	if o.ReleaseKeys == nil {
+		o.ReleaseKeys = func([]byte) {}
+	}
 	if o.SystemNodes == nil {
 		o.SystemNodes = func() []base.NodeID { return nil }
 	}
@@ -175,7 +183,7 @@ type Store struct {
 	begun    clock.Mono // approximately when the process started
 	started  atomic.Bool
 	features replica.Features
-	lease    lease
+	lease    nodeLease
 	reads    reads
 	scans    *semaphore.Weighted
 
@@ -206,7 +214,7 @@ func Open(o Options) (*Store, error) {
 		disk:    &Disk{node: o.Node, observe: o.Observe},
 		begun:   o.Clock.Mono(),
 		pending: pendingMessages{ranges: make(map[base.RangeID]pendingMessage)},
-		lease:   lease{steady: o.Steady},
+		lease:   nodeLease{steady: o.Steady},
 		scans:   semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
 	}
 	s.switcher.Store = s

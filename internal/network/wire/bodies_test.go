@@ -61,6 +61,10 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 		"Parts":             bodies[Parts](),
 		"PushStatusRequest": bodies[PushStatusRequest](),
 		"PushStatus":        bodies[PushStatus](),
+		"ChangesRequest":    bodies[ChangesRequest](),
+		"Changes":           bodies[Changes](),
+		"KeyLeasesRequest":  bodies[KeyLeasesRequest](),
+		"KeyLeases":         bodies[KeyLeases](),
 		"PlacementReply":    placementReplies,
 		"PlacementRequest":  placementGen,
 		"SessionEnd": rapid.Custom(func(t *rapid.T) Body {

@@ -87,4 +87,6 @@ const (
 	MethodLocks      Method = 27 // body: LocksRequest; reply: Locks
 	MethodParts      Method = 28 // body: PartsRequest; reply: Parts
 	MethodPushStatus Method = 29 // body: PushStatusRequest; reply: PushStatus
+	MethodChanges    Method = 32 // body: ChangesRequest, sent to the leader; reply: Changes
+	MethodKeyLeases  Method = 33 // body: KeyLeasesRequest; reply: KeyLeases
 )
