@@ -18,12 +18,12 @@ type shutdown struct {
 // without a leader would delay the shutdown.
 func (e *shutdown) EndWithin(d time.Duration) { e.at.Store(int64(e.clock.Mono().Add(d))) }
 
-// stopping reports whether the node is shutting down.
-func (e *shutdown) stopping() bool { return e.at.Load() != 0 }
+// Stopping reports whether the node is shutting down.
+func (e *shutdown) Stopping() bool { return e.at.Load() != 0 }
 
 // timeout shortens d so that it ends no later than the shutdown deadline.
 func (e *shutdown) timeout(d time.Duration) time.Duration {
-	if !e.stopping() {
+	if !e.Stopping() {
 		return d
 	}
 	return min(d, clock.Mono(e.at.Load()).Sub(e.clock.Coarse()))

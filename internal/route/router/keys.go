@@ -68,6 +68,17 @@ func (r *Router) Range(
 	if err != nil {
 		return nil, 0, err
 	}
+	// Clients start a watch at the revision of a read, which fails below the GC threshold. If the
+	// range has no quorum, the read still succeeds, at the old revision.
+	threshold := reply.GCThreshold
+	if local && at == 0 { // a follower may not have applied this node's last compaction yet
+		threshold = max(threshold, base.Timestamp(r.compacted.Load()))
+	}
+	if reply.At < threshold {
+		if closed := r.closeRange(ctx, reads[0].Span); closed >= threshold {
+			return r.Range(ctx, ops, closed, true)
+		}
+	}
 	for i, res := range reply.Results {
 		results[into[i]] = res
 	}
@@ -140,6 +151,7 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	// carries a fresh timestamp. The range advances its clock to that timestamp before it checks
 	// the threshold.
 	raise := command.Header{Kind: command.KindSetGCThreshold, Time: fresh}
+	r.compacted.Store(uint64(fresh))
 	err = r.ProposeEach(ctx, keys.KeyspaceSpan(ks), raise, true, func(part base.Span) any {
 		return &command.SetGCThreshold{Span: part, GCThreshold: at}
 	})

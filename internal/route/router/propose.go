@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -322,6 +323,10 @@ func (h *hull) txn(txn *mvcc.Txn) {
 		for i := range branch {
 			if op := &branch[i]; op.Kind != mvcc.OpTxn {
 				h.add(op.Span, op.Span.Start)
+				if op.Lease != 0 {
+					key := lease.KeyBeside(op.Span.Start, op.Lease)
+					h.add(base.PointSpan(key), key)
+				}
 			} else {
 				h.txn(op.Txn)
 			}

@@ -174,7 +174,7 @@ func (r *Router) Begin(ctx context.Context, timeout time.Duration, q *Request) b
 	}
 	q.router, q.ctx = r, ctx
 	q.deadline = r.store.Clock().Coarse().Add(r.timeout(min(r.opts.Timeout, withCallerMargin(timeout))))
-	if !ok || r.stopping() {
+	if !ok || r.Stopping() {
 		q.Watch()
 	}
 	if !ok {
@@ -509,7 +509,7 @@ func (q *Request) end(err error) {
 // timeoutError returns the error for a request that timed out or was cancelled without taking
 // effect.
 func (q *Request) timeoutError() error {
-	if q.router.stopping() && q.ctx.Err() != context.Canceled {
+	if q.router.Stopping() && q.ctx.Err() != context.Canceled {
 		return fault.Wrap(fault.Stopped, q.lastErr, "the node is shutting down")
 	}
 	if q.route == nil {

@@ -6,6 +6,7 @@ package router
 import (
 	"context"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
@@ -62,6 +63,8 @@ func (r *Runtime) setDefaults() {
 
 // Router routes requests. Safe for concurrent use.
 type Router struct {
+	compacted atomic.Uint64 // a timestamp at or above the last compaction through this node
+
 	keyspaceNames
 	shutdown
 	opts        Options

@@ -8,8 +8,10 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -20,6 +22,11 @@ import (
 func (t *Transactions) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
+	if txn.UsesLeases() {
+		if err := t.router.CheckLeaseLevel(); err != nil {
+			return nil, 0, err
+		}
+	}
 	if !t.router.AssignRequestID(&by.Request) {
 		if err := t.router.CheckRequest(ctx, by.Request); err != nil {
 			return nil, 0, err
@@ -47,6 +54,10 @@ type Ranges interface {
 	// Commit atomically commits writes of keys and operations on events, and returns the commit
 	// timestamp.
 	Commit(ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item) (base.Timestamp, error)
+	// ChangeLease applies an operation to a key lease.
+	ChangeLease(ctx context.Context, op lease.Op) (lease.Result, error)
+	// ReadLeases reads key leases of one range.
+	ReadLeases(ctx context.Context, req wire.KeyLeasesRequest) (wire.KeyLeases, error)
 	// Reserve blocks until the spans are reserved, so that other transactions cannot write them.
 	Reserve(ctx context.Context, reservation *Reservation) error
 	// Pause waits before the next evaluation. It returns false if ctx ends first.
@@ -66,6 +77,17 @@ func (h nodeRanges) Range(
 // Keyspaces implements Ranges.
 func (h nodeRanges) Keyspaces(ctx context.Context) ([]catalogue.Keyspace, error) {
 	return h.router.Keyspaces(ctx)
+}
+
+// ChangeLease implements Ranges.
+func (h nodeRanges) ChangeLease(ctx context.Context, op lease.Op) (lease.Result, error) {
+	res, _, err := h.router.ChangeLease(ctx, base.RequestID{}, op)
+	return res, err
+}
+
+// ReadLeases implements Ranges.
+func (h nodeRanges) ReadLeases(ctx context.Context, req wire.KeyLeasesRequest) (wire.KeyLeases, error) {
+	return h.router.ReadLeases(ctx, req)
 }
 
 // Pause implements Ranges.
@@ -140,6 +162,12 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	if err == nil {
 		e, u, err = s.evaluate(x.txn)
 	}
+	// As in one range, a missing lease takes precedence over a missing key.
+	if err == nil || fault.KindOf(err) == fault.NotFound && e != nil && !s.failed {
+		if refused := x.attach(e.Attachments()); refused != nil {
+			err, s.failed = refused, true // a replay could not reproduce this error, so it must leave no trace
+		}
+	}
 	switch {
 	case s.executed != 0:
 		return nil, false, x.replay(s.executed)
@@ -190,6 +218,9 @@ func (x *oneShot) replay(at base.Timestamp) error {
 	case s.failed:
 		return resultLost(err, at)
 	case err != nil: // the earlier attempt hit the same error, and committed only its request ID
+		return err
+	}
+	if err := x.checkAttached(e.Attachments(), at); err != nil {
 		return err
 	}
 	s.at = at

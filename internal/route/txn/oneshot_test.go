@@ -8,8 +8,10 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/routertest"
@@ -45,6 +47,15 @@ func (r *raced) Commit(
 		r.other()
 	}
 	return r.Txns[0].Commit(ctx, by, u, items)
+}
+
+func (r *raced) ChangeLease(ctx context.Context, op lease.Op) (lease.Result, error) {
+	res, _, err := r.Routers[0].ChangeLease(ctx, base.RequestID{}, op)
+	return res, err
+}
+
+func (r *raced) ReadLeases(ctx context.Context, req wire.KeyLeasesRequest) (wire.KeyLeases, error) {
+	return r.Routers[0].ReadLeases(ctx, req)
 }
 
 func (r *raced) Reserve(ctx context.Context, reservation *txn.Reservation) error {

@@ -64,6 +64,7 @@ type Transactions struct {
 	coordinating map[base.Attempt]struct{} // attempts that this node is coordinating
 	deciding     map[base.RangeID]bool     // ranges whose event guards are being evaluated; see Decide
 	stalled      map[base.RangeID]error    // the last error that delayed the evaluation of event guards, by range
+	releases     releases
 }
 
 // New returns the transaction service of a node.
@@ -83,6 +84,7 @@ func New(o Options) *Transactions {
 		coordinating: make(map[base.Attempt]struct{}),
 		deciding:     make(map[base.RangeID]bool),
 		stalled:      make(map[base.RangeID]error),
+		releases:     releases{known: make(map[string]bool), down: make(map[base.RangeID]bool)},
 	}
 	if t.wait == nil {
 		t.wait = func(work func(Ranges)) { go work(nodeRanges{t}) }

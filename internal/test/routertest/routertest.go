@@ -27,8 +27,10 @@ import (
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
+	"github.com/almanacdb/almanac/internal/route/leases"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
@@ -45,6 +47,8 @@ var protocol = flag.String("protocol", "raft", "the replication protocol of the 
 type Cluster struct {
 	Routers [2]*router.Router
 	Txns    [2]*txn.Transactions
+	Watches [2]*watch.Hub
+	Leases  [2]*leases.Leases
 	Ranges  []base.RangeDescriptor // the ranges of the default keyspace, in key order
 	Topic   base.RangeDescriptor   // the range of topic 1, which has 4 partitions
 
@@ -200,6 +204,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		Fatal:       func(err error) { t.Errorf("node %d reported a fatal error: %v", id, err) },
 		SystemNodes: func() []base.NodeID { return []base.NodeID{1} },
 		Recover:     func(h *base.Holder) { c.Txns[id-1].Recover(h) },
+		ReleaseKeys: func(lease []byte) { c.Txns[id-1].ReleaseKeys(lease) },
 		Decide:      func(r base.RangeID) { c.Txns[id-1].Decide(r) },
 	})
 	if err != nil {
@@ -218,10 +223,13 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 				}
 			},
 		})})
+	c.Watches[id-1] = watch.New(watch.Options{Router: c.Routers[id-1], Store: s})
+	c.Leases[id-1] = leases.New(c.Routers[id-1], rand.Uint64)
 	s.Learn(store.Cluster{Level: c.level}) // in a real cluster, placement announces the level
 	peers.Start()
 	s.Start()
 	t.Cleanup(func() {
+		c.Routers[id-1].EndWithin(0)
 		peers.Close()
 		if err := s.Close(); err != nil {
 			t.Error(err)
@@ -237,6 +245,9 @@ func (c *Cluster) RouterWithTimeout(timeout time.Duration) *router.Router {
 		return system
 	}, Timeout: timeout})
 }
+
+// Store returns the store of a node, which is 0 or 1.
+func (c *Cluster) Store(node int) *store.Store { return c.stores[node] }
 
 // Backups returns a backup coordinator that runs on the first node.
 func (c *Cluster) Backups() *backups.Backups {

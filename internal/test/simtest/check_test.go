@@ -30,6 +30,8 @@ func (w *World) check() {
 	w.checkKeys()
 	w.checkTransactions()
 	w.checkEffects()
+	w.checkWatches()
+	w.checkLeases()
 }
 
 // checkDead checks that each event that a group gave up is in its dead letters once, and no other

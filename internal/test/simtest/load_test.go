@@ -52,6 +52,7 @@ type load struct {
 	restless restlessBook
 	letters  letterBook
 	guards   guardBook
+	versions *versionLog // nil unless clients watch keys
 	shop     *shopClient // nil: there is none
 	acked    []ackedWrite
 	denied   map[string]bool // transfers that were not done, as their clients were told
@@ -80,6 +81,14 @@ func (l *load) init(w *World) {
 }
 
 func (l *load) start(w *World) {
+	if w.cfg.Watches || w.cfg.Leases {
+		l.startWatches(w)
+	}
+	if w.cfg.Leases {
+		l.startLeases(w)
+		w.after(500*time.Millisecond, w.found)
+		return
+	}
 	l.startKeys(w)
 	w.after(500*time.Millisecond, w.found)
 	if w.cfg.Transfers {

@@ -113,6 +113,8 @@ func (w *World) most(field string) int {
 		return min(ranges*l.CacheBytes, recentShare)/128 + ranges
 	case "entrycache.Cache[*go.etcd.io/raft/v3/raftpb.Entry].list/raftpb.Entry.Data":
 		return min(ranges*l.CacheBytes, recentShare)
+	case "feed.Buffer.versions", "feed.Position.Key": // a buffer has at most 256 KiB
+		return ranges * 256 << 10 / 8
 	case "replication.Bodies.chunk":
 		return ranges * 512
 	case "raftpb.Message.Entries": // committed, and not applied yet: between turns only a broken replica has any

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/server/logging"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
@@ -61,6 +62,7 @@ type node struct {
 	peers   *rpc.Peers
 	router  *router.Router
 	txns    *txn.Transactions
+	watches *watch.Hub
 	works   []*waiting
 	logs    *logstore.Store
 	workers []worker
@@ -201,6 +203,7 @@ func (n *node) open() error {
 		SystemNodes: func() []base.NodeID { return n.w.systemNodes() },
 		Recover:     func(h *base.Holder) { n.txns.Recover(h) },
 		Decide:      func(r base.RangeID) { n.txns.Decide(r) },
+		ReleaseKeys: func(lease []byte) { n.txns.ReleaseKeys(lease) },
 		After:       n.after,
 		Fatal:       n.fatal,
 	})
@@ -212,6 +215,12 @@ func (n *node) open() error {
 	n.txns = txn.New(txn.Options{
 		Router: n.router, Store: n.store, Peers: n.peers, Number: n.w.rng.Uint64, Waiting: n.work,
 	})
+	if n.w.cfg.Watches || n.w.cfg.Leases { // small limits make watches fall behind and revisions take fragments
+		n.watches = watch.New(watch.Options{
+			Router: n.router, Store: n.store, MaxUnsentBytes: 200 << n.w.rng.IntN(8),
+			Unsent: admission.NewPool(2000 << n.w.rng.IntN(8)),
+		})
+	}
 	n.workers = make([]worker, len(st.Workers()))
 	if n.openPlacement(); n.placement == nil {
 		learn := func() { n.store.Learn(store.Cluster{Level: command.Level}) } // placement would say so

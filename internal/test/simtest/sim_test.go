@@ -28,7 +28,7 @@ var (
 func configure(seed uint64) Config {
 	return Config{
 		Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves,
-		Switch: *changes,
+		Switch: *changes, Watches: *watching, Leases: *leasing,
 	}
 }
 
@@ -83,6 +83,12 @@ func replay(cfg Config) string {
 	}
 	if cfg.Switch {
 		s += " -changes"
+	}
+	if cfg.Watches {
+		s += " -watching"
+	}
+	if cfg.Leases {
+		s += " -leasing"
 	}
 	if cfg.Protocol != 0 {
 		s += " -protocol " + cfg.Protocol.String()

@@ -38,7 +38,7 @@ func (w *World) learn(d *base.RangeDescriptor) bool {
 		if d.Range >= firstHalved {
 			w.count.Halved++
 		}
-		if d.Topic != 0 && !w.cfg.SchedulesOnly {
+		if d.Topic != 0 && !w.cfg.SchedulesOnly && !w.cfg.Leases {
 			w.load.startMembers(d.Range)
 		}
 	case d.SpanEpoch == w.ranges[i].SpanEpoch && d.ConfigEpoch > w.ranges[i].ConfigEpoch:

@@ -10,8 +10,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -146,6 +148,36 @@ func (s *waiting) Commit(
 		})
 	})
 	return at, err
+}
+
+// ChangeLease implements txn.Ranges.
+func (s *waiting) ChangeLease(_ context.Context, op lease.Op) (lease.Result, error) {
+	res, _, err := s.changeLease(base.RequestID{}, op)
+	return res, err
+}
+
+func (s *waiting) changeLease(id base.RequestID, op lease.Op) (res lease.Result, at base.Timestamp, err error) {
+	s.await(func(resume func()) {
+		b := &lease.Batch{Ops: []lease.Op{op}}
+		s.router.BeginLeases(context.Background(), routerTime, id, b, func(all router.LeaseResults, e error) {
+			if err = e; e == nil {
+				res, at = all.List[0], all.At
+			}
+			resume()
+		})
+	})
+	return res, at, err
+}
+
+// ReadLeases implements txn.Ranges.
+func (s *waiting) ReadLeases(_ context.Context, req wire.KeyLeasesRequest) (reply wire.KeyLeases, err error) {
+	s.await(func(resume func()) {
+		s.router.BeginReadLeases(routerTime, req, func(r wire.KeyLeases, e error) {
+			reply, err = r, e
+			resume()
+		})
+	})
+	return reply, err
 }
 
 // Reserve implements txn.Ranges.

@@ -38,6 +38,10 @@ type Config struct {
 	Transfers bool
 	// Backups adds a client that makes backups all the time and judges each.
 	Backups bool
+	// Watches adds clients that watch keys.
+	Watches bool
+	// Leases replaces all clients with clients of key leases and of watches.
+	Leases bool
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
@@ -139,6 +143,10 @@ type Counts struct {
 	Guards, Skipped, AmidDecisions int
 	// guards whose keyspace was deleted before they were decided
 	GuardsOfGone int
+	// changes and partial updates that watches received; progress reports; watches that failed
+	Watched, Fragments, Progress, WatchesCompacted int
+	// key leases; puts that attached a key; those whose lease was in another range
+	Leases, Attached, AttachedApart int
 }
 
 // replaced returns how many nodes were replaced: some lost their disks, others left the cluster.
@@ -199,7 +207,7 @@ func newWorld(cfg Config) *World {
 		MaxInflightMessages: 2 << w.rng.IntN(8),
 	}
 	w.unsaved = 1024 << w.rng.IntN(8)
-	if cfg.Transfers {
+	if cfg.Transfers || cfg.Leases {
 		// outcomes of transactions share commands, and there is no room for these beside a stream
 		// of small ones
 		w.unsaved = max(w.unsaved, 16<<10)
@@ -388,8 +396,8 @@ func (w *World) step(end clock.Mono) bool {
 // not just have much load but keeps itself busy.
 func (w *World) busy(at clock.Mono) {
 	most := 60_000
-	if w.cfg.Transfers {
-		most *= 3 // each transaction takes many messages
+	if w.cfg.Transfers || w.cfg.Watches || w.cfg.Leases {
+		most *= 3 // each transaction takes many messages, and so does each change that watches span
 	}
 	if second := at / clock.Mono(time.Second); second != w.second {
 		w.second, w.steps = second, 0

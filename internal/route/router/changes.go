@@ -1,0 +1,92 @@
+package router
+
+import (
+	"context"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/feed"
+)
+
+// changesTask is a Task that reads the change feed of one range. It uses this node's replica if
+// that replica exists and is not lagging. Otherwise it uses the leader.
+type changesTask struct {
+	Request
+	req   wire.ChangesRequest
+	reply wire.Changes
+	done  func(wire.Changes, error)
+}
+
+func newChangesTask(req wire.ChangesRequest) *changesTask {
+	t := &changesTask{req: req}
+	t.Task, t.Span = t, req.Span
+	return t
+}
+
+// BeginChanges starts an asynchronous read of the changes of a span. The read fails with WrongRange
+// if the span lies in several ranges. The callback `done` is called exactly once and must not
+// block. The timeout must be at least MinAsyncTimeout.
+func (r *Router) BeginChanges(timeout time.Duration, req wire.ChangesRequest, done func(wire.Changes, error)) {
+	t := newChangesTask(req)
+	t.done = done
+	r.Begin(context.Background(), timeout, &t.Request)
+}
+
+// Send implements Task.
+func (t *changesTask) Send(*Request) {
+	r, id, leader := t.router, t.route.Desc.Range, t.Leader()
+	respond := func(reply wire.Changes, err error) {
+		t.step(func() {
+			t.reply = reply
+			t.handleError(err)
+		})
+	}
+	// The leader may be hung, so the first attempt leaves time for another one. A later attempt
+	// gets all the time, because the first may have been too short for a scan.
+	timeout := t.TimeLeft()
+	if t.attempt == 0 && t.req.Close {
+		timeout = min(timeout, r.opts.Attempt)
+	}
+	if v := r.store.Replica(id); v != nil && !v.Fenced && !v.Behind() && !r.store.Disk().Full(id) {
+		r.store.ReadChanges(store.ChangesCall{
+			ChangesRequest: &t.req, Range: id, Caller: r.store.Node(), Leader: leader,
+			Until: r.store.Clock().Coarse().Add(timeout),
+		}, respond)
+		return
+	}
+	r.peers.Call(leader, wire.MethodChanges, id, t.req.Append(nil), timeout, func(b []byte, err error) {
+		var reply wire.Changes
+		if err == nil {
+			err = reply.Decode(b)
+		}
+		respond(reply, err)
+	})
+}
+
+// Done implements Task.
+func (t *changesTask) Done(err error) { t.done(t.reply, err) }
+
+// closeRangeTimeout is short, because a read that needs no quorum waits for closeRange.
+const closeRangeTimeout = 250 * time.Millisecond
+
+// closeRange raises the closed timestamp (K6) of the range that holds a span, on this node's
+// replica if there is one. It returns a fresh timestamp, or 0 if the range did not respond in time.
+func (r *Router) closeRange(ctx context.Context, span base.Span) base.Timestamp {
+	if r.store.Level() < command.WatchLevel {
+		return 0
+	}
+	ctx, cancel := within(ctx, closeRangeTimeout)
+	defer cancel()
+	fresh, err := r.FreshTimestamp(ctx)
+	if err != nil {
+		return 0
+	}
+	t := newChangesTask(wire.ChangesRequest{Span: base.PointSpan(span.Start), From: feed.After(fresh), Close: true})
+	if r.Do(ctx, &t.Request) != nil {
+		return 0
+	}
+	return fresh
+}

@@ -1,0 +1,258 @@
+package txn
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// This file attaches keys to key leases in other ranges, and deletes those keys when their lease
+// ends. The design notes of package lease explain why no key outlives its lease.
+
+// attach adds the keys that an evaluated transaction attaches to the lists of their leases. The
+// keys must be in the transaction's read set, and its snapshot must have been taken.
+func (x *oneShot) attach(puts []*mvcc.Op) error {
+	var ops []lease.Op
+	index := make(map[int64]int)
+	for _, put := range puts {
+		if _, ok := index[put.Lease]; !ok {
+			index[put.Lease] = len(ops)
+			key := lease.KeyBeside(put.Span.Start, put.Lease)
+			ops = append(ops, lease.Op{Kind: lease.Attach, Lease: key, User: put.LeaseUser})
+		}
+		op := &ops[index[put.Lease]]
+		op.Keys = append(op.Keys, put.Span.Start)
+	}
+	for _, op := range ops {
+		res, err := x.r.ChangeLease(x.ctx, op)
+		switch {
+		case fault.KindOf(err) == fault.UnknownOutcome: // an entry without its put has no effect
+			return fault.Wrap(fault.Deadline, err, "cannot attach keys to lease %d, so no key was written",
+				lease.ID(op.Lease))
+		case err != nil:
+			return err
+		case res.Status == lease.NotOwner:
+			return lease.OtherOwner(lease.ID(op.Lease))
+		case res.Status != lease.Done:
+			return lease.NotFound(lease.ID(op.Lease))
+		}
+	}
+	return nil
+}
+
+// checkAttached returns an error if an attempt that ended at the timestamp `at` was rejected
+// because of a lease. The replay cannot evaluate that again, because leases have no history.
+func (x *oneShot) checkAttached(puts []*mvcc.Op, at base.Timestamp) error {
+	if len(puts) == 0 {
+		return nil
+	}
+	read := mvcc.Op{Kind: mvcc.OpRange, Span: puts[0].Span, Range: mvcc.RangeOptions{KeysOnly: true}}
+	found, _, err := x.r.Range(x.ctx, []mvcc.Op{read}, at)
+	switch {
+	case err != nil:
+		return resultLost(err, at)
+	case len(found[0].KVs) == 0 || found[0].KVs[0].ModRevision != at:
+		return lease.NotFound(puts[0].Lease)
+	}
+	return nil
+}
+
+const (
+	// maxReleases limits the leases whose keys a node releases at the same time.
+	maxReleases = 32
+	// releaseTimeout limits the work on one page of a lease's list.
+	releaseTimeout = 10 * time.Second
+	// releaseReadTimeout is how long a range may take to read those keys before it counts as down.
+	releaseReadTimeout = 2 * time.Second
+	// minHalvedBytes is the size of keys below which a page is not the reason why a range is busy.
+	minHalvedBytes = 64 << 10
+)
+
+// releases is the queue of the leases whose keys this node must release. Transactions.mu guards it.
+type releases struct {
+	queue   [][]byte
+	known   map[string]bool // the leases that are queued or in progress
+	workers int
+	// down holds the ranges that have not responded to their last read. The value is true while a
+	// worker tries again. The other workers then skip the leases with keys in that range, so that
+	// they remain free for the leases in healthy ranges.
+	down map[base.RangeID]bool
+}
+
+// ReleaseKeys deletes the keys of an ending lease, or prunes the list of a live one, in the
+// background. It does not block. After a failure, the leader of the lease's range calls it again.
+func (t *Transactions) ReleaseKeys(leaseKey []byte) {
+	t.mu.Lock()
+	q := &t.releases
+	if q.known[string(leaseKey)] {
+		t.mu.Unlock()
+		return
+	}
+	q.known[string(leaseKey)], q.queue = true, append(q.queue, leaseKey)
+	start := q.workers < maxReleases
+	if start {
+		q.workers++
+	}
+	t.mu.Unlock()
+	if start {
+		t.wait(func(r Ranges) {
+			for key := t.nextRelease(nil); key != nil; key = t.nextRelease(key) {
+				t.release(r, key)
+			}
+		})
+	}
+}
+
+// nextRelease marks a lease as done, and returns the next one. If there is none, the worker ends.
+func (t *Transactions) nextRelease(done []byte) (next []byte) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	q := &t.releases
+	delete(q.known, string(done))
+	if len(q.queue) == 0 || t.router.Stopping() {
+		q.workers--
+		return nil
+	}
+	next, q.queue[0], q.queue = q.queue[0], nil, q.queue[1:]
+	return next
+}
+
+// release makes one pass over the list of a lease. It stops at the first failure.
+func (t *Transactions) release(r Ranges, leaseKey []byte) {
+	pass := releasePass{t: t, r: r, read: wire.KeyLeasesRequest{Span: base.PointSpan(leaseKey), Limit: mvcc.MaxOps}}
+	for !pass.done {
+		var id base.RequestID
+		if !t.router.AssignRequestID(&id) {
+			return
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
+		err := t.contend(ctx, r, id, func() ([]base.Span, bool, error) { return pass.page(ctx, id) })
+		cancel()
+		// A page is too large if, for example, its keys lie in too many ranges.
+		busy := pass.bytes > minHalvedBytes && errors.Is(err, &fault.Error{Kind: fault.Busy})
+		if pass.entries > 1 && (busy || fault.KindOf(err) == fault.TooLarge) {
+			pass.read.Limit = uint32(pass.entries / 2)
+		} else if err != nil {
+			return
+		}
+	}
+}
+
+// releasePass is the state of a pass over the list of a lease.
+type releasePass struct {
+	t    *Transactions
+	r    Ranges
+	read wire.KeyLeasesRequest // reads the next page
+	kept uint64
+	done bool
+
+	entries, bytes int // the size of the current page
+}
+
+// page releases the next page of entries, in one transaction. After a conflict, it returns
+// retry = true and the keys that it tried to write.
+func (p *releasePass) page(ctx context.Context, id base.RequestID) (touched []base.Span, retry bool, err error) {
+	// The snapshot comes first. The lease that is read next therefore had not been deleted at the
+	// snapshot, and a key that carried its ID then does not belong to a later lease with that ID.
+	_, snapshot, err := p.r.Range(ctx, nil, 0)
+	if err != nil {
+		return nil, false, err
+	}
+	found, err := p.r.ReadLeases(ctx, p.read)
+	if p.done = err == nil && (len(found.Leases) == 0 || !found.Leases[0].NeedsRelease()); p.done || err != nil {
+		return nil, false, err
+	}
+	l := &found.Leases[0]
+	if l.Granted > snapshot {
+		return nil, true, fault.New(fault.Conflict, "lease %d was granted again", lease.ID(l.Key))
+	}
+	reads := make([]mvcc.Op, len(found.Entries))
+	p.entries, p.bytes = len(reads), 0
+	for i, e := range found.Entries {
+		p.bytes += len(e.Key)
+		reads[i] = mvcc.Op{Kind: mvcc.OpRange, Span: base.PointSpan(e.Key), Range: mvcc.RangeOptions{KeysOnly: true}}
+	}
+	current, err := p.readKeys(ctx, reads, snapshot)
+	if err != nil {
+		return nil, conflicts(err), err
+	}
+	u := &mvcc.Update{Snapshot: snapshot}
+	release := lease.Op{Kind: lease.Release, Lease: l.Key, Granted: l.Granted, At: snapshot, Last: !found.More}
+	for i, e := range found.Entries {
+		carries := len(current[i].KVs) > 0 && current[i].KVs[0].Lease == lease.ID(l.Key)
+		if carries && !l.Ending {
+			continue
+		}
+		release.Keys = append(release.Keys, e.Key)
+		// A put in flight may still attach the key. A trace makes that put conflict.
+		if carries || e.Early {
+			u.Reads = append(u.Reads, reads[i].Span)
+			u.Writes = append(u.Writes, mvcc.Write{Key: e.Key, Delete: carries, Trace: !carries})
+		}
+	}
+	if len(u.Writes) > 0 {
+		if _, err := p.r.Commit(ctx, base.RequestAttempt{Request: id}, u, nil); err != nil {
+			return u.Reads, conflicts(err), err
+		}
+	}
+	release.Kept = p.kept + uint64(len(found.Entries)-len(release.Keys))
+	if _, err := p.r.ChangeLease(ctx, release); err != nil {
+		return nil, false, err
+	}
+	if p.kept, p.done = release.Kept, release.Last; !p.done {
+		p.read.From = reads[len(reads)-1].Span.End
+	}
+	return nil, false, nil
+}
+
+// readKeys reads the keys of a page. It fails at once if another worker is waiting for one of their
+// ranges that is down.
+func (p *releasePass) readKeys(ctx context.Context, reads []mvcc.Op, at base.Timestamp) ([]mvcc.RangeResult, error) {
+	t, down := p.t, p.t.releases.down
+	ranges := make(map[base.RangeID]bool)
+	for i := range reads {
+		if rt, ok := t.router.CachedRoute(reads[i].Span.Start); ok {
+			ranges[rt.Desc.Range] = true
+		}
+	}
+	var retried []base.RangeID
+	t.mu.Lock()
+	for id := range ranges {
+		if taken, isDown := down[id]; taken {
+			t.mu.Unlock()
+			return nil, fault.New(fault.Unavailable, "a range with keys of the lease does not respond")
+		} else if isDown {
+			retried = append(retried, id)
+		}
+	}
+	for _, id := range retried {
+		down[id] = true
+	}
+	t.mu.Unlock()
+
+	timeout := releaseReadTimeout
+	if len(retried) > 0 { // the range may only be slow
+		timeout = releaseTimeout / 2
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	results, _, err := p.r.Range(ctx, reads, at)
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, id := range retried {
+		delete(down, id)
+	}
+	if kind := fault.KindOf(err); kind == fault.Deadline || kind == fault.Unavailable {
+		if id := fault.As(err).Range; ranges[id] && !down[id] {
+			down[id] = false
+		}
+	}
+	return results, err
+}

@@ -1,0 +1,223 @@
+package watch
+
+import (
+	"math"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/feed"
+)
+
+// MaxWatches is the maximum number of watches on one Stream.
+const MaxWatches = 10_000
+
+// Update is the next message for the client of a Stream.
+type Update struct {
+	// Watch is nil if the update concerns the whole stream: a progress report, or Stalled.
+	Watch *Watch
+	// Changes are ordered by revision and key. Other watches share them, so they must not be
+	// modified. They may include previous versions that the watch did not request.
+	Changes []*feed.Change
+	// UpTo is a revision up to which the watch, or every watch of the stream, has received all
+	// changes. The client can resume after it.
+	UpTo base.Timestamp
+	// Requests is the number of calls of RequestProgress to which a progress report responds.
+	Requests int
+	// Partial is set if the last revision in Changes continues in the next update of the stream.
+	Partial bool
+	// Err is set if the watch has ended. If its kind is Compacted, Oldest is the oldest revision at
+	// which a new watch can start.
+	Err    error
+	Oldest base.Timestamp
+	// Stalled reports that a watched range has been unreachable for StallTimeout. The watches
+	// continue when it returns.
+	Stalled bool
+}
+
+// Stream is a set of watches whose updates go to one client. The caller pulls the updates with
+// Next, at the pace of that client.
+type Stream struct {
+	hub     *Hub
+	wake    func()
+	watches []*Watch
+	ready   []*Watch // watches that may have an update, in the order in which they get their turn
+	// fragmented is the watch whose last update was partial. Only it may send the next update.
+	fragmented *Watch
+	stalled    bool
+
+	catchUps []*part // parts that wait to send a request of their own
+	inFlight int     // number of such requests in flight
+	// overdraft is the watch that may read although the stream is full.
+	overdraft       *Watch
+	awaitsOverdraft bool // the stream is in Hub.overdraftQueue
+
+	unsentBytes  int // size of the watches' queued changes, and of the last update
+	sendingBytes int // size of the last update, which the caller may still be sending
+	heldBytes    int // bytes taken from Options.Unsent
+
+	// progress is the revision that the stream must report once all watches have reached it, or 0.
+	// nextProgress is that of the requests that have arrived since.
+	progress, nextProgress base.Timestamp
+	requests, nextRequests int            // the number of requests for each of those two reports
+	behind                 int            // watches that have not reached `progress`
+	reported               base.Timestamp // the highest revision that an update or a new watch has named
+	withholding            bool           // the watches send nothing above `progress`
+}
+
+// NewStream returns a stream without watches. The Hub calls `wake` when Next may have an update. It
+// must not block or call the Hub. The caller must close the stream.
+func (h *Hub) NewStream(wake func()) *Stream { return &Stream{hub: h, wake: wake} }
+
+// Close cancels all watches.
+func (s *Stream) Close() {
+	s.hub.mu.Lock()
+	defer s.hub.unlock()
+	for _, w := range slices.Clone(s.watches) {
+		w.end()
+	}
+	s.unsentBytes, s.sendingBytes, s.ready, s.catchUps = 0, 0, nil, nil
+	s.endOverdraft()
+	s.account()
+}
+
+// RequestProgress makes Next return a progress report once all watches have reached the timestamp,
+// which the oracle must have issued. The requests that arrive while a report is pending share the
+// following report.
+func (s *Stream) RequestProgress(at base.Timestamp) {
+	s.hub.mu.Lock()
+	defer s.hub.unlock()
+	if s.progress != 0 {
+		s.nextProgress, s.nextRequests = max(s.nextProgress, at), s.nextRequests+1
+		return
+	}
+	s.requests = 1
+	s.pursue(at)
+	s.wake()
+}
+
+// pursue sets the revision that the stream must report next; 0 means none.
+func (s *Stream) pursue(progress base.Timestamp) {
+	s.progress = progress
+	for _, w := range slices.Clone(s.watches) {
+		w.pursueProgress()
+	}
+}
+
+// withhold lowers the position before which a watch may send changes, while the stream waits to
+// report its progress.
+func (s *Stream) withhold(end feed.Position) feed.Position {
+	if s.withholding {
+		return feed.Earlier(end, feed.After(s.progress))
+	}
+	return end
+}
+
+// Next returns the next update. If there is none, ok is false, and the stream's `wake` function is
+// called later. Each call also reports that the caller has sent the previous update.
+func (s *Stream) Next() (u Update, ok bool) {
+	s.hub.mu.Lock()
+	defer s.hub.unlock()
+	s.unsentBytes, s.sendingBytes = s.unsentBytes-s.sendingBytes, 0
+	u, ok = s.next()
+	s.reported = max(s.reported, u.UpTo)
+	s.account()
+	s.startCatchUps()
+	return u, ok
+}
+
+func (s *Stream) next() (Update, bool) {
+	if s.stalled {
+		s.stalled = false
+		return Update{Stalled: true}, true
+	}
+	if w := s.fragmented; w != nil {
+		return s.nextOf(w)
+	}
+	interrupted := len(s.ready) > 0 && s.ready[0].failure != nil
+	if u, ok := s.progressReport(interrupted); ok {
+		return u, true
+	}
+	for len(s.ready) > 0 {
+		w := s.ready[0]
+		s.ready[0], s.ready, w.ready = nil, s.ready[1:], false
+		if u := w.failure; u != nil {
+			w.failure = nil
+			return *u, true
+		}
+		if w.ended {
+			continue
+		}
+		if u, ok := s.nextOf(w); ok {
+			return u, true
+		}
+	}
+	return s.progressReport(false)
+}
+
+func (s *Stream) nextOf(w *Watch) (Update, bool) {
+	before, continues := w.delivered, s.fragmented == w
+	u, bytes := w.take()
+	if continues && len(u.Changes) == 0 && u.UpTo == before {
+		return Update{}, false
+	}
+	if s.fragmented = nil; u.Partial {
+		s.fragmented = w
+	}
+	ok := len(u.Changes) > 0 || w.mustSpeak || continues
+	w.mustSpeak = false
+	s.unsentBytes, s.sendingBytes = s.unsentBytes+bytes, bytes
+	w.refresh()
+	return u, ok
+}
+
+// progressReport returns the pending progress report if all watches have reached it.
+//
+// Clients resume all watches after the reported revision, so it must not be lower than a revision
+// that one of them has already received. If it is, the stream reports that higher revision instead,
+// and withholds later changes until the other watches have reached it too.
+func (s *Stream) progressReport(postponed bool) (Update, bool) {
+	if s.progress == 0 || s.behind > 0 || postponed {
+		return Update{}, false
+	}
+	if s.reported > s.progress {
+		s.withholding = true
+		if s.pursue(s.reported); s.behind > 0 {
+			return Update{}, false
+		}
+	}
+	u, next := Update{UpTo: s.progress, Requests: s.requests}, s.nextProgress
+	s.withholding, s.nextProgress, s.requests, s.nextRequests = false, 0, s.nextRequests, 0
+	s.pursue(next)
+	return u, len(s.watches) > 0
+}
+
+// stall reports an unreachable range to the caller. The stream stops withholding the changes of
+// other ranges, because its progress report may have to wait for a long time.
+func (s *Stream) stall() {
+	if s.stalled = true; s.withholding {
+		s.withholding = false
+		s.pursue(s.progress)
+	}
+	s.wake()
+}
+
+// account brings the stream's share of the memory pool up to date.
+func (s *Stream) account() {
+	if s.unsentBytes != s.heldBytes {
+		s.hub.opts.Unsent.Hold(s.unsentBytes - s.heldBytes)
+		s.heldBytes = s.unsentBytes
+	}
+}
+
+// minBytes is the size of the unsent changes that a stream may have even if memory is short.
+func (s *Stream) minBytes() int { return s.hub.opts.MaxUnsentBytes / 32 }
+
+// full reports whether the stream has used up its memory for unsent changes. One stream may take a
+// quarter of the pool.
+func (s *Stream) full() bool {
+	pool, limit := s.hub.opts.Unsent, int64(math.MaxInt64)
+	if pool != nil {
+		limit = pool.Limit() / 4
+	}
+	return int64(s.unsentBytes) >= limit || s.unsentBytes >= s.minBytes() && pool.Full()
+}
