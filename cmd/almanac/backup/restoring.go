@@ -13,6 +13,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -38,8 +39,9 @@ type restoreRun struct {
 		Show(n uint64, what string)
 		Clear()
 	}
-	made  uint64 // number of keyspaces and topics created so far
-	bytes uint64 // size of the records loaded so far
+	made   uint64 // number of keyspaces and topics created so far
+	bytes  uint64 // size of the records loaded so far
+	leased map[*archive.Chunk]leasedKeys
 }
 
 const (
@@ -141,6 +143,7 @@ func (w *restoreRun) make(ctx context.Context, t *target) error {
 func (w *restoreRun) load(caller context.Context) error {
 	work, ctx := errgroup.WithContext(caller)
 	work.SetLimit(maxConcurrency)
+	w.leased = make(map[*archive.Chunk]leasedKeys)
 	slots := make(chan struct{}, throttledConcurrency)
 	if w.noThrottle {
 		slots = make(chan struct{}, maxConcurrency)
@@ -169,6 +172,12 @@ func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slo
 	if err != nil {
 		return err
 	}
+	var leased leasedKeys
+	if t.Revision != 0 && t.Revision < w.backup.Revision {
+		if leased, err = countLeased(records, base.Timestamp(t.Revision)); err != nil {
+			return err
+		}
+	}
 	slots <- struct{}{}
 	err = w.send(ctx, t, records)
 	if <-slots; err != nil {
@@ -176,6 +185,7 @@ func (w *restoreRun) chunk(ctx context.Context, t *target, c *archive.Chunk, slo
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	w.leased[c] = leased
 	w.bytes += uint64(len(records))
 	w.meter.Show(w.bytes>>20, "MiB restored")
 	return nil
@@ -221,6 +231,9 @@ func (w *restoreRun) send(ctx context.Context, t *target, records []byte) error 
 // reports settings that differ from those in the backup.
 func (w *restoreRun) printNotes() {
 	for _, t := range w.targets {
+		if n := totalLeased(t.parts, w.leased); n > 0 {
+			fmt.Fprintf(w.app.Err, "keyspace %q: keys left out because they had a lease at that time: %d\n", t.Name, n)
+		}
 		if t.Complete {
 			fmt.Fprintf(w.app.Err, "%s %q was already restored by an earlier run, and is left unchanged\n",
 				t.kind(), t.Name)

@@ -27,14 +27,14 @@ import (
 )
 
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
-// adds schedules and push groups. A backup without them is written in format 1, so that the
-// previous release can still restore it.
+// adds schedules, push groups and key leases. A backup without them is written in format 1, so that
+// the previous release can still restore it.
 const Format = 2
 
 // format returns the lowest format version that can describe the backup.
 func (m *Manifest) format() int {
 	for _, o := range m.Owners {
-		if o.Topic != "" && bytes.HasPrefix(o.Record, []byte{catalogue.ExtendedTopic}) {
+		if bytes.HasPrefix(o.Record, []byte{catalogue.Extended}) {
 			return 2
 		}
 	}

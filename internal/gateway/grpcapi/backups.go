@@ -105,13 +105,16 @@ func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
 		for _, id := range o.Former {
 			m.FormerIds = append(m.FormerIds, uint64(id))
 		}
+		if o.Extended {
+			m.Record = append([]byte{catalogue.Extended}, m.Record...)
+		}
 		return m
 	}
 	m := &almanacv1.BackupOwner{
 		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic),
 	}
 	if o.Extended {
-		m.Record = append([]byte{catalogue.ExtendedTopic}, m.Record...)
+		m.Record = append([]byte{catalogue.Extended}, m.Record...)
 	}
 	for i := range o.Groups {
 		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
@@ -120,8 +123,9 @@ func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
 }
 
 func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
-	if m.GetTopic() == "" {
-		k, err := catalogue.KeyspaceTable.Decode(m.GetRecord())
+	var record []byte
+	if record, o.Extended = bytes.CutPrefix(m.GetRecord(), []byte{catalogue.Extended}); m.GetTopic() == "" {
+		k, err := catalogue.KeyspaceTable.Decode(record)
 		if err == nil && k.ID == base.SystemKeyspace {
 			err = fault.New(fault.Invalid, "cannot restore keyspace %q: it holds the cluster's catalogue",
 				k.Name)
@@ -129,9 +133,8 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
 		return o, err
 	}
-	record, extended := bytes.CutPrefix(m.GetRecord(), []byte{catalogue.ExtendedTopic})
 	t, err := catalogue.TopicTable.Decode(record)
-	o.Topic, o.Extended = &t, extended
+	o.Topic = &t
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
 		g, err = catalogue.GroupTable.Decode(m.GetGroups()[i])

@@ -17,31 +17,36 @@ import (
 // maxParallelProbes is the number of ranges that MarkExtended reads at a time.
 const maxParallelProbes = 8
 
-// MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot.
+// MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot,
+// and for the keyspaces that have key leases.
 //
 // If a range cannot be read, the snapshot is probably lost, and the client will find out and start
-// again. MarkExtended then marks all topics, because a needless mark is harmless.
+// again. MarkExtended then marks all owners, because a needless mark is harmless.
 func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner) {
 	var mu sync.Mutex
-	scheduled := make(map[base.TopicID]bool)
+	scheduled, leased := make(map[base.TopicID]bool), make(map[base.KeyspaceID]bool)
 	probes, ctx := errgroup.WithContext(ctx)
 	probes.SetLimit(maxParallelProbes)
 	for _, r := range s.Ranges {
-		if r.Topic == 0 || ctx.Err() != nil {
-			continue
+		if ctx.Err() != nil {
+			break
+		}
+		family := keys.FamilyTimer
+		if r.Topic == 0 {
+			family = keys.FamilyLease
 		}
 		probes.Go(func() error {
-			from, _ := keys.FamilySpan(keys.FamilyTimer, r.Span)
+			from, _ := keys.FamilySpan(family, r.Span)
 			chunk, err := b.Read(ctx, r.Node, r.Range,
 				&wire.BackupRead{Backup: s.Number, From: from, Bytes: 1, NoThrottle: true})
 			if err != nil {
 				return err
 			}
 			records, err := command.Records(chunk.Records)
-			if len(records) > 0 && keys.Family(records[0].Key[0]) == keys.FamilyTimer {
+			if len(records) > 0 && keys.Family(records[0].Key[0]) == family {
 				mu.Lock()
 				defer mu.Unlock()
-				scheduled[r.Topic] = true
+				scheduled[r.Topic], leased[r.Keyspace] = true, true
 			}
 			return err
 		})
@@ -49,7 +54,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	failed := probes.Wait() != nil
 	for i := range owners {
 		o := &owners[i]
-		o.Extended = o.Topic != nil && (failed || scheduled[o.Topic.ID] ||
-			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" }))
+		o.Extended = failed || o.Keyspace != nil && leased[o.Keyspace.ID] || o.Topic != nil && scheduled[o.Topic.ID] ||
+			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" })
 	}
 }

@@ -33,8 +33,8 @@ type Owner struct {
 	// Former lists the IDs of deleted keyspaces that this keyspace has replaced. If an event's
 	// delivery condition (guard) refers to one of these IDs, it is evaluated against this keyspace.
 	Former []base.KeyspaceID
-	// Extended is set if the topic has schedules or push groups, which not every release can
-	// restore.
+	// Extended is set if the topic has schedules or push groups, or the keyspace has key leases.
+	// Not every release can restore those.
 	Extended bool
 }
 
@@ -256,10 +256,11 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 	case b.opts.Store.Level() < command.LoadLevel:
 		return fault.New(fault.Unavailable, "not every node of the cluster is known to support backups").
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
-	case t.Owner.Extended && b.opts.Store.Level() < max(command.ScheduleLevel, command.PushLevel):
+	case t.Owner.Extended && b.opts.Store.Level() < max(command.ScheduleLevel, command.PushLevel,
+		command.KeyLeaseLevel):
 		return fault.New(fault.Unimplemented,
-			"topic %q has schedules or push groups, but not all nodes have reported that they support them",
-			t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
+			"%s %q has schedules, push groups or key leases, but not all nodes have reported that they support them",
+			t.Owner.kind(), t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
 	case now.Millis() <= from.Millis()+maxClockLeadMS:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,
@@ -426,10 +427,16 @@ func (t *Target) translate(r command.Record) (_ command.Record, wanted bool, err
 		}
 		wanted = t.keepsGroup(timeline.GroupOf(f, suffix, r.Value))
 	} else {
-		var at base.Timestamp
-		if at, err = keys.VersionTimestamp(suffix); err == nil {
-			wanted = at <= t.Restore.Until
-			r.Logical = keys.User(base.KeyspaceID(t.ID), keys.UserKey(logical))
+		r.Logical = keys.User(base.KeyspaceID(t.ID), keys.UserKey(logical))
+		// Key leases have no history. A restore to an earlier time therefore has no leases, and the
+		// keys that carried one do not exist.
+		earlier := t.Restore.Until < t.Restore.Backup
+		if wanted = !earlier; f != keys.FamilyLease {
+			var at base.Timestamp
+			at, err = keys.VersionTimestamp(suffix)
+			if wanted = at <= t.Restore.Until; earlier && mvcc.HasLease(r.Value) {
+				r.Value = mvcc.Tombstone()
+			}
 		}
 	}
 	r.Key = append(keys.AppendPrefix(nil, f, r.Logical), suffix...)

@@ -44,11 +44,11 @@ var (
 	TokenTable       = Table[rbac.Token]{1, "a token's record", rbac.AppendToken, rbac.ReadToken, 0}
 )
 
-// ExtendedTopic precedes the record of a topic in a backup if the topic has schedules or push
-// groups. Earlier releases read this byte as an unknown format version, so they refuse the restore
-// before it starts, even if their own command line has written the backup. TopicTable must never
-// use this version.
-const ExtendedTopic = 128
+// Extended precedes the record of a topic in a backup if the topic has schedules or push groups,
+// and that of a keyspace if it has key leases. Earlier releases read this byte as an unknown format
+// version, so they reject the restore before it starts, even if their own command line has written
+// the backup. TopicTable and KeyspaceTable must never use this version.
+const Extended = 128
 
 // Encode returns the value of a record.
 func (t *Table[T]) Encode(record *T) []byte { return t.append([]byte{t.format}, record) }
