@@ -1155,6 +1155,229 @@ func (x *ScanResponse) GetKvs() []*KeyValue {
 	return nil
 }
 
+// WatchRequest starts or resumes a watch.
+type WatchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the keyspace; empty means the default keyspace.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// First key of the span; empty means the start of the keyspace.
+	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	// The exclusive end of the span; empty means no end.
+	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
+	// The first revision whose changes are sent; 0 means that the watch starts now. To continue after
+	// a read or a WatchResponse, pass its revision plus one.
+	FromRevision uint64 `protobuf:"varint,4,opt,name=from_revision,json=fromRevision,proto3" json:"from_revision,omitempty"`
+	// If set, each change includes the version that it replaced.
+	PrevKv bool `protobuf:"varint,5,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
+	// When resuming a watch, pass the started_at of its first response. The call then fails with the
+	// reason "not_found" if the keyspace has been deleted and recreated since.
+	StartedAt     uint64 `protobuf:"varint,6,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchRequest) Reset() {
+	*x = WatchRequest{}
+	mi := &file_almanac_v1_kv_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchRequest) ProtoMessage() {}
+
+func (x *WatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_kv_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
+func (*WatchRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *WatchRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *WatchRequest) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *WatchRequest) GetFromRevision() uint64 {
+	if x != nil {
+		return x.FromRevision
+	}
+	return 0
+}
+
+func (x *WatchRequest) GetPrevKv() bool {
+	if x != nil {
+		return x.PrevKv
+	}
+	return false
+}
+
+func (x *WatchRequest) GetStartedAt() uint64 {
+	if x != nil {
+		return x.StartedAt
+	}
+	return 0
+}
+
+// WatchResponse has the next changes of a watch. The first response has none, and confirms that the
+// watch has started. While there are no changes, a response reports the progress every 5 s.
+type WatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The watch has sent all changes up to this revision. A large revision takes several responses, so
+	// the changes may have a higher revision than this.
+	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The next changes.
+	Changes []*KeyChange `protobuf:"bytes,2,rep,name=changes,proto3" json:"changes,omitempty"`
+	// In the first response: the cluster's revision when the call started.
+	StartedAt     uint64 `protobuf:"varint,3,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchResponse) Reset() {
+	*x = WatchResponse{}
+	mi := &file_almanac_v1_kv_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchResponse) ProtoMessage() {}
+
+func (x *WatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_kv_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
+func (*WatchResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *WatchResponse) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *WatchResponse) GetChanges() []*KeyChange {
+	if x != nil {
+		return x.Changes
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetStartedAt() uint64 {
+	if x != nil {
+		return x.StartedAt
+	}
+	return 0
+}
+
+// KeyChange is a put or a delete of one key.
+type KeyChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new version. For a delete, only key and mod_revision are set.
+	Kv *KeyValue `protobuf:"bytes,1,opt,name=kv,proto3" json:"kv,omitempty"`
+	// The change deleted the key.
+	Deleted bool `protobuf:"varint,2,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The version that the change replaced, if the request set prev_kv and the key existed.
+	PrevKv        *KeyValue `protobuf:"bytes,3,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyChange) Reset() {
+	*x = KeyChange{}
+	mi := &file_almanac_v1_kv_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyChange) ProtoMessage() {}
+
+func (x *KeyChange) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_kv_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
+func (*KeyChange) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *KeyChange) GetKv() *KeyValue {
+	if x != nil {
+		return x.Kv
+	}
+	return nil
+}
+
+func (x *KeyChange) GetDeleted() bool {
+	if x != nil {
+		return x.Deleted
+	}
+	return false
+}
+
+func (x *KeyChange) GetPrevKv() *KeyValue {
+	if x != nil {
+		return x.PrevKv
+	}
+	return nil
+}
+
 // PutRequest writes one key. At most one condition may be set.
 type PutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1169,7 +1392,9 @@ type PutRequest struct {
 	// Condition: the key's mod_revision must equal this value; 0 means no condition. Not allowed in a
 	// transaction.
 	IfRevision uint64 `protobuf:"varint,5,opt,name=if_revision,json=ifRevision,proto3" json:"if_revision,omitempty"`
-	// Lease to attach the key to; 0 means none.
+	// The key lease to attach the key to; 0 means none. etcd's Lease service grants leases. The put
+	// fails with the reason "not_found" if the keyspace has no such lease. Not allowed in
+	// Transactions.Commit.
 	Lease int64 `protobuf:"varint,6,opt,name=lease,proto3" json:"lease,omitempty"`
 	// If set, the response includes the key's previous version.
 	PrevKv bool `protobuf:"varint,7,opt,name=prev_kv,json=prevKv,proto3" json:"prev_kv,omitempty"`
@@ -1181,7 +1406,7 @@ type PutRequest struct {
 
 func (x *PutRequest) Reset() {
 	*x = PutRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[11]
+	mi := &file_almanac_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1193,7 +1418,7 @@ func (x *PutRequest) String() string {
 func (*PutRequest) ProtoMessage() {}
 
 func (x *PutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[11]
+	mi := &file_almanac_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1206,7 +1431,7 @@ func (x *PutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutRequest.ProtoReflect.Descriptor instead.
 func (*PutRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PutRequest) GetKeyspace() string {
@@ -1278,7 +1503,7 @@ type PutResponse struct {
 
 func (x *PutResponse) Reset() {
 	*x = PutResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[12]
+	mi := &file_almanac_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1290,7 +1515,7 @@ func (x *PutResponse) String() string {
 func (*PutResponse) ProtoMessage() {}
 
 func (x *PutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[12]
+	mi := &file_almanac_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1303,7 +1528,7 @@ func (x *PutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutResponse.ProtoReflect.Descriptor instead.
 func (*PutResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PutResponse) GetRevision() uint64 {
@@ -1344,7 +1569,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[13]
+	mi := &file_almanac_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1356,7 +1581,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[13]
+	mi := &file_almanac_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1369,7 +1594,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteRequest) GetKeyspace() string {
@@ -1436,7 +1661,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[14]
+	mi := &file_almanac_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1448,7 +1673,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[14]
+	mi := &file_almanac_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1461,7 +1686,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteResponse) GetRevision() uint64 {
@@ -1504,7 +1729,7 @@ type Op struct {
 
 func (x *Op) Reset() {
 	*x = Op{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[15]
+	mi := &file_almanac_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1516,7 +1741,7 @@ func (x *Op) String() string {
 func (*Op) ProtoMessage() {}
 
 func (x *Op) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[15]
+	mi := &file_almanac_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1529,7 +1754,7 @@ func (x *Op) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Op.ProtoReflect.Descriptor instead.
 func (*Op) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Op) GetOp() isOp_Op {
@@ -1626,7 +1851,7 @@ type OpResult struct {
 
 func (x *OpResult) Reset() {
 	*x = OpResult{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[16]
+	mi := &file_almanac_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1638,7 +1863,7 @@ func (x *OpResult) String() string {
 func (*OpResult) ProtoMessage() {}
 
 func (x *OpResult) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[16]
+	mi := &file_almanac_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1651,7 +1876,7 @@ func (x *OpResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpResult.ProtoReflect.Descriptor instead.
 func (*OpResult) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *OpResult) GetResult() isOpResult_Result {
@@ -1750,7 +1975,7 @@ type TxnRequest struct {
 
 func (x *TxnRequest) Reset() {
 	*x = TxnRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[17]
+	mi := &file_almanac_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1762,7 +1987,7 @@ func (x *TxnRequest) String() string {
 func (*TxnRequest) ProtoMessage() {}
 
 func (x *TxnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[17]
+	mi := &file_almanac_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1775,7 +2000,7 @@ func (x *TxnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnRequest.ProtoReflect.Descriptor instead.
 func (*TxnRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TxnRequest) GetKeyspace() string {
@@ -1828,7 +2053,7 @@ type TxnResponse struct {
 
 func (x *TxnResponse) Reset() {
 	*x = TxnResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[18]
+	mi := &file_almanac_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1840,7 +2065,7 @@ func (x *TxnResponse) String() string {
 func (*TxnResponse) ProtoMessage() {}
 
 func (x *TxnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[18]
+	mi := &file_almanac_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1853,7 +2078,7 @@ func (x *TxnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnResponse.ProtoReflect.Descriptor instead.
 func (*TxnResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *TxnResponse) GetRevision() uint64 {
@@ -1886,7 +2111,7 @@ type BeginRequest struct {
 
 func (x *BeginRequest) Reset() {
 	*x = BeginRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[19]
+	mi := &file_almanac_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1898,7 +2123,7 @@ func (x *BeginRequest) String() string {
 func (*BeginRequest) ProtoMessage() {}
 
 func (x *BeginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[19]
+	mi := &file_almanac_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1911,7 +2136,7 @@ func (x *BeginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRequest.ProtoReflect.Descriptor instead.
 func (*BeginRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 // BeginResponse is the response to BeginRequest.
@@ -1926,7 +2151,7 @@ type BeginResponse struct {
 
 func (x *BeginResponse) Reset() {
 	*x = BeginResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[20]
+	mi := &file_almanac_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1938,7 +2163,7 @@ func (x *BeginResponse) String() string {
 func (*BeginResponse) ProtoMessage() {}
 
 func (x *BeginResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[20]
+	mi := &file_almanac_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1951,7 +2176,7 @@ func (x *BeginResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginResponse.ProtoReflect.Descriptor instead.
 func (*BeginResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BeginResponse) GetSnapshot() uint64 {
@@ -1980,7 +2205,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[21]
+	mi := &file_almanac_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2217,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[21]
+	mi := &file_almanac_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2230,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CommitRequest) GetRequestId() *RequestId {
@@ -2062,7 +2287,7 @@ type TxnItem struct {
 
 func (x *TxnItem) Reset() {
 	*x = TxnItem{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[22]
+	mi := &file_almanac_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +2299,7 @@ func (x *TxnItem) String() string {
 func (*TxnItem) ProtoMessage() {}
 
 func (x *TxnItem) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[22]
+	mi := &file_almanac_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +2312,7 @@ func (x *TxnItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnItem.ProtoReflect.Descriptor instead.
 func (*TxnItem) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TxnItem) GetItem() isTxnItem_Item {
@@ -2224,7 +2449,7 @@ type TxnAck struct {
 
 func (x *TxnAck) Reset() {
 	*x = TxnAck{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[23]
+	mi := &file_almanac_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2461,7 @@ func (x *TxnAck) String() string {
 func (*TxnAck) ProtoMessage() {}
 
 func (x *TxnAck) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[23]
+	mi := &file_almanac_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2474,7 @@ func (x *TxnAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TxnAck.ProtoReflect.Descriptor instead.
 func (*TxnAck) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TxnAck) GetTopic() string {
@@ -2291,7 +2516,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[24]
+	mi := &file_almanac_v1_kv_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2303,7 +2528,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[24]
+	mi := &file_almanac_v1_kv_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2316,7 +2541,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CommitResponse) GetRevision() uint64 {
@@ -2351,7 +2576,7 @@ type TurnRequest struct {
 
 func (x *TurnRequest) Reset() {
 	*x = TurnRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[25]
+	mi := &file_almanac_v1_kv_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2363,7 +2588,7 @@ func (x *TurnRequest) String() string {
 func (*TurnRequest) ProtoMessage() {}
 
 func (x *TurnRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[25]
+	mi := &file_almanac_v1_kv_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2376,7 +2601,7 @@ func (x *TurnRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TurnRequest.ProtoReflect.Descriptor instead.
 func (*TurnRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TurnRequest) GetRequestId() *RequestId {
@@ -2433,7 +2658,7 @@ type TurnResponse struct {
 
 func (x *TurnResponse) Reset() {
 	*x = TurnResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[26]
+	mi := &file_almanac_v1_kv_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2670,7 @@ func (x *TurnResponse) String() string {
 func (*TurnResponse) ProtoMessage() {}
 
 func (x *TurnResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[26]
+	mi := &file_almanac_v1_kv_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2683,7 @@ func (x *TurnResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TurnResponse.ProtoReflect.Descriptor instead.
 func (*TurnResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{26}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *TurnResponse) GetSnapshot() uint64 {
@@ -2479,7 +2704,7 @@ type StreamRequest struct {
 
 func (x *StreamRequest) Reset() {
 	*x = StreamRequest{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[27]
+	mi := &file_almanac_v1_kv_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2491,7 +2716,7 @@ func (x *StreamRequest) String() string {
 func (*StreamRequest) ProtoMessage() {}
 
 func (x *StreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[27]
+	mi := &file_almanac_v1_kv_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2504,7 +2729,7 @@ func (x *StreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRequest.ProtoReflect.Descriptor instead.
 func (*StreamRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{27}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StreamRequest) GetCalls() []*StreamCall {
@@ -2541,7 +2766,7 @@ type StreamCall struct {
 
 func (x *StreamCall) Reset() {
 	*x = StreamCall{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[28]
+	mi := &file_almanac_v1_kv_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2553,7 +2778,7 @@ func (x *StreamCall) String() string {
 func (*StreamCall) ProtoMessage() {}
 
 func (x *StreamCall) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[28]
+	mi := &file_almanac_v1_kv_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2566,7 +2791,7 @@ func (x *StreamCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamCall.ProtoReflect.Descriptor instead.
 func (*StreamCall) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{28}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StreamCall) GetId() uint64 {
@@ -2754,7 +2979,7 @@ type StreamResponse struct {
 
 func (x *StreamResponse) Reset() {
 	*x = StreamResponse{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[29]
+	mi := &file_almanac_v1_kv_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2766,7 +2991,7 @@ func (x *StreamResponse) String() string {
 func (*StreamResponse) ProtoMessage() {}
 
 func (x *StreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[29]
+	mi := &file_almanac_v1_kv_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2779,7 +3004,7 @@ func (x *StreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamResponse.ProtoReflect.Descriptor instead.
 func (*StreamResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{29}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StreamResponse) GetReplies() []*StreamReply {
@@ -2823,7 +3048,7 @@ type StreamReply struct {
 
 func (x *StreamReply) Reset() {
 	*x = StreamReply{}
-	mi := &file_almanac_v1_kv_proto_msgTypes[30]
+	mi := &file_almanac_v1_kv_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2835,7 +3060,7 @@ func (x *StreamReply) String() string {
 func (*StreamReply) ProtoMessage() {}
 
 func (x *StreamReply) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_kv_proto_msgTypes[30]
+	mi := &file_almanac_v1_kv_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2848,7 +3073,7 @@ func (x *StreamReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamReply.ProtoReflect.Descriptor instead.
 func (*StreamReply) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{30}
+	return file_almanac_v1_kv_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *StreamReply) GetId() uint64 {
@@ -3117,7 +3342,24 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\rsame_keyspace\x18\b \x01(\bR\fsameKeyspace\"R\n" +
 	"\fScanResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12&\n" +
-	"\x03kvs\x18\x02 \x03(\v2\x14.almanac.v1.KeyValueR\x03kvs\"\xf3\x01\n" +
+	"\x03kvs\x18\x02 \x03(\v2\x14.almanac.v1.KeyValueR\x03kvs\"\xaf\x01\n" +
+	"\fWatchRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\fR\x03end\x12#\n" +
+	"\rfrom_revision\x18\x04 \x01(\x04R\ffromRevision\x12\x17\n" +
+	"\aprev_kv\x18\x05 \x01(\bR\x06prevKv\x12\x1d\n" +
+	"\n" +
+	"started_at\x18\x06 \x01(\x04R\tstartedAt\"{\n" +
+	"\rWatchResponse\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\x12/\n" +
+	"\achanges\x18\x02 \x03(\v2\x15.almanac.v1.KeyChangeR\achanges\x12\x1d\n" +
+	"\n" +
+	"started_at\x18\x03 \x01(\x04R\tstartedAt\"z\n" +
+	"\tKeyChange\x12$\n" +
+	"\x02kv\x18\x01 \x01(\v2\x14.almanac.v1.KeyValueR\x02kv\x12\x18\n" +
+	"\adeleted\x18\x02 \x01(\bR\adeleted\x12-\n" +
+	"\aprev_kv\x18\x03 \x01(\v2\x14.almanac.v1.KeyValueR\x06prevKv\"\xf3\x01\n" +
 	"\n" +
 	"PutRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
@@ -3256,7 +3498,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x0fREAD_PATH_CLEAN\x10\x01\x12\x12\n" +
 	"\x0eREAD_PATH_TAIL\x10\x02\x12\x15\n" +
 	"\x11READ_PATH_ORDERER\x10\x03\x12\x13\n" +
-	"\x0fREAD_PATH_LOCAL\x10\x042\xf1\x03\n" +
+	"\x0fREAD_PATH_LOCAL\x10\x042\xb1\x04\n" +
 	"\x02KV\x126\n" +
 	"\x03Get\x12\x16.almanac.v1.GetRequest\x1a\x17.almanac.v1.GetResponse\x12<\n" +
 	"\x05Range\x12\x18.almanac.v1.RangeRequest\x1a\x19.almanac.v1.RangeResponse\x126\n" +
@@ -3264,7 +3506,8 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x06Delete\x12\x19.almanac.v1.DeleteRequest\x1a\x1a.almanac.v1.DeleteResponse\x126\n" +
 	"\x03Txn\x12\x16.almanac.v1.TxnRequest\x1a\x17.almanac.v1.TxnResponse\x12B\n" +
 	"\aHistory\x12\x1a.almanac.v1.HistoryRequest\x1a\x1b.almanac.v1.HistoryResponse\x12;\n" +
-	"\x04Scan\x12\x17.almanac.v1.ScanRequest\x1a\x18.almanac.v1.ScanResponse0\x01\x12C\n" +
+	"\x04Scan\x12\x17.almanac.v1.ScanRequest\x1a\x18.almanac.v1.ScanResponse0\x01\x12>\n" +
+	"\x05Watch\x12\x18.almanac.v1.WatchRequest\x1a\x19.almanac.v1.WatchResponse0\x01\x12C\n" +
 	"\x06Stream\x12\x19.almanac.v1.StreamRequest\x1a\x1a.almanac.v1.StreamResponse(\x010\x01B7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1P\x00b\x06proto3"
 
 var (
@@ -3280,7 +3523,7 @@ func file_almanac_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_almanac_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_almanac_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_almanac_v1_kv_proto_goTypes = []any{
 	(Consistency)(0),                // 0: almanac.v1.Consistency
 	(ReadPath)(0),                   // 1: almanac.v1.ReadPath
@@ -3295,34 +3538,37 @@ var file_almanac_v1_kv_proto_goTypes = []any{
 	(*RangeResponse)(nil),           // 10: almanac.v1.RangeResponse
 	(*ScanRequest)(nil),             // 11: almanac.v1.ScanRequest
 	(*ScanResponse)(nil),            // 12: almanac.v1.ScanResponse
-	(*PutRequest)(nil),              // 13: almanac.v1.PutRequest
-	(*PutResponse)(nil),             // 14: almanac.v1.PutResponse
-	(*DeleteRequest)(nil),           // 15: almanac.v1.DeleteRequest
-	(*DeleteResponse)(nil),          // 16: almanac.v1.DeleteResponse
-	(*Op)(nil),                      // 17: almanac.v1.Op
-	(*OpResult)(nil),                // 18: almanac.v1.OpResult
-	(*TxnRequest)(nil),              // 19: almanac.v1.TxnRequest
-	(*TxnResponse)(nil),             // 20: almanac.v1.TxnResponse
-	(*BeginRequest)(nil),            // 21: almanac.v1.BeginRequest
-	(*BeginResponse)(nil),           // 22: almanac.v1.BeginResponse
-	(*CommitRequest)(nil),           // 23: almanac.v1.CommitRequest
-	(*TxnItem)(nil),                 // 24: almanac.v1.TxnItem
-	(*TxnAck)(nil),                  // 25: almanac.v1.TxnAck
-	(*CommitResponse)(nil),          // 26: almanac.v1.CommitResponse
-	(*TurnRequest)(nil),             // 27: almanac.v1.TurnRequest
-	(*TurnResponse)(nil),            // 28: almanac.v1.TurnResponse
-	(*StreamRequest)(nil),           // 29: almanac.v1.StreamRequest
-	(*StreamCall)(nil),              // 30: almanac.v1.StreamCall
-	(*StreamResponse)(nil),          // 31: almanac.v1.StreamResponse
-	(*StreamReply)(nil),             // 32: almanac.v1.StreamReply
-	(*RequestId)(nil),               // 33: almanac.v1.RequestId
-	(*Compare)(nil),                 // 34: almanac.v1.Compare
-	(*PublishRequest)(nil),          // 35: almanac.v1.PublishRequest
-	(*EventsCancelRequest)(nil),     // 36: almanac.v1.EventsCancelRequest
-	(*EventsRescheduleRequest)(nil), // 37: almanac.v1.EventsRescheduleRequest
-	(*Ack)(nil),                     // 38: almanac.v1.Ack
-	(*Error)(nil),                   // 39: almanac.v1.Error
-	(*PublishResponse)(nil),         // 40: almanac.v1.PublishResponse
+	(*WatchRequest)(nil),            // 13: almanac.v1.WatchRequest
+	(*WatchResponse)(nil),           // 14: almanac.v1.WatchResponse
+	(*KeyChange)(nil),               // 15: almanac.v1.KeyChange
+	(*PutRequest)(nil),              // 16: almanac.v1.PutRequest
+	(*PutResponse)(nil),             // 17: almanac.v1.PutResponse
+	(*DeleteRequest)(nil),           // 18: almanac.v1.DeleteRequest
+	(*DeleteResponse)(nil),          // 19: almanac.v1.DeleteResponse
+	(*Op)(nil),                      // 20: almanac.v1.Op
+	(*OpResult)(nil),                // 21: almanac.v1.OpResult
+	(*TxnRequest)(nil),              // 22: almanac.v1.TxnRequest
+	(*TxnResponse)(nil),             // 23: almanac.v1.TxnResponse
+	(*BeginRequest)(nil),            // 24: almanac.v1.BeginRequest
+	(*BeginResponse)(nil),           // 25: almanac.v1.BeginResponse
+	(*CommitRequest)(nil),           // 26: almanac.v1.CommitRequest
+	(*TxnItem)(nil),                 // 27: almanac.v1.TxnItem
+	(*TxnAck)(nil),                  // 28: almanac.v1.TxnAck
+	(*CommitResponse)(nil),          // 29: almanac.v1.CommitResponse
+	(*TurnRequest)(nil),             // 30: almanac.v1.TurnRequest
+	(*TurnResponse)(nil),            // 31: almanac.v1.TurnResponse
+	(*StreamRequest)(nil),           // 32: almanac.v1.StreamRequest
+	(*StreamCall)(nil),              // 33: almanac.v1.StreamCall
+	(*StreamResponse)(nil),          // 34: almanac.v1.StreamResponse
+	(*StreamReply)(nil),             // 35: almanac.v1.StreamReply
+	(*RequestId)(nil),               // 36: almanac.v1.RequestId
+	(*Compare)(nil),                 // 37: almanac.v1.Compare
+	(*PublishRequest)(nil),          // 38: almanac.v1.PublishRequest
+	(*EventsCancelRequest)(nil),     // 39: almanac.v1.EventsCancelRequest
+	(*EventsRescheduleRequest)(nil), // 40: almanac.v1.EventsRescheduleRequest
+	(*Ack)(nil),                     // 41: almanac.v1.Ack
+	(*Error)(nil),                   // 42: almanac.v1.Error
+	(*PublishResponse)(nil),         // 43: almanac.v1.PublishResponse
 }
 var file_almanac_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.GetRequest.consistency:type_name -> almanac.v1.Consistency
@@ -3336,79 +3582,84 @@ var file_almanac_v1_kv_proto_depIdxs = []int32{
 	2,  // 8: almanac.v1.RangeResponse.kvs:type_name -> almanac.v1.KeyValue
 	4,  // 9: almanac.v1.RangeResponse.info:type_name -> almanac.v1.ReadInfo
 	2,  // 10: almanac.v1.ScanResponse.kvs:type_name -> almanac.v1.KeyValue
-	33, // 11: almanac.v1.PutRequest.request_id:type_name -> almanac.v1.RequestId
-	2,  // 12: almanac.v1.PutResponse.prev_kv:type_name -> almanac.v1.KeyValue
-	33, // 13: almanac.v1.DeleteRequest.request_id:type_name -> almanac.v1.RequestId
-	2,  // 14: almanac.v1.DeleteResponse.prev_kvs:type_name -> almanac.v1.KeyValue
-	9,  // 15: almanac.v1.Op.range:type_name -> almanac.v1.RangeRequest
-	13, // 16: almanac.v1.Op.put:type_name -> almanac.v1.PutRequest
-	15, // 17: almanac.v1.Op.delete:type_name -> almanac.v1.DeleteRequest
-	19, // 18: almanac.v1.Op.txn:type_name -> almanac.v1.TxnRequest
-	10, // 19: almanac.v1.OpResult.range:type_name -> almanac.v1.RangeResponse
-	14, // 20: almanac.v1.OpResult.put:type_name -> almanac.v1.PutResponse
-	16, // 21: almanac.v1.OpResult.delete:type_name -> almanac.v1.DeleteResponse
-	20, // 22: almanac.v1.OpResult.txn:type_name -> almanac.v1.TxnResponse
-	34, // 23: almanac.v1.TxnRequest.compares:type_name -> almanac.v1.Compare
-	17, // 24: almanac.v1.TxnRequest.then:type_name -> almanac.v1.Op
-	17, // 25: almanac.v1.TxnRequest.else:type_name -> almanac.v1.Op
-	33, // 26: almanac.v1.TxnRequest.request_id:type_name -> almanac.v1.RequestId
-	18, // 27: almanac.v1.TxnResponse.results:type_name -> almanac.v1.OpResult
-	33, // 28: almanac.v1.CommitRequest.request_id:type_name -> almanac.v1.RequestId
-	9,  // 29: almanac.v1.CommitRequest.reads:type_name -> almanac.v1.RangeRequest
-	24, // 30: almanac.v1.CommitRequest.items:type_name -> almanac.v1.TxnItem
-	13, // 31: almanac.v1.TxnItem.put:type_name -> almanac.v1.PutRequest
-	15, // 32: almanac.v1.TxnItem.delete:type_name -> almanac.v1.DeleteRequest
-	35, // 33: almanac.v1.TxnItem.publish:type_name -> almanac.v1.PublishRequest
-	36, // 34: almanac.v1.TxnItem.cancel:type_name -> almanac.v1.EventsCancelRequest
-	37, // 35: almanac.v1.TxnItem.reschedule:type_name -> almanac.v1.EventsRescheduleRequest
-	25, // 36: almanac.v1.TxnItem.ack:type_name -> almanac.v1.TxnAck
-	38, // 37: almanac.v1.TxnAck.acks:type_name -> almanac.v1.Ack
-	33, // 38: almanac.v1.TurnRequest.request_id:type_name -> almanac.v1.RequestId
-	33, // 39: almanac.v1.TurnRequest.first:type_name -> almanac.v1.RequestId
-	9,  // 40: almanac.v1.TurnRequest.spans:type_name -> almanac.v1.RangeRequest
-	9,  // 41: almanac.v1.TurnRequest.reads:type_name -> almanac.v1.RangeRequest
-	30, // 42: almanac.v1.StreamRequest.calls:type_name -> almanac.v1.StreamCall
-	3,  // 43: almanac.v1.StreamCall.get:type_name -> almanac.v1.GetRequest
-	9,  // 44: almanac.v1.StreamCall.range:type_name -> almanac.v1.RangeRequest
-	13, // 45: almanac.v1.StreamCall.put:type_name -> almanac.v1.PutRequest
-	15, // 46: almanac.v1.StreamCall.delete:type_name -> almanac.v1.DeleteRequest
-	19, // 47: almanac.v1.StreamCall.txn:type_name -> almanac.v1.TxnRequest
-	35, // 48: almanac.v1.StreamCall.publish:type_name -> almanac.v1.PublishRequest
-	21, // 49: almanac.v1.StreamCall.begin:type_name -> almanac.v1.BeginRequest
-	23, // 50: almanac.v1.StreamCall.commit:type_name -> almanac.v1.CommitRequest
-	27, // 51: almanac.v1.StreamCall.turn:type_name -> almanac.v1.TurnRequest
-	32, // 52: almanac.v1.StreamResponse.replies:type_name -> almanac.v1.StreamReply
-	5,  // 53: almanac.v1.StreamReply.get:type_name -> almanac.v1.GetResponse
-	10, // 54: almanac.v1.StreamReply.range:type_name -> almanac.v1.RangeResponse
-	14, // 55: almanac.v1.StreamReply.put:type_name -> almanac.v1.PutResponse
-	16, // 56: almanac.v1.StreamReply.delete:type_name -> almanac.v1.DeleteResponse
-	20, // 57: almanac.v1.StreamReply.txn:type_name -> almanac.v1.TxnResponse
-	39, // 58: almanac.v1.StreamReply.error:type_name -> almanac.v1.Error
-	40, // 59: almanac.v1.StreamReply.publish:type_name -> almanac.v1.PublishResponse
-	22, // 60: almanac.v1.StreamReply.begin:type_name -> almanac.v1.BeginResponse
-	26, // 61: almanac.v1.StreamReply.commit:type_name -> almanac.v1.CommitResponse
-	28, // 62: almanac.v1.StreamReply.turn:type_name -> almanac.v1.TurnResponse
-	3,  // 63: almanac.v1.KV.Get:input_type -> almanac.v1.GetRequest
-	9,  // 64: almanac.v1.KV.Range:input_type -> almanac.v1.RangeRequest
-	13, // 65: almanac.v1.KV.Put:input_type -> almanac.v1.PutRequest
-	15, // 66: almanac.v1.KV.Delete:input_type -> almanac.v1.DeleteRequest
-	19, // 67: almanac.v1.KV.Txn:input_type -> almanac.v1.TxnRequest
-	6,  // 68: almanac.v1.KV.History:input_type -> almanac.v1.HistoryRequest
-	11, // 69: almanac.v1.KV.Scan:input_type -> almanac.v1.ScanRequest
-	29, // 70: almanac.v1.KV.Stream:input_type -> almanac.v1.StreamRequest
-	5,  // 71: almanac.v1.KV.Get:output_type -> almanac.v1.GetResponse
-	10, // 72: almanac.v1.KV.Range:output_type -> almanac.v1.RangeResponse
-	14, // 73: almanac.v1.KV.Put:output_type -> almanac.v1.PutResponse
-	16, // 74: almanac.v1.KV.Delete:output_type -> almanac.v1.DeleteResponse
-	20, // 75: almanac.v1.KV.Txn:output_type -> almanac.v1.TxnResponse
-	7,  // 76: almanac.v1.KV.History:output_type -> almanac.v1.HistoryResponse
-	12, // 77: almanac.v1.KV.Scan:output_type -> almanac.v1.ScanResponse
-	31, // 78: almanac.v1.KV.Stream:output_type -> almanac.v1.StreamResponse
-	71, // [71:79] is the sub-list for method output_type
-	63, // [63:71] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	15, // 11: almanac.v1.WatchResponse.changes:type_name -> almanac.v1.KeyChange
+	2,  // 12: almanac.v1.KeyChange.kv:type_name -> almanac.v1.KeyValue
+	2,  // 13: almanac.v1.KeyChange.prev_kv:type_name -> almanac.v1.KeyValue
+	36, // 14: almanac.v1.PutRequest.request_id:type_name -> almanac.v1.RequestId
+	2,  // 15: almanac.v1.PutResponse.prev_kv:type_name -> almanac.v1.KeyValue
+	36, // 16: almanac.v1.DeleteRequest.request_id:type_name -> almanac.v1.RequestId
+	2,  // 17: almanac.v1.DeleteResponse.prev_kvs:type_name -> almanac.v1.KeyValue
+	9,  // 18: almanac.v1.Op.range:type_name -> almanac.v1.RangeRequest
+	16, // 19: almanac.v1.Op.put:type_name -> almanac.v1.PutRequest
+	18, // 20: almanac.v1.Op.delete:type_name -> almanac.v1.DeleteRequest
+	22, // 21: almanac.v1.Op.txn:type_name -> almanac.v1.TxnRequest
+	10, // 22: almanac.v1.OpResult.range:type_name -> almanac.v1.RangeResponse
+	17, // 23: almanac.v1.OpResult.put:type_name -> almanac.v1.PutResponse
+	19, // 24: almanac.v1.OpResult.delete:type_name -> almanac.v1.DeleteResponse
+	23, // 25: almanac.v1.OpResult.txn:type_name -> almanac.v1.TxnResponse
+	37, // 26: almanac.v1.TxnRequest.compares:type_name -> almanac.v1.Compare
+	20, // 27: almanac.v1.TxnRequest.then:type_name -> almanac.v1.Op
+	20, // 28: almanac.v1.TxnRequest.else:type_name -> almanac.v1.Op
+	36, // 29: almanac.v1.TxnRequest.request_id:type_name -> almanac.v1.RequestId
+	21, // 30: almanac.v1.TxnResponse.results:type_name -> almanac.v1.OpResult
+	36, // 31: almanac.v1.CommitRequest.request_id:type_name -> almanac.v1.RequestId
+	9,  // 32: almanac.v1.CommitRequest.reads:type_name -> almanac.v1.RangeRequest
+	27, // 33: almanac.v1.CommitRequest.items:type_name -> almanac.v1.TxnItem
+	16, // 34: almanac.v1.TxnItem.put:type_name -> almanac.v1.PutRequest
+	18, // 35: almanac.v1.TxnItem.delete:type_name -> almanac.v1.DeleteRequest
+	38, // 36: almanac.v1.TxnItem.publish:type_name -> almanac.v1.PublishRequest
+	39, // 37: almanac.v1.TxnItem.cancel:type_name -> almanac.v1.EventsCancelRequest
+	40, // 38: almanac.v1.TxnItem.reschedule:type_name -> almanac.v1.EventsRescheduleRequest
+	28, // 39: almanac.v1.TxnItem.ack:type_name -> almanac.v1.TxnAck
+	41, // 40: almanac.v1.TxnAck.acks:type_name -> almanac.v1.Ack
+	36, // 41: almanac.v1.TurnRequest.request_id:type_name -> almanac.v1.RequestId
+	36, // 42: almanac.v1.TurnRequest.first:type_name -> almanac.v1.RequestId
+	9,  // 43: almanac.v1.TurnRequest.spans:type_name -> almanac.v1.RangeRequest
+	9,  // 44: almanac.v1.TurnRequest.reads:type_name -> almanac.v1.RangeRequest
+	33, // 45: almanac.v1.StreamRequest.calls:type_name -> almanac.v1.StreamCall
+	3,  // 46: almanac.v1.StreamCall.get:type_name -> almanac.v1.GetRequest
+	9,  // 47: almanac.v1.StreamCall.range:type_name -> almanac.v1.RangeRequest
+	16, // 48: almanac.v1.StreamCall.put:type_name -> almanac.v1.PutRequest
+	18, // 49: almanac.v1.StreamCall.delete:type_name -> almanac.v1.DeleteRequest
+	22, // 50: almanac.v1.StreamCall.txn:type_name -> almanac.v1.TxnRequest
+	38, // 51: almanac.v1.StreamCall.publish:type_name -> almanac.v1.PublishRequest
+	24, // 52: almanac.v1.StreamCall.begin:type_name -> almanac.v1.BeginRequest
+	26, // 53: almanac.v1.StreamCall.commit:type_name -> almanac.v1.CommitRequest
+	30, // 54: almanac.v1.StreamCall.turn:type_name -> almanac.v1.TurnRequest
+	35, // 55: almanac.v1.StreamResponse.replies:type_name -> almanac.v1.StreamReply
+	5,  // 56: almanac.v1.StreamReply.get:type_name -> almanac.v1.GetResponse
+	10, // 57: almanac.v1.StreamReply.range:type_name -> almanac.v1.RangeResponse
+	17, // 58: almanac.v1.StreamReply.put:type_name -> almanac.v1.PutResponse
+	19, // 59: almanac.v1.StreamReply.delete:type_name -> almanac.v1.DeleteResponse
+	23, // 60: almanac.v1.StreamReply.txn:type_name -> almanac.v1.TxnResponse
+	42, // 61: almanac.v1.StreamReply.error:type_name -> almanac.v1.Error
+	43, // 62: almanac.v1.StreamReply.publish:type_name -> almanac.v1.PublishResponse
+	25, // 63: almanac.v1.StreamReply.begin:type_name -> almanac.v1.BeginResponse
+	29, // 64: almanac.v1.StreamReply.commit:type_name -> almanac.v1.CommitResponse
+	31, // 65: almanac.v1.StreamReply.turn:type_name -> almanac.v1.TurnResponse
+	3,  // 66: almanac.v1.KV.Get:input_type -> almanac.v1.GetRequest
+	9,  // 67: almanac.v1.KV.Range:input_type -> almanac.v1.RangeRequest
+	16, // 68: almanac.v1.KV.Put:input_type -> almanac.v1.PutRequest
+	18, // 69: almanac.v1.KV.Delete:input_type -> almanac.v1.DeleteRequest
+	22, // 70: almanac.v1.KV.Txn:input_type -> almanac.v1.TxnRequest
+	6,  // 71: almanac.v1.KV.History:input_type -> almanac.v1.HistoryRequest
+	11, // 72: almanac.v1.KV.Scan:input_type -> almanac.v1.ScanRequest
+	13, // 73: almanac.v1.KV.Watch:input_type -> almanac.v1.WatchRequest
+	32, // 74: almanac.v1.KV.Stream:input_type -> almanac.v1.StreamRequest
+	5,  // 75: almanac.v1.KV.Get:output_type -> almanac.v1.GetResponse
+	10, // 76: almanac.v1.KV.Range:output_type -> almanac.v1.RangeResponse
+	17, // 77: almanac.v1.KV.Put:output_type -> almanac.v1.PutResponse
+	19, // 78: almanac.v1.KV.Delete:output_type -> almanac.v1.DeleteResponse
+	23, // 79: almanac.v1.KV.Txn:output_type -> almanac.v1.TxnResponse
+	7,  // 80: almanac.v1.KV.History:output_type -> almanac.v1.HistoryResponse
+	12, // 81: almanac.v1.KV.Scan:output_type -> almanac.v1.ScanResponse
+	14, // 82: almanac.v1.KV.Watch:output_type -> almanac.v1.WatchResponse
+	34, // 83: almanac.v1.KV.Stream:output_type -> almanac.v1.StreamResponse
+	75, // [75:84] is the sub-list for method output_type
+	66, // [66:75] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_kv_proto_init() }
@@ -3420,19 +3671,19 @@ func file_almanac_v1_kv_proto_init() {
 	file_almanac_v1_error_proto_init()
 	file_almanac_v1_events_proto_init()
 	file_almanac_v1_request_proto_init()
-	file_almanac_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
+	file_almanac_v1_kv_proto_msgTypes[18].OneofWrappers = []any{
 		(*Op_Range)(nil),
 		(*Op_Put)(nil),
 		(*Op_Delete)(nil),
 		(*Op_Txn)(nil),
 	}
-	file_almanac_v1_kv_proto_msgTypes[16].OneofWrappers = []any{
+	file_almanac_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
 		(*OpResult_Range)(nil),
 		(*OpResult_Put)(nil),
 		(*OpResult_Delete)(nil),
 		(*OpResult_Txn)(nil),
 	}
-	file_almanac_v1_kv_proto_msgTypes[22].OneofWrappers = []any{
+	file_almanac_v1_kv_proto_msgTypes[25].OneofWrappers = []any{
 		(*TxnItem_Put)(nil),
 		(*TxnItem_Delete)(nil),
 		(*TxnItem_Publish)(nil),
@@ -3440,7 +3691,7 @@ func file_almanac_v1_kv_proto_init() {
 		(*TxnItem_Reschedule)(nil),
 		(*TxnItem_Ack)(nil),
 	}
-	file_almanac_v1_kv_proto_msgTypes[28].OneofWrappers = []any{
+	file_almanac_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*StreamCall_Get)(nil),
 		(*StreamCall_Range)(nil),
 		(*StreamCall_Put)(nil),
@@ -3451,7 +3702,7 @@ func file_almanac_v1_kv_proto_init() {
 		(*StreamCall_Commit)(nil),
 		(*StreamCall_Turn)(nil),
 	}
-	file_almanac_v1_kv_proto_msgTypes[30].OneofWrappers = []any{
+	file_almanac_v1_kv_proto_msgTypes[33].OneofWrappers = []any{
 		(*StreamReply_Get)(nil),
 		(*StreamReply_Range)(nil),
 		(*StreamReply_Put)(nil),
@@ -3469,7 +3720,7 @@ func file_almanac_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_kv_proto_rawDesc), len(file_almanac_v1_kv_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   31,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

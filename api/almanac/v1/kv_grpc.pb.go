@@ -26,6 +26,7 @@ const (
 	KV_Txn_FullMethodName     = "/almanac.v1.KV/Txn"
 	KV_History_FullMethodName = "/almanac.v1.KV/History"
 	KV_Scan_FullMethodName    = "/almanac.v1.KV/Scan"
+	KV_Watch_FullMethodName   = "/almanac.v1.KV/Watch"
 	KV_Stream_FullMethodName  = "/almanac.v1.KV/Stream"
 )
 
@@ -67,6 +68,11 @@ type KVClient interface {
 	// Scan streams a span of any size in chunks, all read at one revision. It continues across range
 	// splits, replica moves and leader changes.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanResponse], error)
+	// Watch streams the changes of a span of keys, ordered by revision and then by key. It continues
+	// across range splits, replica moves and leader changes. It fails with the reason "compacted" if
+	// the keyspace no longer has the history that it needs. It fails with "unavailable" if the node
+	// cannot reach a range for 5 s; the client should then resume it, preferably on another node.
+	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// Stream multiplexes many calls, including small publishes, over one stream. The server runs the
 	// calls concurrently, as if they came from different connections, and replies in any order. If
 	// the client half-closes the stream, the calls in flight still finish. If the stream breaks, the
@@ -162,9 +168,28 @@ func (c *kVClient) Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallO
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type KV_ScanClient = grpc.ServerStreamingClient[ScanResponse]
 
+func (c *kVClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[1], KV_Watch_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchRequest, WatchResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KV_WatchClient = grpc.ServerStreamingClient[WatchResponse]
+
 func (c *kVClient) Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamRequest, StreamResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[1], KV_Stream_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &KV_ServiceDesc.Streams[2], KV_Stream_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -213,6 +238,11 @@ type KVServer interface {
 	// Scan streams a span of any size in chunks, all read at one revision. It continues across range
 	// splits, replica moves and leader changes.
 	Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error
+	// Watch streams the changes of a span of keys, ordered by revision and then by key. It continues
+	// across range splits, replica moves and leader changes. It fails with the reason "compacted" if
+	// the keyspace no longer has the history that it needs. It fails with "unavailable" if the node
+	// cannot reach a range for 5 s; the client should then resume it, preferably on another node.
+	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// Stream multiplexes many calls, including small publishes, over one stream. The server runs the
 	// calls concurrently, as if they came from different connections, and replies in any order. If
 	// the client half-closes the stream, the calls in flight still finish. If the stream breaks, the
@@ -249,6 +279,9 @@ func (UnimplementedKVServer) History(context.Context, *HistoryRequest) (*History
 }
 func (UnimplementedKVServer) Scan(*ScanRequest, grpc.ServerStreamingServer[ScanResponse]) error {
 	return status.Error(codes.Unimplemented, "method Scan not implemented")
+}
+func (UnimplementedKVServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
+	return status.Error(codes.Unimplemented, "method Watch not implemented")
 }
 func (UnimplementedKVServer) Stream(grpc.BidiStreamingServer[StreamRequest, StreamResponse]) error {
 	return status.Error(codes.Unimplemented, "method Stream not implemented")
@@ -393,6 +426,17 @@ func _KV_Scan_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type KV_ScanServer = grpc.ServerStreamingServer[ScanResponse]
 
+func _KV_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(KVServer).Watch(m, &grpc.GenericServerStream[WatchRequest, WatchResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type KV_WatchServer = grpc.ServerStreamingServer[WatchResponse]
+
 func _KV_Stream_Handler(srv interface{}, stream grpc.ServerStream) error {
 	return srv.(KVServer).Stream(&grpc.GenericServerStream[StreamRequest, StreamResponse]{ServerStream: stream})
 }
@@ -436,6 +480,11 @@ var KV_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Scan",
 			Handler:       _KV_Scan_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "Watch",
+			Handler:       _KV_Watch_Handler,
 			ServerStreams: true,
 		},
 		{

@@ -20,12 +20,14 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/watch"
 )
 
 var _ Member = struct {
 	*store.Store
 	*oracleclient.Fetcher
 	*events.Surveys
+	*watch.Hub
 }{}
 
 const wallMS = 1_763_683_200_000
@@ -48,6 +50,7 @@ func newCluster(replicas ...*replica.Visible) *cluster {
 
 func (c *cluster) Clock() clock.Clock           { return c.clock }
 func (c *cluster) Replicas() []*replica.Visible { return c.replicas }
+func (c *cluster) WatchStats() watch.Stats      { return watch.Stats{} }
 func (c *cluster) Reads() store.Reads           { return c.reads }
 
 // OpenEvents has two for each range.

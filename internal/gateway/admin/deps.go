@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/watch"
 )
 
 // Member gives access to the state of a node that has joined a cluster. Its implementation combines
@@ -21,6 +22,8 @@ type Member interface {
 	OpenEvents(r base.RangeID, fn func(store.OpenEvent) bool) error
 	// Reads returns statistics about the reads that this node's replicas have served.
 	Reads() store.Reads
+	// WatchStats returns statistics about the watches that this node serves.
+	WatchStats() watch.Stats
 	// OracleAnchor returns the most recent time that the timestamp oracle has reported to this
 	// node. It also returns the local monotonic time at which that report arrived. The result `ok`
 	// is false if no report has arrived yet.

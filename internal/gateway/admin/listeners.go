@@ -75,7 +75,7 @@ func (s *Server) Listener() observe.Listener {
 	unavailable := m.gauges[chainsUnavailable].WithLabelValues()
 	swept, freed, dropped := m.counters[sweeps].WithLabelValues(), m.counters[retentionFreed].WithLabelValues(),
 		m.counters[eventsDropped].WithLabelValues()
-	collected := m.counters[historyFreed].WithLabelValues()
+	collected, expired := m.counters[historyFreed].WithLabelValues(), m.counters[leasesExpired].WithLabelValues()
 	acked, failed, dead := m.counters[eventsSettled].WithLabelValues("acked"),
 		m.counters[eventsSettled].WithLabelValues("failed"), m.counters[eventsSettled].WithLabelValues("dead")
 	var ends [2][observe.Ends]prometheus.Counter
@@ -121,6 +121,7 @@ func (s *Server) Listener() observe.Listener {
 			failed.Add(float64(e.Failed))
 			dead.Add(float64(e.Dead))
 		},
+		LeasesExpired:  func(n int) { expired.Add(float64(n)) },
 		Collected:      func(bytes int64) { collected.Add(float64(bytes)) },
 		EventsRejected: func(e observe.Rejected) { rejected[e.By].Add(float64(e.Events)) },
 		Swept: func(e observe.Swept) {

@@ -97,6 +97,8 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	ch.put(commandsParked, float64(sum.lockWaiters))
 	ch.put(guardsWaiting, float64(openEvents(m, replicas)))
 	collectReads(ch, m.Reads(), &sum)
+	collectWatches(ch, m)
+	ch.put(leasesHeld, float64(sum.keyLeases))
 	ch.put(sessionsOpen, float64(sum.sessions))
 	ch.put(eventsOverdue, float64(sum.overdueMS)/1000)
 	ch.put(eventsInFlight, float64(sum.dispatch.InFlight))
@@ -105,6 +107,16 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	}
 	s.collectBacklogs(ch, m, &sum.dispatch)
 	collectOracle(ch, sum.oracle)
+}
+
+func collectWatches(ch sink, m Member) {
+	w, lagMS := m.WatchStats(), int64(0)
+	if w.Position != 0 {
+		lagMS = max(0, oracleNow(m).Milliseconds()-w.Position.Millis())
+	}
+	ch.put(watchesOpen, float64(w.Watches))
+	ch.put(watchesSlow, float64(w.Slow))
+	ch.put(watchesLag, float64(lagMS)/1000)
 }
 
 func collectReads(ch sink, r store.Reads, s *summary) {
@@ -148,8 +160,9 @@ type summary struct {
 	roles                          [base.RoleOut + 1]int // number of chain replicas in each role
 	old                            int64                 // bytes of old versions of keys
 	locks                          uint64                // number of transaction locks
-	lockedMS                       int64                 // age of the oldest lock
-	lockWaiters                    int                   // commands in lock wait queues
+	keyLeases                      int
+	lockedMS                       int64 // age of the oldest lock
+	lockWaiters                    int   // commands in lock wait queues
 	sessions                       int
 	dispatch                       dispatch.Load
 	overdueMS                      int64
@@ -208,8 +221,9 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 			s.old += v.Old
 		}
 		s.lockWaiters += v.LockWaiters
+		s.keyLeases += v.KeyLeases
 		if s.locks += v.Locks; v.Locks > 0 {
-			s.lockedMS = max(s.lockedMS, nowMS-(v.Settled+1).Millis())
+			s.lockedMS = max(s.lockedMS, nowMS-(v.ClosedTimestamp+1).Millis())
 		}
 		s.sessions += v.Sessions
 		s.dispatch.Add(&v.Dispatch)

@@ -118,6 +118,16 @@ var (
 	historyFreed = counted("almanac_history_freed_bytes_total", counter, "bytes", nil,
 		"Bytes of old key versions that MVCC garbage collection deleted on this node.")
 
+	watchesOpen = read("almanac_watches", gauge, "watches", nil, "Watches that this node serves.")
+	watchesSlow = read("almanac_watches_slow", gauge, "watches", nil,
+		"Watches that are catching up with earlier changes, or whose clients do not keep up.")
+	watchesLag = read("almanac_watches_lag_seconds", gauge, "seconds", nil,
+		"Age of the oldest closed timestamp among the ranges that this node watches. It normally stays below 2 s. "+
+			"It grows while a range is unreachable or a transaction holds locks, and its watches then wait.")
+	leasesHeld    = read("almanac_key_leases", gauge, "leases", nil, "Key leases in the ranges that this node leads.")
+	leasesExpired = counted("almanac_key_leases_expired_total", counter, "leases", nil,
+		"Key leases that expired in the ranges that this node leads.")
+
 	readsServed = read("almanac_reads_total", counter, "reads", []string{"path"},
 		"Reads served by this node's replicas. The label `path` shows how the replica made sure that its data was "+
 			"current: `clean` (it already knew), `tail` (it queried the tail of its chain), `orderer` (it queried "+

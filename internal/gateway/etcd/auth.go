@@ -213,6 +213,10 @@ func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest
 	if fault.KindOf(err) == fault.Unauthenticated {
 		return nil, rpctypes.ErrGRPCAuthFailed
 	}
+	// clientv3 logs in whenever it reopens a stream, and ends its watches after "no leader".
+	if temporary(err) && fault.KindOf(err) != fault.Busy && !requiresLeader(ctx) {
+		return nil, unavailable(err)
+	}
 	if err != nil {
 		return nil, StatusOf(ctx, err)
 	}

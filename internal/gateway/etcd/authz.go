@@ -27,11 +27,19 @@ func (s *Server) rules() map[string]auth.Rule {
 			name, err := s.keyspaceToAuthorize(ctx)
 			return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
 		},
+		// The handlers of the two streams authorize each request.
+		pb.Watch_Watch_FullMethodName:           auth.Always(),
+		pb.Lease_LeaseKeepAlive_FullMethodName:  auth.Always(),
+		pb.Lease_LeaseGrant_FullMethodName:      s.leaseRule,
+		pb.Lease_LeaseRevoke_FullMethodName:     s.leaseRule,
+		pb.Lease_LeaseTimeToLive_FullMethodName: s.leaseRule,
+		pb.Lease_LeaseLeases_FullMethodName:     s.leaseRule,
 		// etcd clients call MemberList to sync their endpoints, so any authenticated user may call
 		// it.
-		pb.Cluster_MemberList_FullMethodName: auth.Authenticated,
-		pb.Maintenance_Status_FullMethodName: viewing,
-		pb.Maintenance_Alarm_FullMethodName:  viewing,
+		pb.Cluster_MemberList_FullMethodName:     auth.Authenticated,
+		pb.Maintenance_Status_FullMethodName:     viewing,
+		pb.Maintenance_Alarm_FullMethodName:      viewing,
+		pb.Maintenance_Defragment_FullMethodName: viewing,
 
 		pb.Auth_Authenticate_FullMethodName: auth.Public,
 		pb.Auth_UserGet_FullMethodName:      s.adminUnlessOwn,
@@ -42,10 +50,7 @@ func (s *Server) rules() map[string]auth.Rule {
 			rules[name] = administering
 		}
 	}
-	for _, d := range []grpc.ServiceDesc{
-		pb.KV_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc, pb.Watch_ServiceDesc,
-		pb.Lease_ServiceDesc,
-	} {
+	for _, d := range []grpc.ServiceDesc{pb.KV_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc} {
 		for _, m := range d.Methods {
 			if _, ok := unimplemented[m.MethodName]; ok {
 				rules["/"+d.ServiceName+"/"+m.MethodName] = auth.Always()
@@ -91,6 +96,16 @@ func (s *Server) keyspaceToAuthorize(ctx context.Context) (string, error) {
 		return name, nil
 	}
 	return name, err
+}
+
+// leaseRule is the authorization rule for the leases of the selected keyspace. The handlers also
+// check who owns a lease.
+func (s *Server) leaseRule(ctx context.Context, request any) ([]rbac.Grant, error) {
+	name, err := s.keyspaceToAuthorize(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return s.authorizer.LeaseRule(name)(ctx, request)
 }
 
 // keyAccessRule is the authorization rule for KV requests. It returns the permissions that the

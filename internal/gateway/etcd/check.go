@@ -33,8 +33,6 @@ func checkPut(r *pb.PutRequest) error {
 		return rpctypes.ErrGRPCValueProvided
 	case r.IgnoreLease && r.Lease != 0:
 		return rpctypes.ErrGRPCLeaseProvided
-	case r.Lease != 0:
-		return rpctypes.ErrGRPCLeaseNotFound // leases are not implemented yet, so no lease exists
 	}
 	return nil
 }

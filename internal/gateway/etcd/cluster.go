@@ -126,3 +126,9 @@ func (s *maintenanceServer) alarms(st *Status) (list []*pb.AlarmMember) {
 	}
 	return list
 }
+
+// Defragment implements pb.MaintenanceServer. There is nothing to do, because the storage engine
+// releases unused disk space by itself.
+func (s *maintenanceServer) Defragment(context.Context, *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
+	return &pb.DefragmentResponse{Header: s.header(0)}, nil
+}

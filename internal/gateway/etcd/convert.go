@@ -157,8 +157,8 @@ func (s *Server) compare(c *pb.Compare) mvcc.Compare {
 // The functions below convert results to etcd messages. They do not copy keys and values: the
 // messages take ownership of the slices.
 
-func (s *Server) fill(to *mvccpb.KeyValue, kv *mvcc.KeyValue) {
-	to.Key = kv.Key[s.prefixLen:]
+func fill(to *mvccpb.KeyValue, kv *mvcc.KeyValue) {
+	to.Key = keys.UserKey(kv.Key)
 	to.Value = kv.Value
 	to.CreateRevision = int64(kv.CreateRevision)
 	to.ModRevision = int64(kv.ModRevision)
@@ -174,7 +174,7 @@ func (s *Server) kvs(from []mvcc.KeyValue) []*mvccpb.KeyValue {
 	all := make([]mvccpb.KeyValue, len(from))
 	out := make([]*mvccpb.KeyValue, len(from))
 	for i := range from {
-		s.fill(&all[i], &from[i])
+		fill(&all[i], &from[i])
 		out[i] = &all[i]
 	}
 	return out
@@ -188,7 +188,7 @@ func (s *Server) putResponse(r *mvcc.OpResult, h *pb.ResponseHeader) *pb.PutResp
 	resp := &pb.PutResponse{Header: h}
 	if len(r.Prev) > 0 {
 		resp.PrevKv = new(mvccpb.KeyValue)
-		s.fill(resp.PrevKv, &r.Prev[0])
+		fill(resp.PrevKv, &r.Prev[0])
 	}
 	return resp
 }

@@ -5,6 +5,8 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/leases"
+	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
@@ -44,6 +46,21 @@ type Keys interface {
 	// has applied the new threshold (K8). It returns a revision from the timestamp oracle that is
 	// at or above the threshold. It fails with Compacted if the threshold is already that high.
 	Compact(ctx context.Context, ks base.KeyspaceID, at base.Timestamp) (revision base.Timestamp, err error)
+}
+
+// Watches serves the watches of the node.
+type Watches interface {
+	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
+	NewStream(wake func()) *watch.Stream
+}
+
+// Leases serves key leases. The type leases.Leases documents the methods.
+type Leases interface {
+	Grant(ctx context.Context, ks base.KeyspaceID, id, ttl int64, owner string) (leases.Granted, error)
+	Renew(ks base.KeyspaceID, id int64, user string, done func(leases.Renewed, error))
+	Revoke(ctx context.Context, ks base.KeyspaceID, id int64, user string) (base.Timestamp, error)
+	Inspect(ctx context.Context, ks base.KeyspaceID, id int64, user string, withKeys bool) (leases.Info, error)
+	List(ctx context.Context, ks base.KeyspaceID, user string) ([]int64, base.Timestamp, error)
 }
 
 // Access stores the access control records: users, roles and their permissions. Its methods return

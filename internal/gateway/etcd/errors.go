@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 )
 
 // StatusOf converts an error into a form that etcd clients recognize. Those clients compare error
@@ -38,6 +39,9 @@ func StatusOf(ctx context.Context, err error) error {
 			return rpctypes.ErrGRPCUserEmpty
 		}
 		return rpctypes.ErrGRPCInvalidAuthToken
+	}
+	if lease.IsNotFound(err) {
+		return rpctypes.ErrGRPCLeaseNotFound
 	}
 	if same, ok := etcdErrors[f.Kind]; ok {
 		return same

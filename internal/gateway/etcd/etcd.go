@@ -1,7 +1,7 @@
-// Package etcd serves etcd's v3 API for keys, users and roles. It validates requests as etcd does,
-// and translates messages, keys, revisions and errors. An etcd revision is an Almanac timestamp.
-// The package relies on the router and the lower layers to locate keys, replicate writes and obtain
-// timestamps.
+// Package etcd serves etcd's v3 API for keys, watches, leases, users and roles. It validates
+// requests as etcd does, and translates messages, keys, revisions and errors. An etcd revision is
+// an Almanac timestamp. The package relies on the router and the lower layers to locate keys,
+// replicate writes and obtain timestamps.
 package etcd
 
 import (
@@ -47,17 +47,25 @@ type Options struct {
 	Authorizer *auth.Authorizer
 	// Access stores the users and roles.
 	Access Access
+	// Watches and Leases serve the services of the same names.
+	Watches Watches
+	Leases  Leases
 }
 
 // Server serves the etcd API. It is safe for concurrent use.
 type Server struct {
-	keys       Keys
-	node       Node
-	keyspace   base.KeyspaceID
-	prefixLen  int // length of the keyspace prefix at the start of each logical key
-	timeout    time.Duration
-	authorizer *auth.Authorizer
-	access     Access
+	keys         Keys
+	node         Node
+	watches      Watches
+	leases       Leases
+	keyspace     base.KeyspaceID
+	keyspaceName string
+	prefixLen    int // length of the keyspace prefix at the start of each logical key
+	timeout      time.Duration
+	authorizer   *auth.Authorizer
+	access       Access
+	stopping     context.Context
+	stop         context.CancelFunc
 
 	maxKey, maxRequest int // size limits in bytes
 }
@@ -80,9 +88,11 @@ func New(k Keys, n Node, o Options) *Server {
 	if o.Authorizer == nil {
 		o.Authorizer = auth.New(auth.Options{})
 	}
+	stopping, stop := context.WithCancel(context.Background())
 	return &Server{
+		watches: o.Watches, leases: o.Leases, stopping: stopping, stop: stop,
 		authorizer: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
-		keys: k, node: n, keyspace: o.Keyspace, timeout: o.Timeout,
+		keys: k, node: n, keyspace: o.Keyspace, keyspaceName: "default", timeout: o.Timeout,
 		prefixLen: len(keys.User(o.Keyspace, nil)),
 	}
 }
@@ -95,8 +105,8 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
 	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})
-	register(r, pb.Watch_ServiceDesc, pb.UnimplementedWatchServer{})
-	register(r, pb.Lease_ServiceDesc, pb.UnimplementedLeaseServer{})
+	register(r, pb.Watch_ServiceDesc, &watchServer{Server: s})
+	register(r, pb.Lease_ServiceDesc, &leaseServer{Server: s})
 	register(r, pb.Auth_ServiceDesc, &authServer{Server: s})
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 	"github.com/almanacdb/almanac/internal/test/memengine"
@@ -110,7 +111,8 @@ func (f *fakeKeys) Txn(
 	stamp := f.issue()
 	batch := f.eng.NewBatch(true)
 	defer batch.Close()
-	result, _, err := mvcc.Apply(batch, txn, mvcc.Commit{At: stamp, GCThreshold: f.horizon, Respond: true})
+	result, _, err := mvcc.Apply(batch, txn, mvcc.Commit{Leases: &lease.Range{View: batch},
+		At: stamp, GCThreshold: f.horizon, Respond: true})
 	if err != nil {
 		return nil, 0, err
 	}

@@ -2,18 +2,12 @@ package etcd
 
 import (
 	"context"
-	"net/url"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -23,52 +17,9 @@ type kvServer struct {
 	pb.UnimplementedKVServer
 }
 
-// keyspaceHeader is the gRPC metadata key with which clients select a keyspace by name. Metadata
-// must be ASCII, so clients percent-encode non-ASCII names, as in a URL.
-const keyspaceHeader = "almanac-keyspace"
-
-// forSelectedKeyspace returns a KV service bound to the keyspace that the caller selected.
-func (s *kvServer) forSelectedKeyspace(ctx context.Context) (*kvServer, error) {
-	id, _, err := s.selectedKeyspace(ctx)
-	if err != nil || id == s.keyspace {
-		return s, err
-	}
-	server := *s.Server
-	server.keyspace, server.prefixLen = id, len(keys.User(id, nil))
-	return &kvServer{Server: &server}, nil
-}
-
-// selectedKeyspace returns the keyspace that the client selected with the header keyspaceHeader. A
-// missing or empty header selects the default keyspace.
-//
-// The returned name is never empty; it is "default" in that case. Callers use the name in an
-// rbac.Grant, and a Grant with an empty keyspace name applies to topics, not keys.
-func (s *Server) selectedKeyspace(ctx context.Context) (id base.KeyspaceID, name string, err error) {
-	names := metadata.ValueFromIncomingContext(ctx, keyspaceHeader)
-	if len(names) == 0 || names[0] == "" {
-		return s.keyspace, "default", nil
-	}
-	bounded, cancel := s.withTimeout(ctx)
-	defer cancel()
-	name = names[0]
-	id, err = s.keys.Keyspace(bounded, name)
-	if plain, bad := url.PathUnescape(name); fault.KindOf(err) == fault.NotFound && bad == nil && plain != name {
-		name = plain
-		id, err = s.keys.Keyspace(bounded, name)
-	}
-	// Bypass StatusOf, which would report NotFound as etcd's "key not found".
-	if f := fault.As(err); err != nil && f.Kind == fault.NotFound {
-		return 0, name, status.Error(codes.NotFound, messageWithRemedy(f))
-	}
-	if err != nil {
-		return 0, name, StatusOf(ctx, err)
-	}
-	return id, name, nil
-}
-
 // Range implements pb.KVServer.
-func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	s, err := s.forSelectedKeyspace(ctx)
+func (k *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	s, _, err := k.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -88,8 +39,8 @@ func (s *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 }
 
 // Put implements pb.KVServer.
-func (s *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
-	s, err := s.forSelectedKeyspace(ctx)
+func (k *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
+	s, _, err := k.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -104,8 +55,8 @@ func (s *kvServer) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, 
 }
 
 // DeleteRange implements pb.KVServer.
-func (s *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
-	s, err := s.forSelectedKeyspace(ctx)
+func (k *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
+	s, _, err := k.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -121,8 +72,8 @@ func (s *kvServer) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*
 
 // Txn implements pb.KVServer. A read-only transaction bypasses the replicated log and runs as a
 // snapshot read at one timestamp.
-func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
-	s, err := s.forSelectedKeyspace(ctx)
+func (k *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
+	s, _, err := k.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -150,8 +101,8 @@ func (s *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 }
 
 // Compact implements pb.KVServer.
-func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.CompactionResponse, error) {
-	s, err := s.forSelectedKeyspace(ctx)
+func (k *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.CompactionResponse, error) {
+	s, _, err := k.selectedKeyspace(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -168,7 +119,7 @@ func (s *kvServer) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Co
 }
 
 // commit checks the size of a write request r and commits its transaction.
-func (s *kvServer) commit(
+func (s *Server) commit(
 	ctx context.Context, r proto.Message, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, *pb.ResponseHeader, error) {
 	if err := s.checkSize(r, txn); err != nil {
@@ -176,6 +127,13 @@ func (s *kvServer) commit(
 	}
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
+	if txn.UsesLeases() {
+		user, err := s.authorizer.LeaseUser(ctx, s.keyspaceName)
+		if err != nil {
+			return nil, nil, StatusOf(ctx, err)
+		}
+		txn.SetLeaseUser(user.Owner)
+	}
 	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{}, txn)
 	if err != nil {
 		return nil, nil, StatusOf(ctx, err)

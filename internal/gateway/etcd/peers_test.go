@@ -448,7 +448,6 @@ func TestEtcdctl(t *testing.T) {
 		{"alarm list", ""},
 		{"--user root:secret put a b", "OK"},
 		{"auth status", "Authentication Status: false"},
-		{"lease grant 10", "LeaseGrant"},
 		{"compaction 9223372036854775807", "required revision is a future revision"},
 	} {
 		cmd := exec.CommandContext(r.ctx(), program,

@@ -12,23 +12,16 @@ import (
 
 // unimplemented lists the methods of the etcd API that are not implemented yet.
 var unimplemented = map[string]unimplementedMethod{
-	"RangeStream":     {"reads a range in chunks", "use Range with a limit"},
-	"Watch":           {purpose: "streams the changes of keys as they commit"},
-	"LeaseGrant":      {purpose: "creates a lease, whose expiry deletes the keys attached to it"},
-	"LeaseRevoke":     {purpose: "revokes a lease and deletes the keys attached to it"},
-	"LeaseKeepAlive":  {purpose: "renews leases"},
-	"LeaseTimeToLive": {purpose: "returns the remaining time to live of a lease"},
-	"LeaseLeases":     {purpose: "lists the leases"},
-	"MemberAdd":       {"adds a node to the cluster", "start the new node with --join instead"},
-	"MemberRemove":    {purpose: "removes a node from the cluster"},
-	"MemberUpdate":    {purpose: "changes the peer addresses of a node"},
-	"MemberPromote":   {purpose: "promotes a learner to a voter"},
-	"Defragment":      {"releases unused disk space", "the storage engine does this automatically"},
-	"Hash":            {purpose: "hashes a whole state store"},
-	"HashKV":          {purpose: "hashes the keys at a revision"},
-	"Snapshot":        {purpose: "streams a copy of the state store"},
-	"MoveLeader":      {purpose: "transfers leadership to another node"},
-	"Downgrade":       {purpose: "prepares the cluster for an older version"},
+	"RangeStream":   {"reads a range in chunks", "use Range with a limit"},
+	"MemberAdd":     {"adds a node to the cluster", "start the new node with --join instead"},
+	"MemberRemove":  {purpose: "removes a node from the cluster"},
+	"MemberUpdate":  {purpose: "changes the peer addresses of a node"},
+	"MemberPromote": {purpose: "promotes a learner to a voter"},
+	"Hash":          {purpose: "hashes a whole state store"},
+	"HashKV":        {purpose: "hashes the keys at a revision"},
+	"Snapshot":      {"streams a copy of the state store", "use `almanac backup` instead"},
+	"MoveLeader":    {purpose: "transfers leadership to another node"},
+	"Downgrade":     {purpose: "prepares the cluster for an older version"},
 }
 
 // unimplementedMethod holds the parts of the error message for an unimplemented method: what the

@@ -74,6 +74,9 @@ var rules = map[string]auth.Rule{
 	almanacv1.KV_Scan_FullMethodName: auth.Needs(func(r *almanacv1.ScanRequest) ([]rbac.Grant, error) {
 		return needsOf(r.GetKeyspace()).add(rbac.Read, scanRange(r))
 	}),
+	almanacv1.KV_Watch_FullMethodName: auth.Needs(func(r *almanacv1.WatchRequest) ([]rbac.Grant, error) {
+		return needsOf(r.GetKeyspace()).add(rbac.Read, watchRange(r))
+	}),
 	almanacv1.KV_Put_FullMethodName: auth.Needs(func(r *almanacv1.PutRequest) ([]rbac.Grant, error) {
 		return needsOf(r.GetKeyspace()).put(r), nil
 	}),

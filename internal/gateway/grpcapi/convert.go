@@ -78,15 +78,7 @@ func (s space) putOp(r *almanacv1.PutRequest) (mvcc.Op, error) {
 	if err := s.limits.checkBytes(len(r.Key) + len(r.Value)); err != nil {
 		return mvcc.Op{}, err
 	}
-	if r.Lease != 0 {
-		return mvcc.Op{}, noLease(r.Lease)
-	}
-	return mvcc.Op{Kind: mvcc.OpPut, Span: s.point(r.Key), Value: r.Value, PrevKV: r.PrevKv}, nil
-}
-
-func noLease(id int64) error {
-	return fault.New(fault.NotFound, "lease %d does not exist",
-		id).WithRemedy("leave lease at 0; leases are not supported yet")
+	return mvcc.Op{Kind: mvcc.OpPut, Span: s.point(r.Key), Value: r.Value, Lease: r.Lease, PrevKV: r.PrevKv}, nil
 }
 
 func (s space) deleteOp(r *almanacv1.DeleteRequest) (mvcc.Op, error) {

@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -57,6 +58,12 @@ type Keys interface {
 		ctx context.Context, timeout time.Duration, by base.RequestAttempt, txn *mvcc.Txn,
 		done func(*mvcc.TxnResult, base.Timestamp, error),
 	) bool
+}
+
+// Watches serves the watches of the node.
+type Watches interface {
+	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
+	NewStream(wake func()) *watch.Stream
 }
 
 // Events is the subset of events.Gateway that the Events and Transactions services use. The

@@ -84,6 +84,7 @@ func (l *Limits) setDefaults() {
 // Options configure a Server.
 type Options struct {
 	Keys         Keys
+	Watches      Watches
 	Events       Events
 	Timeline     Timeline
 	Groups       Groups
@@ -171,6 +172,7 @@ func New(o Options) *Server {
 		authorizer:   o.Authorizer,
 		memory:       o.MemoryLimiter,
 		stopping:     stopping,
+		watches:      o.Watches,
 		oracle:       o.Node,
 		publisher:    s.events,
 		txns:         s.transactions,

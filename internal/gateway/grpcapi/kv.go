@@ -1,6 +1,7 @@
 package grpcapi
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -24,6 +25,7 @@ type kvServer struct {
 	*keyResolver
 	oracle     interface{ OracleTime() int64 }
 	authorizer *auth.Authorizer
+	watches    Watches
 	memory     *admission.MemoryLimiter
 	stopping   context.Context
 	// publisher and txns handle the publish and transaction calls that arrive on a KV stream.
@@ -166,10 +168,23 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 		return nil, err
 	}
 	txn, by, err := in.putTxn(r)
+	if err == nil && r.Lease != 0 {
+		err = s.restrictLeases(ctx, r.Keyspace, txn)
+	}
 	if err != nil {
 		return nil, err
 	}
 	return putResponder(r, txn)(s.keys.Txn(ctx, by, txn))
+}
+
+// restrictLeases makes a transaction fail if it uses a key lease that the caller may not use.
+func (s *kvServer) restrictLeases(ctx context.Context, keyspace string, txn *mvcc.Txn) error {
+	if !txn.UsesLeases() {
+		return nil
+	}
+	user, err := s.authorizer.LeaseUser(ctx, cmp.Or(keyspace, "default"))
+	txn.SetLeaseUser(user.Owner)
+	return err
 }
 
 // beginPut starts a put without blocking. Its callback and its result work as in beginGet.
@@ -177,7 +192,7 @@ func (s *kvServer) beginPut(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error),
 ) bool {
 	id, known := s.keys.KnownKeyspace(r.Keyspace)
-	if !known {
+	if !known || r.Lease != 0 { // a lease may be in another range
 		return false
 	}
 	txn, by, err := space{s.keyResolver, id}.putTxn(r)
@@ -281,6 +296,9 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 		return nil, err
 	}
 	if err := mvcc.Validate(txn); err != nil {
+		return nil, err
+	}
+	if err := s.restrictLeases(ctx, r.Keyspace, txn); err != nil {
 		return nil, err
 	}
 	if isReadOnly(txn) {

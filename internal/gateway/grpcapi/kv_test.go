@@ -221,7 +221,6 @@ func TestPut(t *testing.T) {
 		{&almanacv1.PutRequest{Key: []byte("k"), Value: make([]byte, 100)}, fault.TooLarge},
 		{&almanacv1.PutRequest{Key: []byte("k"), IfAbsent: true, IfRevision: 1}, fault.Invalid},
 		{&almanacv1.PutRequest{Key: []byte("k"), IfRevision: 1 << 63}, fault.Invalid},
-		{&almanacv1.PutRequest{Key: []byte("k"), Lease: 4}, fault.NotFound},
 	} {
 		_, err := kvs.Put(ctx, c.r)
 		wantReason(t, err, c.want)

@@ -178,7 +178,8 @@ func (s *transactionsServer) write(ctx context.Context, item *almanacv1.TxnItem)
 		}
 		keyspace, w = r.GetKeyspace(), mvcc.Write{Key: r.GetKey(), Value: r.GetValue()}
 		if r.GetLease() != 0 {
-			return w, noLease(r.GetLease())
+			return w, fault.New(fault.Invalid, "a transaction item cannot attach a key to a lease").
+				WithRemedy("use KV.Put or KV.Txn")
 		}
 	case *almanacv1.TxnItem_Delete:
 		r := o.Delete

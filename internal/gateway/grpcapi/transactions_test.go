@@ -62,7 +62,7 @@ func TestCommit(t *testing.T) {
 		"empty request id": {fault.Invalid, &almanacv1.CommitRequest{
 			RequestId: &almanacv1.RequestId{}, Items: []*almanacv1.TxnItem{put(&almanacv1.PutRequest{Key: k})},
 		}},
-		"lease": {fault.NotFound,
+		"lease": {fault.Invalid,
 			&almanacv1.CommitRequest{Items: []*almanacv1.TxnItem{put(&almanacv1.PutRequest{Key: k, Lease: 1})}}},
 		"span": {fault.Invalid,
 			&almanacv1.CommitRequest{Items: []*almanacv1.TxnItem{del(&almanacv1.DeleteRequest{Key: k, Prefix: true})}}},

@@ -29,8 +29,10 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/leases"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
@@ -48,6 +50,8 @@ type member struct {
 	placement  *placement.Placement
 	router     *router.Router
 	txns       *txn.Transactions
+	watches    *watch.Hub
+	leases     *leases.Leases
 	events     *events.Gateway
 	pusher     *push.Pusher
 	backups    *backups.Backups
@@ -114,6 +118,10 @@ func newMember(n *Node) (m *member, err error) {
 	m.txns = txn.New(txn.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener,
 	})
+	m.watches = watch.New(watch.Options{
+		Router: m.router, Store: m.store, Memory: n.memory.watches, Unsent: n.memory.subscriptions,
+	})
+	m.leases = leases.New(m.router, rand.Uint64)
 	m.events = events.New(events.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions,
 	})
@@ -166,7 +174,8 @@ func (m *member) start(ctx context.Context) error {
 		*store.Store
 		*oracleclient.Fetcher
 		*events.Surveys
-	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events)})
+		*watch.Hub
+	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches})
 	h := newHeartbeats(m)
 	// Do not cancel heartbeats together with ctx. The placement service must keep receiving them
 	// while the node shuts down.
@@ -199,6 +208,7 @@ func (m *member) stop(ctx context.Context) {
 	m.stopPushing() // first, while the acks of the last requests can still be committed
 	lingered := m.transferLeaderships(ctx)
 	m.servers.gateway.Stop()
+	m.servers.etcd.Stop()
 	_ = m.node.ports.Client.Close() // new connections fail at once, so clients try another node
 	stopServer(ctx, m.servers.client)
 	m.servers.web.Stop(ctx)
@@ -338,9 +348,11 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Proposals:     n.memory.proposals,
 		Unsaved:       n.memory.unsaved,
 		Snapshots:     n.memory.snapshots,
+		Watches:       n.memory.watches,
 		Reads:         &admission.MemoryLimiter{Bytes: n.memory.requests},
 		Recover:       func(h *base.Holder) { m.txns.Recover(h) },
 		Decide:        func(r base.RangeID) { m.txns.Decide(r) },
+		ReleaseKeys:   func(lease []byte) { m.txns.ReleaseKeys(lease) },
 		SystemNodes:   func() []base.NodeID { return systemNodes(m.systemRange()) },
 		IdleCPUs:      newCPUMonitor().Spare,
 		Fatal:         n.failure.set,

@@ -25,7 +25,10 @@ import (
 //	proposals      M/16    commands, in all their encodings, from their    busy error
 //	                       arrival at the leader until they are applied,
 //	                       including those forwarded by other nodes
-//	subscriptions  M/16    deliveries waiting for slow subscribers         fewer credits are granted
+//	subscriptions  M/16    deliveries waiting for slow subscribers, and    fewer credits are granted;
+//	                       changes waiting for slow watchers               watches catch up later
+//	watches        M/32    watches, recent changes of watched ranges,      new watches and key leases
+//	                       and the timers of key leases                    are rejected
 //	streams        M/32    open client streams, 32 KiB each                busy error
 //	snapshots      M/16    snapshots being sent, 6 MiB each                retried later
 //	queues         M/64    messages to one peer, for each of the three     dropped and resent
@@ -38,8 +41,8 @@ import (
 //	                       256 bytes each                                  one event at a time
 //	heads          M/32    newest versions of recently used keys           read from the state store
 //
-// The remainder, about a sixth, is not accounted for. It covers temporary copies, the state store's
-// memory for scans, and uncollected garbage.
+// The remainder, about an eighth, is not accounted for. It covers temporary copies, the state
+// store's memory for scans, and uncollected garbage.
 //
 // Go's soft memory limit is only 7/8 M, because Go overshoots it during bursts of requests. In a
 // cgo build, the limit is further reduced by the shares that are allocated outside the Go heap. The
@@ -51,6 +54,7 @@ type memory struct {
 	requests      *admission.Pool
 	proposals     *admission.Pool
 	subscriptions *admission.Pool // deliveries on their way to subscribers
+	watches       *admission.Pool
 	streams       *admission.Pool
 	snapshots     *admission.Pool
 	queue         int64 // size of one send queue
@@ -83,6 +87,7 @@ func divideBudget(m int64) *memory {
 		requests:      admission.NewPool(m / 8),
 		proposals:     admission.NewPool(m / 16),
 		subscriptions: admission.NewPool(m / 16),
+		watches:       admission.NewPool(m / 32),
 		streams:       admission.NewPool(m / 32),
 		snapshots:     admission.NewPool(m / 16),
 		queue:         m / 64,
@@ -123,7 +128,7 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 		pool *admission.Pool
 	}{
 		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.subscriptions},
-		{"streams", m.streams},
+		{"watches", m.watches}, {"streams", m.streams},
 		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.entryCache}, {"handout", m.dispatch},
 	} {
 		list = append(list, admin.MemoryPart{Name: p.name, Budget: p.pool.Limit(), Used: p.pool.Used(), Counted: true})

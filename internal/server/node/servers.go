@@ -29,6 +29,7 @@ type servers struct {
 	web     *httpapi.Server
 	peer    *grpc.Server
 	gateway *grpcapi.Server
+	etcd    *etcd.Server
 	health  *admin.Checks
 	waits   *admission.Waits
 }
@@ -58,6 +59,7 @@ func newServers(m *member) *servers {
 		Authorizer:      m.authorizer,
 		MemoryLimiter:   limiter,
 		Keys:            m.txns.Keys(),
+		Watches:         m.watches,
 		Events:          grpcapi.EventsOf(m.events),
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
@@ -80,9 +82,11 @@ func newServers(m *member) *servers {
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
 	s.gateway.Register(s.web)
-	etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{
+	s.etcd = etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{
 		Authorizer: m.authorizer, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
-	}).Register(admitting(etcd.StatusOf))
+		Watches: m.watches, Leases: m.leases,
+	})
+	s.etcd.Register(admitting(etcd.StatusOf))
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.bootstrapper.Register(s.peer)

@@ -1,0 +1,39 @@
+package auth
+
+import (
+	"context"
+
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// LeaseRule returns the rule for the key leases of a keyspace: the caller must be allowed to write
+// some of its keys.
+func (g *Authorizer) LeaseRule(keyspace string) Rule {
+	return func(ctx context.Context, _ any) ([]rbac.Grant, error) {
+		all := rbac.OnKeyspace(rbac.Write, keyspace)
+		if c, _ := g.Caller(ctx); c != nil && c.MaySome(all) {
+			return []rbac.Grant{rbac.OnKeyspace(rbac.See, keyspace)}, nil
+		}
+		return []rbac.Grant{all}, nil
+	}
+}
+
+// LeaseUser describes which key leases of a keyspace a caller may use.
+type LeaseUser struct {
+	Name string // the owner of the leases that the caller grants; empty if access control is disabled
+	// Owner is the user whose leases the caller may use. It is empty if the caller may use all
+	// leases, because it may write the whole keyspace.
+	Owner string
+}
+
+// LeaseUser returns the caller's relation to the key leases of a keyspace.
+func (g *Authorizer) LeaseUser(ctx context.Context, keyspace string) (LeaseUser, error) {
+	c, err := g.Caller(ctx)
+	switch {
+	case c == nil || err != nil:
+		return LeaseUser{}, err
+	case c.May(rbac.OnKeyspace(rbac.Write, keyspace)) == nil:
+		return LeaseUser{Name: c.User}, nil
+	}
+	return LeaseUser{Name: c.User, Owner: c.User}, nil
+}

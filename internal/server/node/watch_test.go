@@ -1,0 +1,204 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	grpcstatus "google.golang.org/grpc/status"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// etcdWatch is a stream of etcd's Watch service.
+type etcdWatch struct {
+	t *testing.T
+	pb.Watch_WatchClient
+}
+
+func (s *securedNode) watchAs(ctx context.Context, t *testing.T) etcdWatch {
+	stream, err := pb.NewWatchClient(s.conn).Watch(ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return etcdWatch{t, stream}
+}
+
+func (w etcdWatch) next() *pb.WatchResponse {
+	w.t.Helper()
+	r, err := w.Recv()
+	if err != nil {
+		w.t.Fatal(err)
+	}
+	return r
+}
+
+func (w etcdWatch) create(key string) *pb.WatchResponse {
+	w.t.Helper()
+	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte(key)}}
+	if err := w.Send(&pb.WatchRequest{RequestUnion: create}); err != nil {
+		w.t.Fatal(err)
+	}
+	return w.next()
+}
+
+func inKeyspace(ctx context.Context, name string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, "almanac-keyspace", name)
+}
+
+func TestEachWatchOfAStreamIsAuthorized(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, map[string][]string{"ann": {"read:default/a", "read:default/b"}})
+	root, denied := showing(t, s.Node, s.secrets["root"]), rpctypes.ErrGRPCPermissionDenied.Error()
+	w := s.watchAs(s.as("ann"), t)
+	a, forbidden, b := w.create("a"), w.create("secret"), w.create("b")
+	if a.Canceled || b.Canceled || !forbidden.Canceled || forbidden.CancelReason != denied {
+		t.Fatalf("got %v, %v and %v", a, forbidden, b)
+	}
+	for _, name := range []string{"hr", "missing"} {
+		if r := s.watchAs(inKeyspace(s.as("ann"), name), t).create("a"); r.CancelReason != denied {
+			t.Errorf("a watch in the keyspace %s: %v", name, r)
+		}
+	}
+	for _, err := range showing(t, s.Node, s.secrets["ann"]).KV.Watch(s.ctx, client.Prefix(nil), client.WatchOptions{}) {
+		wantReason(t, "a watch of all keys", err, "permission_denied")
+	}
+
+	_, err := root.Access.AlterUser(s.ctx, &almanacv1.AlterUserRequest{Name: "ann", RemoveGrants: []string{"read:default/a"}})
+	wantCode(t, "revoking a grant", err, codes.OK)
+	for _, key := range []string{"secret", "a", "b"} {
+		put(t, root, key, "new")
+	}
+	if ended, next := w.next(), w.next(); ended.WatchId != a.WatchId || ended.CancelReason != denied ||
+		len(ended.Events) > 0 || next.WatchId != b.WatchId || len(next.Events) != 1 {
+		t.Errorf("after the revocation: %v and %v", ended, next)
+	}
+	_, err = root.Access.DeleteUser(s.ctx, "ann")
+	wantCode(t, "deleting the user", err, codes.OK)
+	if r, err := w.Recv(); grpcstatus.Convert(err).Message() != rpctypes.ErrInvalidAuthToken.Error() {
+		t.Errorf("after the user was deleted: %v, %v", r, err)
+	}
+}
+
+func TestOnlyOwnersAndKeyspaceWritersUseALease(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, map[string][]string{
+		"ann": {"write:default/ann*"}, "bob": {"write:default/bob*"}, "all": {"write:default/*", "read:default/*"},
+		"reader": {"read:default/*"},
+	})
+	leases, kv := pb.NewLeaseClient(s.conn), pb.NewKVClient(s.conn)
+	_, err := leases.LeaseGrant(s.as("reader"), &pb.LeaseGrantRequest{TTL: 600})
+	wantCode(t, "a grant without a write permission", err, codes.PermissionDenied)
+	_, err = leases.LeaseGrant(s.as("ann"), &pb.LeaseGrantRequest{ID: 7, TTL: 600})
+	wantCode(t, "ann's grant", err, codes.OK)
+	for user, want := range map[string]codes.Code{"ann": codes.OK, "all": codes.OK, "bob": codes.PermissionDenied} {
+		ctx := s.as(user)
+		_, err = kv.Put(ctx, &pb.PutRequest{Key: []byte(user), Lease: 7})
+		wantCode(t, user+" attaches through etcd's API", err, want)
+		native := &almanacv1.PutRequest{Key: []byte(user + "2"), Lease: 7}
+		_, err = almanacv1.NewKVClient(s.conn).Put(ctx, native)
+		wantCode(t, user+" attaches with a put", err, want)
+		_, err = almanacv1.NewKVClient(s.conn).Txn(ctx, &almanacv1.TxnRequest{
+			Then: []*almanacv1.Op{{Op: &almanacv1.Op_Put{Put: native}}},
+		})
+		wantCode(t, user+" attaches in a transaction", err, want)
+		_, err = leases.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: 7})
+		wantCode(t, user+" inspects", err, want)
+		stream, err := leases.LeaseKeepAlive(ctx)
+		if err != nil || stream.Send(&pb.LeaseKeepAliveRequest{ID: 7}) != nil {
+			t.Fatal(err)
+		}
+		if r, err := stream.Recv(); err != nil || (r.TTL == 600) != (want == codes.OK) {
+			t.Errorf("%s renews: %v, %v", user, r, err)
+		}
+		if list, err := leases.LeaseLeases(ctx, &pb.LeaseLeasesRequest{}); err != nil ||
+			(len(list.Leases) == 1) != (want == codes.OK) {
+			t.Errorf("%s lists %v, %v", user, list, err)
+		}
+	}
+	_, err = leases.LeaseTimeToLive(s.as("ann"), &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true})
+	wantCode(t, "listing keys without a read permission", err, codes.PermissionDenied)
+	if r, err := leases.LeaseTimeToLive(s.as("all"), &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}); err != nil ||
+		len(r.Keys) != 4 {
+		t.Errorf("the lease has %v, %v", r, err)
+	}
+	_, err = kv.Put(inKeyspace(s.as("root"), "hr"), &pb.PutRequest{Key: []byte("a"), Lease: 7})
+	if rpctypes.Error(err) != rpctypes.ErrLeaseNotFound {
+		t.Errorf("a put with the lease of another keyspace: %v", err)
+	}
+	_, err = leases.LeaseRevoke(s.as("bob"), &pb.LeaseRevokeRequest{ID: 7})
+	wantCode(t, "bob revokes", err, codes.PermissionDenied)
+	_, err = leases.LeaseRevoke(s.as("ann"), &pb.LeaseRevokeRequest{ID: 7})
+	wantCode(t, "ann revokes, which would delete keys that she may not write", err, codes.PermissionDenied)
+	_, err = kv.DeleteRange(s.as("all"), &pb.DeleteRangeRequest{Key: []byte("all"), RangeEnd: []byte("alm")})
+	wantCode(t, "deleting those keys", err, codes.OK)
+	_, err = leases.LeaseRevoke(s.as("ann"), &pb.LeaseRevokeRequest{ID: 7})
+	wantCode(t, "ann revokes", err, codes.OK)
+	if log := s.auditLog(t); !strings.Contains(log, "LeaseKeepAlive") {
+		t.Errorf("the audit log lacks the refused renewal:\n%s", log)
+	}
+}
+
+func TestWatchesEndWithTheirKeyspaceAndNode(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, nil)
+	inHR, inDefault := s.watchAs(inKeyspace(s.as("root"), "hr"), t), s.watchAs(s.as("root"), t)
+	inHR.create("a")
+	inDefault.create("a")
+	_, err := almanacv1.NewKeyspacesClient(s.conn).Delete(s.as("root"), &almanacv1.KeyspacesDeleteRequest{Name: "hr"})
+	wantCode(t, "deleting the keyspace", err, codes.OK)
+	if r := inHR.next(); !r.Canceled || !strings.Contains(r.CancelReason, "deleted") {
+		t.Errorf("got %v", r)
+	}
+	stop(s.Node)
+	// clientv3 reconnects after this error, but not after one of etcd's own.
+	if _, err := inDefault.Recv(); grpcstatus.Code(err) != codes.Unavailable || strings.Contains(err.Error(), "etcdserver") {
+		t.Errorf("a stopping node returns %v", err)
+	}
+}
+
+// The only node restarts in the middle of a revision that takes several responses.
+func TestClientWatchYieldsEachChangeOnceAcrossRestart(t *testing.T) {
+	t.Parallel()
+	o := testOptions(t.TempDir())
+	o.Listen = freeAddresses(t, 1)[0]
+	n := start(t, o)
+	c, ctx := connect(t, n), poll.Context(t, time.Minute)
+	const keys = 40
+	for i := range keys {
+		put(t, c, fmt.Sprintf("k%02d", i), strings.Repeat("v", 300<<10))
+	}
+	started, received := false, 0
+	options := client.WatchOptions{Prev: true, Progress: func(uint64) {
+		if !started {
+			started = true
+			if _, err := c.KV.Delete(ctx, client.Prefix([]byte("k"))); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}}
+	for change, err := range c.KV.Watch(ctx, client.Prefix([]byte("k")), options) {
+		if received == keys && err == nil && string(change.Key) == "k-last" && change.Prev == nil {
+			return
+		}
+		if err != nil || string(change.Key) != fmt.Sprintf("k%02d", received) || !change.Deleted || change.Prev == nil {
+			t.Fatalf("change %d is of the key %q, %v", received, change.Key, err)
+		}
+		if received++; received == 1 {
+			stopping, cancel := context.WithTimeout(ctx, time.Second) // the stream is blocked
+			stopped.Store(n, true)
+			n.Stop(stopping)
+			cancel()
+			n = start(t, o)
+			put(t, c, "k-last", "")
+		}
+	}
+}
