@@ -73,8 +73,10 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 			return invalid("an item of a transaction must not delete a span of keys")
 		case seen[keyspace+"/"+key]:
 			return invalid("a transaction must not write a key twice")
+		case put.GetLease() != 0:
+			return invalid("a transaction item cannot attach a key to a lease")
 		}
-		if err := checkPut(&almanacv1.PutRequest{Key: []byte(key), Lease: put.GetLease()}); err != nil {
+		if err := checkPut(&almanacv1.PutRequest{Key: []byte(key)}); err != nil {
 			return err
 		}
 		seen[keyspace+"/"+key] = true

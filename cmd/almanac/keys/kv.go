@@ -24,7 +24,8 @@ func NewCommand(a *cli.App) *cobra.Command {
 		RunE:    cli.Group,
 	}
 	cli.KeyspaceVar(kv.PersistentFlags(), &a.Keyspace)
-	kv.AddCommand(newGetCommand(a), newScanCommand(a), newHistoryCommand(a), newPutCommand(a), newDelCommand(a))
+	kv.AddCommand(newGetCommand(a), newScanCommand(a), newHistoryCommand(a), newWatchCommand(a), newPutCommand(a),
+		newDelCommand(a))
 	return kv
 }
 
