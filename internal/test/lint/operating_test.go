@@ -40,6 +40,12 @@ var limits = [][2]string{
 		"[bytes internal/gateway/push.maxSmallBytes] share 1/128 of the budget, and so do those with larger events. " +
 		"A slow target can therefore delay the large events of other groups. A URL can have " +
 		"[bytes internal/gateway/push.maxURLBytes]."},
+	{"watch", "[internal/route/watch.MaxWatches] watches per stream. Each watch takes about 1.3 KiB of the " +
+		"[memory share](../operating/sizing.md#memory) `watches`, and [internal/route/watch.partBytes] bytes for " +
+		"each further range. Without fragments, a revision can have [bytes internal/route/watch.MaxRevisionBytes]."},
+	{"lease", "A time to live of [internal/statemachine/lease.MinTTL] s to [internal/statemachine/lease.MaxTTL] s. " +
+		"A shorter one is raised. Each lease takes [internal/cluster/replica.leaseTimerBytes] bytes of the share " +
+		"`watches` on each of its replicas."},
 	{"partitions per topic", "[internal/statemachine/catalogue.MaxPartitions]. The default is 8, and the number " +
 		"cannot change after the topic is created."},
 	{"deliveries in flight per subscriber", "10,000"},

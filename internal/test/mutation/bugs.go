@@ -443,6 +443,41 @@ const (
 	// A sender nacks an event when the target is unavailable.
 	OutageCountsAsFailure
 
+	// Watches and key leases.
+
+	// K6: a read index closes the range before the leader has responded.
+	ClosedBeforeResponse
+	// K6: a read index that lists spans closes the range.
+	ClosedByPartialReadIndex
+	// K6: a replica reports its closed timestamp for keys that were split off.
+	ClosedAcrossSplit
+	// A replica keeps its buffer of recent changes when it installs a snapshot.
+	BufferSurvivesSnapshot
+	// K10: a version that only records a request ID appears as a change.
+	TraceShown
+	// A watch resumes after the revision of its last change, although that revision has more.
+	ResumeFromLastEvent
+	// An update reports progress beyond the changes that the watch has delivered.
+	HeaderAheadOfEvents
+	// A watch sends a revision before all of its ranges have reached that revision.
+	RevisionTorn
+	// K8: a watch continues although garbage collection may have deleted its changes.
+	CollectedSilently
+	// Only the first watch of a stream is authorized.
+	SecondWatchUnauthorized
+	// A new leader derives the timers of key leases from the oracle's time.
+	LeaseByOracle
+	// A new leader restarts the timers of key leases.
+	LeaseRestarted
+	// A backup hold does not count as an interruption of renewals.
+	ExpiryDuringHold
+	// A key lease expires although a renewal precedes the command in the log.
+	ExpiryAfterRenewal
+	// A put attaches its key to a key lease that is ending.
+	AttachAfterEnd
+	// The end of a key lease deletes a key that no longer carries it.
+	EndDeletesOverwritten
+
 	// Security and API servers.
 
 	// The peer port accepts any certificate of the cluster's CA as a node certificate.

@@ -94,6 +94,22 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{RetryMarkerOmitted, "route/txn", "TestOneShotFirstAttemptYieldsToConcurrentRetry"},
 		{TombstonesUnchecked, "route/txn", "TestUpdateConflictIsFinal"},
 		{NeverReserves, "route/txn", "TestDecideFinishesOnBusyKey"},
+		{ClosedBeforeResponse, "cluster/replica", "TestK6ClosedTimestampNeedsCompleteReadIndex"},
+		{ClosedByPartialReadIndex, "cluster/replica", "TestK6ClosedTimestampNeedsCompleteReadIndex"},
+		{ClosedAcrossSplit, "cluster/replica", "TestFindChangesRejectsKeysThatWereSplitOff"},
+		{BufferSurvivesSnapshot, "cluster/replica", "TestFindChangesScansAfterSnapshot"},
+		{TraceShown, "statemachine/feed", "TestPagesHaveEachChangeOnce"},
+		{ResumeFromLastEvent, "route/watch", "TestWatchSendsLargeRevisionInFragments"},
+		{HeaderAheadOfEvents, "route/watch", "TestUpdateReportsOnlyDeliveredProgress"},
+		{RevisionTorn, "route/watch", "TestWatchSendsRevisionsOfSeveralRangesWhole"},
+		{CollectedSilently, "route/watch", "TestWatchFailsOnceItsVersionsMayBeCollected"},
+		{SecondWatchUnauthorized, "server/node", "TestEachWatchOfAStreamIsAuthorized"},
+		{LeaseByOracle, "cluster/replica", "TestKeyLeasesIgnoreClockJumpAndElection"},
+		{LeaseRestarted, "cluster/replica", "TestKeyLeasesIgnoreClockJumpAndElection"},
+		{ExpiryDuringHold, "cluster/replica", "TestKeyLeasesSurviveOutages"},
+		{ExpiryAfterRenewal, "cluster/replica", "TestRenewalBeforeExpiryInTheLogWins"},
+		{AttachAfterEnd, "statemachine/lease", "TestEndingLeaseRejectsRenewalsAndAttachments"},
+		{EndDeletesOverwritten, "statemachine/lease", "TestRevokeDeletesOnlyKeysThatStillCarryTheLease"},
 	}
 	overlay, err := Overlay(root, t.TempDir())
 	if err != nil {
