@@ -12,6 +12,7 @@ func newPlan() *plan {
 	p := &plan{}
 	p.keys()
 	p.transactions()
+	p.watches()
 	p.events()
 	p.lateness()
 	p.pendingEvents()
