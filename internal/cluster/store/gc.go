@@ -142,13 +142,14 @@ func (c *collector) worthwhile(now clock.Mono, rep *replica.Replica, v *replica.
 		return false
 	}
 	limit, last := gcLimit(v), c.last[rep.Range()]
-	if limit < v.GCThreshold && v.Serving {
+	highest := command.Collectable(v.GCThreshold, base.MaxTimestamp)
+	if limit < highest && v.Serving {
 		c.raiseClock(now, v)
 	}
 	// The previous pass had to keep the versions between last.limit and last.clock. Normally, wait
-	// until a quarter of that interval has become collectable. Start sooner if limit has reached
-	// the GC threshold and the previous pass is at least HistoryKept old.
-	remainder := limit == v.GCThreshold && now.Sub(last.at) >= command.HistoryKept
+	// until a quarter of that interval has become collectable. Start sooner if limit is as high
+	// as the GC threshold allows, and the previous pass is at least HistoryKept old.
+	remainder := limit == highest && now.Sub(last.at) >= command.HistoryKept
 	return limit > last.limit && (remainder || limit-last.limit >= (last.clock-last.limit)/4)
 }
 
