@@ -36,8 +36,22 @@ type leaseTimers struct {
 	// that the leader has not passed to its node yet.
 	releasing map[int64]struct{}
 	fresh     []int64
-	// current is set once the replica has caught up with the log after loading its state.
-	current bool
+	// earlier is a reading of the oracle's clock from before the next renewal that the replica will
+	// apply. It is zero until the node has one.
+	earlier oracleReading
+}
+
+// oracleReading is the oracle's time in ms since 1970, and the local time at which it was known.
+type oracleReading struct {
+	ms int64
+	at clock.Mono
+}
+
+// age returns a lower bound on the time since a timestamp, unless the oracle's time has jumped
+// forward between that timestamp and the reading.
+func (o oracleReading) age(now clock.Mono, since base.Timestamp) time.Duration {
+	elapsed := max(0, now.Sub(o.at))
+	return max(0, milliseconds(o.ms-since.Millis()-1)+elapsed-elapsed/500)
 }
 
 // leaseTimer is the timer of one key lease.
@@ -145,28 +159,40 @@ func (k *leaseTimers) LeaseChanged(l *lease.Lease) {
 	queued := t.renewed != 0 && t.index < 0
 	k.stop(t)
 	t.renewed = l.Renewed
-	if k.now != 0 && k.isCurrent(l.Renewed) {
-		t.started = k.now
+	if age, known := k.renewalAge(l.Renewed); known {
+		t.started = k.now.Add(-min(age, t.ttl))
 		heap.Push(&k.running, t)
 	} else if !queued {
 		k.undated = append(k.undated, t)
 	}
 }
 
-// isCurrent reports whether a renewal that the replica is applying has only just been made.
-func (k *leaseTimers) isCurrent(renewed base.Timestamp) bool {
-	if !k.current {
-		age, known := k.age(k.now, renewed)
-		k.current = k.r.leader != nil || known && age <= maxRenewalAge
+// renewalAge returns how long ago a renewal that the replica is applying was made. That is 0 unless
+// the replica lags. A jump of the oracle's time must not make a renewal look old, so a reading from
+// before the renewal has to agree.
+func (k *leaseTimers) renewalAge(renewed base.Timestamp) (age time.Duration, known bool) {
+	if k.now == 0 { // the replica is loading its leases
+		return 0, false
 	}
-	return k.current
+	latest, known := k.readOracle()
+	if k.r.leader == nil {
+		if !known {
+			return 0, false
+		}
+		if age = latest.age(k.now, renewed); k.earlier.ms != 0 {
+			age = min(age, k.earlier.age(k.now, renewed))
+		}
+	}
+	if age > maxRenewalAge {
+		return age, true
+	}
+	k.earlier = latest
+	return 0, true
 }
 
-// age returns a lower bound on the oracle's time since a timestamp.
-func (k *leaseTimers) age(now clock.Mono, since base.Timestamp) (age time.Duration, known bool) {
-	ms, at, known := k.r.env.OracleAnchor()
-	elapsed := max(0, now.Sub(at))
-	return max(0, milliseconds(ms-since.Millis()-1)+elapsed-elapsed/500), known
+func (k *leaseTimers) readOracle() (o oracleReading, known bool) {
+	o.ms, o.at, known = k.r.env.OracleAnchor()
+	return o, known
 }
 
 // LeaseDeleted implements lease.Observer.
@@ -182,16 +208,19 @@ func (k *leaseTimers) LeaseDeleted(key []byte) {
 
 // startUndated starts the timers of earlier renewals, if the node knows the oracle's time.
 func (k *leaseTimers) startUndated(now clock.Mono) {
+	if len(k.undated) == 0 {
+		return
+	}
+	latest, known := k.readOracle()
+	if !known {
+		return
+	}
 	for _, t := range k.undated {
 		if t.ending || t.index >= 0 {
 			continue
 		}
 		// A restored lease gets its full time to live when its keyspace opens.
-		age, known := k.age(now, max(t.renewed, k.r.state.Gaps.End()))
-		if !known {
-			return
-		}
-		t.started = now.Add(-min(age, t.ttl))
+		t.started = now.Add(-min(latest.age(now, max(t.renewed, k.r.state.Gaps.End())), t.ttl))
 		heap.Push(&k.running, t)
 	}
 	k.undated = nil

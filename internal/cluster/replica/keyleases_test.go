@@ -165,6 +165,25 @@ func TestKeyLeasesIgnoreClockJumpAndElection(t *testing.T) {
 	g.endWithin(200*time.Millisecond, "after the TTL")
 }
 
+func TestLateFollowerCountsTheTTLFromTheRenewal(t *testing.T) {
+	for name, want := range map[string]time.Duration{"lag": 15 * time.Second, "clock jump": 0} {
+		g := newLeaseRig(t, 1, time.Minute)
+		renewal := g.batch(lease.Op{Kind: lease.Renew})
+		command.SetTimestamp(renewal, g.timestamp())
+		if g.now = g.now.Add(want); name == "clock jump" {
+			g.jump = 8 * time.Hour
+		}
+		g.timestamp()
+		g.m.follow(102, g.m.st.LastIndex, renewal)
+		g.commit()
+		g.turn(&LeaseAge{ID: 1, Done: func(age time.Duration, _ error) {
+			if age.Round(100*time.Millisecond) != want {
+				t.Errorf("after a %s, the last renewal was %v ago", name, age)
+			}
+		}})
+	}
+}
+
 func TestKeyLeasesKeepTheirDeadlineAcrossRestart(t *testing.T) {
 	g := newLeaseRig(t, 3, time.Minute)
 	g.keepFor(20*time.Second, "before the restart")
