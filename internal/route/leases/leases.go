@@ -171,8 +171,8 @@ func (s *Leases) addKeys(ctx context.Context, info *Info, id int64, entries []le
 // listedBytes is the memory that one lease takes in the response to List.
 const listedBytes = 48
 
-// List returns the IDs of a keyspace's leases, and a timestamp from before they were read. It
-// returns only those that are usable by `user`.
+// List returns the IDs of a keyspace's leases, and a timestamp from before they were read. If
+// `user` is not empty, it returns only the leases that this user has granted.
 func (s *Leases) List(ctx context.Context, ks base.KeyspaceID, user string) (ids []int64, _ base.Timestamp, _ error) {
 	at, err := s.router.FreshTimestamp(ctx)
 	for rest := keys.KeyspaceSpan(ks); err == nil && bytes.Compare(rest.Start, rest.End) < 0; {
@@ -183,7 +183,7 @@ func (s *Leases) List(ctx context.Context, ks base.KeyspaceID, user string) (ids
 			continue
 		}
 		for i := range found.Leases {
-			if l := &found.Leases[i]; l.UsableBy(user) {
+			if l := &found.Leases[i]; user == "" || user == l.Owner {
 				ids = append(ids, lease.ID(l.Key))
 			}
 		}

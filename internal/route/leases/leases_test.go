@@ -67,6 +67,13 @@ func (r *rig) keysAt(at base.Timestamp) (names string) {
 	return names
 }
 
+func (r *rig) lastChange(name string) base.Timestamp {
+	history := wire.Read{Span: base.PointSpan(key(name)), Options: mvcc.RangeOptions{History: true}}
+	reply, err := r.Routers[0].Read(r.Context(), wire.ReadRequest{Reads: []wire.Read{history}})
+	r.must(nil, err)
+	return reply.Results[0].KVs[0].ModRevision
+}
+
 func TestRevokeDeletesKeysOfAllRangesAtOneRevision(t *testing.T) {
 	r := newRig(t)
 	for _, name := range []string{"a", "b", "y", "z"} {
@@ -78,10 +85,7 @@ func TestRevokeDeletesKeysOfAllRangesAtOneRevision(t *testing.T) {
 		t.Fatalf("got %+v, %v", info, err)
 	}
 	r.must(r.leases.Revoke(t.Context(), ks, id, ""))
-	history := wire.Read{Span: base.PointSpan(key("a")), Options: mvcc.RangeOptions{History: true}}
-	reply, err := r.Routers[0].Read(t.Context(), wire.ReadRequest{Reads: []wire.Read{history}})
-	r.must(nil, err)
-	deleted := reply.Results[0].KVs[0].ModRevision
+	deleted := r.lastChange("a")
 	if before, after := r.keysAt(deleted-1), r.keysAt(deleted); before != "abyz" || after != "by" || r.keysAt(0) != "by" {
 		t.Errorf("the keys were %q before the deletion, and %q after it", before, after)
 	}
@@ -154,6 +158,24 @@ func TestRevokeDeletesMoreKeysThanOneTransactionHolds(t *testing.T) {
 	r.must(r.leases.Revoke(t.Context(), ks, id, ""))
 	if left := r.keysAt(0); left != "" {
 		t.Errorf("%d bytes of keys are left", len(left))
+	}
+}
+
+// The list has two pages, but only one key of each still carries the lease.
+func TestOverwrittenKeysDoNotSplitTheRevision(t *testing.T) {
+	r := newRig(t)
+	r.must(nil, r.put(id, "a", "z"))
+	for batch := range 2 {
+		var names []string
+		for i := range 100 {
+			names = append(names, fmt.Sprintf("y%d-%04000d", batch, i))
+		}
+		r.must(nil, r.put(id, names...))
+		r.must(nil, r.put(0, names...))
+	}
+	r.must(r.leases.Revoke(t.Context(), ks, id, ""))
+	if a, z := r.lastChange("a"), r.lastChange("z"); a != z {
+		t.Errorf("the keys were deleted at %d and %d", a, z)
 	}
 }
 

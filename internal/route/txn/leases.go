@@ -151,6 +151,9 @@ type releasePass struct {
 	read wire.KeyLeasesRequest // reads the next page
 	kept uint64
 	done bool
+	// pruned is set once the list of an ending lease has been pruned. A list of several pages is
+	// pruned first, so that overwritten keys do not spread the deletes over several revisions.
+	pruned bool
 
 	entries, bytes int // the size of the current page
 }
@@ -182,11 +185,12 @@ func (p *releasePass) page(ctx context.Context, id base.RequestID) (touched []ba
 	if err != nil {
 		return nil, conflicts(err), err
 	}
+	deletes := l.Ending && (p.pruned || p.read.From == nil && !found.More)
 	u := &mvcc.Update{Snapshot: snapshot}
 	release := lease.Op{Kind: lease.Release, Lease: l.Key, Granted: l.Granted, At: snapshot, Last: !found.More}
 	for i, e := range found.Entries {
 		carries := len(current[i].KVs) > 0 && current[i].KVs[0].Lease == lease.ID(l.Key)
-		if carries && !l.Ending {
+		if carries && !deletes {
 			continue
 		}
 		release.Keys = append(release.Keys, e.Key)
@@ -202,11 +206,15 @@ func (p *releasePass) page(ctx context.Context, id base.RequestID) (touched []ba
 		}
 	}
 	release.Kept = p.kept + uint64(len(found.Entries)-len(release.Keys))
-	if _, err := p.r.ChangeLease(ctx, release); err != nil {
-		return nil, false, err
+	if len(release.Keys) > 0 || release.Last {
+		if _, err := p.r.ChangeLease(ctx, release); err != nil {
+			return nil, false, err
+		}
 	}
 	if p.kept, p.done = release.Kept, release.Last; !p.done {
 		p.read.From = reads[len(reads)-1].Span.End
+	} else if l.Ending && !deletes {
+		p.read.From, p.pruned, p.done = nil, true, false
 	}
 	return nil, false, nil
 }
