@@ -103,9 +103,9 @@ func (w *restoreRun) confirmErasure(skipPrompt bool) error {
 		}
 		last := time.UnixMilli(base.Timestamp(t.ErasesUntil).Millis()).UTC().Format(time.RFC3339)
 		w.warn(
-			"the restore erases the history of keyspace %q, including changes that are not in the backup (the "+
-				"latest was at %s); to keep that history, restore under another name with --keyspace %s=NAME", t.Name,
-			last, fault.ShellQuote(t.Name))
+			"the restore erases the history and leases of keyspace %q, including changes that are not in the "+
+				"backup (the latest was at %s); to keep that history, restore under another name with "+
+				"--keyspace %s=NAME", t.Name, last, fault.ShellQuote(t.Name))
 		return w.app.Confirm(skipPrompt, false, "erasing this history")
 	}
 	return nil

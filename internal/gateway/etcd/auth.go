@@ -213,8 +213,10 @@ func (s *authServer) Authenticate(ctx context.Context, r *pb.AuthenticateRequest
 	if fault.KindOf(err) == fault.Unauthenticated {
 		return nil, rpctypes.ErrGRPCAuthFailed
 	}
-	// clientv3 logs in whenever it reopens a stream, and ends its watches after "no leader".
-	if temporary(err) && fault.KindOf(err) != fault.Busy && !requiresLeader(ctx) {
+	// clientv3 logs in whenever it reopens a stream, and ends its watches after any error other
+	// than a plain Unavailable.
+	kind := fault.KindOf(err)
+	if kind == fault.Busy || kind == fault.RateLimited || temporary(err) && !requiresLeader(ctx) {
 		return nil, unavailable(err)
 	}
 	if err != nil {

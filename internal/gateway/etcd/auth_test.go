@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"google.golang.org/grpc/codes"
 )
 
 // authScript has calls, each after the name of the user who makes it, and what etcd answers. A key
@@ -284,6 +285,21 @@ func TestHashedPassword(t *testing.T) {
 	}
 	if _, err := a.LogInForAnHour(t.Context(), "ann", "pens"); err != nil {
 		t.Error(err)
+	}
+}
+
+// clientv3 logs in whenever it reopens a stream, and ends its watches after any other code.
+func TestBlockedLoginMayBeRetried(t *testing.T) {
+	a := newFakeAccess()
+	r := newRigWith(t, Options{Authorizer: a.guard, Access: a})
+	_, err1 := r.cli.UserAdd(r.ctx(), "root", "secret")
+	_, err2 := r.cli.UserGrantRole(r.ctx(), "root", "root")
+	if _, err := r.cli.AuthEnable(r.ctx()); errors.Join(err1, err2, err) != nil {
+		t.Fatal(err1, err2, err)
+	}
+	_, err := pb.NewAuthClient(r.conn).Authenticate(r.ctx(), &pb.AuthenticateRequest{Name: "blocked"})
+	if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "blocked") {
+		t.Errorf("got %v", err)
 	}
 }
 

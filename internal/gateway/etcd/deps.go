@@ -15,8 +15,9 @@ import (
 // ownership of their arguments, and the caller owns the results. All errors are of type
 // *fault.Error.
 type Keys interface {
-	// Keyspace returns the ID of the named keyspace. An empty name means the default keyspace.
-	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
+	// KeyspaceSince returns the ID of the named keyspace, and the revision at which it got that
+	// name.
+	KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error)
 
 	// Range performs one or more reads in order, all at one timestamp, and returns that timestamp
 	// as the revision. All reads are of kind mvcc.OpRange. A span is empty unless its end is above

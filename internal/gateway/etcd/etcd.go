@@ -54,18 +54,19 @@ type Options struct {
 
 // Server serves the etcd API. It is safe for concurrent use.
 type Server struct {
-	keys         Keys
-	node         Node
-	watches      Watches
-	leases       Leases
-	keyspace     base.KeyspaceID
-	keyspaceName string
-	prefixLen    int // length of the keyspace prefix at the start of each logical key
-	timeout      time.Duration
-	authorizer   *auth.Authorizer
-	access       Access
-	stopping     context.Context
-	stop         context.CancelFunc
+	keys          Keys
+	node          Node
+	watches       Watches
+	leases        Leases
+	keyspace      base.KeyspaceID
+	keyspaceName  string
+	keyspaceSince base.Timestamp // when the keyspace got its name
+	prefixLen     int            // length of the keyspace prefix at the start of each logical key
+	timeout       time.Duration
+	authorizer    *auth.Authorizer
+	access        Access
+	stopping      context.Context
+	stop          context.CancelFunc
 
 	maxKey, maxRequest int // size limits in bytes
 }

@@ -123,11 +123,11 @@ func (f *fakeKeys) Txn(
 	return result, stamp, nil
 }
 
-func (f *fakeKeys) Keyspace(_ context.Context, name string) (base.KeyspaceID, error) {
+func (f *fakeKeys) KeyspaceSince(_ context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
 	if name == "other" || name == "bücher 100%" {
-		return 300, nil
+		return 300, 0, nil
 	}
-	return 0, fault.New(fault.NotFound, "keyspace %q does not exist", name).WithRemedy("create it")
+	return 0, 0, fault.New(fault.NotFound, "keyspace %q does not exist", name).WithRemedy("create it")
 }
 
 func (f *fakeKeys) Compact(ctx context.Context, _ base.KeyspaceID, at base.Timestamp) (base.Timestamp, error) {
@@ -189,6 +189,9 @@ func (f *fakeAccess) HashPassword(_ context.Context, password string) ([]byte, e
 }
 
 func (f *fakeAccess) LogInForAnHour(ctx context.Context, user, password string) (string, error) {
+	if user == "blocked" {
+		return "", fault.New(fault.RateLimited, "logins are temporarily blocked")
+	}
 	b, _ := f.Access(ctx)
 	if u := b.Users[user]; u == nil || bcrypt.CompareHashAndPassword(u.Password, []byte(password)) != nil {
 		return "", fault.New(fault.Unauthenticated, "wrong")

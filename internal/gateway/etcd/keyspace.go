@@ -35,16 +35,17 @@ func (s *Server) lookUpKeyspace(ctx context.Context) (_ *Server, name string, er
 	ctx, cancel := s.withTimeout(ctx)
 	defer cancel()
 	name = names[0]
-	id, err := s.keys.Keyspace(ctx, name)
+	id, since, err := s.keys.KeyspaceSince(ctx, name)
 	if plain, bad := url.PathUnescape(name); fault.KindOf(err) == fault.NotFound && bad == nil && plain != name {
 		name = plain
-		id, err = s.keys.Keyspace(ctx, name)
+		id, since, err = s.keys.KeyspaceSince(ctx, name)
 	}
 	if err != nil {
 		return nil, name, err
 	}
 	in := *s
 	in.keyspace, in.keyspaceName, in.prefixLen = id, name, len(keys.User(id, nil))
+	in.keyspaceSince = since
 	return &in, name, nil
 }
 

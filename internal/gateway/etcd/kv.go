@@ -136,6 +136,7 @@ func (s *Server) commit(
 	}
 	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{}, txn)
 	if err != nil {
+		s.authorizer.AuditLeaseError(ctx, s.keyspaceName, err)
 		return nil, nil, StatusOf(ctx, err)
 	}
 	return result, s.header(revision), nil

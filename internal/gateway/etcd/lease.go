@@ -85,7 +85,7 @@ func (s *leaseServer) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest)
 	defer c.cancel()
 	if c.user.Owner != "" { // as in etcd, the caller must be allowed to delete the lease's keys
 		info, err := s.leases.Inspect(c.ctx, c.keyspace, r.ID, c.user.Owner, true)
-		if err != nil {
+		if s.authorizer.AuditLeaseError(ctx, c.name, err); err != nil {
 			return nil, readStatus(ctx, err)
 		}
 		err = s.authorizer.Authorize(ctx, pb.Lease_LeaseRevoke_FullMethodName, c.onKeys(rbac.Write, info), r)
@@ -110,6 +110,7 @@ func (s *leaseServer) LeaseTimeToLive(
 	}
 	defer c.cancel()
 	info, err := s.leases.Inspect(c.ctx, c.keyspace, r.ID, c.user.Owner, r.Keys)
+	s.authorizer.AuditLeaseError(ctx, c.name, err)
 	resp := &pb.LeaseTimeToLiveResponse{Header: s.header(info.At), ID: r.ID, TTL: -1}
 	if lease.IsNotFound(err) {
 		return resp, nil
@@ -268,9 +269,8 @@ func (k *keepAliveStream) finish(r *renewal) error {
 	case r.err == nil:
 	case fault.KindOf(r.err) == fault.PermissionDenied:
 		// An error would end the renewals of the client's other leases too, so the response is that
-		// for an unknown lease. The failed check puts the refusal into the audit log.
-		all := auth.Always(rbac.OnKeyspace(rbac.Write, r.keyspaceName))
-		_ = k.authorizer.Authorize(k.ctx, pb.Lease_LeaseKeepAlive_FullMethodName, all, nil)
+		// for an unknown lease.
+		k.authorizer.AuditLeaseError(k.ctx, r.keyspaceName, r.err)
 	case !temporary(r.err):
 		return StatusOf(k.ctx, r.err)
 	case requiresLeader(k.ctx) && time.Since(r.began) >= watch.StallTimeout:

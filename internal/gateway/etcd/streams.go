@@ -54,6 +54,9 @@ func unavailable(err error) error {
 	return status.Error(codes.Unavailable, messageWithRemedy(fault.As(err)))
 }
 
+// StreamStatusOf converts the error with which a node rejects a new stream for lack of memory.
+func StreamStatusOf(_ context.Context, err error) error { return unavailable(err) }
+
 // requiresLeader reports whether the client wants its stream to end while there is no leader.
 func requiresLeader(ctx context.Context) bool {
 	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)

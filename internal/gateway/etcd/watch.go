@@ -24,6 +24,9 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
+// WatchMethod is the full name of the gRPC method that serves watches.
+const WatchMethod = pb.Watch_Watch_FullMethodName
+
 const (
 	// noWatch is the watch ID of a response that concerns no watch, or all of them.
 	noWatch = -1
@@ -199,7 +202,7 @@ func (w *watchStream) prepareCreate(r *pb.WatchCreateRequest) (execute func() er
 	}
 	req := watch.Request{
 		Span: in.span(r.Key, r.RangeEnd), From: base.Timestamp(r.StartRevision),
-		WithPrev: r.PrevKv, Fragments: r.Fragment,
+		WithPrev: r.PrevKv, Fragments: r.Fragment, Since: in.keyspaceSince,
 		NoPuts:    slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT),
 		NoDeletes: slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
 	}

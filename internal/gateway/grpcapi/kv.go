@@ -174,7 +174,9 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 	if err != nil {
 		return nil, err
 	}
-	return putResponder(r, txn)(s.keys.Txn(ctx, by, txn))
+	res, revision, err := s.keys.Txn(ctx, by, txn)
+	s.authorizer.AuditLeaseError(ctx, cmp.Or(r.Keyspace, "default"), err)
+	return putResponder(r, txn)(res, revision, err)
 }
 
 // restrictLeases makes a transaction fail if it uses a key lease that the caller may not use.
@@ -314,6 +316,7 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 	}
 	res, revision, err := s.commit(ctx, r.RequestId, txn)
 	if err != nil {
+		s.authorizer.AuditLeaseError(ctx, cmp.Or(r.Keyspace, "default"), err)
 		return nil, err
 	}
 	return txnResponse(res, revision)

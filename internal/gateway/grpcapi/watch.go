@@ -82,8 +82,9 @@ func (s *kvServer) watchRequest(ctx context.Context, r *almanacv1.WatchRequest) 
 	}
 	req = watch.Request{From: base.Timestamp(r.FromRevision), WithPrev: r.PrevKv, Fragments: true}
 	// Look up the keyspace first, so that it is not younger than the timestamp.
-	in, err := s.resolveAt(ctx, r.Keyspace, r.StartedAt)
-	if fault.KindOf(err) == fault.Conflict {
+	in := space{keyResolver: s.keyResolver}
+	in.id, req.Since, err = s.keys.KeyspaceSince(ctx, r.Keyspace)
+	if err == nil && r.StartedAt != 0 && uint64(req.Since) > r.StartedAt {
 		err = fault.New(fault.NotFound, "keyspace %q was deleted and created again during the watch", r.Keyspace).
 			WithRemedy("read the keys again, and start a new watch")
 	}

@@ -2,6 +2,7 @@ package admission
 
 import (
 	"context"
+	"slices"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -27,6 +28,11 @@ type Registrar struct {
 	// Waits, if set, cancels calls and streams that wait too long for their client. It works only
 	// if the gRPC server was created with the option Codec().
 	Waits *Waits
+	// StreamStatus, if set, replaces Status when a stream is rejected.
+	StreamStatus func(context.Context, error) error
+	// Flushed lists the full names of the streaming methods whose handlers account for the memory
+	// of a message until SendMsg returns. It then waits until a large message has been written.
+	Flushed []string
 
 	mu      sync.Mutex
 	streams map[any]int // number of open streams per connection, keyed by the connection's remote address
@@ -48,7 +54,7 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 		})
 	}
 	for _, s := range d.Streams {
-		s.Handler = r.stream(s.Handler)
+		s.Handler = r.stream(s.Handler, slices.Contains(r.Flushed, "/"+d.ServiceName+"/"+s.StreamName))
 		wrapped.Streams = append(wrapped.Streams, s)
 	}
 	r.Server.RegisterService(&wrapped, impl)
@@ -88,21 +94,25 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 	}
 }
 
-func (r *Registrar) stream(handle grpc.StreamHandler) grpc.StreamHandler {
+func (r *Registrar) stream(handle grpc.StreamHandler, flushed bool) grpc.StreamHandler {
+	status := r.Status
+	if r.StreamStatus != nil {
+		status = r.StreamStatus
+	}
 	return func(impl any, s grpc.ServerStream) error {
 		leave, err := r.countStream(s.Context())
 		if err != nil {
-			return r.Status(s.Context(), err)
+			return status(s.Context(), err)
 		}
 		defer leave()
 		if !r.MemoryLimiter.Streams.Take(streamBytes) {
-			return r.Status(s.Context(), fault.New(fault.Busy,
+			return status(s.Context(), fault.New(fault.Busy,
 				"this node's memory budget for streams is exhausted").
 				WithRemedy("use fewer streams, or give the node more memory with --memory"))
 		}
 		defer r.MemoryLimiter.Streams.Put(streamBytes)
 		if r.Waits != nil {
-			s = &watchedStream{ServerStream: s, waits: r.Waits}
+			s = &watchedStream{ServerStream: s, waits: r.Waits, flushed: flushed}
 		}
 		return handle(impl, s)
 	}

@@ -237,12 +237,16 @@ func (w *Waits) sendReply(s grpc.ServerStream, reply any) error {
 // watchedStream is a stream whose sends are tracked by Waits, in case the client stops reading.
 type watchedStream struct {
 	grpc.ServerStream
-	waits *Waits
-	sends wait // a stream has at most one send in progress
+	waits   *Waits
+	flushed bool // see Registrar.Flushed
+	sends   wait // a stream has at most one send in progress
 }
 
 // SendMsg implements grpc.ServerStream. It blocks until the client reads.
 func (s *watchedStream) SendMsg(m any) error {
+	if s.flushed && messageBytes(m) >= 2*largeReply {
+		return s.waits.sendReply(s.ServerStream, m)
+	}
 	s.waits.begin(s.Context(), &s.sends, "the client stopped reading a stream")
 	defer s.waits.end(&s.sends)
 	return s.ServerStream.SendMsg(m)

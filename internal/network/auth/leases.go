@@ -3,6 +3,9 @@ package auth
 import (
 	"context"
 
+	"google.golang.org/grpc"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -36,4 +39,13 @@ func (g *Authorizer) LeaseUser(ctx context.Context, keyspace string) (LeaseUser,
 		return LeaseUser{Name: c.User}, nil
 	}
 	return LeaseUser{Name: c.User, Owner: c.User}, nil
+}
+
+// AuditLeaseError records a denied call if err reports that the caller may not use a key lease. A
+// range makes that decision, so no rule of the call has recorded it.
+func (g *Authorizer) AuditLeaseError(ctx context.Context, keyspace string, err error) {
+	if fault.KindOf(err) == fault.PermissionDenied {
+		method, _ := grpc.Method(ctx)
+		_ = g.Authorize(ctx, method, Always(rbac.OnKeyspace(rbac.Write, keyspace)), nil)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
@@ -15,77 +16,107 @@ import (
 const (
 	// catchUpTimeout is the timeout of a request that may have to scan a range.
 	catchUpTimeout = 5 * time.Second
-	// maxCatchUps limits the requests that the parts of one stream have in flight for themselves.
-	maxCatchUps = 4
-	// maxOverdrafts limits the watches of a node that read although their streams are full.
+	// maxCatchUps limits the requests that the parts of one stream have in flight for themselves,
+	// and maxRangeCatchUps those to one range.
+	maxCatchUps      = 16
+	maxRangeCatchUps = 2
+	// maxOverdrafts limits the watches of a node that read although memory is short.
 	maxOverdrafts = 2
 )
 
+// lane holds the parts of a stream that catch up in one range. Lanes take turns, so that a range
+// that is down does not delay the others.
+type lane struct {
+	id       base.RangeID // 0 if the range is not known
+	queue    []*part
+	inFlight int
+}
+
 // catchUp queues a request for the part's next changes.
 func (p *part) catchUp() {
-	s := p.watch.stream
-	s.catchUps = append(s.catchUps, p)
+	s, id := p.watch.stream, base.RangeID(0)
+	if rt, ok := s.hub.opts.Router.CachedRoute(p.span.Start); ok {
+		id = rt.Desc.Range
+	}
+	i := slices.IndexFunc(s.lanes, func(l *lane) bool { return l.id == id })
+	if i < 0 {
+		i, s.lanes = len(s.lanes), append(s.lanes, &lane{id: id})
+	}
+	s.lanes[i].queue = append(s.lanes[i].queue, p)
 	s.startCatchUps()
 }
 
 // startCatchUps starts the queued requests, as far as the limits allow.
 func (s *Stream) startCatchUps() {
-	if s.full() {
-		if s.inFlight == 0 {
-			s.overdraw()
-		}
+	s.lanes = slices.DeleteFunc(s.lanes, func(l *lane) bool { return len(l.queue) == 0 && l.inFlight == 0 })
+	if s.full() || s.hub.opts.Unsent.Full() {
+		s.overdraw()
 		return
 	}
 	s.endOverdraft()
-	limit := maxCatchUps
-	if s.hub.opts.Unsent.Full() {
-		limit = 1
-	}
-	for len(s.catchUps) > 0 && s.inFlight < limit {
-		p := s.catchUps[0]
-		s.catchUps[0], s.catchUps = nil, s.catchUps[1:]
+	for s.inFlight < maxCatchUps {
+		i := slices.IndexFunc(s.lanes, func(l *lane) bool { return len(l.queue) > 0 && l.inFlight < maxRangeCatchUps })
+		if i < 0 {
+			return
+		}
+		l := s.lanes[i]
+		p := l.queue[0]
+		l.queue[0], l.queue = nil, l.queue[1:]
 		switch {
 		case p.watch.ended:
 		case !p.watch.needs(p):
 			p.paused = true
 		default:
-			p.read()
+			s.lanes = append(slices.Delete(s.lanes, i, i+1), l)
+			p.read(l)
 		}
 	}
 }
 
-// overdraw lets one watch of a full stream read until it can send an update. Otherwise watches that
-// each hold a piece of a revision would wait for each other's memory forever.
+// overdraw lets one watch read until it can send an update, although memory is short. Otherwise
+// watches that each hold a piece of a revision would wait for each other's memory forever.
 func (s *Stream) overdraw() {
 	h := s.hub
-	find := func(w *Watch) int {
-		return slices.IndexFunc(s.catchUps, func(p *part) bool {
-			return (w == nil || p.watch == w) && !p.watch.ended && p.watch.waitsFor(p)
-		})
+	if s.overdraft != nil && s.overdraft.inFlight > 0 {
+		return
 	}
-	i := -1
+	var l *lane
+	var i int
 	if s.overdraft != nil {
-		i = find(s.overdraft)
+		l, i = s.findAwaited(s.overdraft)
 	}
-	if i < 0 {
+	if l == nil {
 		if s.endOverdraft(); s.fragmented == nil && (len(s.ready) > 0 || s.sendingBytes > 0) {
 			return // the client frees memory
 		}
-		if i = find(s.fragmented); i < 0 {
+		if l, i = s.findAwaited(s.fragmented); l == nil {
 			return
 		}
-		if h.overdrafts == maxOverdrafts || len(h.overdraftQueue) > 0 && h.overdraftQueue[0] != s {
-			if !s.awaitsOverdraft {
-				s.awaitsOverdraft, h.overdraftQueue = true, append(h.overdraftQueue, s)
-			}
+		if h.overdrafts == maxOverdrafts || h.congested() || len(h.waiting) > 0 && h.waiting[0] != s {
+			s.awaitMemory()
 			return
 		}
-		s.overdraft = s.catchUps[i].watch
+		s.overdraft = l.queue[i].watch
 		h.overdrafts++
 	}
-	p := s.catchUps[i]
-	s.catchUps = slices.Delete(s.catchUps, i, i+1)
-	p.read()
+	p := l.queue[i]
+	l.queue = slices.Delete(l.queue, i, i+1)
+	p.read(l)
+}
+
+// findAwaited returns the place of a queued part without which its watch cannot send, and whose
+// range has no request in flight. If w is not nil, the part must belong to that watch.
+func (s *Stream) findAwaited(w *Watch) (*lane, int) {
+	awaited := func(p *part) bool { return (w == nil || p.watch == w) && !p.watch.ended && p.watch.waitsFor(p) }
+	for _, l := range s.lanes {
+		if l.inFlight > 0 {
+			continue
+		}
+		if i := slices.IndexFunc(l.queue, awaited); i >= 0 {
+			return l, i
+		}
+	}
+	return nil, 0
 }
 
 func (s *Stream) endOverdraft() {
@@ -95,12 +126,20 @@ func (s *Stream) endOverdraft() {
 	}
 }
 
-// grantOverdrafts gives the waiting streams their turn.
-func (h *Hub) grantOverdrafts() {
-	for len(h.overdraftQueue) > 0 && h.overdrafts < maxOverdrafts {
-		s := h.overdraftQueue[0]
+// awaitMemory makes the stream try again once the node can grant an overdraft.
+func (s *Stream) awaitMemory() {
+	if !s.waiting {
+		s.waiting, s.hub.waiting = true, append(s.hub.waiting, s)
+	}
+}
+
+// resumeWaiting gives the streams that wait for memory their turn.
+func (h *Hub) resumeWaiting() {
+	for len(h.waiting) > 0 && h.overdrafts < maxOverdrafts && !h.congested() {
+		s := h.waiting[0]
 		s.startCatchUps()
-		h.overdraftQueue[0], h.overdraftQueue, s.awaitsOverdraft = nil, h.overdraftQueue[1:], false
+		s.wake()
+		h.waiting[0], h.waiting, s.waiting = nil, h.waiting[1:], false
 	}
 }
 
@@ -120,7 +159,7 @@ func (p *part) replyBytes() int {
 	return max(n, s.minBytes())
 }
 
-func (p *part) read() {
+func (p *part) read(l *lane) {
 	w, maxBytes := p.watch, p.replyBytes()
 	s, h := w.stream, w.stream.hub
 	// A request that closes the range also sees the latest GC threshold, and notices a replica that
@@ -129,11 +168,13 @@ func (p *part) read() {
 		Span: p.span, From: p.next, MaxBytes: uint32(maxBytes), WithPrev: w.WithPrev, New: p.isNew, Close: p.isNew,
 	}
 	began := h.opts.Store.Clock().Coarse()
-	s.inFlight, h.requestedBytes = s.inFlight+1, h.requestedBytes+maxBytes
+	count := func(n int) { s.inFlight, l.inFlight, w.inFlight = s.inFlight+n, l.inFlight+n, w.inFlight+n }
+	count(1)
+	h.requestedBytes += maxBytes
 	h.read(catchUpTimeout, req, func(reply *wire.Changes, err error) {
 		h.requestedBytes -= maxBytes
 		if err == nil || w.ended || permanent(err) || fault.KindOf(err) == fault.WrongRange {
-			s.inFlight--
+			count(-1)
 			p.received(reply, err)
 			s.startCatchUps()
 			return
@@ -144,9 +185,11 @@ func (p *part) read() {
 		if h.opts.Store.Clock().Coarse().Sub(p.failingSince) >= StallTimeout {
 			s.stall()
 		}
-		s.endOverdraft()
+		if s.overdraft == w {
+			s.endOverdraft()
+		}
 		h.after(retryDelay, func() {
-			s.inFlight--
+			count(-1)
 			p.catchUp()
 		})
 	})
@@ -171,6 +214,9 @@ func (p *part) received(reply *wire.Changes, err error) {
 			"the watch needs revision %d, which has been compacted; the oldest revision to watch from is %d",
 			uint64(p.next.At), uint64(reply.Oldest)).
 			WithRemedy("read the keys again, and watch from the revision after that read"), reply.Oldest)
+	case w.From > 1 && w.From <= w.Since:
+		w.fail(fault.New(fault.Compacted, "the keyspace was created at revision %d, after the start of the watch",
+			uint64(w.Since)).WithRemedy("read the keys again, and watch from the revision after that read"), w.Since+1)
 	default:
 		for i := range reply.List {
 			p.add(&reply.List[i])

@@ -50,7 +50,8 @@ type Hub struct {
 
 	requestedBytes int       // total size limit of the requests in flight with which parts catch up
 	overdrafts     int       // streams whose `overdraft` is set
-	overdraftQueue []*Stream // streams that wait for one of those to end
+	sendingBytes   int       // total size of the updates that clients have not received yet
+	waiting        []*Stream // streams that wait for an overdraft, or for the end of congestion
 }
 
 // New returns a Hub.
@@ -87,10 +88,22 @@ func (h *Hub) WatchStats() Stats {
 	return s
 }
 
+// Congested reports whether the updates that clients have not received yet fill the whole pool.
+// Large updates and catch-ups then wait, so the caller should disconnect clients that do not read.
+func (h *Hub) Congested() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.congested()
+}
+
+func (h *Hub) congested() bool {
+	return h.opts.Unsent != nil && int64(h.sendingBytes) >= h.opts.Unsent.Limit()
+}
+
 // unlock releases the lock, and then starts the requests that were deferred while it was held. A
 // request can complete before it returns, and its callback needs the lock.
 func (h *Hub) unlock() {
-	h.grantOverdrafts()
+	h.resumeWaiting()
 	deferred := h.deferred
 	h.deferred = nil
 	h.mu.Unlock()

@@ -45,11 +45,10 @@ type Stream struct {
 	fragmented *Watch
 	stalled    bool
 
-	catchUps []*part // parts that wait to send a request of their own
-	inFlight int     // number of such requests in flight
-	// overdraft is the watch that may read although the stream is full.
-	overdraft       *Watch
-	awaitsOverdraft bool // the stream is in Hub.overdraftQueue
+	lanes     []*lane // parts that catch up with requests of their own
+	inFlight  int     // number of such requests in flight
+	overdraft *Watch  // the watch that may read although memory is short
+	waiting   bool    // the stream is in Hub.waiting
 
 	unsentBytes  int // size of the watches' queued changes, and of the last update
 	sendingBytes int // size of the last update, which the caller may still be sending
@@ -75,7 +74,8 @@ func (s *Stream) Close() {
 	for _, w := range slices.Clone(s.watches) {
 		w.end()
 	}
-	s.unsentBytes, s.sendingBytes, s.ready, s.catchUps = 0, 0, nil, nil
+	s.setSending(0)
+	s.ready, s.lanes = nil, nil
 	s.endOverdraft()
 	s.account()
 }
@@ -113,12 +113,15 @@ func (s *Stream) withhold(end feed.Position) feed.Position {
 }
 
 // Next returns the next update. If there is none, ok is false, and the stream's `wake` function is
-// called later. Each call also reports that the caller has sent the previous update.
+// called later. Each call also reports that the previous update has left the node's memory.
 func (s *Stream) Next() (u Update, ok bool) {
 	s.hub.mu.Lock()
 	defer s.hub.unlock()
-	s.unsentBytes, s.sendingBytes = s.unsentBytes-s.sendingBytes, 0
-	u, ok = s.next()
+	if s.setSending(0); s.unsentBytes >= s.minBytes() && s.hub.congested() {
+		s.awaitMemory()
+	} else {
+		u, ok = s.next()
+	}
 	s.reported = max(s.reported, u.UpTo)
 	s.account()
 	s.startCatchUps()
@@ -165,7 +168,7 @@ func (s *Stream) nextOf(w *Watch) (Update, bool) {
 	}
 	ok := len(u.Changes) > 0 || w.mustSpeak || continues
 	w.mustSpeak = false
-	s.unsentBytes, s.sendingBytes = s.unsentBytes+bytes, bytes
+	s.setSending(bytes)
 	w.refresh()
 	return u, ok
 }
@@ -199,6 +202,13 @@ func (s *Stream) stall() {
 		s.pursue(s.progress)
 	}
 	s.wake()
+}
+
+// setSending sets the size of the update that the caller is sending.
+func (s *Stream) setSending(bytes int) {
+	s.unsentBytes += bytes - s.sendingBytes
+	s.hub.sendingBytes += bytes - s.sendingBytes
+	s.sendingBytes = bytes
 }
 
 // account brings the stream's share of the memory pool up to date.

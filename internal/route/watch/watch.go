@@ -5,6 +5,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 )
@@ -25,7 +26,11 @@ type Request struct {
 	Now base.Timestamp
 	// From is the first revision to report, which may lie in the future. 0 means the revision after
 	// Now.
-	From              base.Timestamp
+	From base.Timestamp
+	// Since is when the keyspace got its name. A client that starts earlier may know the keys of a
+	// deleted keyspace with that name, so its watch fails, unless it asks for all history with From
+	// 1.
+	Since             base.Timestamp
 	WithPrev          bool // the client needs the versions that the changes replaced
 	NoPuts, NoDeletes bool
 	Fragments         bool // the client accepts a large revision in several updates
@@ -40,6 +45,7 @@ type Watch struct {
 	parts  []*part
 
 	unshared    int            // parts that belong to no reader
+	inFlight    int            // requests with which its parts catch up
 	memory      int            // bytes taken from Options.Memory
 	unsentBytes int            // size of the changes in the parts' queues
 	newest      base.Timestamp // the highest revision that was ever queued
@@ -71,6 +77,9 @@ func (s *Stream) Watch(r Request) (*Watch, base.Timestamp, error) {
 			WithRemedy("cancel watches, use another node, or give the node more memory with --memory")
 	}
 	w := &Watch{Request: r, stream: s, index: len(s.watches), memory: memory, delivered: r.Now}
+	if keys.KeyspaceSpan(base.DefaultKeyspace).Contains(r.Span) { // it cannot be deleted
+		w.Since = 0
+	}
 	past := r.From != 0 && r.From <= r.Now
 	if past {
 		w.delivered = r.From - 1
@@ -264,7 +273,8 @@ func (w *Watch) refresh() {
 
 // oversized fails the watch if its client cannot receive the changes of the given revision.
 func (w *Watch) oversized(revision base.Timestamp) bool {
-	if w.Fragments || w.unsentBytes <= MaxRevisionBytes || w.revisionBytes(revision) <= MaxRevisionBytes {
+	if w.Fragments || w.unsentBytes <= MaxRevisionBytes ||
+		w.revisionBytes(revision, (*feed.Change).EncodedSize) <= MaxRevisionBytes {
 		return false
 	}
 	w.fail(fault.New(fault.TooLarge,
@@ -274,13 +284,13 @@ func (w *Watch) oversized(revision base.Timestamp) bool {
 }
 
 // revisionBytes returns the size of the queued changes of a revision, which must be the earliest.
-func (w *Watch) revisionBytes(revision base.Timestamp) (n int) {
+func (w *Watch) revisionBytes(revision base.Timestamp, size func(*feed.Change, bool) int) (n int) {
 	for _, p := range w.parts {
 		for _, c := range p.queue {
 			if c.ModRevision != revision {
 				break
 			}
-			n += c.Size(w.WithPrev)
+			n += size(c, w.WithPrev)
 		}
 	}
 	return n
@@ -317,7 +327,7 @@ func (w *Watch) take() (u Update, bytes int) {
 		c := p.queue[0]
 		size := c.Size(w.WithPrev)
 		if c.ModRevision != revision && revision != 0 {
-			if c.ModRevision >= end.At || bytes+w.revisionBytes(c.ModRevision) > maxBytes {
+			if c.ModRevision >= end.At || bytes+w.revisionBytes(c.ModRevision, (*feed.Change).Size) > maxBytes {
 				end = feed.Position{At: c.ModRevision}
 				break
 			}

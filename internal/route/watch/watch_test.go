@@ -5,12 +5,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -233,6 +235,71 @@ func TestUnreadStreamsDoNotStopOthers(t *testing.T) {
 	}
 	if perStream := unsent.Used() / streams; perStream > 200_000 {
 		t.Errorf("each unread stream holds %d bytes", perStream)
+	}
+}
+
+// Each client takes one update, and never confirms it with another call of Next.
+func TestUpdatesInTransitAreLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		unsent := admission.NewPool(100_000)
+		r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: unsent})
+		first := r.write(15_000, "a", "b", "c", "d")
+		var streams []*watch.Stream
+		for range 30 {
+			s := r.hub.NewStream(func() {})
+			if _, _, err := s.Watch(watch.Request{Span: allKeys, From: first, Now: r.now()}); err != nil {
+				t.Fatal(err)
+			}
+			<-time.After(time.Second)
+			s.Next()
+			streams = append(streams, s)
+		}
+		if !r.hub.Congested() || unsent.Used() > 2*unsent.Limit() {
+			t.Errorf("%d bytes are unsent", unsent.Used())
+		}
+		r.watch(watch.Request{From: first})
+		for _, s := range streams {
+			s.Close()
+		}
+		if u := r.next(); names(u) != "a b c d" {
+			t.Errorf("after the congestion: %+v", u)
+		}
+	})
+}
+
+func TestUnreachableRangeDelaysOnlyItsOwnWatches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, watch.Options{}, "m")
+		first := r.write(1, "a", "z")
+		defer r.Delay(func(c *wire.Call) bool { return c.Method == wire.MethodChanges })()
+		for range 100 {
+			r.watch(watch.Request{Span: base.PointSpan(key("z")), From: first})
+		}
+		r.watch(watch.Request{Span: base.PointSpan(key("a")), From: first})
+		if began, u := time.Now(), r.next(); names(u) != "a" || time.Since(began) > time.Second {
+			t.Errorf("got %+v after %v", u, time.Since(began))
+		}
+	})
+}
+
+// The revision takes more memory than its limit, which applies to its encoding.
+func TestRevisionOfManySmallChangesIsNotOversized(t *testing.T) {
+	r := newRig(t, watch.Options{})
+	const batches, batch = 11, 8000
+	for i := range batches {
+		var all []string
+		for j := range batch {
+			all = append(all, fmt.Sprint(i*batch+j))
+		}
+		r.write(1, all...)
+	}
+	r.watch(watch.Request{WithPrev: true})
+	deleteAll := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpDelete, Span: allKeys})
+	if _, _, err := r.Txns[0].Txn(t.Context(), base.RequestAttempt{}, deleteAll); err != nil {
+		t.Fatal(err)
+	}
+	if u := r.next(); len(u.Changes) != batches*batch {
+		t.Errorf("got %d changes, %v", len(u.Changes), u.Err)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/gateway/admin"
@@ -19,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -32,15 +34,17 @@ type servers struct {
 	etcd    *etcd.Server
 	health  *admin.Checks
 	waits   *admission.Waits
+	watches *watch.Hub
 }
 
 func newServers(m *member) *servers {
 	n := m.node
 	o, l := &n.opts, &n.opts.Limits
 	s := &servers{
-		client: grpc.NewServer(append(clientServerOptions(), n.admin.ServerOptions()...)...),
-		peer:   grpc.NewServer(peerServerOptions(n.Address())...),
-		health: n.admin.Checks(),
+		client:  grpc.NewServer(append(clientServerOptions(), n.admin.ServerOptions()...)...),
+		peer:    grpc.NewServer(peerServerOptions(n.Address())...),
+		health:  n.admin.Checks(),
+		watches: m.watches,
 		waits: &admission.Waits{
 			Now: time.Now, MaxWait: o.ClientTimeout, MaxWaitUnderPressure: min(o.ClientTimeout, 5*time.Second),
 		},
@@ -50,9 +54,10 @@ func newServers(m *member) *servers {
 		n.listener.Busy(observe.Memory)
 	}}
 	// admitting returns a gRPC service registrar that adds admission control to every service.
-	admitting := func(status func(context.Context, error) error) grpc.ServiceRegistrar {
+	admitting := func(status func(context.Context, error) error) *admission.Registrar {
 		return &admission.Registrar{
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
+			Flushed: []string{almanacv1.KV_Watch_FullMethodName, etcd.WatchMethod},
 		}
 	}
 	s.gateway = grpcapi.New(grpcapi.Options{
@@ -86,7 +91,9 @@ func newServers(m *member) *servers {
 		Authorizer: m.authorizer, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
 		Watches: m.watches, Leases: m.leases,
 	})
-	s.etcd.Register(admitting(etcd.StatusOf))
+	forEtcd := admitting(etcd.StatusOf)
+	forEtcd.StreamStatus = etcd.StreamStatusOf
+	s.etcd.Register(forEtcd)
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.bootstrapper.Register(s.peer)
@@ -97,7 +104,12 @@ func newServers(m *member) *servers {
 // sweep periodically closes the connections of clients that have stalled while reading or sending,
 // until ctx is done.
 func (s *servers) sweep(ctx context.Context) {
-	every(ctx, max(min(time.Second, s.waits.MaxWait/4), time.Millisecond), s.waits.Sweep)
+	every(ctx, max(min(time.Second, s.waits.MaxWait/4), time.Millisecond), func() {
+		if s.watches.Congested() {
+			s.waits.NotePressure()
+		}
+		s.waits.Sweep()
+	})
 }
 
 // waiting holds the servers of a node that has not joined a cluster yet. The peer server lets other

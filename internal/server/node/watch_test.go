@@ -9,7 +9,10 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	grpcstatus "google.golang.org/grpc/status"
 
@@ -41,9 +44,11 @@ func (w etcdWatch) next() *pb.WatchResponse {
 	return r
 }
 
-func (w etcdWatch) create(key string) *pb.WatchResponse {
+func (w etcdWatch) create(key string) *pb.WatchResponse { return w.createFrom(key, 0) }
+
+func (w etcdWatch) createFrom(key string, start int64) *pb.WatchResponse {
 	w.t.Helper()
-	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte(key)}}
+	create := &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte(key), StartRevision: start}}
 	if err := w.Send(&pb.WatchRequest{RequestUnion: create}); err != nil {
 		w.t.Fatal(err)
 	}
@@ -142,8 +147,8 @@ func TestOnlyOwnersAndKeyspaceWritersUseALease(t *testing.T) {
 	wantCode(t, "deleting those keys", err, codes.OK)
 	_, err = leases.LeaseRevoke(s.as("ann"), &pb.LeaseRevokeRequest{ID: 7})
 	wantCode(t, "ann revokes", err, codes.OK)
-	if log := s.auditLog(t); !strings.Contains(log, "LeaseKeepAlive") {
-		t.Errorf("the audit log lacks the refused renewal:\n%s", log)
+	if log := s.auditLog(t); !strings.Contains(log, "LeaseKeepAlive") || !strings.Contains(log, "KV/Put") {
+		t.Errorf("the audit log lacks a denied call:\n%s", log)
 	}
 }
 
@@ -151,17 +156,57 @@ func TestWatchesEndWithTheirKeyspaceAndNode(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, nil)
 	inHR, inDefault := s.watchAs(inKeyspace(s.as("root"), "hr"), t), s.watchAs(s.as("root"), t)
-	inHR.create("a")
+	started := inHR.create("a").Header.Revision
 	inDefault.create("a")
 	_, err := almanacv1.NewKeyspacesClient(s.conn).Delete(s.as("root"), &almanacv1.KeyspacesDeleteRequest{Name: "hr"})
 	wantCode(t, "deleting the keyspace", err, codes.OK)
 	if r := inHR.next(); !r.Canceled || !strings.Contains(r.CancelReason, "deleted") {
 		t.Errorf("got %v", r)
 	}
+	// A client that has missed the deletion resumes in a new keyspace with the same name.
+	_, err = almanacv1.NewKeyspacesClient(s.conn).Create(s.as("root"), &almanacv1.KeyspacesCreateRequest{Name: "hr"})
+	wantCode(t, "creating the keyspace again", err, codes.OK)
+	if inHR.createFrom("a", started+1); inHR.next().CompactRevision <= started {
+		t.Error("the watch continues in the new keyspace")
+	}
 	stop(s.Node)
 	// clientv3 reconnects after this error, but not after one of etcd's own.
 	if _, err := inDefault.Recv(); grpcstatus.Code(err) != codes.Unavailable || strings.Contains(err.Error(), "etcdserver") {
 		t.Errorf("a stopping node returns %v", err)
+	}
+}
+
+// gRPC queues a message of any size at once, so the node must count it until it has been written.
+func TestUnreadWatchKeepsItsMemoryUntilItsConnectionIsClosed(t *testing.T) {
+	t.Parallel()
+	o := testOptions(t.TempDir())
+	o.ClientTimeout = 2 * time.Second
+	n := start(t, o)
+	put(t, connect(t, n), "a", strings.Repeat("v", 1<<20))
+	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(64<<10))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	ctx := poll.Context(t, time.Minute)
+	(&securedNode{conn: conn}).watchAs(ctx, t).createFrom("a", 1)
+	poll.True(t, "the change to be counted", func() bool { return n.memory.subscriptions.Used() > 1<<20 })
+	if !conn.WaitForStateChange(ctx, connectivity.Ready) {
+		t.Error("the connection is still open")
+	}
+	poll.True(t, "the memory to be released", func() bool { return n.memory.subscriptions.Used() == 0 })
+}
+
+// After "too many requests", clientv3 would end its watches instead of trying another node.
+func TestWatchStreamBeyondTheLimitMayRetry(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, nil)
+	pool := s.memory.streams
+	pool.Hold(int(pool.Limit()))
+	_, err := s.watchAs(s.as("root"), t).Recv()
+	if grpcstatus.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "--memory") {
+		t.Errorf("got %v", err)
 	}
 }
 

@@ -66,15 +66,24 @@ func (c *Change) Deleted() bool { return c.Version == 0 }
 // Position returns the position of the change.
 func (c *Change) Position() Position { return Position{c.ModRevision, c.Key} }
 
-// versionOverhead is the approximate memory that a version needs in addition to its key and value.
-// It also exceeds the overhead of any encoding of the version.
-const versionOverhead = 96
+const (
+	// versionOverhead is the approximate memory that a version needs in addition to its key and
+	// value. It also exceeds the overhead of any encoding of the version.
+	versionOverhead = 96
+	// encodingOverhead is the typical overhead of a version in a message to a client.
+	encodingOverhead = 24
+)
 
 // Size returns the approximate memory of the change in bytes, with or without the previous version.
-func (c *Change) Size(withPrev bool) int {
-	n := versionOverhead + len(c.Key) + len(c.Value)
+func (c *Change) Size(withPrev bool) int { return c.size(withPrev, versionOverhead) }
+
+// EncodedSize is like Size, but returns the approximate size in a message to a client.
+func (c *Change) EncodedSize(withPrev bool) int { return c.size(withPrev, encodingOverhead) }
+
+func (c *Change) size(withPrev bool, overhead int) int {
+	n := overhead + len(c.Key) + len(c.Value)
 	if withPrev && c.Prev != nil {
-		n += versionOverhead + len(c.Prev.Key) + len(c.Prev.Value)
+		n += overhead + len(c.Prev.Key) + len(c.Prev.Value)
 	}
 	return n
 }

@@ -316,8 +316,18 @@ func TestWatchesAndLeasesWaitForTheUpgrade(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)
 	c := layOut(t, 3)
-	runs(c.Nodes[2], proctest.BuildRelease(t, release))
+	before := proctest.BuildRelease(t, release)
+	for _, n := range c.Nodes {
+		runs(n, before)
+	}
 	c.Form()
+	upgrade := func(i int) {
+		c.Terminate(c.Nodes[i])
+		runs(c.Nodes[i], binary)
+		c.Restart(c.Nodes[i])
+	}
+	upgrade(0)
+	upgrade(1)
 	etcd, ctx := etcdClient(t, c.Nodes[0].Address), poll.Context(t, time.Minute)
 	created := make(chan clientv3.WatchChan, 1)
 	go func() { created <- etcd.Watch(ctx, "a") }()
@@ -326,9 +336,7 @@ func TestWatchesAndLeasesWaitForTheUpgrade(t *testing.T) {
 	if r, err := etcd.Grant(short, 60); err == nil || len(created) > 0 {
 		t.Fatalf("a mixed cluster has granted %v, or created a watch", r)
 	}
-	c.Terminate(c.Nodes[2])
-	runs(c.Nodes[2], binary)
-	c.Restart(c.Nodes[2])
+	upgrade(2)
 	events := <-created
 	granted := retried(t, "a lease", func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) { return etcd.Grant(ctx, 60) })
 	retried(t, "a put", func(ctx context.Context) (*clientv3.PutResponse, error) {
