@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -48,6 +49,7 @@ type suspendAwareClock struct {
 	boot  func() time.Duration // reads the kernel's clock, which includes suspends
 	start time.Duration        // the kernel clock's reading when Go's monotonic time was 0
 	last  atomic.Pointer[clockSample]
+	mu    sync.Mutex // serializes resample, so that the suspended time never decreases
 }
 
 // clockSample holds the clock readings from the most recent query of the kernel.
@@ -80,7 +82,7 @@ func (c *suspendAwareClock) Mono() clock.Mono {
 	now, ahead := c.both()
 	l := c.last.Load()
 	if now.Sub(l.at) > resampleInterval || (ahead-l.ahead).Abs() > maxDivergence {
-		l = c.resample(ahead, l.slept)
+		l = c.resample(ahead)
 		now = l.at
 	}
 	return now.Add(l.slept)
@@ -89,7 +91,10 @@ func (c *suspendAwareClock) Mono() clock.Mono {
 // resample queries the kernel for the total time that the machine has been suspended. If there has
 // been no new suspend, it keeps the previous total, so that measurement noise does not move the
 // clock.
-func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
+func (c *suspendAwareClock) resample(ahead time.Duration) *clockSample {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	slept := c.last.Load().slept
 	// Read Go's clocks before the kernel's clock. If the machine is suspended between the two
 	// readings, the next call of Mono then detects the suspend.
 	_, aheadNow := c.both()
@@ -100,7 +105,7 @@ func (c *suspendAwareClock) resample(ahead, slept time.Duration) *clockSample {
 		l.at = c.System.Coarse()
 		kernel := clock.Mono(c.boot() - c.start)
 		lower, upper := kernel.Sub(c.System.Coarse()), kernel.Sub(l.at)
-		if lower <= slept && slept <= upper {
+		if lower <= slept {
 			break
 		}
 		// The two bounds are far apart if the thread was preempted during the measurement. In that
