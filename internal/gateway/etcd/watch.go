@@ -402,7 +402,7 @@ func events(changes []*feed.Change, withPrev bool) []*mvccpb.Event {
 		if list[i], e.Kv = e, convert(&c.KeyValue); c.Deleted() {
 			e.Type = mvccpb.DELETE
 		}
-		if withPrev && c.Prev != nil {
+		if c.Prev != nil {
 			e.PrevKv = convert(c.Prev)
 		}
 	}

@@ -61,7 +61,7 @@ func (s *kvServer) watch(
 			return fault.New(fault.Unavailable, "this node has not reached a range of the watched keys for %v",
 				watch.StallTimeout).WithRemedy("resume the watch on another node, or check `almanac cluster status`")
 		case ok:
-			err = send(watchResponse(&u, r.PrevKv))
+			err = send(watchResponse(&u))
 			idle.Reset(watchProgressInterval)
 			continue
 		}
@@ -102,11 +102,11 @@ func watchRange(r *almanacv1.WatchRequest) *almanacv1.RangeRequest {
 	return scanRange(&almanacv1.ScanRequest{Start: r.GetStart(), End: r.GetEnd()})
 }
 
-func watchResponse(u *watch.Update, withPrev bool) *almanacv1.WatchResponse {
+func watchResponse(u *watch.Update) *almanacv1.WatchResponse {
 	r := &almanacv1.WatchResponse{Revision: uint64(u.UpTo), Changes: make([]*almanacv1.KeyChange, len(u.Changes))}
 	for i, c := range u.Changes {
 		r.Changes[i] = &almanacv1.KeyChange{Kv: keyValue(&c.KeyValue), Deleted: c.Deleted()}
-		if withPrev && c.Prev != nil {
+		if c.Prev != nil {
 			r.Changes[i].PrevKv = keyValue(c.Prev)
 		}
 	}

@@ -22,6 +22,8 @@ const (
 	maxRangeCatchUps = 2
 	// maxOverdrafts limits the watches of a node that read although memory is short.
 	maxOverdrafts = 2
+	// overdueAfter is how long a request may keep an overdraft from the node's other watches.
+	overdueAfter = 250 * time.Millisecond
 )
 
 // lane holds the parts of a stream that catch up in one range. Lanes take turns, so that a range
@@ -30,6 +32,15 @@ type lane struct {
 	id       base.RangeID // 0 if the range is not known
 	queue    []*part
 	inFlight int
+	parked   bool // the lane is in overdueRange.parked
+	stream   *Stream
+}
+
+// overdueRange is a range that has not responded to a request with an overdraft, and may be down.
+// It gets no further overdraft until such requests have ended.
+type overdueRange struct {
+	requests int
+	parked   []*lane
 }
 
 // catchUp queues a request for the part's next changes.
@@ -40,7 +51,7 @@ func (p *part) catchUp() {
 	}
 	i := slices.IndexFunc(s.lanes, func(l *lane) bool { return l.id == id })
 	if i < 0 {
-		i, s.lanes = len(s.lanes), append(s.lanes, &lane{id: id})
+		i, s.lanes = len(s.lanes), append(s.lanes, &lane{id: id, stream: s})
 	}
 	s.lanes[i].queue = append(s.lanes[i].queue, p)
 	s.startCatchUps()
@@ -92,12 +103,11 @@ func (s *Stream) overdraw() {
 		if l, i = s.findAwaited(s.fragmented); l == nil {
 			return
 		}
-		if h.overdrafts == maxOverdrafts || h.congested() || len(h.waiting) > 0 && h.waiting[0] != s {
+		if h.overdrafts >= maxOverdrafts || h.congested() || len(h.waiting) > 0 && h.waiting[0] != s {
 			s.awaitMemory()
 			return
 		}
-		s.overdraft = l.queue[i].watch
-		h.overdrafts++
+		s.beginOverdraft(l.queue[i].watch)
 	}
 	p := l.queue[i]
 	l.queue = slices.Delete(l.queue, i, i+1)
@@ -105,18 +115,67 @@ func (s *Stream) overdraw() {
 }
 
 // findAwaited returns the place of a queued part without which its watch cannot send, and whose
-// range has no request in flight. If w is not nil, the part must belong to that watch.
+// range is free. If w is not nil, the part must belong to that watch.
 func (s *Stream) findAwaited(w *Watch) (*lane, int) {
 	awaited := func(p *part) bool { return (w == nil || p.watch == w) && !p.watch.ended && p.watch.waitsFor(p) }
 	for _, l := range s.lanes {
 		if l.inFlight > 0 {
 			continue
 		}
-		if i := slices.IndexFunc(l.queue, awaited); i >= 0 {
+		if o := s.hub.overdue[l.id]; o != nil {
+			if !l.parked {
+				l.parked, o.parked = true, append(o.parked, l)
+			}
+		} else if i := slices.IndexFunc(l.queue, awaited); i >= 0 {
 			return l, i
 		}
 	}
 	return nil, 0
+}
+
+func (s *Stream) beginOverdraft(w *Watch) {
+	s.overdraft = w
+	s.hub.overdrafts++
+}
+
+// limitOverdraft suspends the stream's overdraft if its request takes too long. The caller must
+// call the result when the request ends.
+func (s *Stream) limitOverdraft(id base.RangeID) (end func(failed bool)) {
+	h, w := s.hub, s.overdraft
+	var o *overdueRange
+	ended := false
+	timer := h.after(overdueAfter, func() {
+		if ended {
+			return
+		}
+		if o = h.overdue[id]; o == nil {
+			o = &overdueRange{}
+			h.overdue[id] = o
+		}
+		if o.requests++; s.overdraft == w {
+			s.endOverdraft()
+			s.startCatchUps()
+		}
+	})
+	return func(failed bool) {
+		timer.Stop()
+		if ended = true; o == nil {
+			return
+		}
+		if !failed && s.overdraft == nil { // the watch must finish before others start on the range
+			s.beginOverdraft(w)
+		}
+		if o.requests--; o.requests > 0 {
+			return
+		}
+		delete(h.overdue, id)
+		for _, l := range o.parked {
+			l.parked = false
+			if l.stream.awaitMemory(); failed {
+				l.stream.stall()
+			}
+		}
+	}
 }
 
 func (s *Stream) endOverdraft() {
@@ -171,9 +230,14 @@ func (p *part) read(l *lane) {
 	count := func(n int) { s.inFlight, l.inFlight, w.inFlight = s.inFlight+n, l.inFlight+n, w.inFlight+n }
 	count(1)
 	h.requestedBytes += maxBytes
+	end := func(bool) {}
+	if s.overdraft == w {
+		end = s.limitOverdraft(l.id)
+	}
 	h.read(catchUpTimeout, req, func(reply *wire.Changes, err error) {
 		h.requestedBytes -= maxBytes
-		if err == nil || w.ended || permanent(err) || fault.KindOf(err) == fault.WrongRange {
+		responded := err == nil || permanent(err) || fault.KindOf(err) == fault.WrongRange
+		if end(!responded); responded || w.ended {
 			count(-1)
 			p.received(reply, err)
 			s.startCatchUps()
@@ -219,7 +283,7 @@ func (p *part) received(reply *wire.Changes, err error) {
 			uint64(w.Since)).WithRemedy("read the keys again, and watch from the revision after that read"), w.Since+1)
 	default:
 		for i := range reply.List {
-			p.add(&reply.List[i])
+			p.add(&sharedChange{source: &reply.List[i]})
 		}
 		p.next, p.isNew = feed.Later(p.next, reply.Next), false
 		if w.stream.account(); reply.More || len(p.queue) > 0 && w.full() || !h.join(p) {

@@ -6,6 +6,7 @@
 package watch
 
 import (
+	"bytes"
 	"context"
 	"sync"
 	"time"
@@ -48,9 +49,10 @@ type Hub struct {
 	watches  int
 	slow     int // watches with a part that no reader serves
 
-	requestedBytes int       // total size limit of the requests in flight with which parts catch up
-	overdrafts     int       // streams whose `overdraft` is set
-	sendingBytes   int       // total size of the updates that clients have not received yet
+	requestedBytes int // total size limit of the requests in flight with which parts catch up
+	overdrafts     int // streams whose `overdraft` is set
+	sendingBytes   int // total size of the updates that clients have not received yet
+	overdue        map[base.RangeID]*overdueRange
 	waiting        []*Stream // streams that wait for an overdraft, or for the end of congestion
 }
 
@@ -59,7 +61,7 @@ func New(o Options) *Hub {
 	if o.MaxUnsentBytes == 0 {
 		o.MaxUnsentBytes = 1 << 20
 	}
-	return &Hub{opts: o, readers: make(map[readerID]*reader)}
+	return &Hub{opts: o, readers: make(map[readerID]*reader), overdue: make(map[base.RangeID]*overdueRange)}
 }
 
 // Stats describes the watches of a node.
@@ -116,6 +118,7 @@ func (h *Hub) unlock() {
 func (h *Hub) read(timeout time.Duration, req wire.ChangesRequest, done func(*wire.Changes, error)) {
 	h.deferred = append(h.deferred, func() {
 		h.opts.Router.BeginChanges(timeout, req, func(reply wire.Changes, err error) {
+			reply.Next.Key = bytes.Clone(reply.Next.Key) // parts keep it, and must not keep the whole reply
 			h.mu.Lock()
 			defer h.unlock()
 			done(&reply, err)

@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"bytes"
 	"slices"
 	"time"
 
@@ -214,15 +215,16 @@ func (r *reader) distribute(reply *wire.Changes) {
 	covered := func(p *part) bool { return !p.joining || p.joinedDuring < r.request }
 	for i := range reply.List {
 		c := &reply.List[i]
+		shared := sharedChange{source: c}
 		r.parts.visit(c.Key, func(p *part) {
 			if p.overflowed || !covered(p) || c.Position().Before(p.position()) {
 				return
 			}
 			if touch(p); p.watch.full() {
-				p.next, p.overflowed = c.Position(), true
+				p.next, p.overflowed = feed.Position{At: c.ModRevision, Key: bytes.Clone(c.Key)}, true
 				return
 			}
-			p.add(c)
+			p.add(&shared)
 		})
 	}
 	r.joining = r.keep(r.joining, func(p *part) *bool { return &p.joining })

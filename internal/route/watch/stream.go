@@ -16,7 +16,7 @@ type Update struct {
 	// Watch is nil if the update concerns the whole stream: a progress report, or Stalled.
 	Watch *Watch
 	// Changes are ordered by revision and key. Other watches share them, so they must not be
-	// modified. They may include previous versions that the watch did not request.
+	// modified.
 	Changes []*feed.Change
 	// UpTo is a revision up to which the watch, or every watch of the stream, has received all
 	// changes. The client can resume after it.

@@ -2,6 +2,7 @@ package watch_test
 
 import (
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -282,6 +283,42 @@ func TestUnreachableRangeDelaysOnlyItsOwnWatches(t *testing.T) {
 	})
 }
 
+func TestUnreachableRangeDoesNotKeepTheOverdrafts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		unsent := admission.NewPool(1 << 20)
+		r := newRig(t, watch.Options{Unsent: unsent}, "m")
+		first := r.write(1, "a", "z")
+		unsent.Hold(1 << 20)
+		resume := r.Delay(func(c *wire.Call) bool { return c.Method == wire.MethodChanges })
+		defer resume()
+		var delayed []*watch.Stream
+		for range 20 {
+			s := r.hub.NewStream(func() {})
+			defer s.Close()
+			if _, _, err := s.Watch(watch.Request{Span: base.PointSpan(key("z")), From: first, Now: r.now()}); err != nil {
+				t.Fatal(err)
+			}
+			delayed = append(delayed, s)
+		}
+		for range 5 {
+			r.watch(watch.Request{Span: base.PointSpan(key("a")), From: first})
+			if began, u := time.Now(), r.next(); names(u) != "a" || time.Since(began) > time.Second {
+				t.Fatalf("got %+v after %v", u, time.Since(began))
+			}
+			r.stream.Next()
+			<-time.After(2500 * time.Millisecond)
+		}
+		resume()
+		<-time.After(time.Second)
+		for i, s := range delayed {
+			stalled, _ := s.Next()
+			if u, _ := s.Next(); !stalled.Stalled || names(u) != "z" {
+				t.Errorf("stream %d got %+v and %+v", i, stalled, u)
+			}
+		}
+	})
+}
+
 // The revision takes more memory than its limit, which applies to its encoding.
 func TestRevisionOfManySmallChangesIsNotOversized(t *testing.T) {
 	r := newRig(t, watch.Options{})
@@ -333,6 +370,42 @@ func TestSlowWatchCatchesUp(t *testing.T) {
 	}
 	if !slices.Equal(got, append(want, "z")) {
 		t.Errorf("got %v", got)
+	}
+}
+
+func TestCatchUpContinuesWithinARevision(t *testing.T) {
+	r := newRig(t, watch.Options{MaxUnsentBytes: 300})
+	r.watch(watch.Request{From: r.write(400, "a", "b", "c", "d", "e")})
+	if u := r.next(); names(u) != "a b c d e" {
+		t.Errorf("got %q", names(u))
+	}
+}
+
+// The reader's replies also have a large change of a key that lies between the watched keys.
+func TestUnsentChangeKeepsOnlyItsOwnMemory(t *testing.T) {
+	r := newRig(t, watch.Options{})
+	r.watch(watch.Request{Span: base.PointSpan(key("a"))})
+	r.watch(watch.Request{Span: base.PointSpan(key("z"))})
+	liveHeap := func() int {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int(m.HeapAlloc)
+	}
+	const writes, size = 40, 400 << 10
+	var last base.Timestamp
+	for range writes {
+		u := &mvcc.Update{Writes: []mvcc.Write{{Key: key("a")}, {Key: key("m"), Value: make([]byte, size)}}}
+		var err error
+		if last, err = r.Txns[0].Commit(t.Context(), base.RequestAttempt{}, u, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	poll.True(t, "the reader to catch up", func() bool { return r.hub.WatchStats().Position >= last })
+	before := liveHeap()
+	r.stream.Close()
+	if kept := before - liveHeap(); kept > writes*size/2 {
+		t.Errorf("%d small changes have kept %d bytes", writes, kept)
 	}
 }
 

@@ -63,6 +63,17 @@ type Change struct {
 // Deleted reports whether the change is a delete.
 func (c *Change) Deleted() bool { return c.Version == 0 }
 
+// Clone returns a copy that shares no memory with c, with or without the previous version.
+func (c *Change) Clone(withPrev bool) *Change {
+	to := &Change{KeyValue: c.KeyValue}
+	to.Key, to.Value = bytes.Clone(c.Key), bytes.Clone(c.Value)
+	if withPrev && c.Prev != nil {
+		prev := *c.Prev
+		prev.Key, prev.Value, to.Prev = to.Key, bytes.Clone(prev.Value), &prev
+	}
+	return to
+}
+
 // Position returns the position of the change.
 func (c *Change) Position() Position { return Position{c.ModRevision, c.Key} }
 

@@ -99,7 +99,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{ClosedAcrossSplit, "cluster/replica", "TestFindChangesRejectsKeysThatWereSplitOff"},
 		{BufferSurvivesSnapshot, "cluster/replica", "TestFindChangesScansAfterSnapshot"},
 		{TraceShown, "statemachine/feed", "TestPagesHaveEachChangeOnce"},
-		{ResumeFromLastEvent, "route/watch", "TestWatchSendsLargeRevisionInFragments"},
+		{ResumeFromLastEvent, "route/watch", "TestCatchUpContinuesWithinARevision"},
 		{HeaderAheadOfEvents, "route/watch", "TestUpdateReportsOnlyDeliveredProgress"},
 		{RevisionTorn, "route/watch", "TestWatchSendsRevisionsOfSeveralRangesWhole"},
 		{CollectedSilently, "route/watch", "TestWatchFailsOnceItsVersionsMayBeCollected"},
