@@ -44,6 +44,7 @@ type Stream struct {
 	// fragmented is the watch whose last update was partial. Only it may send the next update.
 	fragmented *Watch
 	stalled    bool
+	failures   int // watches whose failure Next has not returned yet
 
 	lanes     []*lane // parts that catch up with requests of their own
 	inFlight  int     // number of such requests in flight
@@ -136,15 +137,13 @@ func (s *Stream) next() (Update, bool) {
 	if w := s.fragmented; w != nil {
 		return s.nextOf(w)
 	}
-	interrupted := len(s.ready) > 0 && s.ready[0].failure != nil
-	if u, ok := s.progressReport(interrupted); ok {
+	if u, ok := s.progressReport(); ok {
 		return u, true
 	}
 	for len(s.ready) > 0 {
 		w := s.ready[0]
 		s.ready[0], s.ready, w.ready = nil, s.ready[1:], false
-		if u := w.failure; u != nil {
-			w.failure = nil
+		if u := w.takeFailure(); u != nil {
 			return *u, true
 		}
 		if w.ended {
@@ -154,7 +153,7 @@ func (s *Stream) next() (Update, bool) {
 			return u, true
 		}
 	}
-	return s.progressReport(false)
+	return s.progressReport()
 }
 
 func (s *Stream) nextOf(w *Watch) (Update, bool) {
@@ -173,13 +172,14 @@ func (s *Stream) nextOf(w *Watch) (Update, bool) {
 	return u, ok
 }
 
-// progressReport returns the pending progress report if all watches have reached it.
+// progressReport returns the pending progress report if all watches have reached it. A watch that
+// has failed never will, so the client must learn of the failure first.
 //
 // Clients resume all watches after the reported revision, so it must not be lower than a revision
 // that one of them has already received. If it is, the stream reports that higher revision instead,
 // and withholds later changes until the other watches have reached it too.
-func (s *Stream) progressReport(postponed bool) (Update, bool) {
-	if s.progress == 0 || s.behind > 0 || postponed {
+func (s *Stream) progressReport() (Update, bool) {
+	if s.progress == 0 || s.behind > 0 || s.failures > 0 {
 		return Update{}, false
 	}
 	if s.reported > s.progress {

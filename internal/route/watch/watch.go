@@ -121,7 +121,14 @@ func (w *Watch) Cancel() {
 	h.mu.Lock()
 	defer h.unlock()
 	w.end()
-	w.failure = nil
+	w.takeFailure()
+}
+
+func (w *Watch) takeFailure() (u *Update) {
+	if u, w.failure = w.failure, nil; u != nil {
+		w.stream.failures--
+	}
+	return u
 }
 
 // Report makes Next return an update for the watch even if there are no changes, so that the client
@@ -167,6 +174,7 @@ func (w *Watch) fail(err error, oldest base.Timestamp) {
 	interrupted := w.stream.fragmented == w
 	w.end()
 	w.failure = &Update{Watch: w, UpTo: w.delivered, Err: err, Oldest: oldest}
+	w.stream.failures++
 	if interrupted { // the client must not take another watch's update for the next fragment
 		w.ready, w.stream.ready = true, slices.Insert(w.stream.ready, 0, w)
 	}

@@ -461,6 +461,26 @@ func TestCompactionEndsOnlyWatchesThatLackHistory(t *testing.T) {
 	}
 }
 
+// A client would resume all of its watches after the reported revision, including the failed one.
+func TestFailureIsReportedBeforeProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, watch.Options{})
+		first := r.write(1, "a")
+		if _, err := r.Routers[0].Compact(t.Context(), base.DefaultKeyspace, 0); err != nil {
+			t.Fatal(err)
+		}
+		r.watch(watch.Request{}).Report()
+		r.watch(watch.Request{From: first})
+		r.stream.RequestProgress(r.now())
+		<-time.After(time.Second)
+		for u := r.next(); u.Err == nil; u = r.next() {
+			if u.Watch == nil {
+				t.Fatal("the stream reports progress before the failure")
+			}
+		}
+	})
+}
+
 func TestWatchFailsOnceItsVersionsMayBeCollected(t *testing.T) {
 	r := newRig(t, watch.Options{MaxUnsentBytes: 200})
 	r.watch(watch.Request{})

@@ -62,7 +62,7 @@ func (l *load) startWatches(w *World) {
 	var collect func()
 	collect = func() {
 		l.versions.collect()
-		w.after(time.Second, collect)
+		w.after(100*time.Millisecond, collect) // a lock that is resolved late can become garbage at once
 	}
 	collect()
 	for i := range 3 {
