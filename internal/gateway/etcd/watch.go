@@ -237,7 +237,8 @@ func (w *watchStream) create(x *watcher, req watch.Request) (err error) {
 	}
 	req.Tag = x
 	switch x.Watch, x.revision, err = w.updates.Watch(req); {
-	case fault.KindOf(err) == fault.Unavailable: // clients reconnect after this error
+	case fault.KindOf(err) == fault.Unavailable, fault.KindOf(err) == fault.Busy && len(w.byID) == 0:
+		// Clients reconnect after this error, so a resumed watch can find a node that has room.
 		return unavailable(err)
 	case err != nil:
 		return w.reject(messageWithRemedy(fault.As(err)))

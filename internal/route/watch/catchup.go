@@ -72,6 +72,10 @@ func (s *Stream) startCatchUps() {
 		}
 		l := s.lanes[i]
 		p := l.queue[0]
+		if w := p.watch; w.discardedBytes > 0 && !w.ended && s.hub.congested(w.class()) {
+			s.await(w.class())
+			return
+		}
 		l.queue[0], l.queue = nil, l.queue[1:]
 		switch {
 		case p.watch.ended:
@@ -93,7 +97,7 @@ func (s *Stream) overdraw() {
 	}
 	var l *lane
 	var i int
-	if s.overdraft != nil {
+	if s.overdraft != nil && !h.congested(s.overdraft.class()) {
 		l, i = s.findAwaited(s.overdraft)
 	}
 	if l == nil {
@@ -103,8 +107,9 @@ func (s *Stream) overdraw() {
 		if l, i = s.findAwaited(s.fragmented); l == nil {
 			return
 		}
-		if h.overdrafts >= maxOverdrafts || h.congested() || len(h.waiting) > 0 && h.waiting[0] != s {
-			s.awaitMemory()
+		c := l.queue[i].watch.class()
+		if h.overdrafts >= maxOverdrafts || h.congested(c) || len(c.waiting) > 0 && c.waiting[0] != s {
+			s.await(c)
 			return
 		}
 		s.beginOverdraft(l.queue[i].watch)
@@ -171,7 +176,7 @@ func (s *Stream) limitOverdraft(id base.RangeID) (end func(failed bool)) {
 		delete(h.overdue, id)
 		for _, l := range o.parked {
 			l.parked = false
-			if l.stream.awaitMemory(); failed {
+			if l.stream.await(h.classOf(0)); failed {
 				l.stream.stall()
 			}
 		}
@@ -182,23 +187,6 @@ func (s *Stream) endOverdraft() {
 	if s.overdraft != nil {
 		s.overdraft = nil
 		s.hub.overdrafts--
-	}
-}
-
-// awaitMemory makes the stream try again once the node can grant an overdraft.
-func (s *Stream) awaitMemory() {
-	if !s.waiting {
-		s.waiting, s.hub.waiting = true, append(s.hub.waiting, s)
-	}
-}
-
-// resumeWaiting gives the streams that wait for memory their turn.
-func (h *Hub) resumeWaiting() {
-	for len(h.waiting) > 0 && h.overdrafts < maxOverdrafts && !h.congested() {
-		s := h.waiting[0]
-		s.startCatchUps()
-		s.wake()
-		h.waiting[0], h.waiting, s.waiting = nil, h.waiting[1:], false
 	}
 }
 
@@ -274,10 +262,11 @@ func (p *part) received(reply *wire.Changes, err error) {
 	case err != nil:
 		w.fail(err, 0)
 	case reply.Oldest != 0:
+		oldest := max(reply.Oldest, w.Since+1)
 		w.fail(fault.New(fault.Compacted,
 			"the watch needs revision %d, which has been compacted; the oldest revision to watch from is %d",
-			uint64(p.next.At), uint64(reply.Oldest)).
-			WithRemedy("read the keys again, and watch from the revision after that read"), reply.Oldest)
+			uint64(p.next.At), uint64(oldest)).
+			WithRemedy("read the keys again, and watch from the revision after that read"), oldest)
 	case w.From > 1 && w.From <= w.Since:
 		w.fail(fault.New(fault.Compacted, "the keyspace was created at revision %d, after the start of the watch",
 			uint64(w.Since)).WithRemedy("read the keys again, and watch from the revision after that read"), w.Since+1)
@@ -286,7 +275,7 @@ func (p *part) received(reply *wire.Changes, err error) {
 			p.add(&sharedChange{source: &reply.List[i]})
 		}
 		p.next, p.isNew = feed.Later(p.next, reply.Next), false
-		if w.stream.account(); reply.More || len(p.queue) > 0 && w.full() || !h.join(p) {
+		if w.stream.account(); p.discard() || reply.More || len(p.queue) > 0 && w.full() || !h.join(p) {
 			p.catchUp()
 		}
 		w.refresh()

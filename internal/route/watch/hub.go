@@ -51,9 +51,8 @@ type Hub struct {
 
 	requestedBytes int // total size limit of the requests in flight with which parts catch up
 	overdrafts     int // streams whose `overdraft` is set
-	sendingBytes   int // total size of the updates that clients have not received yet
 	overdue        map[base.RangeID]*overdueRange
-	waiting        []*Stream // streams that wait for an overdraft, or for the end of congestion
+	classes        [sizeClasses]sizeClass
 }
 
 // New returns a Hub.
@@ -61,7 +60,11 @@ func New(o Options) *Hub {
 	if o.MaxUnsentBytes == 0 {
 		o.MaxUnsentBytes = 1 << 20
 	}
-	return &Hub{opts: o, readers: make(map[readerID]*reader), overdue: make(map[base.RangeID]*overdueRange)}
+	h := &Hub{opts: o, readers: make(map[readerID]*reader), overdue: make(map[base.RangeID]*overdueRange)}
+	for i := range h.classes {
+		h.classes[i].index = i
+	}
+	return h
 }
 
 // Stats describes the watches of a node.
@@ -88,18 +91,6 @@ func (h *Hub) WatchStats() Stats {
 		}
 	}
 	return s
-}
-
-// Congested reports whether the updates that clients have not received yet fill the whole pool.
-// Large updates and catch-ups then wait, so the caller should disconnect clients that do not read.
-func (h *Hub) Congested() bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.congested()
-}
-
-func (h *Hub) congested() bool {
-	return h.opts.Unsent != nil && int64(h.sendingBytes) >= h.opts.Unsent.Limit()
 }
 
 // unlock releases the lock, and then starts the requests that were deferred while it was held. A

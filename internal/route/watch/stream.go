@@ -46,10 +46,10 @@ type Stream struct {
 	stalled    bool
 	failures   int // watches whose failure Next has not returned yet
 
-	lanes     []*lane // parts that catch up with requests of their own
-	inFlight  int     // number of such requests in flight
-	overdraft *Watch  // the watch that may read although memory is short
-	waiting   bool    // the stream is in Hub.waiting
+	lanes     []*lane           // parts that catch up with requests of their own
+	inFlight  int               // number of such requests in flight
+	overdraft *Watch            // the watch that may read although memory is short
+	waiting   [sizeClasses]bool // the stream is in sizeClass.waiting
 
 	unsentBytes  int // size of the watches' queued changes, and of the last update
 	sendingBytes int // size of the last update, which the caller may still be sending
@@ -118,11 +118,8 @@ func (s *Stream) withhold(end feed.Position) feed.Position {
 func (s *Stream) Next() (u Update, ok bool) {
 	s.hub.mu.Lock()
 	defer s.hub.unlock()
-	if s.setSending(0); s.unsentBytes >= s.minBytes() && s.hub.congested() {
-		s.awaitMemory()
-	} else {
-		u, ok = s.next()
-	}
+	s.setSending(0)
+	u, ok = s.next()
 	s.reported = max(s.reported, u.UpTo)
 	s.account()
 	s.startCatchUps()
@@ -135,13 +132,20 @@ func (s *Stream) next() (Update, bool) {
 		return Update{Stalled: true}, true
 	}
 	if w := s.fragmented; w != nil {
-		return s.nextOf(w)
+		if maxBytes := w.updateBytes(); maxBytes > 0 {
+			return s.nextOf(w, maxBytes)
+		}
+		return Update{}, false
 	}
 	if u, ok := s.progressReport(); ok {
 		return u, true
 	}
 	for len(s.ready) > 0 {
 		w := s.ready[0]
+		maxBytes := w.updateBytes()
+		if maxBytes == 0 {
+			return Update{}, false
+		}
 		s.ready[0], s.ready, w.ready = nil, s.ready[1:], false
 		if u := w.takeFailure(); u != nil {
 			return *u, true
@@ -149,16 +153,16 @@ func (s *Stream) next() (Update, bool) {
 		if w.ended {
 			continue
 		}
-		if u, ok := s.nextOf(w); ok {
+		if u, ok := s.nextOf(w, maxBytes); ok {
 			return u, true
 		}
 	}
 	return s.progressReport()
 }
 
-func (s *Stream) nextOf(w *Watch) (Update, bool) {
+func (s *Stream) nextOf(w *Watch, maxBytes int) (Update, bool) {
 	before, continues := w.delivered, s.fragmented == w
-	u, bytes := w.take()
+	u, bytes := w.take(maxBytes)
 	if continues && len(u.Changes) == 0 && u.UpTo == before {
 		return Update{}, false
 	}
@@ -202,13 +206,6 @@ func (s *Stream) stall() {
 		s.pursue(s.progress)
 	}
 	s.wake()
-}
-
-// setSending sets the size of the update that the caller is sending.
-func (s *Stream) setSending(bytes int) {
-	s.unsentBytes += bytes - s.sendingBytes
-	s.hub.sendingBytes += bytes - s.sendingBytes
-	s.sendingBytes = bytes
 }
 
 // account brings the stream's share of the memory pool up to date.

@@ -44,12 +44,13 @@ type Watch struct {
 	index  int // in Stream.watches
 	parts  []*part
 
-	unshared    int            // parts that belong to no reader
-	inFlight    int            // requests with which its parts catch up
-	memory      int            // bytes taken from Options.Memory
-	unsentBytes int            // size of the changes in the parts' queues
-	newest      base.Timestamp // the highest revision that was ever queued
-	delivered   base.Timestamp // the caller has received every change up to this revision
+	unshared       int            // parts that belong to no reader
+	inFlight       int            // requests with which its parts catch up
+	memory         int            // bytes taken from Options.Memory
+	unsentBytes    int            // size of the changes in the parts' queues
+	discardedBytes int            // see part.discard
+	newest         base.Timestamp // the highest revision that was ever queued
+	delivered      base.Timestamp // the caller has received every change up to this revision
 
 	ready     bool // the watch is in Stream.ready
 	behind    bool // the watch has not reached Stream.progress
@@ -326,9 +327,9 @@ func (w *Watch) pursueProgress() {
 
 // take removes the next update from the queues. It ends the update between two revisions, unless
 // the first revision alone is too large and the client accepts fragments.
-func (w *Watch) take() (u Update, bytes int) {
+func (w *Watch) take(maxBytes int) (u Update, bytes int) {
 	s := w.stream
-	end, maxBytes := s.withhold(w.sendable(w.frontier())), s.hub.opts.MaxUnsentBytes
+	end := s.withhold(w.sendable(w.frontier()))
 	u.Watch = w
 	revision := base.Timestamp(0)
 	for p := w.first(); p != nil && p.queue[0].Position().Before(end); p = w.first() {

@@ -268,6 +268,34 @@ func TestUpdatesInTransitAreLimited(t *testing.T) {
 	})
 }
 
+func TestSlowClientsOfLargeRevisionsDoNotDelaySmallerOnes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, watch.Options{MaxUnsentBytes: 20_000, Unsent: admission.NewPool(100_000)})
+		large := r.write(50_000, "a", "b", "c")
+		for range 3 {
+			s := r.hub.NewStream(func() {})
+			defer s.Close()
+			if _, _, err := s.Watch(watch.Request{Span: allKeys, From: large, Now: r.now()}); err != nil {
+				t.Fatal(err)
+			}
+			<-time.After(time.Second)
+			s.Next()
+		}
+		if !r.hub.Congested() {
+			t.Fatal("no stream waits")
+		}
+		r.watch(watch.Request{From: r.write(1, "past")})
+		for _, size := range []int{0, 2000, 15_000} {
+			if size > 0 {
+				r.write(size, "later")
+			}
+			if u := r.next(); len(u.Changes) != 1 {
+				t.Fatalf("got %+v", u)
+			}
+		}
+	})
+}
+
 func TestUnreachableRangeDelaysOnlyItsOwnWatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := newRig(t, watch.Options{}, "m")

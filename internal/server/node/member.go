@@ -119,7 +119,7 @@ func newMember(n *Node) (m *member, err error) {
 		Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener,
 	})
 	m.watches = watch.New(watch.Options{
-		Router: m.router, Store: m.store, Memory: n.memory.watches, Unsent: n.memory.subscriptions,
+		Router: m.router, Store: m.store, Memory: n.memory.watches, Unsent: n.memory.changes,
 	})
 	m.leases = leases.New(m.router, rand.Uint64)
 	m.events = events.New(events.Options{

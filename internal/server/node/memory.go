@@ -25,8 +25,8 @@ import (
 //	proposals      M/16    commands, in all their encodings, from their    busy error
 //	                       arrival at the leader until they are applied,
 //	                       including those forwarded by other nodes
-//	subscriptions  M/16    deliveries waiting for slow subscribers, and    fewer credits are granted;
-//	                       changes waiting for slow watchers               watches catch up later
+//	subscriptions  M/16    deliveries waiting for slow subscribers         fewer credits are granted
+//	changes        M/32    changes waiting for slow watchers               watches catch up later
 //	watches        M/32    watches, recent changes of watched ranges,      new watches and key leases
 //	                       and the timers of key leases                    are rejected
 //	streams        M/32    open client streams, 32 KiB each                busy error
@@ -41,7 +41,7 @@ import (
 //	                       256 bytes each                                  one event at a time
 //	heads          M/32    newest versions of recently used keys           read from the state store
 //
-// The remainder, about an eighth, is not accounted for. It covers temporary copies, the state
+// The remainder, about a tenth, is not accounted for. It covers temporary copies, the state
 // store's memory for scans, and uncollected garbage.
 //
 // Go's soft memory limit is only 7/8 M, because Go overshoots it during bursts of requests. In a
@@ -54,6 +54,7 @@ type memory struct {
 	requests      *admission.Pool
 	proposals     *admission.Pool
 	subscriptions *admission.Pool // deliveries on their way to subscribers
+	changes       *admission.Pool // changes on their way to watchers
 	watches       *admission.Pool
 	streams       *admission.Pool
 	snapshots     *admission.Pool
@@ -87,6 +88,7 @@ func divideBudget(m int64) *memory {
 		requests:      admission.NewPool(m / 8),
 		proposals:     admission.NewPool(m / 16),
 		subscriptions: admission.NewPool(m / 16),
+		changes:       admission.NewPool(m / 32),
 		watches:       admission.NewPool(m / 32),
 		streams:       admission.NewPool(m / 32),
 		snapshots:     admission.NewPool(m / 16),
@@ -128,7 +130,7 @@ func (m *memory) parts(s *stores) []admin.MemoryPart {
 		pool *admission.Pool
 	}{
 		{"requests", m.requests}, {"proposals", m.proposals}, {"subscriptions", m.subscriptions},
-		{"watches", m.watches}, {"streams", m.streams},
+		{"changes", m.changes}, {"watches", m.watches}, {"streams", m.streams},
 		{"snapshots", m.snapshots}, {"unsaved", m.unsaved}, {"logs", m.entryCache}, {"handout", m.dispatch},
 	} {
 		list = append(list, admin.MemoryPart{Name: p.name, Budget: p.pool.Limit(), Used: p.pool.Used(), Counted: true})

@@ -191,11 +191,11 @@ func TestUnreadWatchKeepsItsMemoryUntilItsConnectionIsClosed(t *testing.T) {
 	defer conn.Close()
 	ctx := poll.Context(t, time.Minute)
 	(&securedNode{conn: conn}).watchAs(ctx, t).createFrom("a", 1)
-	poll.True(t, "the change to be counted", func() bool { return n.memory.subscriptions.Used() > 1<<20 })
+	poll.True(t, "the change to be counted", func() bool { return n.memory.changes.Used() > 1<<20 })
 	if !conn.WaitForStateChange(ctx, connectivity.Ready) {
 		t.Error("the connection is still open")
 	}
-	poll.True(t, "the memory to be released", func() bool { return n.memory.subscriptions.Used() == 0 })
+	poll.True(t, "the memory to be released", func() bool { return n.memory.changes.Used() == 0 })
 }
 
 // After "too many requests", clientv3 would end its watches instead of trying another node.
