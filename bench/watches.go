@@ -41,15 +41,23 @@ func (p *plan) watches() {
 	title = thousands(manyWatches) + " watches of single keys, 1,000 puts/s: "
 	p.row("watch", title+"server CPU per put", seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
 	p.row("watch", title+"live Go heap of all watches", memory, ours.as("heap"), ref{}, atMost(manyWatches*2<<10))
+	p.phases = append(p.phases, ph)
+}
 
+func (p *plan) leases() {
+	ph := phase{name: "leases"}
+	plain := ph.add(leaseMeasure(mostlyIdle, 0))
 	// A lease's ID determines its range, as if it were a key.
 	near, far := ph.add(leaseMeasure(mostlyIdle, 'a'<<56)), ph.add(leaseMeasure(mostlyIdle, 'z'<<56))
-	p.row("lease", "put with a lease in the same range vs. without", perSecond, near.as("rate"), unwatched.as("rate"),
+	p.row("lease", "put with a lease in the same range vs. without", perSecond, near.as("rate"), plain.as("rate"),
 		ratioAtLeast(0.9))
-	p.row("lease", "put with a lease in another range vs. without", perSecond, far.as("rate"), unwatched.as("rate"),
+	p.row("lease", "put with a lease in another range vs. without", perSecond, far.as("rate"), plain.as("rate"),
 		noTarget)
+	p.phases = append(p.phases, ph)
+
+	ph = phase{name: "locks"}
 	for _, locks := range []int{1, 16} {
-		peer, ours = ph.add(lockMeasure(etcd, locks)), ph.add(lockMeasure(almanac, locks))
+		peer, ours := ph.add(lockMeasure(etcd, locks)), ph.add(lockMeasure(almanac, locks))
 		p.row("lease", fmt.Sprintf("lock and unlock, 16 clients, locks: %d", locks), perSecond, ours.as("rate"),
 			peer.as("rate"), ratioAtLeast(1))
 	}

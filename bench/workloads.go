@@ -13,6 +13,7 @@ func newPlan() *plan {
 	p.keys()
 	p.transactions()
 	p.watches()
+	p.leases()
 	p.events()
 	p.lateness()
 	p.pendingEvents()
