@@ -146,11 +146,11 @@ func (t *Transactions) release(r Ranges, leaseKey []byte) {
 
 // releasePass is the state of a pass over the list of a lease.
 type releasePass struct {
-	t    *Transactions
-	r    Ranges
-	read wire.KeyLeasesRequest // reads the next page
-	kept uint64
-	done bool
+	t              *Transactions
+	r              Ranges
+	read           wire.KeyLeasesRequest // reads the next page
+	kept, examined uint64                // see lease.Release
+	done           bool
 	// pruned is set once the list of an ending lease has been pruned. A list of several pages is
 	// pruned first, so that overwritten keys do not spread the deletes over several revisions.
 	pruned bool
@@ -188,9 +188,18 @@ func (p *releasePass) page(ctx context.Context, id base.RequestID) (touched []ba
 	deletes := l.Ending && (p.pruned || p.read.From == nil && !found.More)
 	u := &mvcc.Update{Snapshot: snapshot}
 	release := lease.Op{Kind: lease.Release, Lease: l.Key, Granted: l.Granted, At: snapshot, Last: !found.More}
+	kept, examined := p.kept, p.examined
+	if p.read.From == nil {
+		examined = l.Added
+	}
 	for i, e := range found.Entries {
+		if e.At > snapshot && !l.Ending { // it is left to the next pass
+			examined -= min(examined, 1)
+			continue
+		}
 		carries := len(current[i].KVs) > 0 && current[i].KVs[0].Lease == lease.ID(l.Key)
 		if carries && !deletes {
+			kept++
 			continue
 		}
 		release.Keys = append(release.Keys, e.Key)
@@ -205,13 +214,13 @@ func (p *releasePass) page(ctx context.Context, id base.RequestID) (touched []ba
 			return u.Reads, conflicts(err), err
 		}
 	}
-	release.Kept = p.kept + uint64(len(found.Entries)-len(release.Keys))
+	release.Kept, release.Examined = kept, examined
 	if len(release.Keys) > 0 || release.Last {
 		if _, err := p.r.ChangeLease(ctx, release); err != nil {
 			return nil, false, err
 		}
 	}
-	if p.kept, p.done = release.Kept, release.Last; !p.done {
+	if p.kept, p.examined, p.done = kept, examined, release.Last; !p.done {
 		p.read.From = reads[len(reads)-1].Span.End
 	} else if l.Ending && !deletes {
 		p.read.From, p.pruned, p.done = nil, true, false

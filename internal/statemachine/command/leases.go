@@ -21,7 +21,7 @@ func encodeLeases(b *lease.Batch) (p parts) {
 		op := &b.Ops[i]
 		p.writes = append(p.writes, base.PointSpan(op.Lease))
 		p.body = codec.AppendBytes(codec.AppendBool(append(p.body, byte(op.Kind)), op.Last), op.User)
-		p.body = codec.AppendNumbers(p.body, uint64(op.TTL), uint64(op.Granted), uint64(op.At), op.Kept)
+		p.body = codec.AppendNumbers(p.body, uint64(op.TTL), uint64(op.Granted), uint64(op.At), op.Kept, op.Examined)
 		p.body = codec.AppendList(p.body, op.Keys, func(b []byte, key *[]byte) []byte {
 			return codec.AppendBytes(b, *key)
 		})
@@ -36,7 +36,7 @@ func decodeLeases(mayEnd bool) func(bodyDecoder) (*lease.Batch, error) {
 		for len(d.writes) > 0 && !d.Failed() {
 			op := lease.Op{Lease: d.key(), Kind: lease.OpKind(d.Byte()), Last: d.Bool(), User: d.Text()}
 			op.TTL, op.Granted, op.At = int64(d.Uvarint()), base.Timestamp(d.Uvarint()), base.Timestamp(d.Uvarint())
-			op.Kept = d.Uvarint()
+			op.Kept, op.Examined = d.Uvarint(), d.Uvarint()
 			op.Keys = codec.List(&d.Reader, 1, func(r *codec.Reader, key *[]byte) { *key = r.Bytes() })
 			switch {
 			case d.Failed():

@@ -21,7 +21,8 @@ const (
 	Attach
 	// Release removes those of Keys from the list whose entries were written at or before At. The
 	// lease must have been granted at Granted. An ending lease is deleted once its list is empty.
-	// Last marks the end of a pass over the list, which has kept Kept entries.
+	// Last marks the end of a pass over the list, which has kept Kept entries, and has examined
+	// Examined of those that Lease.Added counts.
 	Release
 	// Revoke ends the lease that was granted at Granted.
 	Revoke
@@ -31,14 +32,14 @@ const (
 
 // Op is an operation on one lease.
 type Op struct {
-	Kind        OpKind
-	Lease       []byte // logical key; see Key
-	TTL         int64
-	User        string
-	Granted, At base.Timestamp
-	Keys        [][]byte // logical keys
-	Last        bool
-	Kept        uint64
+	Kind           OpKind
+	Lease          []byte // logical key; see Key
+	TTL            int64
+	User           string
+	Granted, At    base.Timestamp
+	Keys           [][]byte // logical keys
+	Last           bool
+	Kept, Examined uint64
 }
 
 // Ends reports whether the operation may delete keys.
@@ -220,7 +221,7 @@ func (r *Range) release(op *Op, l *Lease) (Status, error) {
 	case !op.Last:
 		return Done, nil
 	case !l.Ending:
-		l.Kept, l.Added = op.Kept, 0
+		l.Kept, l.Added = op.Kept, l.Added-min(l.Added, op.Examined)
 		return Done, r.put(l)
 	}
 	if _, more, err := Entries(r.View, l.Key, nil, 0); err != nil || more {

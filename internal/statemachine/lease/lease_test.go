@@ -101,6 +101,19 @@ func TestEndingLeaseRejectsRenewalsAndAttachments(t *testing.T) {
 	r.want(Op{Kind: Grant, TTL: 5}, Done)
 }
 
+func TestEntriesThatArriveDuringAPruningCountForTheNext(t *testing.T) {
+	r := newRig(t)
+	for range 2 * minPruned {
+		r.want(Op{Kind: Attach, Keys: [][]byte{key("y")}}, Done)
+	}
+	for _, want := range []bool{true, false} {
+		r.want(Op{Kind: Release, Granted: 1, Last: true, Examined: minPruned}, Done)
+		if l, err := Get(r.View, leaseKey); err != nil || l.NeedsRelease() != want {
+			t.Errorf("got %+v, %v", l, err)
+		}
+	}
+}
+
 func TestRevokeLeavesLockedKeysToATransaction(t *testing.T) {
 	r := newRig(t)
 	r.mustWrite("a", id)
