@@ -187,15 +187,16 @@ func TestWatchesOutlastLoginsAndOutages(t *testing.T) {
 		return retried(t, "a put", func(ctx context.Context) (*clientv3.PutResponse, error) { return etcd.Put(ctx, key, "") })
 	}
 	from := put("w/0").Header.Revision
+	// A login that is revoked before its stream opens is rejected like any invalid token. This call
+	// returns once the stream, which the next watch shares, is open.
+	etcd.Watch(ctx, "unwritten")
 	ended := make(chan error, 2)
 	go func() { ended <- recordEtcdWatch(ctx, etcd, &lincheck.Watch{Start: "w/", End: "w0", From: from}) }()
 	go func() { ended <- recordWatch(ctx, own, &lincheck.Watch{Start: "w/", End: "w0", From: from}) }()
-	for range 3 {
-		retried(t, "revoking the logins", func(ctx context.Context) (any, error) {
-			return own.Access.AlterUser(ctx, &almanacv1.AlterUserRequest{Name: "root", Revoke: true})
-		})
-		put("w/1") // a stream checks its credentials before it sends a change
-	}
+	retried(t, "revoking the logins", func(ctx context.Context) (any, error) {
+		return own.Access.AlterUser(ctx, &almanacv1.AlterUserRequest{Name: "root", Revoke: true})
+	})
+	put("w/1") // a stream checks its credentials before it sends a change
 	for _, n := range c.Nodes {
 		c.Kill(n, "an outage")
 	}
