@@ -24,6 +24,7 @@ type MemoryLimiter struct {
 	OnReject func()
 
 	part *Pool // optional cap on how much of Bytes this limiter's calls use together
+	open openStreams
 }
 
 // Part returns a MemoryLimiter for the calls that are multiplexed on one stream. It limits their
@@ -109,10 +110,12 @@ func (c *Call) Hold(n int) error {
 func (c *Call) Received(m any) error { return c.Hold(messageBytes(m)) }
 
 // Leave ends the call and releases its memory.
-func (c *Call) Leave() {
-	if held := int(c.held.Swap(0)); held > 0 {
-		c.in.Bytes.Put(held)
-		c.in.part.Put(held)
+func (c *Call) Leave() { c.releaseDownTo(0) }
+
+func (c *Call) releaseDownTo(keep int64) {
+	if n := int(c.held.Swap(keep) - keep); n > 0 {
+		c.in.Bytes.Put(n)
+		c.in.part.Put(n)
 	}
 }
 
@@ -139,4 +142,16 @@ func HoldFunc(ctx context.Context) func(n int) error {
 		return nil
 	}
 	return func(n int) error { return c.Hold(2 * n) }
+}
+
+// Checkpoint returns the size of the largest response for which the Call in ctx can reserve memory,
+// or 0 if there is no limit. The function `undo` releases the memory that the call has reserved
+// since the checkpoint, so that it can retry with a smaller response.
+func Checkpoint(ctx context.Context) (maxResponse int64, undo func()) {
+	c, ok := ctx.Value(callKey{}).(*Call)
+	if !ok || c.in == nil || c.in.Bytes == nil {
+		return 0, func() {}
+	}
+	held := c.held.Load()
+	return (maxCallBytes(c.in.Bytes) - held) / 2, func() { c.releaseDownTo(held) }
 }

@@ -2,19 +2,12 @@ package admission
 
 import (
 	"context"
-	"slices"
-	"sync"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
-
-// streamBytes is the approximate memory cost of an idle client stream. It includes the stream's
-// goroutines and its flow control window.
-const streamBytes = 32 << 10
 
 // Registrar registers gRPC services so that their calls reserve memory from a MemoryLimiter. A call
 // reserves memory before its request is received, and releases it when its response has been sent.
@@ -30,12 +23,8 @@ type Registrar struct {
 	Waits *Waits
 	// StreamStatus, if set, replaces Status when a stream is rejected.
 	StreamStatus func(context.Context, error) error
-	// Flushed lists the full names of the streaming methods whose handlers account for the memory
-	// of a message until SendMsg returns. It then waits until a large message has been written.
-	Flushed []string
-
-	mu      sync.Mutex
-	streams map[any]int // number of open streams per connection, keyed by the connection's remote address
+	// Kinds has the kinds of streaming methods, by full name. The default is OrdinaryStream.
+	Kinds map[string]StreamKind
 }
 
 // RegisterService implements grpc.ServiceRegistrar. It registers each unary method as a stream with
@@ -54,7 +43,8 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 		})
 	}
 	for _, s := range d.Streams {
-		s.Handler = r.stream(s.Handler, slices.Contains(r.Flushed, "/"+d.ServiceName+"/"+s.StreamName))
+		kind := r.Kinds["/"+d.ServiceName+"/"+s.StreamName]
+		s.Handler = r.stream(s.Handler, kind, kind == WatchStream)
 		wrapped.Streams = append(wrapped.Streams, s)
 	}
 	r.Server.RegisterService(&wrapped, impl)
@@ -92,60 +82,6 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 		}
 		return r.Waits.sendReply(s, reply)
 	}
-}
-
-func (r *Registrar) stream(handle grpc.StreamHandler, flushed bool) grpc.StreamHandler {
-	status := r.Status
-	if r.StreamStatus != nil {
-		status = r.StreamStatus
-	}
-	return func(impl any, s grpc.ServerStream) error {
-		leave, err := r.countStream(s.Context())
-		if err != nil {
-			return status(s.Context(), err)
-		}
-		defer leave()
-		if !r.MemoryLimiter.Streams.Take(streamBytes) {
-			return status(s.Context(), fault.New(fault.Busy,
-				"this node's memory budget for streams is exhausted").
-				WithRemedy("use fewer streams, or give the node more memory with --memory"))
-		}
-		defer r.MemoryLimiter.Streams.Put(streamBytes)
-		if r.Waits != nil {
-			s = &watchedStream{ServerStream: s, waits: r.Waits, flushed: flushed}
-		}
-		return handle(impl, s)
-	}
-}
-
-// countStream increments the number of open streams on the caller's connection. It returns a Busy
-// error if that connection would use more than a quarter of the memory budget for streams. On
-// success, the caller must call the returned function when the stream ends.
-func (r *Registrar) countStream(ctx context.Context) (leave func(), err error) {
-	p, ok := peer.FromContext(ctx)
-	if !ok || r.MemoryLimiter.Streams == nil {
-		return func() {}, nil
-	}
-	maxStreams := max(int(r.MemoryLimiter.Streams.Limit())/streamBytes/4, 1)
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.streams[p.Addr] >= maxStreams {
-		return nil, fault.New(fault.Busy,
-			"the connection has %d open streams, which is this node's limit per connection (derived from --memory)",
-			maxStreams).
-			WithRemedy("close streams, use more connections, or give the node more memory")
-	}
-	if r.streams == nil {
-		r.streams = make(map[any]int)
-	}
-	r.streams[p.Addr]++
-	return func() {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		if r.streams[p.Addr]--; r.streams[p.Addr] == 0 {
-			delete(r.streams, p.Addr)
-		}
-	}, nil
 }
 
 // messageBytes estimates how much memory a received message needs, including the command that will

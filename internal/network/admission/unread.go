@@ -238,7 +238,7 @@ func (w *Waits) sendReply(s grpc.ServerStream, reply any) error {
 type watchedStream struct {
 	grpc.ServerStream
 	waits   *Waits
-	flushed bool // see Registrar.Flushed
+	flushed bool // see WatchStream
 	sends   wait // a stream has at most one send in progress
 }
 

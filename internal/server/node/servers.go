@@ -57,7 +57,10 @@ func newServers(m *member) *servers {
 	admitting := func(status func(context.Context, error) error) *admission.Registrar {
 		return &admission.Registrar{
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
-			Flushed: []string{almanacv1.KV_Watch_FullMethodName, etcd.WatchMethod},
+			Kinds: map[string]admission.StreamKind{
+				almanacv1.KV_Watch_FullMethodName: admission.WatchStream, etcd.WatchMethod: admission.WatchStream,
+				etcd.KeepAliveMethod: admission.RenewalStream,
+			},
 		}
 	}
 	s.gateway = grpcapi.New(grpcapi.Options{

@@ -247,3 +247,43 @@ func TestClientWatchYieldsEachChangeOnceAcrossRestart(t *testing.T) {
 		}
 	}
 }
+
+// A node with 128 MiB has room for 128 streams, and a connection may have 32 of each kind.
+func TestWatchStreamsLeaveRoomForOtherStreams(t *testing.T) {
+	t.Parallel()
+	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
+	put(t, connect(t, n), "a", "1")
+	// open starts watches on a new connection until the node rejects one.
+	open := func() (c *client.Client, watches int) {
+		for c = connect(t, n); ; watches++ {
+			stream, err := almanacv1.NewKVClient(c.Conn()).Watch(ctx, &almanacv1.WatchRequest{})
+			if err == nil {
+				_, err = stream.Recv()
+			}
+			if err != nil {
+				return c, watches
+			}
+		}
+	}
+	for _, want := range []int{32, 32, 32, 0} {
+		c, watches := open()
+		if watches != want {
+			t.Fatalf("a connection got %d watches, want %d", watches, want)
+		}
+		put(t, c, "a", "2")
+	}
+	streams := n.memory.streams
+	streams.Hold(int(streams.Limit())) // as if subscribers had taken the rest
+	defer streams.Put(int(streams.Limit()))
+	leases := pb.NewLeaseClient(connect(t, n).Conn())
+	_, err := leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 1, TTL: 600})
+	wantCode(t, "a grant", err, codes.OK)
+	for _, want := range []codes.Code{codes.OK, codes.Unavailable} {
+		stream, err := leases.LeaseKeepAlive(ctx)
+		if err == nil {
+			_ = stream.Send(&pb.LeaseKeepAliveRequest{ID: 1}) // Recv reports the error
+			_, err = stream.Recv()
+		}
+		wantCode(t, "a stream of renewals", err, want)
+	}
+}

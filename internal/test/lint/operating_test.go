@@ -56,7 +56,8 @@ var limits = [][2]string{
 	{"node locality", "[internal/statemachine/catalogue.MaxLabels] labels, such as `region=eu`. Each label can " +
 		"have up to [internal/statemachine/catalogue.MaxLabelLength] bytes."},
 	{"client connection", "1,024 concurrent calls, and 64 KiB of headers. A connection may have one open " +
-		"streaming call for every 4 MiB of the node's memory budget (--memory). The node closes a new connection " +
+		"streaming call for every 4 MiB of the node's memory budget (--memory), and as many watch streams again, " +
+		"up to 512. The node closes a new connection " +
 		"that sends nothing for 5 s. A node at its connection limit closes idle new connections sooner."},
 	{"cluster size", "Almanac is designed for 1,000 nodes, 20,000 replicas per node and 1,000,000 ranges. " +
 		"The target of 1,000 nodes is an [extrapolation](benchmarks.md#scalability): we have not run a cluster " +
