@@ -80,7 +80,9 @@ func (s *kvServer) watchRequest(ctx context.Context, r *almanacv1.WatchRequest) 
 		return req, fault.New(fault.Invalid, "%d is not a valid revision", r.FromRevision).
 			WithRemedy("use the revision after one that a read or write returned")
 	}
-	req = watch.Request{From: base.Timestamp(r.FromRevision), WithPrev: r.PrevKv, Fragments: true}
+	req = watch.Request{
+		From: base.Timestamp(r.FromRevision), WithPrev: r.PrevKv, Fragments: true, Resumed: r.StartedAt != 0,
+	}
 	// Look up the keyspace first, so that it is not younger than the timestamp.
 	in := space{keyResolver: s.keyResolver}
 	in.id, req.Since, err = s.keys.KeyspaceSince(ctx, r.Keyspace)

@@ -212,7 +212,8 @@ func (p *part) read(l *lane) {
 	// A request that closes the range also sees the latest GC threshold, and notices a replica that
 	// lags.
 	req := wire.ChangesRequest{
-		Span: p.span, From: p.next, MaxBytes: uint32(maxBytes), WithPrev: w.WithPrev, New: p.isNew, Close: p.isNew,
+		Span: p.span, From: p.next, MaxBytes: uint32(maxBytes), WithPrev: w.WithPrev,
+		New: p.isNew && !w.Resumed, Close: p.isNew,
 	}
 	began := h.opts.Store.Clock().Coarse()
 	count := func(n int) { s.inFlight, l.inFlight, w.inFlight = s.inFlight+n, l.inFlight+n, w.inFlight+n }
@@ -261,15 +262,12 @@ func (p *part) received(reply *wire.Changes, err error) {
 		}
 	case err != nil:
 		w.fail(err, 0)
-	case reply.Oldest != 0:
+	case reply.Oldest != 0, w.From > 1 && w.From <= w.Since:
 		oldest := max(reply.Oldest, w.Since+1)
 		w.fail(fault.New(fault.Compacted,
-			"the watch needs revision %d, which has been compacted; the oldest revision to watch from is %d",
+			"the watch needs revision %d, which precedes the keyspace's history; the oldest revision to watch from is %d",
 			uint64(p.next.At), uint64(oldest)).
 			WithRemedy("read the keys again, and watch from the revision after that read"), oldest)
-	case w.From > 1 && w.From <= w.Since:
-		w.fail(fault.New(fault.Compacted, "the keyspace was created at revision %d, after the start of the watch",
-			uint64(w.Since)).WithRemedy("read the keys again, and watch from the revision after that read"), w.Since+1)
 	default:
 		for i := range reply.List {
 			p.add(&sharedChange{source: &reply.List[i]})

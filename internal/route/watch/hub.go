@@ -42,12 +42,14 @@ type Options struct {
 type Hub struct {
 	opts Options
 
-	mu       sync.Mutex // also guards all streams, watches, parts and readers
-	readers  map[readerID]*reader
-	lastPart uint64   // ID of the most recently created part
-	deferred []func() // run by unlock
-	watches  int
-	slow     int // watches with a part that no reader serves
+	mu        sync.Mutex // also guards all streams, watches, parts and readers
+	readers   map[readerID]*reader
+	lastPart  uint64   // ID of the most recently created part
+	deferred  []func() // run by unlock
+	watches   int
+	parts     int
+	postponed []*Watch // see Watch.refreshSoon
+	slow      int      // watches with a part that no reader serves
 
 	requestedBytes int // total size limit of the requests in flight with which parts catch up
 	overdrafts     int // streams whose `overdraft` is set

@@ -3,6 +3,7 @@ package watch
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 )
 
@@ -49,6 +50,18 @@ func (p *part) setReader(r *reader) {
 	}
 }
 
+// expect sets the flag `joining` or `awaited`.
+func (p *part) expect(flag *bool, on bool) {
+	if *flag == on {
+		return
+	}
+	if *flag = on; on {
+		p.watch.expected++
+	} else {
+		p.watch.expected--
+	}
+}
+
 // sharedChange is a change of a reply, with the copies that parts have queued. Without a copy, one
 // small change would keep its whole reply in memory, and no pool would account for that.
 type sharedChange struct {
@@ -80,9 +93,9 @@ func (p *part) add(shared *sharedChange) {
 // place divides a part at the range boundaries that the node knows. Each piece then joins the
 // reader of its range if it can, and catches up by itself otherwise.
 func (h *Hub) place(p *part) {
-	for p != nil {
+	for p != nil && !p.watch.ended {
 		rest := p.cut()
-		if p.isNew || !h.join(p) {
+		if !p.watch.ended && (p.isNew || !h.join(p)) {
 			p.catchUp()
 		}
 		p = rest
@@ -91,9 +104,17 @@ func (h *Hub) place(p *part) {
 
 // cut narrows a part to the range that holds its first key, and returns a new part for the other
 // keys. It returns nil if there are none, or if the range is not known.
+//
+// Splits must not end watches just because the memory pool is full, but they multiply the memory of
+// each. cut therefore fails the watch once twice the pool is in use.
 func (p *part) cut() *part {
 	rt, ok := p.watch.stream.hub.opts.Router.CachedRoute(p.span.Start)
 	if !ok || rt.Desc.Span.Contains(p.span) {
+		return nil
+	}
+	if pool := p.watch.stream.hub.opts.Memory; pool != nil && pool.Used() >= 2*pool.Limit() {
+		p.watch.fail(fault.New(fault.Busy, "the watch spans more ranges than this node's memory for watches allows").
+			WithRemedy("use fewer watches on these keys, or give the node more memory with --memory"), 0)
 		return nil
 	}
 	rest := p.watch.newPart(base.Span{Start: rt.Desc.Span.End, End: p.span.End}, p.next)

@@ -63,7 +63,9 @@ func (h *Hub) join(p *part) bool {
 	}
 	id := readerID{rt.Desc.Range, string(rt.Desc.Span.Start)}
 	if r := h.readers[id]; r != nil && !rt.Desc.Span.Contains(r.span) {
-		r.redistribute()
+		if r.redistribute(); p.watch.ended {
+			return true
+		}
 	}
 	r := h.readers[id]
 	if r == nil {
@@ -72,7 +74,8 @@ func (h *Hub) join(p *part) bool {
 		h.readers[r.id] = r
 	}
 	p.setReader(r)
-	p.joining, p.joinedDuring = true, r.request
+	p.expect(&p.joining, true)
+	p.joinedDuring = r.request
 	r.span, r.joining = router.Join(r.span, p.span), append(r.joining, p)
 	r.parts.add(p)
 	if r.count++; p.watch.WithPrev {
@@ -88,7 +91,8 @@ func (h *Hub) join(p *part) bool {
 func (r *reader) remove(p *part) {
 	p.next = p.position()
 	p.setReader(nil)
-	p.joining, p.awaited = false, false
+	p.expect(&p.joining, false)
+	p.expect(&p.awaited, false)
 	r.parts.remove(p)
 	if r.count, r.removed = r.count-1, r.removed+1; p.watch.WithPrev {
 		r.withPrev--
@@ -233,12 +237,13 @@ func (r *reader) distribute(reply *wire.Changes) {
 	}
 	for _, p := range r.joining {
 		if covered(p) && !p.overflowed {
-			p.next, p.joining = feed.Later(p.next, reply.Next), reply.Next.Before(r.position)
+			p.next = feed.Later(p.next, reply.Next)
+			p.expect(&p.joining, reply.Next.Before(r.position))
 			touch(p)
 		}
 	}
 	for _, p := range r.keep(r.awaited, func(p *part) *bool { return &p.awaited }) {
-		p.awaited = false
+		p.expect(&p.awaited, false)
 		touch(p)
 	}
 	r.awaited = nil
@@ -254,7 +259,7 @@ func (r *reader) distribute(reply *wire.Changes) {
 			p.overflowed = false
 			p.catchUp()
 		}
-		p.watch.refresh()
+		p.watch.refreshSoon()
 	}
 }
 
@@ -263,7 +268,8 @@ func (r *reader) await(p *part) {
 	if p.awaited {
 		return
 	}
-	p.awaited, r.awaited = true, append(r.awaited, p)
+	p.expect(&p.awaited, true)
+	r.awaited = append(r.awaited, p)
 	if r.closeTimer != nil {
 		return
 	}

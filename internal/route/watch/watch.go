@@ -2,6 +2,7 @@ package watch
 
 import (
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -16,6 +17,9 @@ const (
 	// watchBytes is the approximate memory of a watch without its parts, including the state of the
 	// API server.
 	watchBytes = 1024
+	// refreshDelayPerPart is several times the time that a refresh spends on a part, so that
+	// postponed refreshes leave the lock free most of the time.
+	refreshDelayPerPart = 500 * time.Nanosecond
 )
 
 // Request describes a watch.
@@ -30,7 +34,10 @@ type Request struct {
 	// Since is when the keyspace got its name. A client that starts earlier may know the keys of a
 	// deleted keyspace with that name, so its watch fails, unless it asks for all history with From
 	// 1.
-	Since             base.Timestamp
+	Since base.Timestamp
+	// Resumed is set if the client continues an earlier watch. Like a running watch, it then
+	// survives a compaction for as long as the versions are stored.
+	Resumed           bool
 	WithPrev          bool // the client needs the versions that the changes replaced
 	NoPuts, NoDeletes bool
 	Fragments         bool // the client accepts a large revision in several updates
@@ -45,6 +52,7 @@ type Watch struct {
 	parts  []*part
 
 	unshared       int            // parts that belong to no reader
+	expected       int            // parts that are awaited or joining, so that their readers will soon report
 	inFlight       int            // requests with which its parts catch up
 	memory         int            // bytes taken from Options.Memory
 	unsentBytes    int            // size of the changes in the parts' queues
@@ -53,6 +61,7 @@ type Watch struct {
 	delivered      base.Timestamp // the caller has received every change up to this revision
 
 	ready     bool // the watch is in Stream.ready
+	postponed bool // the watch is in Hub.postponed
 	behind    bool // the watch has not reached Stream.progress
 	mustSpeak bool // the caller has asked for an update even without changes
 	ended     bool
@@ -100,6 +109,7 @@ func (w *Watch) newPart(span base.Span, next feed.Position) *part {
 	p := &part{watch: w, id: h.lastPart, span: span, next: next}
 	w.parts, w.memory = append(w.parts, p), w.memory+partBytes
 	h.opts.Memory.Hold(partBytes)
+	h.parts++
 	w.countUnshared(1)
 	return p
 }
@@ -158,7 +168,7 @@ func (w *Watch) end() {
 	w.countUnsent(-w.unsentBytes)
 	s.account()
 	h.opts.Memory.Put(w.memory)
-	h.watches--
+	h.watches, h.parts = h.watches-1, h.parts-len(w.parts)
 	last := s.watches[len(s.watches)-1]
 	s.watches[w.index], last.index = last, w.index
 	s.watches = slices.Delete(s.watches, len(s.watches)-1, len(s.watches))
@@ -220,8 +230,10 @@ func (w *Watch) needs(p *part) bool { return !w.atLimit() || len(p.queue) == 0 |
 
 // waitsFor reports whether the watch can send nothing until the part has read more.
 func (w *Watch) waitsFor(p *part) bool {
-	first, f := w.first(), w.frontier()
-	return p.position().Compare(f) == 0 && (first == nil || !first.queue[0].Position().Before(w.sendable(f)))
+	at := p.position()
+	return !slices.ContainsFunc(w.parts, func(q *part) bool {
+		return q.position().Before(at) || len(q.queue) > 0 && q.queue[0].Position().Before(w.sendable(at))
+	})
 }
 
 // sendable returns the position before which the watch may send changes, given its frontier.
@@ -230,6 +242,30 @@ func (w *Watch) sendable(frontier feed.Position) feed.Position {
 		return frontier
 	}
 	return feed.Position{At: frontier.At}
+}
+
+// refreshSoon calls refresh once no further report of a reader is expected, or else after a short
+// delay. A refresh visits all parts, so one for each report would take quadratic time.
+func (w *Watch) refreshSoon() {
+	h := w.stream.hub
+	if w.expected == 0 || len(w.parts) == 1 {
+		w.refresh()
+		return
+	}
+	if w.stream.account(); w.postponed {
+		return
+	}
+	if w.postponed, h.postponed = true, append(h.postponed, w); len(h.postponed) > 1 {
+		return
+	}
+	h.after(minCloseDelay+time.Duration(h.parts)*refreshDelayPerPart, func() {
+		list := h.postponed
+		h.postponed = nil
+		for _, w := range list {
+			w.postponed = false
+			w.refresh()
+		}
+	})
 }
 
 // refresh acts on a change of the watch's queues or positions.
@@ -318,7 +354,7 @@ func (w *Watch) advance(to base.Timestamp) {
 
 // pursueProgress makes the watch advance to the revision that its stream must report.
 func (w *Watch) pursueProgress() {
-	if s := w.stream; !w.behind && w.delivered < s.progress {
+	if s := w.stream; !w.ended && !w.behind && w.delivered < s.progress {
 		w.behind = true
 		s.behind++
 	}

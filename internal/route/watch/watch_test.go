@@ -559,3 +559,47 @@ func TestRevisionsSurviveAFloat(t *testing.T) {
 		}
 	}
 }
+
+func TestResumedWatchSurvivesACompaction(t *testing.T) {
+	r := newRig(t, watch.Options{})
+	at := r.write(1, "a")
+	if _, err := r.Routers[0].Compact(r.Context(), base.DefaultKeyspace, 0); err != nil {
+		t.Fatal(err)
+	}
+	r.watch(watch.Request{From: at, Resumed: true})
+	if u := r.next(); u.Err != nil || names(u) != "a" {
+		t.Errorf("got %q, %v", names(u), u.Err)
+	}
+}
+
+func manySplitKeys(n int) (list []string) {
+	for i := 1; i < n; i++ {
+		list = append(list, fmt.Sprintf("%04d", i))
+	}
+	return list
+}
+
+// The node learns the ranges only after the watches have started, as it does after splits.
+func TestRangesEndWatchesOnlyFarBeyondTheirMemory(t *testing.T) {
+	const watches = 20
+	pool := admission.NewPool(32 << 10)
+	r := newRig(t, watch.Options{Memory: pool}, manySplitKeys(32)...)
+	now := r.now()
+	for range watches {
+		if _, _, err := r.stream.Watch(watch.Request{Span: allKeys, Now: now}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	r.write(1, "0000")
+	ended := 0
+	for range watches {
+		if u := r.next(); fault.KindOf(u.Err) == fault.Busy {
+			ended++
+		} else if names(u) != "0000" {
+			t.Fatalf("got %q, %v", names(u), u.Err)
+		}
+	}
+	if ended == 0 || ended == watches || pool.Used() > 2*pool.Limit()+1024 {
+		t.Errorf("%d watches have ended, and the others use %d bytes", ended, pool.Used())
+	}
+}
