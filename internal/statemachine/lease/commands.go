@@ -1,6 +1,8 @@
 package lease
 
 import (
+	"bytes"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -80,6 +82,8 @@ type Range struct {
 	Span     base.Span
 	Locked   bool     // transactions hold locks in the range
 	Observer Observer // may be nil
+
+	attaching *Lease // the current record of the lease that the command's last put has used
 }
 
 // maxInlineKeys limits the entries that one command examines in order to delete keys itself.
@@ -148,7 +152,7 @@ func (r *Range) put(l *Lease) error {
 	if r.Observer != nil {
 		r.Observer.LeaseChanged(l)
 	}
-	return r.View.Set(recordKey(l.Key), l.Append(nil))
+	return r.View.Set(recordKey(l.Key), l.Append(make([]byte, 0, 96)))
 }
 
 func (r *Range) delete(l *Lease) error {
@@ -195,10 +199,14 @@ func (r *Range) attachable(key []byte, id int64) (*Lease, error) {
 	if !r.Span.ContainsKey(leaseKey) {
 		return nil, fault.New(fault.WrongRange, "lease %d is stored in another range than the key", id)
 	}
+	if r.attaching != nil && bytes.Equal(r.attaching.Key, leaseKey) {
+		return r.attaching, nil
+	}
 	l, err := Get(r.View, leaseKey)
 	if err == nil && (l == nil || l.Ending) {
-		err = NotFound(id)
+		l, err = nil, NotFound(id)
 	}
+	r.attaching = l
 	return l, err
 }
 

@@ -144,7 +144,9 @@ func decodeEntry(key, value []byte) (Entry, error) {
 // followed by the attached key without its keyspace prefix.
 const entryTag = 1
 
-func recordKey(lease []byte) []byte { return keys.AppendPrefix(nil, keys.FamilyLease, lease) }
+func recordKey(lease []byte) []byte {
+	return keys.AppendPrefix(make([]byte, 0, 96), keys.FamilyLease, lease) // leaves room for most suffixes
+}
 
 func entryKey(lease, key []byte) []byte {
 	return append(append(recordKey(lease), entryTag), keys.UserKey(key)...)
