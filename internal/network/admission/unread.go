@@ -11,6 +11,7 @@ import (
 	_ "google.golang.org/grpc/encoding/proto" // Codec uses this codec
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
@@ -193,12 +194,10 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if !ok {
 		return c.CodecV2.Marshal(v)
 	}
-	data, err := c.CodecV2.Marshal(o.message)
+	rest, err := proto.Marshal(o.message.(proto.Message)) // only such messages count as large
 	if err != nil {
 		return nil, err
 	}
-	rest := data.Materialize()
-	data.Free()
 	var pieces mem.BufferSlice
 	o.pieces.Store(1)
 	for len(rest) > 0 {
