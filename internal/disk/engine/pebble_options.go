@@ -152,6 +152,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		CompactionConcurrencyRange:  func() (int, int) { return 1, 2 },
 		MaxOpenFiles:                openTables(),
 	}
+	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector}
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	po.Experimental.EnableColumnarBlocks = func() bool { return true }
 	po.Experimental.SpanPolicyFunc = p.sequences.policy

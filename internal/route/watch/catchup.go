@@ -265,8 +265,8 @@ func (p *part) received(reply *wire.Changes, err error) {
 	case reply.Oldest != 0, w.From > 1 && w.From <= w.Since:
 		oldest := max(reply.Oldest, w.Since+1)
 		w.fail(fault.New(fault.Compacted,
-			"the watch needs revision %d, which precedes the keyspace's history; the oldest revision to watch from is %d",
-			uint64(p.next.At), uint64(oldest)).
+			"the watch needs revision %d, which precedes the keyspace's history; "+
+				"the oldest revision to watch from is %d", uint64(p.next.At), uint64(oldest)).
 			WithRemedy("read the keys again, and watch from the revision after that read"), oldest)
 	default:
 		for i := range reply.List {

@@ -13,7 +13,8 @@ import (
 
 // Scan searches the store for the earliest versions in a span that lie in the interval [from, end),
 // up to about maxBytes of them. The store is ordered by key, so Scan visits every key of the span,
-// unless the rest of the revision `from.At` fills the page.
+// except in blocks that a storage.VersionFilter skips. It ends early if the rest of the revision
+// `from.At` fills the page.
 func Scan(r storage.Reader, span base.Span, from, end Position, maxBytes int) (page Page, err error) {
 	s, before := selection{end: end, maxBytes: maxBytes}, base.Span{}
 	if span.ContainsKey(from.Key) && !bytes.Equal(from.Key, span.Start) {
@@ -31,7 +32,13 @@ func Scan(r storage.Reader, span base.Span, from, end Position, maxBytes int) (p
 }
 
 func (s *selection) scan(r storage.Reader, span base.Span, from Position) (err error) {
-	it, err := r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
+	var it storage.Iterator
+	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
+	if filter, ok := r.(storage.VersionFilter); ok {
+		it, err = filter.NewVersionIter(lower, upper, from.At, s.end.At)
+	} else {
+		it, err = r.NewIter(lower, upper)
+	}
 	if err != nil {
 		return err
 	}

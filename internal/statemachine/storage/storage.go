@@ -2,6 +2,8 @@
 // as one ordered map of physical keys. The storage engines implement them.
 package storage
 
+import "github.com/almanacdb/almanac/internal/core/base"
+
 // Iterator iterates over physical keys in order, within the bounds that it was created with. The
 // results of Key and Value are valid until the iterator moves.
 type Iterator interface {
@@ -71,4 +73,11 @@ type View interface {
 	Set(key, value []byte) error
 	Delete(key []byte) error
 	DeleteRange(lower, upper []byte) error
+}
+
+// VersionFilter is an optional interface of a Reader that can skip MVCC versions by timestamp.
+type VersionFilter interface {
+	// NewVersionIter is like NewIter, but the iterator may omit the versions whose timestamps lie
+	// outside [first, last]. For those timestamps, it may also return versions that were deleted.
+	NewVersionIter(lower, upper []byte, first, last base.Timestamp) (Iterator, error)
 }
