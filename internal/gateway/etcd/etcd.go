@@ -65,6 +65,7 @@ type Server struct {
 	timeout       time.Duration
 	authorizer    *auth.Authorizer
 	access        Access
+	remainders    *remainders
 	stopping      context.Context
 	stop          context.CancelFunc
 
@@ -91,7 +92,7 @@ func New(k Keys, n Node, o Options) *Server {
 	}
 	stopping, stop := context.WithCancel(context.Background())
 	return &Server{
-		watches: o.Watches, leases: o.Leases, stopping: stopping, stop: stop,
+		watches: o.Watches, leases: o.Leases, stopping: stopping, stop: stop, remainders: &remainders{},
 		authorizer: o.Authorizer, access: o.Access, maxKey: o.MaxKey, maxRequest: o.MaxRequest,
 		keys: k, node: n, keyspace: o.Keyspace, keyspaceName: "default", timeout: o.Timeout,
 		prefixLen: len(keys.User(o.Keyspace, nil)),

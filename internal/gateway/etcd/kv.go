@@ -31,11 +31,26 @@ func (k *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	read.Range.At = lowerRevision(r.Revision)
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
-	results, revision, err := s.keys.Range(bounded, []mvcc.Op{read}, 0, r.Serializable)
+	evaluate := s.read
+	if read.Range.InOrder() && !read.Span.IsPoint() {
+		evaluate = s.readPage
+	}
+	result, revision, err := evaluate(bounded, read, 0, r.Serializable)
 	if err != nil {
 		return nil, readStatus(ctx, err)
 	}
-	return s.rangeResponse(&results[0], s.header(revision)), nil
+	return s.rangeResponse(result, s.header(revision)), nil
+}
+
+// read is like Keys.Range, for a single read.
+func (s *Server) read(
+	ctx context.Context, read mvcc.Op, at base.Timestamp, local bool,
+) (*mvcc.RangeResult, base.Timestamp, error) {
+	results, revision, err := s.keys.Range(ctx, []mvcc.Op{read}, at, local)
+	if err != nil {
+		return nil, 0, err
+	}
+	return &results[0], revision, nil
 }
 
 // Put implements pb.KVServer.

@@ -99,14 +99,14 @@ func (x *ReadRequest) Append(b []byte) []byte {
 	b = codec.AppendList(b, x.Reads, func(b []byte, r *Read) []byte {
 		return mvcc.AppendRangeOptions(codec.AppendSpan(b, r.Span), &r.Options)
 	})
-	// Encode the options History, Changed and Writer only if a read uses them. Nodes below feature
-	// level command.HistoryLevel cannot decode them.
+	// Encode the options History, Changed, NoCount and Writer only if a read uses them. Nodes below
+	// feature level command.HistoryLevel cannot decode them.
 	if slices.ContainsFunc(x.Reads, usesVersionOptions) {
 		for i := range x.Reads {
 			o := &x.Reads[i].Options
 			some := o.Writer != (base.RequestID{})
-			b = append(b, codec.Flag(optionHistory, o.History)|codec.Flag(optionWriter, some)|codec.Flag(optionChanged,
-				o.Changed))
+			b = append(b, codec.Flag(optionHistory, o.History)|codec.Flag(optionWriter, some)|
+				codec.Flag(optionChanged, o.Changed)|codec.Flag(optionNoCount, o.NoCount))
 			if some {
 				b = codec.AppendRequest(b, o.Writer)
 			}
@@ -121,10 +121,11 @@ const (
 	optionHistory = 1 << iota
 	optionWriter
 	optionChanged // requires feature level command.ChangedLevel
+	optionNoCount // requires feature level command.NoCountLevel
 )
 
 func usesVersionOptions(r Read) bool {
-	return r.Options.History || r.Options.Changed || r.Options.Writer != (base.RequestID{})
+	return r.Options.History || r.Options.Changed || r.Options.NoCount || r.Options.Writer != (base.RequestID{})
 }
 
 // Decode implements Body.
@@ -142,10 +143,11 @@ func (x *ReadRequest) Decode(b []byte) error {
 	if d.Len() > 0 {
 		for i := range x.Reads {
 			o, flags := &x.Reads[i].Options, d.Byte()
+			o.NoCount = flags&optionNoCount != 0
 			if o.History, o.Changed = flags&optionHistory != 0, flags&optionChanged != 0; flags&optionWriter != 0 {
 				o.Writer = d.Request()
 			}
-			if flags >= optionChanged<<1 || flags&optionWriter != 0 && o.Writer == (base.RequestID{}) {
+			if flags >= optionNoCount<<1 || flags&optionWriter != 0 && o.Writer == (base.RequestID{}) {
 				d.Fail("a read has invalid option flags %#x (writer request ID %v)", flags, o.Writer)
 			}
 		}

@@ -36,7 +36,11 @@ func (r *Router) Range(
 		if empty(ops[i].Span) {
 			continue
 		}
-		reads = append(reads, wire.Read{Span: ops[i].Span, Options: ops[i].Range})
+		o := ops[i].Range
+		if o.NoCount && r.store.Level() < command.NoCountLevel {
+			o.NoCount, o.Bytes = false, 0
+		}
+		reads = append(reads, wire.Read{Span: ops[i].Span, Options: o})
 		into = append(into, i)
 	}
 	if len(reads) == 0 || (newest != 0 && at == 0) {

@@ -52,6 +52,17 @@ func (r *Router) readSpan(
 	if err != nil {
 		return mvcc.RangeResult{}, err
 	}
+	if read.Options.NoCount {
+		page := mvcc.NewPage(read.Options)
+		for i := 0; i < len(parts) && !page.More; i++ {
+			result, err := r.readSpan(ctx, wire.Read{Span: parts[i], Options: page.Next()}, at, from)
+			if err != nil {
+				return mvcc.RangeResult{}, err
+			}
+			page.Add(result)
+		}
+		return page.RangeResult, nil
+	}
 	results := make([]mvcc.RangeResult, len(parts))
 	found := int64(0)
 	one := func(ctx context.Context, i int) (err error) {

@@ -92,6 +92,9 @@ const WatchLevel = 4
 // KeyLeaseLevel is the feature level that introduced key leases.
 const KeyLeaseLevel = 4
 
+// NoCountLevel is the feature level that introduced mvcc.RangeOptions.NoCount.
+const NoCountLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

@@ -54,3 +54,42 @@ func (o *RangeOptions) Merge(parts []RangeResult) RangeResult {
 	}
 	return all
 }
+
+// Page collects the result of a read with NoCount, one range after another.
+type Page struct {
+	RangeResult
+	options RangeOptions
+	bytes   int64
+}
+
+// NewPage returns an empty page. o.InOrder() must be true.
+func NewPage(o RangeOptions) *Page { return &Page{options: o} }
+
+func (p *Page) full() bool {
+	return int64(len(p.KVs)) >= p.options.Limit || p.options.Bytes > 0 && p.bytes >= p.options.Bytes
+}
+
+// Next returns the options for reading the next range.
+func (p *Page) Next() RangeOptions {
+	o := p.options
+	if p.full() { // fetch just one more key, to learn whether to set More
+		o.Limit, o.KeysOnly = 1, true
+		return o
+	}
+	if o.Limit -= int64(len(p.KVs)); o.Bytes > 0 {
+		o.Bytes -= p.bytes
+	}
+	return o
+}
+
+// Add appends the result of the next range. The page is complete once More is set.
+func (p *Page) Add(part RangeResult) {
+	if p.full() && len(part.KVs) > 0 {
+		p.More = true
+		return
+	}
+	p.KVs, p.Count, p.More = append(p.KVs, part.KVs...), p.Count+part.Count, part.More
+	for i := range part.KVs {
+		p.bytes += int64(keyOverhead + part.KVs[i].size())
+	}
+}

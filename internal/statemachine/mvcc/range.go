@@ -3,6 +3,7 @@ package mvcc
 import (
 	"bytes"
 	"cmp"
+	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -70,6 +71,7 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 		case o.CountOnly || !o.admits(kv):
 		case !sorted && o.Limit > 0 && int64(len(res.KVs)) >= o.Limit:
 			res.More = true
+			return !o.NoCount
 		default:
 			size := keyOverhead + len(kv.Key)
 			if values {
@@ -80,7 +82,8 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 			}
 			bytes += int64(size)
 			if res.KVs == nil && o.Bytes > 0 {
-				res.KVs = make([]KeyValue, 0, o.Bytes/int64(size)+1) // assume that all entries have this size
+				// Assume that all entries have this size.
+				res.KVs = make([]KeyValue, 0, min(o.Bytes/int64(size)+1, cmp.Or(o.Limit, math.MaxInt64)))
 			}
 			res.KVs = append(res.KVs, r.clone(kv, values))
 		}
