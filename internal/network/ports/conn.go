@@ -24,7 +24,9 @@ type conn struct {
 func (c *conn) Read(to []byte) (int, error) {
 	if len(c.prefetched) > 0 {
 		n := copy(to, c.prefetched)
-		c.prefetched = c.prefetched[n:]
+		if c.prefetched = c.prefetched[n:]; len(c.prefetched) == 0 {
+			c.prefetched = nil // release the buffer
+		}
 		return n, nil
 	}
 	return c.Conn.Read(to)

@@ -81,7 +81,7 @@ func asks(t *testing.T, p *Port, believes certs.Dir, own *certs.Dir) (string, er
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: set.Pool(), NextProtos: []string{p.protocol}}
+	c := &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: set.Pool(), NextProtos: []string{p.protocols[0]}}
 	if own != nil {
 		set, err := own.Load()
 		if err != nil {

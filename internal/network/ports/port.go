@@ -39,7 +39,7 @@ type Port struct {
 	tcp        *net.TCPListener
 	tls        *tlsconn.Layer // nil if connections are not encrypted
 	clientAuth tlsconn.ClientAuth
-	protocol   string // the ALPN name of the protocol that the port serves
+	protocols  []string // the ALPN names of the protocols that the port serves
 
 	mu   sync.Mutex
 	open int
@@ -68,18 +68,26 @@ func (p *Port) Limit() int { return p.limit }
 
 // Listener returns a new listener on the port. Only one server at a time can use the port, so the
 // previous listener must be closed first.
-func (p *Port) Listener() net.Listener { return p.newListener(nil) }
+func (p *Port) Listener() net.Listener { return p.newListener(nil, nil) }
 
 // PeerListener is like Listener, but is meant for the peer port, which gRPC shares with the
 // node-to-node transport. The listener tells the two apart by a connection's first bytes. It
 // returns gRPC connections from Accept, and passes each transport connection to the callback
 // `peers` on a new goroutine.
-func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.newListener(peers) }
+func (p *Port) PeerListener(peers func(net.Conn)) net.Listener { return p.newListener(peers, nil) }
 
-func (p *Port) newListener(peers func(net.Conn)) *portListener {
+// ClientListeners is like Listener, but is meant for the client port, which gRPC shares with other
+// uses of HTTP. The second listener gets connections only until the first is closed.
+func (p *Port) ClientListeners() (grpc, http net.Listener) {
+	h := &httpListener{addr: p.tcp.Addr(), ready: make(chan net.Conn), done: make(chan struct{})}
+	return p.newListener(nil, h), h
+}
+
+func (p *Port) newListener(peers func(net.Conn), http *httpListener) *portListener {
 	_ = p.tcp.SetDeadline(time.Time{}) // if the port is closed, the server's Accept reports that
 	u := &portListener{
-		port: p, peers: peers, ready: make(chan net.Conn), failed: make(chan error, 1), done: make(chan struct{}),
+		port: p, peers: peers, http: http,
+		ready: make(chan net.Conn), failed: make(chan error, 1), done: make(chan struct{}),
 	}
 	u.work.Go(u.accept)
 	return u
@@ -141,6 +149,7 @@ func (p *Port) count() int {
 type portListener struct {
 	port    *Port
 	peers   func(net.Conn) // handles node-to-node transport connections; nil on other ports
+	http    *httpListener  // gets the client port's connections that do not use gRPC; nil on other ports
 	ready   chan net.Conn
 	failed  chan error // holds the error that ended the accept loop
 	closing sync.Once
@@ -227,7 +236,7 @@ func (u *portListener) dispatch(c *conn) {
 		c.remote.Cut(err.Error())
 		return
 	}
-	peer, ok := u.awaitFirstBytes(c)
+	other, ok := u.awaitFirstBytes(c)
 	if !ok {
 		_ = c.Close()
 		select {
@@ -242,22 +251,31 @@ func (u *portListener) dispatch(c *conn) {
 	u.port.removeIdle(c)
 	u.port.mu.Unlock()
 	_ = c.SetReadDeadline(time.Time{})
-	if peer {
+	ready, closed := u.ready, u.done
+	switch {
+	case other && u.peers != nil:
 		u.peers(c)
 		return
+	case other:
+		ready, closed = u.http.ready, u.http.done
 	}
 	select {
-	case u.ready <- c:
+	case ready <- c:
+	case <-closed:
+		_ = c.Close()
 	case <-u.done:
 		_ = c.Close()
 	}
 }
 
 // awaitFirstBytes waits until a connection has sent its first bytes. The server can still read
-// those bytes afterwards. The result `peer` is true if they identify the connection as node-to-node
-// transport.
-func (u *portListener) awaitFirstBytes(c *conn) (peer, ok bool) {
+// those bytes afterwards. The result `other` is true if the connection uses the protocol with which
+// gRPC shares the port.
+func (u *portListener) awaitFirstBytes(c *conn) (other, ok bool) {
 	switch {
+	case u.http != nil:
+		plain, err := c.usesPlainHTTP()
+		return plain, err == nil
 	case u.peers != nil:
 		c.prefetched = make([]byte, len(transport.Preface))
 	case c.Conn == c.tcp:

@@ -1,7 +1,7 @@
 // Package ports manages the sockets on which a node listens. It limits the number of connections on
-// each port, closes new connections that stay idle, and terminates TLS. On the peer port, it
-// separates connections of the node-to-node transport from gRPC connections. It is independent of
-// the services that run on a port.
+// each port, closes new connections that stay idle, and terminates TLS. It separates gRPC
+// connections from those of the node-to-node transport on the peer port, and from other HTTP
+// connections on the client port. It is independent of the services that run on a port.
 package ports
 
 import (
@@ -51,7 +51,7 @@ func Open(o Options) (*Ports, error) {
 	}
 	p := &Ports{
 		Client: &Port{
-			name: "client", limit: clients, clientAuth: tlsconn.Users, protocol: "h2",
+			name: "client", limit: clients, clientAuth: tlsconn.Users, protocols: []string{alpnHTTP2, alpnHTTP1},
 			rejection: goAway(fmt.Sprintf("the node has reached its limit of %d client connections; close some, or %s",
 				clients, remedy)),
 		},
@@ -59,11 +59,11 @@ func Open(o Options) (*Ports, error) {
 			name:       "peer",
 			limit:      peers,
 			clientAuth: tlsconn.Nodes,
-			protocol:   "h2",
+			protocols:  []string{alpnHTTP2},
 			rejection:  goAway(fmt.Sprintf("the node has reached its limit of %d peer connections", peers)),
 		},
 		HTTP: &Port{
-			name: "http", limit: web, clientAuth: tlsconn.AnyClient, protocol: "http/1.1",
+			name: "http", limit: web, clientAuth: tlsconn.AnyClient, protocols: []string{alpnHTTP1},
 			rejection: []byte(
 				"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
 					"many connections now"),

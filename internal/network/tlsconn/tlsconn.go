@@ -70,6 +70,9 @@ func New(dir certs.Dir, both bool) (*Layer, error) {
 // Conn is a TLS connection that has completed its handshake.
 type Conn struct {
 	*tls.Conn
+	// Offered lists the protocols that the client offered by ALPN, if the connection is incoming.
+	Offered []string
+
 	layer        *Layer
 	verifiedWith *certs.Set // the CAs that last verified the peer's certificate; guarded by layer.mu
 	// expires is when the other end's certificate chain expires; zero if it presented none.
@@ -93,18 +96,27 @@ func (c *Conn) Credential() (name string, made time.Time) {
 	return "", time.Time{}
 }
 
-// Accept performs the server side of the TLS handshake on an incoming connection. protocol is the
-// ALPN name of the protocol that the port serves. The deadline of conn bounds the handshake. If
-// Accept fails, the caller must close conn.
-func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocol string) (*Conn, error) {
+// Accept performs the server side of the TLS handshake on an incoming connection. protocols are the
+// ALPN names of the protocols that the port serves, in order of preference. The deadline of conn
+// bounds the handshake. If Accept fails, the caller must close conn.
+func (s *Layer) Accept(conn net.Conn, clientAuth ClientAuth, protocols ...string) (*Conn, error) {
 	set := s.set.Load()
-	c := s.config(set, protocol)
+	c := s.config(set, protocols...)
+	var offered []string
+	c.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		offered = hello.SupportedProtos
+		return nil, nil
+	}
 	c.ClientCAs, c.ClientAuth = set.Pool(), tls.RequireAndVerifyClientCert
 	if clientAuth == AnyClient || clientAuth == Users && s.ChecksUsers != nil && s.ChecksUsers() {
 		c.ClientAuth = tls.VerifyClientCertIfGiven
 	}
 	c.VerifyConnection = func(state tls.ConnectionState) error { return clientAuth.check(state.PeerCertificates) }
-	return s.handshake(context.Background(), set, tls.Server(conn, c))
+	encrypted, err := s.handshake(context.Background(), set, tls.Server(conn, c))
+	if err == nil {
+		encrypted.Offered = offered
+	}
+	return encrypted, err
 }
 
 // check rejects a user certificate where a node certificate is required, and vice versa.
@@ -198,10 +210,10 @@ func isPlaintextPeer(err error) bool {
 	return errors.As(err, &record)
 }
 
-func (s *Layer) config(set *certs.Set, protocol string) *tls.Config {
+func (s *Layer) config(set *certs.Set, protocols ...string) *tls.Config {
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, Time: s.dir.Now, Certificates: []tls.Certificate{set.Pair},
-		NextProtos: []string{protocol}, SessionTicketsDisabled: true, // a session ticket could outlive the certificate
+		NextProtos: protocols, SessionTicketsDisabled: true, // a session ticket could outlive the certificate
 	}
 }
 
