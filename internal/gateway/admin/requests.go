@@ -18,7 +18,7 @@ import (
 func (s *Server) ServerOptions() []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(s.Unary),
-		grpc.ChainStreamInterceptor(s.stream),
+		grpc.ChainStreamInterceptor(s.Stream),
 	}
 }
 
@@ -53,7 +53,8 @@ func cancelLabel(a almanacv1.EventAnswer) string {
 	return strings.ToLower(strings.TrimPrefix(a.String(), "EVENT_ANSWER_"))
 }
 
-func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+// Stream is the interceptor that counts streams. ServerOptions already installs it.
+func (s *Server) Stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if !info.IsClientStream && !info.IsServerStream {
 		return handle(srv, ss) // a unary method that is registered as a stream; s.Unary counts its calls
 	}

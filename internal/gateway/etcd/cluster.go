@@ -3,6 +3,7 @@ package etcd
 import (
 	"context"
 	"strconv"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -131,4 +132,15 @@ func (s *maintenanceServer) alarms(st *Status) (list []*pb.AlarmMember) {
 // releases unused disk space by itself.
 func (s *maintenanceServer) Defragment(context.Context, *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
 	return &pb.DefragmentResponse{Header: s.header(0)}, nil
+}
+
+// healthTimeout is how long a read may take before the node counts as unhealthy.
+const healthTimeout = 3 * time.Second
+
+// Health returns an error unless a read of the default keyspace succeeds.
+func (s *Server) Health(ctx context.Context, serializable bool) error {
+	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
+	defer cancel()
+	_, _, err := s.keys.Range(ctx, s.probeRead(), 0, serializable)
+	return err
 }

@@ -51,12 +51,15 @@ func (s *Server) readTxn(ctx context.Context, txn *mvcc.Txn, local bool) (*mvcc.
 	// The transaction read nothing, but the response needs a revision. Read an arbitrary key to get
 	// one.
 	if err == nil && at == 0 {
-		_, err = read([]mvcc.Op{
-			{Kind: mvcc.OpRange, Span: s.span([]byte{0}, nil), Range: mvcc.RangeOptions{CountOnly: true}},
-		})
+		_, err = read(s.probeRead())
 	}
 	if err != nil {
 		return nil, 0, err
 	}
 	return e.Result, at, nil
+}
+
+// probeRead returns a cheap read of an arbitrary key.
+func (s *Server) probeRead() []mvcc.Op {
+	return []mvcc.Op{{Kind: mvcc.OpRange, Span: s.span([]byte{0}, nil), Range: mvcc.RangeOptions{CountOnly: true}}}
 }

@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -21,7 +22,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
-	"google.golang.org/grpc/codes"
 )
 
 // WatchMethod is the full name of the gRPC method that serves watches.
@@ -124,14 +124,18 @@ func (s *watchServer) Watch(client pb.Watch_WatchServer) error {
 
 // receive passes the client's requests to the handler's goroutine, in order.
 func (w *watchStream) receive(requests chan<- func() error) error {
-	for {
+	for created := false; ; {
 		r, err := w.client.Recv()
+		if errors.Is(err, io.EOF) && !created { // the client would otherwise wait forever
+			return status.Error(codes.InvalidArgument, "the watch's requests ended without a create_request")
+		}
 		if err != nil {
 			return err
 		}
 		var execute func() error
 		switch {
 		case r.GetCreateRequest() != nil:
+			created = true
 			execute, err = w.prepareCreate(r.GetCreateRequest())
 		case r.GetCancelRequest() != nil:
 			execute = func() error { return w.cancel(w.byID[r.GetCancelRequest().WatchId], "") }

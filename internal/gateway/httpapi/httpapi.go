@@ -4,7 +4,7 @@
 //
 // Every request goes to the same handlers as a gRPC request, so admission control, metrics and
 // errors behave the same. This package translates only the REST-style requests, and forwards all
-// other calls unchanged.
+// other calls unchanged. EtcdGateway does the same for etcd's API, on the client port.
 package httpapi
 
 import (
@@ -42,6 +42,8 @@ type Options struct {
 	// Local is set if the server is reachable only from this machine. As a defence against DNS
 	// rebinding, the server then rejects requests whose Host header names another host.
 	Local bool
+	// Host is the name under which the node advertises the server, which Local does not reject.
+	Host string
 	// Authenticates reports whether access control is enabled. A nil function means that access
 	// control is disabled.
 	Authenticates func() bool
@@ -114,6 +116,7 @@ func (s *Server) Stop(ctx context.Context) {
 
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	r = r.WithContext(auth.WithHeader(r.Context(), r.Header))
 	x := &exchange{Server: s, r: r, w: w, control: http.NewResponseController(w)}
 	serve, fail := x.connect, x.failConnect
 	switch {
@@ -122,20 +125,25 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case strings.HasPrefix(r.URL.Path, topicsPath):
 		serve, fail = x.topics, x.failJSON
 	case r.URL.Path == loginPath:
-		serve, fail = x.login, x.failJSON
+		serve, fail, x.public = x.login, x.failJSON, true
 	case r.URL.Path == overviewPath:
 		serve, fail = x.overview, x.failJSON
 	}
+	x.run(serve, fail)
+}
+
+// run admits and serves the request, and passes any error to the callback `fail`.
+func (x *exchange) run(serve func() error, fail func(error)) {
 	// Prevent browsers from rendering a stored value as a web page.
-	w.Header().Set("X-Content-Type-Options", "nosniff")
-	if s.opts.Node != 0 {
-		w.Header().Set("Almanac-Node", strconv.FormatUint(uint64(s.opts.Node), 10))
+	x.w.Header().Set("X-Content-Type-Options", "nosniff")
+	if x.opts.Node != 0 {
+		x.w.Header().Set("Almanac-Node", strconv.FormatUint(uint64(x.opts.Node), 10))
 	}
 	if err := x.admitAndServe(serve); err != nil {
 		fail(err)
 	}
 	// Extend the write deadline, because some response data may still be buffered.
-	_ = x.control.SetWriteDeadline(time.Now().Add(s.opts.MaxWait))
+	_ = x.control.SetWriteDeadline(time.Now().Add(x.opts.MaxWait))
 }
 
 // overviewPath is the URL path of the cluster summary that the dashboard shows on its first page.
@@ -165,6 +173,7 @@ type exchange struct {
 	control     *http.ResponseController
 	memory      *admission.Call
 	streamType  string // media type of a streaming response
+	public      bool   // the path needs no credentials
 	bodyStarted bool   // part of the response body has been sent
 }
 
@@ -173,7 +182,7 @@ type exchange struct {
 //   - The server has not stopped.
 //   - Admission control admits the request.
 func (x *exchange) admitAndServe(serve func() error) error {
-	if err := x.checkOriginAndHost(x.r); err != nil {
+	if err := x.checkOriginAndHost(); err != nil {
 		return err
 	}
 	if !x.inFlight.TryRLock() {
@@ -188,15 +197,19 @@ func (x *exchange) admitAndServe(serve func() error) error {
 		return err
 	}
 	defer x.memory.Leave()
-	x.r = x.r.WithContext(auth.WithHeader(ctx, x.r.Header))
+	x.r = x.r.WithContext(ctx)
 	// Clear the read deadline, because a call may run for longer than the server's read timeout.
 	_ = x.control.SetReadDeadline(time.Time{})
-	return serve()
+	if err = serve(); err != nil { // net/http now discards any unread part of the body
+		_ = x.control.SetReadDeadline(time.Now().Add(x.opts.MaxWait))
+	}
+	return err
 }
 
 // checkOriginAndHost rejects cross-site requests and DNS rebinding attacks. A web page could use
 // both techniques to make a browser on this machine call the API.
-func (s *Server) checkOriginAndHost(r *http.Request) error {
+func (x *exchange) checkOriginAndHost() error {
+	s, r := x.Server, x.r
 	// Reconstruct the request as the browser sent it, before any reverse proxy rewrote it. It is
 	// safe to trust X-Forwarded-Host here, because a web page cannot set that header in a
 	// cross-site request.
@@ -216,7 +229,8 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 		host = strings.Trim(r.Host, "[]")
 	}
 	switch {
-	case !s.opts.Local || host == "localhost" || net.ParseIP(host) != nil:
+	case !s.opts.Local || host == "localhost" || host != "" && strings.EqualFold(host, s.opts.Host) ||
+		net.ParseIP(host) != nil:
 		return nil
 	case s.opts.Authenticates == nil || !s.opts.Authenticates():
 		return httpError{http.StatusForbidden,
@@ -224,7 +238,7 @@ func (s *Server) checkOriginAndHost(r *http.Request) error {
 				WithRemedy(
 					"use localhost or an IP address in the URL; to use a reverse proxy, first enable access control " +
 						"with `almanac access on`")}
-	case r.URL.Path == loginPath || auth.Token(auth.WithHeader(r.Context(), r.Header)) != "":
+	case x.public || auth.Token(x.r.Context()) != "":
 		// The Host header names another host, probably because the request came through a reverse
 		// proxy. Accept the request, because it still has to authenticate. A web page that uses DNS
 		// rebinding has no valid token.

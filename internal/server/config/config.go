@@ -47,8 +47,8 @@ func Flags(f *pflag.FlagSet) {
 	f.String("http", "127.0.0.1:7402",
 		"listen address for the HTTP API, dashboard, health checks, metrics and profiles")
 	f.Bool("http-api", true,
-		"serve the HTTP API and the dashboard. If false, the HTTP address serves only health checks, metrics and "+
-			"profiles")
+		"serve the HTTP API, the dashboard and etcd's JSON gateway. If false, the HTTP address serves only health "+
+			"checks, metrics and profiles")
 	f.String("advertise", "", "address at which clients reach this node, if it differs from --listen")
 	f.String("advertise-peer", "", "address at which other nodes reach this node, if it differs from --peer")
 	f.StringSlice("join", nil, "comma-separated peer addresses (see --peer) of nodes in the cluster to join. For a "+

@@ -36,7 +36,7 @@ type securedNode struct {
 func startSecured(t *testing.T, users map[string][]string) *securedNode {
 	t.Helper()
 	o := testOptions(t.TempDir())
-	o.Audit = filepath.Join(t.TempDir(), "audit")
+	o.Audit, o.HTTPAPI = filepath.Join(t.TempDir(), "audit"), true
 	s := &securedNode{Node: start(t, o), ctx: poll.Context(t, time.Minute), secrets: make(map[string]string)}
 	var err error
 	if s.conn, err = grpc.NewClient(s.Address(), grpc.WithTransportCredentials(insecure.NewCredentials())); err != nil {

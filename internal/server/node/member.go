@@ -192,7 +192,7 @@ func (m *member) start(ctx context.Context) error {
 	pusher.Go(func() { m.pusher.Run(pushing) })
 	m.stopPushing = func() { stopPushing(); pusher.Wait() }
 	// Accept clients last, when all components that serve them are running.
-	n.serveOn(m.servers.client, n.ports.Client.Listener())
+	n.serveClients(m.servers.client, m.servers.json)
 	n.serveHTTPAPI(m.servers.web)
 	id := n.self.Identity()
 	n.opts.Logger.Info("serving", "node", id.Node, "cluster", id.Bootstrap.Cluster.String(), "address", n.Address())
@@ -211,6 +211,7 @@ func (m *member) stop(ctx context.Context) {
 	m.servers.etcd.Stop()
 	_ = m.node.ports.Client.Close() // new connections fail at once, so clients try another node
 	stopServer(ctx, m.servers.client)
+	m.servers.json.Stop(ctx)
 	m.servers.web.Stop(ctx)
 	select {
 	case <-ctx.Done():

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"net"
 	"time"
@@ -12,6 +13,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/gateway/admin"
 	"github.com/almanacdb/almanac/internal/gateway/etcd"
@@ -32,6 +34,7 @@ type servers struct {
 	peer    *grpc.Server
 	gateway *grpcapi.Server
 	etcd    *etcd.Server
+	json    *httpapi.EtcdGateway
 	health  *admin.Checks
 	waits   *admission.Waits
 	watches *watch.Hub
@@ -97,6 +100,14 @@ func newServers(m *member) *servers {
 	forEtcd := admitting(etcd.StatusOf)
 	forEtcd.StreamStatus = etcd.StreamStatusOf
 	s.etcd.Register(forEtcd)
+	s.json = n.newEtcdGateway(httpapi.EtcdOptions{
+		Options: httpapi.Options{
+			Node: n.self.Identity().Node, MemoryLimiter: limiter,
+			RequestBytes: cmp.Or(l.EtcdBytes, etcd.MaxRequestBytes),
+		},
+		KeyBytes: s.gateway.Limits().KeyBytes, Admission: forEtcd, Stream: n.admin.Stream, Health: s.etcd.Health,
+	})
+	s.etcd.Register(s.json)
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.bootstrapper.Register(s.peer)
@@ -121,6 +132,7 @@ func (s *servers) sweep(ctx context.Context) {
 type waiting struct {
 	client, peer *grpc.Server
 	web          *httpapi.Server
+	json         *httpapi.EtcdGateway
 }
 
 func (n *Node) wait() {
@@ -137,6 +149,10 @@ func (n *Node) wait() {
 		web: n.newHTTPAPI(httpapi.Options{
 			MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}, Status: api.Status,
 		}),
+		json: n.newEtcdGateway(httpapi.EtcdOptions{
+			Options:   httpapi.Options{MemoryLimiter: &admission.MemoryLimiter{Bytes: n.memory.requests}},
+			Rejection: api.Reject(nil, nil),
+		}),
 	}
 	api.Register(w.client)
 	api.Register(w.web)
@@ -144,7 +160,7 @@ func (n *Node) wait() {
 	n.mu.Lock()
 	n.waiting = w
 	n.mu.Unlock()
-	n.serveOn(w.client, n.ports.Client.Listener())
+	n.serveClients(w.client, w.json)
 	n.serveHTTPAPI(w.web)
 	// Until this node has joined, close all replication connections from other nodes. Those nodes
 	// will reconnect.
@@ -157,6 +173,7 @@ func (w *waiting) stop() {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	stopServer(ctx, w.client)
+	w.json.Stop(ctx)
 	w.web.Stop(ctx)
 	stopServer(ctx, w.peer)
 }
@@ -167,6 +184,26 @@ func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 		n.opts.ClientTimeout
 	o.Authenticates = n.admin.AccessControlEnabled
 	return httpapi.New(o)
+}
+
+// newEtcdGateway returns a JSON gateway with no services registered yet.
+func (n *Node) newEtcdGateway(o httpapi.EtcdOptions) *httpapi.EtcdGateway {
+	o.Unary, o.Local, o.MaxWait = n.admin.Unary, n.ports.Client.Local(), n.opts.ClientTimeout
+	o.Host, _, _ = net.SplitHostPort(n.Address())
+	o.Authenticates, o.Status = n.admin.AccessControlEnabled, etcd.StatusOf
+	o.Version, o.Logger = etcd.APIVersion, n.opts.Logger
+	if !n.opts.HTTPAPI {
+		o.Rejection = fault.New(fault.Unimplemented,
+			"this node does not serve etcd's JSON gateway, because it was started with --http-api=false")
+	}
+	return httpapi.NewEtcdGateway(o)
+}
+
+// serveClients runs the two servers that share the client port.
+func (n *Node) serveClients(s *grpc.Server, json *httpapi.EtcdGateway) {
+	forGRPC, forHTTP := n.ports.Client.ClientListeners()
+	n.serveOn(s, forGRPC)
+	n.work.Go(func() { json.Serve(forHTTP) })
 }
 
 // serveHTTPAPI mounts s on the HTTP port, if the HTTP API is enabled.
