@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/bench"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/cluster"
+	"github.com/almanacdb/almanac/cmd/almanac/etcdimport"
 	"github.com/almanacdb/almanac/cmd/almanac/events"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
 	"github.com/almanacdb/almanac/internal/server/logging"
@@ -30,6 +31,7 @@ var commands = []func(*cli.App) *cobra.Command{
 	events.NewDeadLettersCommand,
 	backup.NewCommand,
 	backup.NewRestoreCommand,
+	etcdimport.NewCommand,
 	cluster.NewCommand,
 	cluster.NewTopCommand,
 	newCertCommand,

@@ -160,9 +160,11 @@ func isUnder(dir, root string) bool { return dir == root || strings.HasPrefix(di
 // libraryImporters lists the packages that may import each third-party library. The rest of the
 // product uses the library only through those packages. An empty list restricts it to tests.
 var libraryImporters = map[string][]string{
-	"go.etcd.io/raft/v3":                {"internal/statemachine/raft"},
-	"github.com/cockroachdb/pebble":     {"internal/disk/engine", "internal/disk/journal"},
-	"go.etcd.io/etcd":                   {"internal/gateway/etcd", "internal/harness/workload"},
+	"go.etcd.io/raft/v3":            {"internal/statemachine/raft"},
+	"github.com/cockroachdb/pebble": {"internal/disk/engine", "internal/disk/journal"},
+	"go.etcd.io/etcd": {
+		"internal/gateway/etcd", "internal/harness/workload", "cmd/almanac/etcdimport",
+	},
 	"github.com/spf13/cobra":            {"cmd/almanac", "internal/server/config"},
 	"github.com/knadh/koanf":            {"internal/server/config"},
 	"charm.land/lipgloss":               {"cmd/almanac"},
