@@ -34,8 +34,9 @@ func peerProgram(t *testing.T, name string) string {
 	return filepath.Join(dir, name)
 }
 
-// startEtcd starts an etcd of one node and returns its client address.
-func startEtcd(t *testing.T) string {
+// startEtcd starts an etcd of one node and returns its client address. If there are flags, they must
+// enable TLS for clients.
+func startEtcd(t *testing.T, tlsFlags ...string) string {
 	t.Helper()
 	program := peerProgram(t, "etcd")
 	ports, err := localcluster.FreePorts(2)
@@ -46,11 +47,15 @@ func startEtcd(t *testing.T) string {
 	for i, p := range ports {
 		urls[i] = fmt.Sprintf("http://127.0.0.1:%d", p)
 	}
+	address := strings.TrimPrefix(urls[0], "http://")
+	if len(tlsFlags) > 0 {
+		urls[0] = "https://" + address
+	}
 	cmd := exec.Command(program, "--data-dir", t.TempDir(), "--unsafe-no-fsync", "--log-level", "error",
 		"--listen-client-urls", urls[0], "--advertise-client-urls", urls[0],
 		"--listen-peer-urls", urls[1], "--initial-advertise-peer-urls", urls[1], "--initial-cluster",
 		"default="+urls[1])
-	cmd.Stderr = t.Output()
+	cmd.Args, cmd.Stderr = append(cmd.Args, tlsFlags...), t.Output()
 	cmd.SysProcAttr = localcluster.Attributes()
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -59,7 +64,7 @@ func startEtcd(t *testing.T) string {
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	})
-	return strings.TrimPrefix(urls[0], "http://")
+	return address
 }
 
 // subject is one of the two systems. They number their revisions differently, so requests and

@@ -496,6 +496,14 @@ const (
 	OverviewForEach
 	// A page of a list contains all remaining items.
 	ListsUnbounded
+	// A page gets the cached count of a list at another revision.
+	CountOfOtherRevision
+	// A page that was shortened to fit into memory does not report that more keys follow.
+	ShortPageWithoutMore
+	// etcd's JSON gateway does not authorize calls.
+	GatewaySkipsAuthorization
+	// An import from etcd does not compact the keyspace.
+	ImportNotCompacted
 
 	bugCount // the number of bugs; must be last
 )
