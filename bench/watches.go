@@ -32,11 +32,14 @@ func (p *plan) watches() {
 	title := fmt.Sprintf("put to event, %d writers, 100 watches, ", etcdWriters)
 	p.row("watch", title+"p50", seconds, ours.as("event p50"), peer.as("event p50"), ratioAtMost(1))
 	p.row("watch", title+"p99", seconds, ours.as("event p99"), peer.as("event p99"), ratioAtMost(1))
-	cut, unwatched := ph.add(watchMeasure(almanac, mostlyIdle)), ph.add(leaseMeasure(mostlyIdle, 0))
+	cut, unwatched := ph.add(watchMeasure(almanac, mostlyIdle)), ph.add(unwatchedMeasure(mostlyIdle))
 	p.row("watch", title+"p50, 16 ranges vs. 1 range", seconds, cut.as("event p50"), ours.as("event p50"),
 		ratioAtMost(3))
 	p.row("watch", "put, 16 ranges, with vs. without those watches", perSecond, cut.as("rate"), unwatched.as("rate"),
 		ratioAtLeast(0.95))
+	p.phases = append(p.phases, ph)
+
+	ph = phase{name: "many watches"} // on new clusters, whose heaps do not shrink meanwhile
 	peer, ours = ph.add(manyWatchesMeasure(etcd)), ph.add(manyWatchesMeasure(almanac))
 	title = thousands(manyWatches) + " watches of single keys, 1,000 puts/s: "
 	p.row("watch", title+"server CPU per put", seconds, ours.as("cpu"), peer.as("cpu"), ratioAtMost(1))
@@ -46,12 +49,11 @@ func (p *plan) watches() {
 
 func (p *plan) leases() {
 	ph := phase{name: "leases"}
-	plain := ph.add(leaseMeasure(mostlyIdle, 0))
 	// A lease's ID determines its range, as if it were a key.
-	near, far := ph.add(leaseMeasure(mostlyIdle, 'a'<<56)), ph.add(leaseMeasure(mostlyIdle, 'z'<<56))
-	p.row("lease", "put with a lease in the same range vs. without", perSecond, near.as("rate"), plain.as("rate"),
+	near, far := ph.add(leaseMeasure('a'<<56)), ph.add(leaseMeasure('z'<<56))
+	p.row("lease", "put with a lease in the same range vs. without", perSecond, near.as("rate"), near.as("plain"),
 		ratioAtLeast(0.9))
-	p.row("lease", "put with a lease in another range vs. without", perSecond, far.as("rate"), plain.as("rate"),
+	p.row("lease", "put with a lease in another range vs. without", perSecond, far.as("rate"), far.as("plain"),
 		noTarget)
 	p.phases = append(p.phases, ph)
 
@@ -178,16 +180,29 @@ func manyWatchesMeasure(s system) measure {
 	})
 }
 
-// leaseMeasure attaches keys to the lease with the given ID, or to none if that is 0.
-func leaseMeasure(in policy, id clientv3.LeaseID) measure {
-	return etcdMeasure(almanac, fmt.Sprintf("puts with the lease %x", id), in, func(r *etcdRun) (figures, error) {
-		if id != clientv3.NoLease {
-			grant := &pb.LeaseGrantRequest{ID: int64(id), TTL: 3600}
-			if _, err := clientv3.RetryLeaseClient(r.clients[0]).LeaseGrant(r.ctx, grant); err != nil {
-				return nil, err
+func unwatchedMeasure(in policy) measure {
+	return etcdMeasure(almanac, "puts without watches", in, func(r *etcdRun) (figures, error) {
+		return r.put(lowContentionKeys, r.fixedRate(2_500), clientv3.NoLease)
+	})
+}
+
+// leaseMeasure measures puts with the lease of the given ID. Puts slow down as the store grows, so
+// the figure "plain" is the mean rate without a lease before and after.
+func leaseMeasure(id clientv3.LeaseID) measure {
+	return etcdMeasure(almanac, fmt.Sprintf("puts with the lease %x", id), mostlyIdle, func(r *etcdRun) (figures, error) {
+		grant := &pb.LeaseGrantRequest{ID: int64(id), TTL: 3600}
+		_, err := clientv3.RetryLeaseClient(r.clients[0]).LeaseGrant(r.ctx, grant)
+		var runs [3]figures
+		for i, lease := range [...]clientv3.LeaseID{clientv3.NoLease, id, clientv3.NoLease} {
+			if r.began = time.Now(); err == nil { // a new seed, so that the keys are new too
+				runs[i], err = r.put(lowContentionKeys, r.fixedRate(2_500), lease)
 			}
 		}
-		return r.put(lowContentionKeys, r.fixedRate(2_500), id)
+		if err != nil {
+			return nil, err
+		}
+		runs[1]["plain"] = (runs[0]["rate"] + runs[2]["rate"]) / 2
+		return runs[1], nil
 	})
 }
 

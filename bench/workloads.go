@@ -14,6 +14,7 @@ func newPlan() *plan {
 	p.transactions()
 	p.watches()
 	p.leases()
+	p.kubernetes()
 	p.events()
 	p.lateness()
 	p.pendingEvents()
