@@ -18,6 +18,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -285,5 +286,68 @@ func TestWatchStreamsLeaveRoomForOtherStreams(t *testing.T) {
 			_, err = stream.Recv()
 		}
 		wantCode(t, "a stream of renewals", err, want)
+	}
+}
+
+// awaitWatches returns a connection to a node, once the node knows that watches are supported.
+func awaitWatches(t *testing.T, n *Node) grpc.ClientConnInterface {
+	poll.True(t, "the feature level", func() bool { return memberOf(n).store.Level() >= command.WatchLevel })
+	return connect(t, n).Conn()
+}
+
+func TestMetricsCountWatchesAndLeases(t *testing.T) {
+	t.Parallel()
+	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
+	conn := awaitWatches(t, n)
+	stream, err := pb.NewWatchClient(conn).Watch(ctx)
+	wantCode(t, "a stream", err, codes.OK)
+	w := etcdWatch{t, stream}
+	w.create("a")
+	w.create("b")
+	for _, ttl := range []int64{2, 600} {
+		_, err = pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: ttl})
+		wantCode(t, "a grant", err, codes.OK)
+	}
+	poll.Until(t, 10*time.Second, "the metrics", func(context.Context) string {
+		got := ""
+		for _, name := range []string{"watches", "watches_slow", "key_leases", "key_leases_expired_total"} {
+			got += fmt.Sprint(shown(t, []*Node{n}, "almanac_"+name), " ")
+		}
+		if lag := shown(t, []*Node{n}, "almanac_watches_lag_seconds"); got != "2 0 1 1 " || lag <= 0 || lag > 2 {
+			return fmt.Sprint(got, lag)
+		}
+		return ""
+	})
+
+	// Without memory, a stream that has watches continues, and a new one may try another node.
+	n.memory.watches.Hold(int(n.memory.watches.Limit()))
+	defer n.memory.watches.Put(int(n.memory.watches.Limit()))
+	if r := w.create("c"); !r.Canceled || !strings.Contains(r.CancelReason, "memory") {
+		t.Errorf("a further watch: %v", r)
+	}
+	stream, err = pb.NewWatchClient(conn).Watch(ctx)
+	if err == nil {
+		_ = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{}}})
+		_, err = stream.Recv()
+	}
+	wantCode(t, "the first watch of a stream", err, codes.Unavailable)
+}
+
+// A follower may not have applied the compaction that its node has just reported as done.
+func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
+	t.Parallel()
+	nodes, c := chained(t)
+	put(t, c, "a", "1")
+	ctx := poll.Context(t, time.Minute)
+	for i := range 30 {
+		kv := pb.NewKVClient(awaitWatches(t, nodes[i%3]))
+		now, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("a")})
+		wantCode(t, "a read", err, codes.OK)
+		_, err = kv.Compact(ctx, &pb.CompactionRequest{Revision: now.GetHeader().GetRevision()})
+		wantCode(t, "a compaction", err, codes.OK)
+		local, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("a"), Serializable: true})
+		if err != nil || local.Header.Revision < now.Header.Revision {
+			t.Fatalf("after a compaction at %d: %v, %v", now.Header.Revision, local, err)
+		}
 	}
 }

@@ -119,13 +119,21 @@ func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 	s.ok(t, "kv", "put", "needless", "1")
 	s.ok(t, "topic", "create", "t")
 	cl := connect(t, client.Options{RetryFor: time.Second}, n.Address)
+	etcd := etcdClient(t, n.Address)
+	lease, err := etcd.Grant(poll.Context(t, 10*time.Second), 600)
+	if err != nil {
+		t.Fatal(err)
+	}
 	release := ballast(t, disks[0], 25)
 	poll.True(t, "writes are refused", func() bool {
 		_, err := cl.KV.Put(t.Context(), []byte("k"), []byte("1"))
 		return client.ReasonOf(err) == client.ReasonDiskFull
 	})
-	_, err := cl.KV.Put(t.Context(), []byte("k"), []byte("1"))
+	_, err = cl.KV.Put(t.Context(), []byte("k"), []byte("1"))
 	refusedForSpace(t, "put", err)
+	if _, err := etcd.KeepAliveOnce(poll.Context(t, 10*time.Second), lease.ID); err != nil {
+		t.Errorf("the renewal of a lease: %v", err)
+	}
 	s.refused(t, exitError, "disk_full", "free up space", "", "kv", "put", "k", "1")
 	s.refused(t, exitError, "disk_full", "free up space", "", "event", "publish", "t", "x")
 	s.ok(t, "kv", "del", "needless")
@@ -144,7 +152,7 @@ func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 			t.Errorf("%s: %d, without %q", path, resp.StatusCode, says)
 		}
 	}
-	if alarms, err := etcdClient(t, n.Address).AlarmList(t.Context()); err != nil || len(alarms.Alarms) != 1 {
+	if alarms, err := etcd.AlarmList(t.Context()); err != nil || len(alarms.Alarms) != 1 {
 		t.Errorf("etcd's alarms: %v, %v", alarms, err)
 	}
 	pid := n.PID()

@@ -1,9 +1,13 @@
 package e2e
 
 import (
+	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
+	"os/exec"
 	"strings"
 	"sync"
 	"testing"
@@ -240,6 +244,40 @@ func TestFrozenLockHolderIsFencedByItsCreateRevision(t *testing.T) {
 		"locked"); a.code != 0 || a.out != "locked\n" {
 		t.Errorf("etcdctl lock: %+v", a)
 	}
+}
+
+func TestEtcdctlElectsAnotherCandidateAfterTheLeaderResigns(t *testing.T) {
+	t.Parallel()
+	program, c := peerProgram(t, "etcdctl"), start(t, 1)
+	elect := func(args ...string) (*exec.Cmd, *bufio.Scanner) {
+		cmd := exec.CommandContext(poll.Context(t, time.Minute), program,
+			append([]string{"--endpoints", c.Endpoints(), "elect"}, args...)...)
+		out, err := cmd.StdoutPipe()
+		if err = errors.Join(err, cmd.Start()); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() {
+			_ = cmd.Process.Kill()
+			_ = cmd.Wait()
+		})
+		return cmd, bufio.NewScanner(out)
+	}
+	wantLeader := func(out *bufio.Scanner, proposal string) {
+		t.Helper()
+		if !out.Scan() || !out.Scan() || out.Text() != proposal { // the key comes first
+			t.Fatalf("got the leader %q, want %q", out.Text(), proposal)
+		}
+	}
+	first, out := elect("e", "first")
+	wantLeader(out, "first")
+	_, observed := elect("--listen", "e")
+	wantLeader(observed, "first")
+	_, out = elect("e", "second")
+	if err := first.Process.Signal(os.Interrupt); err != nil {
+		t.Fatal(err)
+	}
+	wantLeader(out, "second")
+	wantLeader(observed, "second")
 }
 
 func TestBackupRestoresLeases(t *testing.T) {
