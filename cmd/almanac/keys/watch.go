@@ -35,7 +35,13 @@ revisions.`,
 				return cli.Usagef("--count must be at least 1")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				printed := 0
+				printed, started := 0, false
+				o.Progress = func(revision uint64) {
+					if !started && !a.JSON() { // with JSON output, stderr has only errors
+						fmt.Fprintf(a.Err, "watching for changes after revision %d\n", revision)
+					}
+					started = true
+				}
 				for change, err := range c.WithKeyspace(a.Keyspace).Watch(cmd.Context(), span, o) {
 					if err != nil && cmd.Context().Err() != nil && count == 0 {
 						return nil // without --count, an interrupt is the normal way to stop

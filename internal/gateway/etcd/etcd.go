@@ -124,6 +124,13 @@ func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
 	}
 }
 
+// readHeader returns a header from whose revision a client can watch. A serializable read has the
+// revision of its range's last write. That can be 0, which would start a watch at the current time,
+// or can precede the keyspace's name, before which no client has written a key.
+func (s *Server) readHeader(revision base.Timestamp) *pb.ResponseHeader {
+	return s.header(max(revision, s.keyspaceSince, 1))
+}
+
 // withTimeout applies the server's request timeout to ctx.
 func (s *Server) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if s.timeout < 0 {

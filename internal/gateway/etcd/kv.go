@@ -39,7 +39,7 @@ func (k *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	if err != nil {
 		return nil, readStatus(ctx, err)
 	}
-	return s.rangeResponse(result, s.header(revision)), nil
+	return s.rangeResponse(result, s.readHeader(revision)), nil
 }
 
 // read is like Keys.Range, for a single read.
@@ -106,7 +106,7 @@ func (k *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 		if err != nil {
 			return nil, readStatus(ctx, err)
 		}
-		return s.txnResponse(result, s.header(revision)), nil
+		return s.txnResponse(result, s.readHeader(revision)), nil
 	}
 	result, header, err := s.commit(ctx, r, txn)
 	if err != nil {

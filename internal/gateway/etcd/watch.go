@@ -227,7 +227,9 @@ func (w *watchStream) reject(reason string) error {
 
 func (w *watchStream) create(x *watcher, req watch.Request) (err error) {
 	// The permissions may have changed since the request was prepared.
-	if err := w.authorizeWatch(x.needs); err != nil {
+	if err := w.authorizeWatch(x.needs); fault.KindOf(err) == fault.Unavailable {
+		return unavailable(err)
+	} else if err != nil {
 		return w.reject(StatusOf(w.ctx, err).Error())
 	}
 	if x.id == 0 {
@@ -307,7 +309,7 @@ func (w *watchStream) checkPermissions() error {
 		case err == nil:
 		case fault.KindOf(err) == fault.Unauthenticated:
 			return w.credentialsEnded(err)
-		case w.partial: // clients would take the cancellation for the next fragment
+		case fault.KindOf(err) == fault.Unavailable, w.partial: // clients would take a cancellation for a fragment
 			return unavailable(err)
 		default:
 			if err := w.cancel(x, StatusOf(w.ctx, err).Error()); err != nil {

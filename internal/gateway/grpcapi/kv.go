@@ -113,11 +113,11 @@ func (s *kvServer) beginGet(
 }
 
 func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almanacv1.RangeResponse, error) {
-	in, err := s.resolve(ctx, r.Keyspace)
+	id, since, err := s.keys.KeyspaceSince(ctx, r.Keyspace)
 	if err != nil {
 		return nil, err
 	}
-	op, err := in.rangeOp(r)
+	op, err := space{s.keyResolver, id}.rangeOp(r)
 	if err != nil {
 		return nil, err
 	}
@@ -137,6 +137,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 	res, revision, err := singleResult(&reply, err)
 	if err != nil {
 		return nil, err
+	}
+	if r.Revision == 0 { // a watch cannot start earlier, and no client has written a key before
+		revision = max(revision, since)
 	}
 	resp := rangeResponse(&res, revision)
 	resp.Info = readInfo(&req, reply.Info)

@@ -2,6 +2,7 @@ package watch
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"time"
 
@@ -50,6 +51,7 @@ type reader struct {
 	polling    bool   // the current request is a long poll, which another request may replace
 	mustClose  bool   // the next request must raise the closed timestamp
 	closedAt   clock.Mono
+	failedAt   clock.Mono // the first failure since the last success
 	closeDelay time.Duration
 	closeTimer router.Timer // set while the reader waits for closeDelay
 }
@@ -163,7 +165,10 @@ func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err err
 			p.catchUp()
 		}
 	case err != nil:
-		if h.opts.Store.Clock().Coarse().Sub(r.closedAt) >= StallTimeout {
+		// A single failure after a long time means only that this process was paused.
+		now := h.opts.Store.Clock().Coarse()
+		r.failedAt = cmp.Or(r.failedAt, now)
+		if now.Sub(r.closedAt) >= StallTimeout && now.Sub(r.failedAt) >= pollTimeout/2 {
 			for _, p := range r.parts.all(nil) {
 				p.watch.stream.stall()
 			}
@@ -177,7 +182,7 @@ func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err err
 		})
 	default:
 		r.stopCloseTimer()
-		r.mustClose = false
+		r.mustClose, r.failedAt = false, 0
 		if r.position.Before(reply.Next) {
 			r.closeDelay = minCloseDelay
 		} else if req.Close {

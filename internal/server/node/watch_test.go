@@ -351,3 +351,29 @@ func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
 		}
 	}
 }
+
+// A range that no client has written has no recent revision of its own.
+func TestWatchStartsAtTheRevisionOfAnyRead(t *testing.T) {
+	t.Parallel()
+	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
+	conn, c := awaitWatches(t, n), connect(t, n)
+	_, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "new"})
+	wantCode(t, "creating a keyspace", err, codes.OK)
+	for _, name := range []string{"default", "new"} {
+		ctx := inKeyspace(ctx, name)
+		serializable, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("a"), Serializable: true})
+		wantCode(t, "a serializable read", err, codes.OK)
+		local, err := c.WithKeyspace(name).Range(ctx, client.Prefix(nil), client.RangeOptions{}, client.Local())
+		wantCode(t, "a local read", err, codes.OK)
+		_, err = c.WithKeyspace(name).Put(ctx, []byte("a"), nil)
+		wantCode(t, "a put", err, codes.OK)
+		for _, from := range []int64{serializable.Header.Revision, serializable.Header.Revision + 1, int64(local.Revision) + 1} {
+			stream, err := pb.NewWatchClient(conn).Watch(ctx)
+			wantCode(t, "a stream", err, codes.OK)
+			w := etcdWatch{t, stream}
+			if w.createFrom("a", from); from == 0 || len(w.next().Events) != 1 {
+				t.Errorf("a watch of the keyspace %s from revision %d missed the put", name, from)
+			}
+		}
+	}
+}
