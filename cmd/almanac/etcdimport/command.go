@@ -4,6 +4,7 @@ package etcdimport
 import (
 	"errors"
 	"fmt"
+	"math"
 	"sync"
 
 	"github.com/spf13/cobra"
@@ -89,14 +90,12 @@ func runImport(cmd *cobra.Command, a *cli.App, c *client.Client, source *cluster
 		},
 	}
 	err := im.prepare(ctx)
-	if im.mayDelete = yes; err == nil && !yes {
-		var surplus int
+	if im.deletable = math.MaxInt; err == nil && !yes {
 		var first []byte
-		surplus, first, err = im.countSurplus(ctx)
-		if meter.Clear(); err == nil && surplus > 0 {
-			im.mayDelete = true
+		im.deletable, first, err = im.countSurplus(ctx)
+		if meter.Clear(); err == nil && im.deletable > 0 {
 			err = a.Confirm(false, true, fmt.Sprintf("deleting the keys that etcd does not have (%d, the first is %s)",
-				surplus, cli.Printable(first)))
+				im.deletable, cli.Printable(first)))
 		}
 	}
 	if err != nil {

@@ -5,12 +5,15 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"maps"
+	"slices"
 	"sync/atomic"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -27,11 +30,12 @@ const (
 type importer struct {
 	source, target *cluster
 	prefix         string
-	mayDelete      bool
+	deletable      int // how many more keys the user has agreed to delete
 	progress       func(keys uint64)
 	warn           func(format string, args ...any)
 
-	revision                  int64 // of the source
+	revision                  int64     // of the source
+	lockKeys                  []keyPair // see writeLockKeys
 	leases                    *leaseCopier
 	written, deleted, skipped atomic.Int64
 	unchanged                 int64
@@ -59,7 +63,18 @@ func (im *importer) prepare(ctx context.Context) (err error) {
 	if sameCluster && cmp.Or(im.target.keyspace, "default") == "default" {
 		return cli.Usage(errors.New("--from and --endpoints name the same cluster"), "name etcd with --from")
 	}
-	return err
+	if err != nil || im.prefix == "" {
+		return err
+	}
+	for _, c := range [...]*cluster{im.source, im.target} {
+		if first, err := c.newCursor(im.prefix, 0, true).peek(ctx); first != nil || err != nil {
+			return err
+		}
+	}
+	return &client.Error{
+		Reason: client.ReasonNotFound, Message: "no key has the prefix " + cli.Printable([]byte(im.prefix)),
+		Remedy: "check --prefix",
+	}
 }
 
 // compare calls f for each key of either cluster in order. An argument is nil if its cluster lacks
@@ -117,19 +132,36 @@ func (im *importer) run(ctx context.Context) error {
 	done := make(chan struct{})
 	group.Go(func() error { return im.leases.keepAlive(running, done) })
 	group.Go(func() error {
-		err := im.copyKeys(running)
-		if err == nil && im.prefix == "" {
-			err = im.leases.grantAll(running)
+		for _, step := range [...]func(context.Context) error{im.copyLeases, im.copyKeys, im.writeLockKeys, im.finish} {
+			if err := step(running); err != nil {
+				return err
+			}
 		}
-		if err == nil {
-			err = im.finish(running)
-		}
-		if err == nil {
-			close(done)
-		}
-		return err
+		close(done)
+		return nil
 	})
 	return group.Wait()
+}
+
+// copyLeases comes before the target's keys are read. A lease from an earlier import could
+// otherwise expire after its keys had been found unchanged.
+func (im *importer) copyLeases(ctx context.Context) error {
+	ids := maps.Clone(im.leases.ttls)
+	if im.prefix != "" && len(ids) > 0 {
+		clear(ids)
+		for keys := im.source.newCursor(im.prefix, im.revision, false); ; keys.advance() {
+			kv, err := keys.peek(ctx)
+			if err != nil {
+				return err
+			}
+			if kv == nil {
+				break
+			}
+			ids[kv.Lease] = 0
+		}
+		delete(ids, 0)
+	}
+	return im.leases.grant(ctx, slices.Collect(maps.Keys(ids))...)
 }
 
 func (im *importer) copyKeys(ctx context.Context) error {
@@ -161,30 +193,42 @@ func (im *importer) copyKeys(ctx context.Context) error {
 // difference returns the operation that makes a key of the target equal to the source's, or nil.
 func (im *importer) difference(ctx context.Context, source, target *mvccpb.KeyValue) (*pb.RequestOp, error) {
 	if source == nil {
-		if !im.mayDelete {
+		if im.deletable--; im.deletable < 0 {
 			return nil, &client.Error{
 				Reason: client.ReasonConflict, Remedy: "stop the programs that write to the keyspace",
-				Message: "the key " + cli.Printable(target.Key) + " was written during the import",
+				Message: "keys that etcd does not have were written during the import",
 			}
 		}
 		return &pb.RequestOp{
 			Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: target.Key}},
 		}, nil
 	}
-	same := target != nil && source.Lease == target.Lease && bytes.Equal(source.Value, target.Value)
 	if source.Lease != 0 {
-		l, err := im.leases.grant(ctx, source.Lease)
-		if err != nil {
+		if err := im.leases.grant(ctx, source.Lease); err != nil { // in case it is younger than the list
 			return nil, err
 		}
-		same = same && !l.created // the key has ended with an earlier lease since the cursor read it
 	}
-	if same {
+	switch p := (keyPair{source, target}); {
+	case isLockKey(source):
+		im.lockKeys = append(im.lockKeys, keyPair{proto.CloneOf(source), proto.CloneOf(target)})
+	case p.equal():
 		im.unchanged++
-		return nil, nil
+	default:
+		return p.put(), nil
 	}
-	put := &pb.PutRequest{Key: source.Key, Value: source.Value, Lease: source.Lease}
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}, nil
+	return nil, nil
+}
+
+// keyPair is a key of the source, and the same key of the target or nil.
+type keyPair struct{ source, target *mvccpb.KeyValue }
+
+func (p keyPair) equal() bool {
+	return p.target != nil && p.source.Lease == p.target.Lease && bytes.Equal(p.source.Value, p.target.Value)
+}
+
+func (p keyPair) put() *pb.RequestOp {
+	put := &pb.PutRequest{Key: p.source.Key, Value: p.source.Value, Lease: p.source.Lease}
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
 }
 
 // write commits a batch. It halves a batch that is too large, until it finds the keys that are.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"strings"
 	"sync"
 	"testing"
@@ -209,10 +210,50 @@ func TestImportRejectsWrongArguments(t *testing.T) {
 	r.want(2, "must not be empty", "--prefix", "")
 	r.want(2, "used together", "--from-cert", "x")
 	r.want(2, "without a password", "--from-user", "root:secret")
+	r.want(1, "no key has the prefix", "--prefix", "typo")
 	r.want(1, "nowhere", "--keyspace", "nowhere")
 	r.source.put("a", "", r.source.grant(7, 600))
 	r.target.grant(7, 500)
 	r.want(1, "lease 7 already exists")
 	r.source = r.target
 	r.want(2, "the same cluster")
+}
+
+func TestImportKeepsTheOrderOfLockWaiters(t *testing.T) {
+	r := newImportRun(t)
+	for _, id := range []int64{0xc, 0xb, 0xa} {
+		r.source.put(fmt.Sprintf("lock/%x", id), "", r.source.grant(id, 600))
+	}
+	r.target.put("lock/a", "", r.target.grant(0xa, 600)) // as if the other two had expired
+	for _, written := range []string{"written: 3, deleted: 0", "written: 0, deleted: 0"} {
+		r.want(0, written)
+		got, err := r.target.Get(t.Context(), "lock/", clientv3.WithPrefix())
+		if err != nil || len(got.Kvs) != 3 || got.Kvs[0].CreateRevision <= got.Kvs[1].CreateRevision ||
+			got.Kvs[1].CreateRevision <= got.Kvs[2].CreateRevision {
+			t.Errorf("got %v, %v", got, err)
+		}
+	}
+}
+
+// The keys have shared prefixes of many lengths, some of which have no successor.
+func TestImportReadsEveryKeyOnce(t *testing.T) {
+	r, random := newImportRun(t), rand.New(rand.NewPCG(1, 2))
+	keys := map[string]bool{}
+	for range 20 {
+		var ops []clientv3.Op
+		for range 100 {
+			key := make([]byte, 1+random.IntN(12))
+			for i := range key {
+				key[i] = "\x00a\xff\xff"[random.IntN(4)]
+			}
+			if !keys[string(key)] {
+				keys[string(key)], ops = true, append(ops, clientv3.OpPut(string(key), ""))
+			}
+		}
+		if _, err := r.source.Txn(t.Context()).Then(ops...).Commit(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	r.want(0, fmt.Sprintf("written: %d, deleted: 0, unchanged: 0", len(keys)))
+	r.want(0, fmt.Sprintf("written: 0, deleted: 0, unchanged: %d", len(keys)))
 }

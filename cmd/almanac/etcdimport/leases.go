@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -11,15 +12,14 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
 )
 
 const (
-	parallelLeaseCalls = 32
+	parallelLeaseCalls = 64
+	maxGrantAttempts   = 20
 	renewalInterval    = 200 * time.Millisecond
 )
 
@@ -27,14 +27,14 @@ const (
 type leaseCopier struct {
 	source, target *cluster
 
+	ttls map[int64]int64 // of the source's leases, in seconds; constant after readLeases
+
 	mu      sync.Mutex
-	ttls    map[int64]int64 // of the source's leases, in seconds
 	granted map[int64]*copiedLease
 }
 
 type copiedLease struct {
-	ttl     time.Duration
-	created bool // the target did not have the lease yet
+	ttl     int64
 	renewed time.Time
 }
 
@@ -66,61 +66,101 @@ func (c *cluster) grantedTTL(ctx context.Context, id int64) (int64, error) {
 	return r.GetGrantedTTL(), err
 }
 
-// grant ensures that the target has a lease of the source.
-func (c *leaseCopier) grant(ctx context.Context, id int64) (l *copiedLease, err error) {
-	c.mu.Lock()
-	l, ttl := c.granted[id], c.ttls[id]
-	c.mu.Unlock()
-	if l != nil {
-		return l, nil
-	}
-	if ttl == 0 { // granted after the list was read; if it has ended too, the copy ends soon
-		if ttl, err = c.source.grantedTTL(ctx, id); err != nil {
-			return nil, err
+// grant ensures that the target has the given leases of the source.
+func (c *leaseCopier) grant(ctx context.Context, ids ...int64) error {
+	for attempt := 0; ; attempt++ {
+		c.mu.Lock()
+		ids = slices.DeleteFunc(ids, func(id int64) bool { return c.granted[id] != nil })
+		c.mu.Unlock()
+		if len(ids) == 0 {
+			return nil
+		}
+		if attempt == maxGrantAttempts {
+			return &client.Error{
+				Reason: client.ReasonUnavailable, Message: fmt.Sprintf("lease %x is still being revoked", ids[0]),
+			}
+		}
+		select {
+		case <-time.After(time.Duration(attempt) * retryDelay):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+		existing, err := c.grantMissing(ctx, ids)
+		if err == nil {
+			err = c.adopt(ctx, existing)
+		}
+		if err != nil {
+			return err
 		}
 	}
-	ttl = max(ttl, lease.MinTTL)
-	l = &copiedLease{ttl: time.Duration(ttl) * time.Second, renewed: time.Now()}
-	l.created, err = call(ctx, c.target, c.grantOrRenew, &pb.LeaseGrantRequest{ID: id, TTL: ttl})
-	if err != nil {
-		return nil, err
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.granted[id] = l
-	return l, nil
 }
 
-// grantOrRenew reports whether it has created the lease. An earlier import may have done that.
-func (c *leaseCopier) grantOrRenew(ctx context.Context, r *pb.LeaseGrantRequest, _ ...grpc.CallOption) (bool, error) {
-	_, err := c.target.leases.LeaseGrant(ctx, r)
-	if !errors.Is(err, rpctypes.ErrGRPCLeaseExist) {
-		return true, err
-	}
-	ttls, err := c.renewOnce(ctx, []int64{r.ID})
-	switch {
-	case err != nil:
-	case ttls[r.ID] == 0:
-		err = status.Errorf(codes.Unavailable, "lease %x is still being revoked", r.ID)
-	case ttls[r.ID] != r.TTL:
-		err = status.Errorf(codes.AlreadyExists,
-			"lease %x already exists with a time to live of %d s instead of %d s; revoke it with etcdctl",
-			r.ID, ttls[r.ID], r.TTL)
-	}
-	return false, err
-}
-
-// grantAll also grants the leases that have no keys.
-func (c *leaseCopier) grantAll(ctx context.Context) error {
+// grantMissing grants leases, and returns those that an earlier import may have granted.
+func (c *leaseCopier) grantMissing(ctx context.Context, ids []int64) (existing []int64, err error) {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallelLeaseCalls)
-	for id := range c.ttls {
+	for _, id := range ids {
 		group.Go(func() error {
-			_, err := c.grant(ctx, id)
+			ttl, err := c.ttl(ctx, id)
+			began := time.Now()
+			if err == nil {
+				request := &pb.LeaseGrantRequest{ID: id, TTL: ttl}
+				_, err = call(ctx, c.target.within(ttl), c.target.leases.LeaseGrant, request)
+			}
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			if errors.Is(err, rpctypes.ErrGRPCLeaseExist) {
+				existing, err = append(existing, id), nil
+			} else if err == nil {
+				c.granted[id] = &copiedLease{ttl, began}
+			}
 			return err
 		})
 	}
-	return group.Wait()
+	err = group.Wait()
+	return existing, err
+}
+
+// ttl returns the time to live that a lease gets in the target.
+func (c *leaseCopier) ttl(ctx context.Context, id int64) (ttl int64, err error) {
+	if ttl = c.ttls[id]; ttl == 0 { // granted after the list was read; if it has ended too, the copy ends soon
+		ttl, err = c.source.grantedTTL(ctx, id)
+	}
+	return max(ttl, lease.MinTTL), err
+}
+
+// adopt renews leases that the target already has. It skips those that have just ended.
+func (c *leaseCopier) adopt(ctx context.Context, ids []int64) error {
+	began := time.Now()
+	renewed, err := call(ctx, c.target, c.renewOnce, ids)
+	if err != nil {
+		return err
+	}
+	for id, got := range renewed {
+		ttl, err := c.ttl(ctx, id)
+		switch {
+		case err != nil:
+			return err
+		case got == ttl:
+			c.mu.Lock()
+			c.granted[id] = &copiedLease{ttl, began}
+			c.mu.Unlock()
+		case got != 0:
+			return &client.Error{
+				Reason: client.ReasonAlreadyExists, Remedy: "revoke it with `etcdctl lease revoke`",
+				Message: fmt.Sprintf("lease %x already exists with a time to live of %d s instead of %d s",
+					id, got, ttl),
+			}
+		}
+	}
+	return nil
+}
+
+// within returns a cluster whose calls leave an unresponsive node before a lease expires.
+func (c *cluster) within(ttl int64) *cluster {
+	quick := *c
+	quick.attempt = min(max(time.Duration(ttl)*time.Second/4, time.Second), c.timeout/2)
+	return &quick
 }
 
 func (c *leaseCopier) count() int { return len(c.granted) }
@@ -137,15 +177,15 @@ func (c *leaseCopier) keepAlive(ctx context.Context, done <-chan struct{}) error
 		case <-time.After(renewalInterval):
 		}
 		var due []int64
-		now := time.Now()
+		now, shortest := time.Now(), int64(lease.MaxTTL)
 		c.mu.Lock()
 		for id, l := range c.granted {
-			if last || now.Sub(l.renewed) >= l.ttl/3 {
+			if shortest = min(shortest, l.ttl); last || now.Sub(l.renewed).Seconds() >= float64(l.ttl)/3 {
 				due, l.renewed = append(due, id), now
 			}
 		}
 		c.mu.Unlock()
-		ttls, err := call(ctx, c.target, c.renewOnce, due)
+		ttls, err := call(ctx, c.target.within(shortest), c.renewOnce, due)
 		if err != nil {
 			return err
 		}

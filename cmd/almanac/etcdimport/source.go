@@ -106,7 +106,7 @@ func (s *sourceFlags) tlsConfig(a *cli.App, endpoints []string) (*tls.Config, er
 		return nil, nil // for https URLs, etcd's client then uses the system's CAs
 	case (s.cert == "") != (s.key == ""):
 		return nil, cli.Usagef("--from-cert and --from-key must be used together")
-	case slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasPrefix(e, "http://") }):
+	case slices.ContainsFunc(endpoints, isPlaintext):
 		return nil, cli.Usage(errors.New("--from has an http:// URL, which would ignore the certificates"),
 			"use https://")
 	}
@@ -133,4 +133,8 @@ func (s *sourceFlags) tlsConfig(a *cli.App, endpoints []string) (*tls.Config, er
 		c.Certificates = []tls.Certificate{pair}
 	}
 	return c, nil
+}
+
+func isPlaintext(endpoint string) bool {
+	return strings.HasPrefix(strings.ToLower(endpoint), "http://")
 }
