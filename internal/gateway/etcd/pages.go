@@ -17,19 +17,28 @@ import (
 // Clients list keys in pages: reads in key order with a limit, all at one revision. Each response
 // has the number of all remaining keys, so counting them for each page would take quadratic time.
 
+// minShortenedBytes is the size below which a page is not shortened because the node is busy.
+const minShortenedBytes = 256 << 10
+
 // readPage is like read, for a read in key order with a limit.
 func (s *Server) readPage(
 	ctx context.Context, read mvcc.Op, at base.Timestamp, local bool,
 ) (*mvcc.RangeResult, base.Timestamp, error) {
-	read.Range.NoCount = true
+	// Only a page that would fail is shortened, because some clients take a short page for the last
+	// one. A client that has continued after a short page gets such pages at once.
+	read.Range.NoCount, read.Range.Bytes = true, s.remainders.pageBytes(read.Range.At, read.Span)
 	maxBytes, undo := admission.Checkpoint(ctx)
 	for ; ; undo() {
 		page, revision, err := s.read(ctx, read, at, local)
-		if fault.KindOf(err) == fault.TooLarge && maxBytes > 1 {
-			// Only a page that would fail is shortened, because some clients take a short page for
-			// the last one.
-			read.Range.Bytes, maxBytes = maxBytes/2, maxBytes/8
+		switch kind := fault.KindOf(err); {
+		case kind == fault.TooLarge && maxBytes > 1:
+			read.Range.Bytes, maxBytes = maxBytes/4+1, maxBytes/8
 			continue
+		case kind == fault.Busy: // other calls hold the rest of the memory
+			if fitted := undo(); fitted >= minShortenedBytes && maxBytes > 1 {
+				read.Range.Bytes, maxBytes = fitted/4, maxBytes/8
+				continue
+			}
 		}
 		if err != nil || !page.More {
 			return page, revision, err
@@ -55,7 +64,7 @@ func (s *Server) countRest(
 		return result.Count, nil
 	}
 	o, span := &read.Range, read.Span
-	rest := remainder{at: at, start: span.Start, end: span.End}
+	rest := remainder{at: at, start: span.Start, end: span.End, pageBytes: o.Bytes}
 	var returned int64
 	if o.MinMod|o.MaxMod|o.MinCreate|o.MaxCreate == 0 { // the page has every key up to its last
 		rest.start, returned = base.PointSpan(page.KVs[len(page.KVs)-1].Key).End, int64(len(page.KVs))
@@ -86,6 +95,7 @@ type remainder struct {
 	at         base.Timestamp
 	start, end []byte // logical keys, so they include the keyspace
 	count      int64
+	pageBytes  int64 // not 0 if the list has needed short pages
 	expires    time.Time
 }
 
@@ -100,11 +110,25 @@ type remainders struct {
 	list []remainder // the oldest first
 }
 
+// pageBytes returns the size of the short pages of the list that a read continues, or 0.
+func (c *remainders) pageBytes(at base.Timestamp, span base.Span) int64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if i := c.index(at, span.End); i >= 0 && bytes.Compare(c.list[i].start, span.Start) <= 0 {
+		return c.list[i].pageBytes
+	}
+	return 0
+}
+
+func (c *remainders) index(at base.Timestamp, end []byte) int {
+	return slices.IndexFunc(c.list, func(r remainder) bool { return r.at == at && bytes.Equal(r.end, end) })
+}
+
 // take removes and returns the remainder of a list.
 func (c *remainders) take(at base.Timestamp, end []byte) (r remainder, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	i := slices.IndexFunc(c.list, func(r remainder) bool { return r.at == at && bytes.Equal(r.end, end) })
+	i := c.index(at, end)
 	if i < 0 {
 		return r, false
 	}

@@ -38,6 +38,7 @@ type pager struct {
 	keys  *countingKeys
 	nodes []*kvServer
 	calls int
+	taken int // memory that other calls hold
 }
 
 func newPager(t *testing.T, level uint32, nodes int, splitKeys ...string) *pager {
@@ -60,10 +61,11 @@ func (p *pager) put(key string, valueBytes int) int64 {
 // read allows a response of about maxBytes.
 func (p *pager) read(r *pb.RangeRequest, maxBytes int64) (*pb.RangeResponse, error) {
 	pool := admission.NewPool(maxBytes * 8 / 3)
+	pool.Hold(p.taken)
 	call := (&admission.MemoryLimiter{Bytes: pool}).Begin()
 	p.calls++
 	response, err := p.nodes[p.calls%len(p.nodes)].Range(admission.With(p.Context(), call), r)
-	if call.Leave(); pool.Used() != 0 {
+	if call.Leave(); pool.Used() != int64(p.taken) {
 		p.Errorf("%d bytes remain reserved", pool.Used())
 	}
 	return response, err
@@ -96,7 +98,7 @@ func TestPagesAreShortenedOnlyIfTheyWouldFail(t *testing.T) {
 		if sizes := p.list(9, 0, 100_000, 40); len(sizes) != 5 {
 			t.Errorf("pages that fit have %v keys", sizes)
 		}
-		if sizes := p.list(1000, 0, 100_000, 40); sizes[0] < 4 || len(sizes) < 5 {
+		if sizes := p.list(1000, 0, 100_000, 40); sizes[0] < 2 || len(sizes) < 5 {
 			t.Errorf("pages that do not fit have %v keys", sizes)
 		}
 		for _, r := range []*pb.RangeRequest{{}, {Limit: 30, SortOrder: pb.RangeRequest_DESCEND}} {
@@ -108,6 +110,17 @@ func TestPagesAreShortenedOnlyIfTheyWouldFail(t *testing.T) {
 		if _, err := p.read(&pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), Limit: 5}, 5_000); err == nil {
 			t.Error("a page without any key succeeded")
 		}
+	}
+}
+
+func TestPagesAreShortenedWhileOtherCallsHoldMemory(t *testing.T) {
+	p := newPager(t, command.Level, 1)
+	for i := range 20 {
+		p.put(fmt.Sprintf("k%02d", i), 100_000)
+	}
+	p.taken = 2 << 20
+	if sizes := p.list(1000, 0, 1<<20, 20); len(sizes) < 4 {
+		t.Errorf("the pages have %v keys", sizes)
 	}
 }
 

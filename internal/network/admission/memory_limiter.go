@@ -112,11 +112,12 @@ func (c *Call) Received(m any) error { return c.Hold(messageBytes(m)) }
 // Leave ends the call and releases its memory.
 func (c *Call) Leave() { c.releaseDownTo(0) }
 
-func (c *Call) releaseDownTo(keep int64) {
-	if n := int(c.held.Swap(keep) - keep); n > 0 {
-		c.in.Bytes.Put(n)
-		c.in.part.Put(n)
+func (c *Call) releaseDownTo(keep int64) (released int64) {
+	if released = c.held.Swap(keep) - keep; released > 0 {
+		c.in.Bytes.Put(int(released))
+		c.in.part.Put(int(released))
 	}
+	return released
 }
 
 type callKey struct{}
@@ -146,12 +147,13 @@ func HoldFunc(ctx context.Context) func(n int) error {
 
 // Checkpoint returns the size of the largest response for which the Call in ctx can reserve memory,
 // or 0 if there is no limit. The function `undo` releases the memory that the call has reserved
-// since the checkpoint, so that it can retry with a smaller response.
-func Checkpoint(ctx context.Context) (maxResponse int64, undo func()) {
+// since the checkpoint, so that it can retry with a smaller response. It returns the size of the
+// response for which that memory was enough.
+func Checkpoint(ctx context.Context) (maxResponse int64, undo func() int64) {
 	c, ok := ctx.Value(callKey{}).(*Call)
 	if !ok || c.in == nil || c.in.Bytes == nil {
-		return 0, func() {}
+		return 0, func() int64 { return 0 }
 	}
 	held := c.held.Load()
-	return (maxCallBytes(c.in.Bytes) - held) / 2, func() { c.releaseDownTo(held) }
+	return (maxCallBytes(c.in.Bytes) - held) / 2, func() int64 { return c.releaseDownTo(held) / 2 }
 }

@@ -65,8 +65,8 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamH
 		}
 		defer call.Leave()
 		receive := func(m any) error {
-			if err := r.Waits.receive(s, r.MemoryLimiter.maxWaitingCalls(), m); err != nil {
-				if fault.KindOf(err) == fault.Busy {
+			if err := r.Waits.receive(s, call, m); err != nil {
+				if kind := fault.KindOf(err); kind == fault.Busy || kind == fault.TooLarge {
 					return r.Status(s.Context(), err)
 				}
 				return err

@@ -115,7 +115,11 @@ func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
 	defer w.mu.Unlock()
 	var found map[Cutter]string
 	for x := w.ring.next; x != nil && x != &w.ring; x = x.next {
-		if since := x.since.Load(); since < maxWaitCutoff || since < cutoff && !x.lowMemory {
+		since := x.since.Load()
+		if c, ok := x.client.(interface{ LastWrite() int64 }); ok {
+			since = max(since, c.LastWrite())
+		}
+		if since < maxWaitCutoff || since < cutoff && !x.lowMemory {
 			if found == nil {
 				found = make(map[Cutter]string)
 			}
@@ -125,12 +129,14 @@ func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
 	return found
 }
 
-// receive waits for the request message of a unary call. It returns a Busy error if maxWaiting
-// calls of the same connection are already waiting. Any other error comes from the stream.
-func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
+// receive waits for the request message of a unary call. It returns a *fault.Error if too many
+// calls of the same connection are already waiting, or if the request needs too much memory. Any
+// other error comes from the stream.
+func (w *Waits) receive(s grpc.ServerStream, call *Call, m any) error {
 	if w == nil {
 		return s.RecvMsg(m)
 	}
+	maxWaiting := call.in.maxWaitingCalls()
 	x := wait{lowMemory: true}
 	w.begin(s.Context(), &x, "the client started a call but did not send its request in time")
 	if x.client != nil {
@@ -144,7 +150,11 @@ func (w *Waits) receive(s grpc.ServerStream, maxWaiting int, m any) error {
 		}
 	}
 	defer w.end(&x)
-	return s.RecvMsg(m)
+	in := &incoming{message: m.(proto.Message), call: call}
+	if err := s.RecvMsg(in); err != nil {
+		return err
+	}
+	return in.rejected
 }
 
 const (

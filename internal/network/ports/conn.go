@@ -18,6 +18,7 @@ type conn struct {
 	prefetched []byte        // bytes that awaitFirstBytes has read, and that Read must still return
 	idleEntry  *list.Element // this connection's entry in the list port.idle; nil once it has sent data or is closed
 	closed     bool
+	plainHTTP  bool // the connection uses HTTP without gRPC
 }
 
 // Read implements net.Conn.
@@ -30,6 +31,24 @@ func (c *conn) Read(to []byte) (int, error) {
 		return n, nil
 	}
 	return c.Conn.Read(to)
+}
+
+// writePiece is how much a client of plain HTTP must read in order to make progress.
+const writePiece = 64 << 10
+
+// Write implements net.Conn. A chunk of an HTTP response must be a single write, so the connection
+// records the progress of that write.
+func (c *conn) Write(b []byte) (sent int, err error) {
+	if !c.plainHTTP {
+		return c.Conn.Write(b)
+	}
+	for sent < len(b) && err == nil {
+		var n int
+		n, err = c.Conn.Write(b[sent:min(sent+writePiece, len(b))])
+		sent += n
+		c.remote.wrote.Store(time.Now().UnixNano())
+	}
+	return sent, err
 }
 
 // Close implements net.Conn.
@@ -78,6 +97,7 @@ type remote struct {
 	issued  time.Time // when the client's certificate was issued
 	begun   atomic.Int64
 	limited atomic.Bool
+	wrote   atomic.Int64 // see LastWrite
 }
 
 // CommonName returns the common name in the other end's certificate, or "" if it presented none.
@@ -91,6 +111,10 @@ func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
+
+// LastWrite returns when a connection with plain HTTP last wrote data, in ns since 1970. It returns
+// 0 for other connections.
+func (r *remote) LastWrite() int64 { return r.wrote.Load() }
 
 // Limited returns a flag that is true if this client cannot receive large messages. The gateway
 // sets the flag when the client ends a stream because a message was too large.

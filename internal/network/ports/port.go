@@ -257,7 +257,7 @@ func (u *portListener) dispatch(c *conn) {
 		u.peers(c)
 		return
 	case other:
-		ready, closed = u.http.ready, u.http.done
+		ready, closed, c.plainHTTP = u.http.ready, u.http.done, true
 	}
 	select {
 	case ready <- c:
