@@ -14,7 +14,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/route/leases"
-	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
@@ -276,7 +275,7 @@ func (k *keepAliveStream) finish(r *renewal) error {
 		k.authorizer.AuditLeaseError(k.ctx, r.keyspaceName, r.err)
 	case !temporary(r.err):
 		return StatusOf(k.ctx, r.err)
-	case requiresLeader(k.ctx) && time.Since(r.began) >= watch.StallTimeout:
+	case stopsRetrying(k.ctx, r.began):
 		return rpctypes.ErrGRPCNoLeader
 	default:
 		k.renew(r)

@@ -63,6 +63,16 @@ func requiresLeader(ctx context.Context) bool {
 	return slices.Contains(values, rpctypes.MetadataHasLeader)
 }
 
+// NeedsResponseKey is the metadata key of a stream whose client sends one request and waits for the
+// response, as those of the JSON gateway do.
+const NeedsResponseKey = "almanac-needs-response"
+
+// stopsRetrying reports whether a request on a stream must fail, instead of waiting for a leader.
+func stopsRetrying(ctx context.Context, began time.Time) bool {
+	return time.Since(began) >= watch.StallTimeout &&
+		(requiresLeader(ctx) || len(metadata.ValueFromIncomingContext(ctx, NeedsResponseKey)) > 0)
+}
+
 // temporary reports whether an operation may succeed if it is retried.
 func temporary(err error) bool {
 	switch fault.KindOf(err) {
@@ -82,7 +92,7 @@ func retryOnStream(ctx context.Context, operation func(context.Context) error) e
 		switch {
 		case !temporary(err):
 			return err
-		case requiresLeader(ctx) && time.Since(began) >= watch.StallTimeout:
+		case stopsRetrying(ctx, began):
 			return rpctypes.ErrGRPCNoLeader
 		}
 		select {

@@ -36,6 +36,8 @@ type EtcdOptions struct {
 	Admission *admission.Registrar
 	// Stream is like Options.Unary, for streams.
 	Stream grpc.StreamServerInterceptor
+	// Metadata is added to the gRPC metadata of every call.
+	Metadata metadata.MD
 	// Health returns an error unless the node can serve a read.
 	Health func(ctx context.Context, serializable bool) error
 	// Rejection, if not nil, is the response to every request.
@@ -111,7 +113,8 @@ func (g *EtcdGateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	r = r.WithContext(metadata.NewIncomingContext(r.Context(), etcdMetadata(r.Header)))
+	md := metadata.Join(etcdMetadata(r.Header), g.opts.Metadata)
+	r = r.WithContext(metadata.NewIncomingContext(r.Context(), md))
 	x := &exchange{Server: g.server, r: r, w: w, control: http.NewResponseController(w)}
 	method := g.methods[r.URL.Path]
 	serve, fail := func() error { return g.call(x, method) }, x.failEtcd
@@ -166,10 +169,13 @@ func (g *EtcdGateway) health(x *exchange) error {
 }
 
 func (g *EtcdGateway) call(x *exchange, method string) error {
+	if path := x.r.URL.Path; strings.Contains(path, "/lock/") || strings.Contains(path, "/election/") {
+		return status.Error(codes.Unimplemented, "etcd's Lock and Election services are not implemented")
+	}
 	if method == "" {
 		return status.Errorf(codes.NotFound,
-			"the path %q is not part of etcd's v3 API; Almanac's own HTTP API is on the node's --http address",
-			x.r.URL.Path)
+			"the path %q is not part of etcd's JSON gateway; Almanac's metrics and its own HTTP API are "+
+				"on the node's --http address", x.r.URL.Path)
 	}
 	if x.r.Method != http.MethodPost {
 		x.w.Header().Set("Allow", http.MethodPost)
@@ -185,6 +191,9 @@ func (g *EtcdGateway) call(x *exchange, method string) error {
 	reply, err := x.call(method, func(to proto.Message) error {
 		body, err := x.etcdBody()
 		if err != nil || len(body) == 0 {
+			return err
+		}
+		if err := x.memory.HoldMessages(bytes.Count(body, []byte("{"))); err != nil { // base64 has no braces
 			return err
 		}
 		return unmarshalEtcd(body, to)

@@ -111,11 +111,16 @@ func (s *etcdStream) SendMsg(m any) error {
 	return s.sendChunk(line)
 }
 
-// sendChunk sends a line with a single write, because clients decode each chunk separately. It sets
-// no deadline, because admission control disconnects a client that does not read.
+// sendChunk sends a line with a single write, because clients decode each chunk separately.
+// Admission control closes a connection that does not read. In HTTP/2, which has no chunks, a
+// single stream can stall, so its writes have deadlines.
 func (s *etcdStream) sendChunk(line []byte) error {
-	s.bodyStarted = true
-	if _, err := s.w.Write(printable.JSON(line)); err != nil {
+	to := io.Writer(s.w)
+	if s.bodyStarted = true; s.r.ProtoMajor > 1 {
+		to = s.exchange
+		defer func() { _ = s.control.SetWriteDeadline(time.Time{}) }()
+	}
+	if _, err := to.Write(printable.JSON(line)); err != nil {
 		return err
 	}
 	return s.control.Flush()

@@ -2,23 +2,29 @@ package node
 
 import (
 	"bufio"
+	"context"
 	"crypto/tls"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -129,6 +135,9 @@ func TestJSONGatewayRejectsBadInput(t *testing.T) {
 		{"malformed base64", "POST /v3/kv/put", `{"key":"!!"}`, `^400 .*base64`},
 		{"a large value", "POST /v3/kv/put", value(1600 << 10), `^400 .*request is too large`},
 		{"an oversized body", "POST /v3/kv/put", value(5 << 20), `^400 .*request is too large`},
+		{"a body that is too large once decoded", "POST /v3/kv/txn", `{"compare":[` + strings.Repeat("{},", 500_000) + `{}]}`,
+			`^400 .*request is too large`},
+		{"a missing service", "POST /v3/lock/lock", `{}`, `^501 `},
 		{"an unknown path", "POST /v3/kv/nothing", `{}`, `^404 .*"code":5`},
 		{"a path of the HTTP API", "GET /v1/kv/a", ``, `^404 .*--http`},
 		{"a wrong method", "GET /v3/kv/range", ``, `^501 .*use POST`},
@@ -257,4 +266,38 @@ func TestClientPortSeparatesProtocolsUnderTLS(t *testing.T) {
 	ctx := poll.Context(t, time.Minute)
 	_, err = pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("c"), Value: make([]byte, 1<<20)})
 	wantCode(t, "a gRPC client that also offers HTTP/1.1", err, codes.OK)
+}
+
+func TestRequestIsNotDecodedWithoutMemory(t *testing.T) {
+	t.Parallel()
+	n, _ := startWithGateway(t)
+	r := &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{{}}, 200_000)}
+	_, err := pb.NewKVClient(connect(t, n).Conn()).Txn(poll.Context(t, time.Minute), r)
+	if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) { // the handler would report too many operations
+		t.Error(err)
+	}
+}
+
+// The third node has no replica of the keyspace. Later, the other two stop.
+func TestJSONGatewayOnNodeWithoutReplicaAndWithoutQuorum(t *testing.T) {
+	t.Parallel()
+	nodes, own := chained(t, func(o *Options) { o.HTTPAPI = true })
+	poll.Until(t, 20*time.Second, "one replica", func(ctx context.Context) error {
+		_, err := own.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "default", Replicas: new(uint32(1))})
+		return err
+	})
+	i := -1
+	poll.True(t, "a node without a replica", func() bool {
+		i = slices.IndexFunc(nodes, func(n *Node) bool { return memberOf(n).store.Replica(base.DefaultRange) == nil })
+		return i >= 0
+	})
+	c := newJSONClient(t, nodes[i])
+	poll.True(t, "the leader in the status", func() bool {
+		return !strings.Contains(c.want("POST /v3/maintenance/status", "", `^200 (.*"dbSize":"[1-9].*)`), "no leader")
+	})
+	for _, n := range slices.Delete(slices.Clone(nodes), i, i+1) {
+		stop(n)
+	}
+	c.want("POST /v3/lease/keepalive", `{"ID":7}`, `^503 .*no leader`)
+	c.want("POST /v3/watch", watchOfA, `^503 .*no leader`) // by now, the oracle's lease has ended too
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/reflection"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -106,6 +107,7 @@ func newServers(m *member) *servers {
 			RequestBytes: cmp.Or(l.EtcdBytes, etcd.MaxRequestBytes),
 		},
 		KeyBytes: s.gateway.Limits().KeyBytes, Admission: forEtcd, Stream: n.admin.Stream, Health: s.etcd.Health,
+		Metadata: metadata.Pairs(etcd.NeedsResponseKey, "true"),
 	})
 	s.etcd.Register(s.json)
 	healthpb.RegisterHealthServer(s.client, s.health)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
 	"github.com/almanacdb/almanac/internal/gateway/etcd"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -89,20 +90,34 @@ func (s etcdStatus) Term() uint64 {
 // Status implements etcd.Node.
 func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 	st := etcd.Status{Version: s.node.opts.Version, AlsoFull: s.othersFull(ctx)}
-	v := s.store.Replica(base.DefaultRange)
-	if v == nil {
-		return st, nil
+	if v := s.store.Replica(base.DefaultRange); v != nil {
+		st.Leader, st.Applied, st.Revision = v.Leader, v.Applied.Index, v.LastTimestamp
+		st.Commit = base.LogMark{Index: v.Commit, Term: v.Term}
+	} else {
+		st.Leader, st.Revision = s.remoteLeader(ctx)
 	}
-	st.Leader, st.Applied, st.Revision = v.Leader, v.Applied.Index, v.LastTimestamp
 	st.DiskFull = s.store.Disk().Scarce(base.DefaultRange) != nil
-	st.Commit = base.LogMark{Index: v.Commit, Term: v.Term}
 	for _, v := range s.store.Replicas() {
 		if v.Descriptor.Keyspace == base.DefaultKeyspace {
 			st.Bytes += int64(s.store.Size(v.Descriptor.Range).Bytes)
 		}
 	}
 	st.Bytes = max(st.Bytes, 1) // must not be 0, because etcdctl divides by it
+	st.Live = st.Bytes          // the engine reclaims space by itself, so no tool should defragment it
 	return st, nil
+}
+
+// remoteLeader finds the leader of the first range with a read, and also returns that read's
+// revision. Both are 0 if the read does not succeed within a second.
+func (s etcdStatus) remoteLeader(ctx context.Context) (base.NodeID, base.Timestamp) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	first := base.PointSpan(keys.KeyspaceSpan(base.DefaultKeyspace).Start)
+	reply, err := s.router.Read(ctx, wire.ReadRequest{Reads: []wire.Read{{Span: first}}})
+	if rt, ok := s.router.CachedRoute(first.Start); ok && err == nil {
+		return s.router.Leader(rt), reply.At
+	}
+	return 0, 0
 }
 
 // othersFull returns the other nodes whose disks are full, according to the placement service. If
