@@ -116,6 +116,8 @@ type session struct {
 	granted    uint64 // total number of flow-control credits granted since the session opened
 	sent       uint64 // number of deliveries since the session opened
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
+	window     int    // limit for `unsettled`; 0 means none
+	unsettled  int    // deliveries that are in flight
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
 	// Some of their events may already be settled.
 	untaken []*delivery
@@ -133,6 +135,9 @@ type session struct {
 func (s *session) credit() int {
 	if s.stalled {
 		return 0
+	}
+	if s.window > 0 {
+		return max(0, min(int(s.granted-s.sent), s.window-s.unsettled))
 	}
 	return int(s.granted - s.sent)
 }
@@ -190,6 +195,9 @@ type SessionUpdate struct {
 	Heartbeat uint64         // a counter that increases as the application processes events, even those of other ranges
 	Returned  []wire.Numbers // deliveries that never reached an application, to be redelivered
 	Extended  []wire.Extension
+	// Window, if not 0, limits the deliveries in flight. Unlike credits, it also counts the acks
+	// that arrive through other gateways.
+	Window int
 }
 
 // Refresh applies a gateway's update to a session and keeps the session alive. It returns the
@@ -205,7 +213,7 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
 	}
-	s.granted = max(s.granted, n.Granted)
+	s.granted, s.window = max(s.granted, n.Granted), n.Window
 	s.giveBack(n.Returned)
 	d.take(now, s, n.Taken)
 	d.extend(now, s, n.Extended)
@@ -660,7 +668,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
 			}
 		}
-		s.sent += uint64(share)
+		s.sent, s.unsettled = s.sent+uint64(share), s.unsettled+share
 		picked = picked[share:]
 		emit(out)
 	}

@@ -154,6 +154,7 @@ func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 func (l *partitionDispatcher) end(it *item) {
 	if it.flight != nil {
 		l.inFlight--
+		it.flight.session.unsettled--
 	}
 	it.flight, it.report = nil, 0
 }

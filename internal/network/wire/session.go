@@ -29,6 +29,9 @@ type SessionOpen struct {
 	// means unknown. The field can be used only if all nodes support feature level
 	// command.TakenLevel.
 	Heartbeat uint64
+	// Window, if not 0, limits the session's deliveries that are neither acked nor failed. The
+	// field requires feature level command.SessionWindowLevel.
+	Window uint32
 }
 
 // Extension extends the ack deadline of a delivery.
@@ -54,8 +57,11 @@ func (x *SessionOpen) Append(b []byte) []byte {
 		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position),
 			e.ByMS)
 	})
-	if x.Heartbeat > 0 {
+	if x.Heartbeat > 0 || x.Window > 0 {
 		b = binary.AppendUvarint(b, x.Heartbeat)
+	}
+	if x.Window > 0 {
+		b = binary.AppendUvarint(b, uint64(x.Window))
 	}
 	return b
 }
@@ -85,8 +91,13 @@ func (x *SessionOpen) Decode(b []byte) error {
 		e.Partition, e.Position, e.ByMS = base.Partition(d.Uint32()), d.Position(), d.Varint()
 	})
 	if d.Len() > 0 {
-		if x.Heartbeat = d.Uvarint(); x.Heartbeat == 0 {
-			d.Fail("the optional heartbeat counter must not be 0 when present")
+		last := d.Uvarint()
+		if x.Heartbeat = last; d.Len() > 0 {
+			x.Window = d.Uint32()
+			last = uint64(x.Window)
+		}
+		if last == 0 {
+			d.Fail("the last of the optional fields must not be 0")
 		}
 	}
 	return d.End("SessionOpen")

@@ -40,12 +40,15 @@ type Batch struct {
 	// ID. The value is taken modulo the number of partitions. If it is nil, this node chooses a
 	// partition.
 	Partition *uint32
+	// RoutingIDs may have one element for each event. It selects the partition as a message ID
+	// would, for an event without a message ID.
+	RoutingIDs []string
 }
 
 // Publish adds events to a topic, and preserves their order within each partition. The returned
 // error applies to the whole request. The error of an individual event is in its result.
 func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
-	t, err := g.topic(ctx, b.Topic)
+	t, err := g.CachedTopic(ctx, b.Topic)
 	if err != nil || len(b.Events) == 0 {
 		return nil, err
 	}
@@ -236,7 +239,11 @@ func (p *publication) all(indexes []int) []int {
 func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, error)) ([]publishChain, error) {
 	indexes = p.all(indexes)
 	for _, i := range indexes {
-		p.results[i].Partition = PartitionOf(&p.batch.Events[i], p.topic.Partitions, p.keyless)
+		keyless := p.keyless
+		if p.batch.RoutingIDs != nil {
+			keyless = hashed([]byte(p.batch.RoutingIDs[i]), p.topic.Partitions)
+		}
+		p.results[i].Partition = PartitionOf(&p.batch.Events[i], p.topic.Partitions, keyless)
 		if first := p.results[indexes[0]].Partition; p.batch.Atomic && p.results[i].Partition != first {
 			return nil, fault.New(fault.Invalid,
 				"the events of an atomic request must belong to one partition, but belong to partitions %d and %d",

@@ -401,6 +401,9 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 		Granted: l.sentCredit, Refresh: l.confirmed, Taken: l.taken, Returned: l.returnsInFlight,
 		Extended: l.extended,
 	}
+	if l.sub.window > 0 {
+		m.Window = uint32(max(1, l.sub.window/len(l.sub.ranges)))
+	}
 	if l.sub.assumeTaken {
 		m.Taken = l.passed
 	}

@@ -46,7 +46,7 @@ func noPartition(t *catalogue.Topic, p base.Partition) error {
 // onTopic calls f with the named topic. If f fails because the topic was deleted and recreated,
 // onTopic calls it again with the new topic.
 func (g *Gateway) onTopic(ctx context.Context, name string, f func(*catalogue.Topic) error) error {
-	t, err := g.topic(ctx, name)
+	t, err := g.CachedTopic(ctx, name)
 	for err == nil {
 		if err = f(&t); err == nil {
 			return nil
@@ -151,6 +151,13 @@ func (g *Gateway) eachPart(ctx context.Context, t *catalogue.Topic, whole part, 
 // Count counts the matching events of a topic, and returns a histogram in order of due time. Each
 // range is read from its own consistent snapshot.
 func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (steps []timeline.Step, err error) {
+	return g.CountIn(ctx, topic, nil, c)
+}
+
+// CountIn is like Count, but reads only the partition `only`, unless that is nil.
+func (g *Gateway) CountIn(
+	ctx context.Context, topic string, only *base.Partition, c *timeline.Count,
+) (steps []timeline.Step, err error) {
 	if c.Outcomes && g.store.Level() < command.OutcomesLevel {
 		c = new(*c)
 		c.Outcomes = false
@@ -158,7 +165,11 @@ func (g *Gateway) Count(ctx context.Context, topic string, c *timeline.Count) (s
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		var mu sync.Mutex
 		steps = nil
-		return g.eachPart(ctx, t, wholeTopic(t), func(p part) error {
+		partitions, err := partOf(t, only)
+		if err != nil {
+			return err
+		}
+		return g.eachPart(ctx, t, partitions, func(p part) error {
 			reply, err := g.router.ReadEvents(ctx, &wire.EventRead{Topic: t.ID, From: p.from, To: p.to, Count: c})
 			if err == nil {
 				mu.Lock()

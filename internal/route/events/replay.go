@@ -3,7 +3,9 @@ package events
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
+	"math"
 	"slices"
 	"sort"
 	"time"
@@ -20,6 +22,7 @@ type Replay struct {
 	timeline.Filter                 // the filter's States field is ignored
 	Partition       *base.Partition // the partition to replay; nil means all
 	Count           int             // maximum number of events; 0 means no limit
+	FromSeq         uint64          // omit the events with a lower sequence number
 	// playback speed; 1 keeps the original intervals between events, and 0 means no delays
 	Speed float64
 	bare  bool // omit ordering keys, headers and payloads
@@ -42,7 +45,31 @@ func (g *Gateway) Replay(
 		p := pace{clock: g.store.Clock(), speed: r.Speed, found: found}
 		found = func(events []timeline.Listed, next Mark) error { return p.pass(ctx, events, next) }
 	}
-	return g.List(ctx, topic, r.Partition, from, l, found)
+	if r.FromSeq > 0 {
+		l.Events, found = 0, fromSequence(r.FromSeq, cmp.Or(r.Count, math.MaxInt), found)
+	}
+	if err := g.List(ctx, topic, r.Partition, from, l, found); err != errCountReached {
+		return err
+	}
+	return nil
+}
+
+var errCountReached = errors.New("the replay has found the requested number of events")
+
+// fromSequence passes up to `count` events to the callback `found`, and omits those whose sequence
+// numbers are below `first`.
+func fromSequence(
+	first uint64, count int, found func([]timeline.Listed, Mark) error,
+) func([]timeline.Listed, Mark) error {
+	return func(events []timeline.Listed, next Mark) error {
+		events = slices.DeleteFunc(events, func(e timeline.Listed) bool { return e.Position.Seq < first })
+		if len(events) < count {
+			count -= len(events)
+			return found(events, next)
+		}
+		next.Place = timeline.EndOfList
+		return cmp.Or(found(events[:count], next), errCountReached)
+	}
 }
 
 // Replay redelivers the selected events to a consumer group, even if the group has already finished

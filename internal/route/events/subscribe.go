@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -21,6 +22,7 @@ type Subscription struct {
 	gateway *Gateway
 	topic   catalogue.Topic
 	group   catalogue.Group
+	window  int             // see Scope.Window
 	running context.Context // context of the rangeSubscription goroutines
 	cancel  context.CancelFunc
 	done    sync.WaitGroup // waits for the rangeSubscription goroutines to exit
@@ -85,7 +87,7 @@ const (
 // with the settings in the argument `as`. If the group exists, its policy must match all non-zero
 // fields of `as.Policy`.
 func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGroup) (*Subscription, error) {
-	t, err := g.topic(ctx, topic)
+	t, err := g.CachedTopic(ctx, topic)
 	if err != nil {
 		return nil, err
 	}
@@ -114,12 +116,26 @@ func (g *Gateway) subscribeTo(
 	if err != nil {
 		return nil, err
 	}
-	return g.subscribe(t, joined, ranges), nil
+	return g.subscribe(t, joined, ranges, 0), nil
+}
+
+// Scope restricts a subscription. The zero value does not.
+type Scope struct {
+	Partition *base.Partition // nil means all; it must exist
+	// Window, if not 0, limits the deliveries that are neither acked nor failed, whichever node
+	// receives the acks. It is divided among the ranges, and each gets at least one. The caller
+	// must first call CheckWindows.
+	Window int
+}
+
+// CheckWindows returns an error unless all nodes support Scope.Window.
+func (g *Gateway) CheckWindows(ctx context.Context) error {
+	return g.awaitLevel(ctx, command.SessionWindowLevel, "subscriptions with a limit on unacknowledged events")
 }
 
 // Join is like Subscribe, but never creates the group. It fails with fault.NotFound if the group
 // has been deleted, even if a new one has its name.
-func (g *Gateway) Join(ctx context.Context, t catalogue.Topic, group catalogue.Group) (*Subscription, error) {
+func (g *Gateway) Join(ctx context.Context, t catalogue.Topic, group catalogue.Group, in Scope) (*Subscription, error) {
 	joined, err := g.group(ctx, &t, group.Name)
 	if err != nil {
 		return nil, err
@@ -127,17 +143,24 @@ func (g *Gateway) Join(ctx context.Context, t catalogue.Topic, group catalogue.G
 	if joined.ID != group.ID {
 		return nil, groupDeleted(group.Name)
 	}
+	if in.Partition != nil {
+		return g.subscribe(t, joined, [][]base.Partition{{*in.Partition}}, in.Window), nil
+	}
 	ranges, err := g.byRange(ctx, &t)
 	if err != nil {
 		return nil, err
 	}
-	return g.subscribe(t, joined, ranges), nil
+	return g.subscribe(t, joined, ranges, in.Window), nil
 }
 
 // subscribe starts a rangeSubscription for each range of a topic. ranges[i] lists the partitions of
 // the i-th range.
-func (g *Gateway) subscribe(t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition) *Subscription {
-	s := &Subscription{gateway: g, topic: t, group: group, average: firstAverage, changed: make(chan struct{}, 1)}
+func (g *Gateway) subscribe(
+	t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition, window int,
+) *Subscription {
+	s := &Subscription{
+		gateway: g, topic: t, group: group, window: window, average: firstAverage, changed: make(chan struct{}, 1),
+	}
 	s.running, s.cancel = context.WithCancel(context.Background())
 	s.mu.Lock()
 	defer s.mu.Unlock()

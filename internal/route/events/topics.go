@@ -105,10 +105,10 @@ func (g *Gateway) Topic(ctx context.Context, name string) (catalogue.Topic, erro
 	return t, nil
 }
 
-// topic returns the topic with the given name, from the cache if possible. The cache can return a
+// CachedTopic returns the named topic, from the cache if possible. The cache can return a
 // topic that has been deleted. Requests for that topic then fail, and the caller should look the
 // name up again with Gateway.renew.
-func (g *Gateway) topic(ctx context.Context, name string) (catalogue.Topic, error) {
+func (g *Gateway) CachedTopic(ctx context.Context, name string) (catalogue.Topic, error) {
 	if t, ok := g.topics.get(name, g.store.Clock().Mono()); ok {
 		return t, nil
 	}

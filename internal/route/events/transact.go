@@ -52,7 +52,7 @@ func (g *Gateway) WithTxnItems(
 	topics := make(map[string]*catalogue.Topic)
 	for i := range ops {
 		if name := ops[i].Topic; topics[name] == nil {
-			t, err := g.topic(ctx, name)
+			t, err := g.CachedTopic(ctx, name)
 			if err != nil {
 				return err
 			}

@@ -95,6 +95,9 @@ const KeyLeaseLevel = 4
 // NoCountLevel is the feature level that introduced mvcc.RangeOptions.NoCount.
 const NoCountLevel = 4
 
+// SessionWindowLevel is the feature level that introduced wire.SessionOpen.Window.
+const SessionWindowLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
