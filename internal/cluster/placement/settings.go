@@ -23,6 +23,8 @@ func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
 		Split:     p.opts.SplitBytes,
 		Arrivals:  defaultArrivals,
 		Snapshots: defaultSnapshotRate,
+		// CronosDB's examples subscribe to partition 0, which must therefore get all events.
+		CronosPartitions: 1,
 	}
 	for _, x := range changed {
 		if err := s.Set(x.Name, x.Value); err != nil { // the setting may have been written by a newer release

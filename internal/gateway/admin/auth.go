@@ -4,6 +4,7 @@ import (
 	"context"
 	"net"
 	"net/http"
+	"slices"
 
 	"google.golang.org/grpc/peer"
 
@@ -23,13 +24,13 @@ type encrypted interface {
 	CommonName() string // the common name in the client's certificate
 }
 
-// requireUserCertificate requires TLS clients to present a user certificate, except on the paths
-// /healthz and /readyz. It does so only while access control is disabled. With access control
+// requireUserCertificate requires TLS clients to present a user certificate, except for the
+// health checks. It does so only while access control is disabled. With access control
 // enabled, each request is authorized individually, and can use other credentials.
 func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if p, ok := peer.FromContext(r.Context()); ok && !s.AccessControlEnabled() && r.URL.Path != "/healthz" &&
-			r.URL.Path != "/readyz" {
+		if p, ok := peer.FromContext(r.Context()); ok && !s.AccessControlEnabled() &&
+			!slices.Contains(healthPaths, r.URL.Path) {
 			if c, ok := p.Addr.(encrypted); ok && c.Encrypted() &&
 				(c.CommonName() == "" || c.CommonName() == certs.Node) {
 				writeText(w, http.StatusUnauthorized,

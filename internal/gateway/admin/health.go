@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"strings"
@@ -65,6 +66,31 @@ func (s *Server) readyz(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	writeText(w, http.StatusOK, "ok")
+}
+
+// healthPaths are the checks that need no credentials.
+var healthPaths = []string{"/healthz", "/readyz", "/health", "/health/deep"}
+
+// cronosHealth is healthz in CronosDB's format.
+func (s *Server) cronosHealth(w http.ResponseWriter, r *http.Request) {
+	if s.opts.Failed() != nil {
+		s.healthz(w, r)
+		return
+	}
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	fmt.Fprint(w, "OK")
+}
+
+// cronosDeepHealth is readyz in CronosDB's format.
+func (s *Server) cronosDeepHealth(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "application/json")
+	status, reasons := "healthy", s.notReadyReasons(r.Context())
+	if len(reasons) > 0 {
+		status = "unhealthy"
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}
+	// This fails only if the client has disconnected.
+	_ = json.NewEncoder(w).Encode(map[string]string{"status": status, "reason": strings.Join(reasons, "; ")})
 }
 
 // notReadyReasons returns one message for each reason why the node is not ready, or none if it is

@@ -114,7 +114,11 @@ func (m *metrics) publish(events int, resp *almanacv1.PublishResponse) {
 			accepted++
 		}
 	}
+	m.countPublished(accepted, duplicate, events-accepted-duplicate)
+}
+
+func (m *metrics) countPublished(accepted, duplicate, failed int) {
 	m.add(eventsPublished, accepted, "accepted")
 	m.add(eventsPublished, duplicate, "duplicate")
-	m.add(eventsPublished, events-accepted-duplicate, "failed")
+	m.add(eventsPublished, failed, "failed")
 }

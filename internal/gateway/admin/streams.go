@@ -76,7 +76,7 @@ func (s *countedStream) SendMsg(m any) error {
 		}
 	case *almanacv1.SubscribeResponse:
 		if d := m.GetDeliveries(); d != nil {
-			s.server.groups.add(s.group, len(d.GetEvents()), 0, s.server.delivered(d))
+			s.server.CountDelivered(s.group.topic, s.group.group, d)
 		}
 		done := 0
 		for _, r := range m.GetAckResults().GetResults() {
@@ -134,6 +134,23 @@ func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
 		as.events = len(r.Publish.GetEvents())
 	}
 	return as
+}
+
+// CountDelivered counts the deliveries to a consumer group.
+func (s *Server) CountDelivered(topic, group string, d *almanacv1.Deliveries) {
+	s.groups.add(groupName{topic, group}, len(d.GetEvents()), 0, s.delivered(d))
+}
+
+// CountAck counts the result of an ack or nack of one event.
+func (s *Server) CountAck(topic, group string, r *almanacv1.AckResult) {
+	if done := s.metrics.ack(r, 1); done > 0 {
+		s.groups.add(groupName{topic, group}, 0, done, 0)
+	}
+}
+
+// CountPublished counts the events of a publish request by their outcome.
+func (s *Server) CountPublished(accepted, duplicate, failed int) {
+	s.metrics.countPublished(accepted, duplicate, failed)
 }
 
 // delivered updates the metrics for a batch of deliveries, and returns the greatest lateness in the

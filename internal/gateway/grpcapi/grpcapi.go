@@ -223,6 +223,11 @@ func (s *Server) Stop() {
 	s.events.receivers.end()
 }
 
+// Settle calls the handler of Events.Settle without authorization, for other APIs.
+func (s *Server) Settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
+	return s.events.Settle(ctx, r)
+}
+
 func errStopping() error { return fault.New(fault.Stopped, "the node is shutting down") }
 
 // Register adds every service of the API to r.

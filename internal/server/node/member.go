@@ -209,6 +209,7 @@ func (m *member) stop(ctx context.Context) {
 	lingered := m.transferLeaderships(ctx)
 	m.servers.gateway.Stop()
 	m.servers.etcd.Stop()
+	m.servers.cronos.Stop()
 	_ = m.node.ports.Client.Close() // new connections fail at once, so clients try another node
 	stopServer(ctx, m.servers.client)
 	m.servers.json.Stop(ctx)

@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/gateway/admin"
+	"github.com/almanacdb/almanac/internal/gateway/cronos"
 	"github.com/almanacdb/almanac/internal/gateway/etcd"
 	"github.com/almanacdb/almanac/internal/gateway/grpcapi"
 	"github.com/almanacdb/almanac/internal/gateway/httpapi"
@@ -35,6 +36,7 @@ type servers struct {
 	peer    *grpc.Server
 	gateway *grpcapi.Server
 	etcd    *etcd.Server
+	cronos  *cronos.Server
 	json    *httpapi.EtcdGateway
 	health  *admin.Checks
 	waits   *admission.Waits
@@ -110,6 +112,17 @@ func newServers(m *member) *servers {
 		Metadata: metadata.Pairs(etcd.NeedsResponseKey, "true"),
 	})
 	s.etcd.Register(s.json)
+	limits := s.gateway.Limits()
+	s.cronos = cronos.New(cronos.Options{
+		Events: m.events, Placement: m.router.CallPlacement, Timestamp: m.router.FreshTimestamp,
+		Settle: s.gateway.Settle, Status: s.gateway.Status, Authorizer: m.authorizer, MemoryLimiter: limiter,
+		Metrics: n.admin, TimerResolution: o.TimerResolution,
+		Limits: cronos.Limits{
+			PayloadBytes: limits.PayloadBytes, BatchBytes: limits.RequestBytes, BatchEvents: limits.PublishEvents,
+			MaxScheduleAhead: limits.MaxScheduleAhead,
+		},
+	})
+	s.cronos.Register(admitting(s.cronos.Status))
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.bootstrapper.Register(s.peer)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // Settings holds the cluster-wide settings that users can change.
@@ -17,7 +18,12 @@ type Settings struct {
 	NoRebalance bool          // rebalancing of replicas and leaders is disabled
 	Arrivals    int           // maximum number of new replicas for which a node receives snapshots at the same time
 	Snapshots   uint64        // snapshot rate limit in bytes per second, for each node and in each direction
+	// CronosPartitions is the number of partitions of the topics that CronosDB's API creates.
+	CronosPartitions int
 }
+
+// CronosPartitionsSetting is the name of Settings.CronosPartitions.
+const CronosPartitionsSetting = "cronos-partitions"
 
 // Setting describes one of the Settings for display to users.
 type Setting struct {
@@ -39,6 +45,14 @@ var settings = []struct {
 	{"balance", "whether replicas and leaders are rebalanced to spread load", "on or off",
 		func(s Settings) string { return map[bool]string{false: "on", true: "off"}[s.NoRebalance] },
 		func(s *Settings, v string) bool { s.NoRebalance = v == "off"; return v == "on" || v == "off" }},
+	{CronosPartitionsSetting, "how many partitions a topic gets if CronosDB's API creates it",
+		"a number from 1 to " + strconv.Itoa(catalogue.MaxPartitions),
+		func(s Settings) string { return strconv.Itoa(s.CronosPartitions) },
+		func(s *Settings, v string) (ok bool) {
+			n, err := strconv.Atoi(v)
+			s.CronosPartitions = n
+			return err == nil && n >= 1 && n <= catalogue.MaxPartitions
+		}},
 	{"down-after", "how long a node may be unreachable before its replicas are replaced",
 		"a duration of at least " + MinDownAfter.String(),
 		func(s Settings) string { return s.DownAfter.String() },

@@ -87,6 +87,7 @@ var siblingImports = map[string][]string{
 	"gateway/diagnosis":  {"apimsg"},
 	"gateway/subscriber": {"apimsg"},
 	"gateway/grpcapi":    {"apimsg", "diagnosis", "subscriber", "push"},
+	"gateway/cronos":     {"apimsg"},
 	"gateway/httpapi":    {"apimsg"},
 	"gateway/push":       {"apimsg"},
 
