@@ -15,6 +15,7 @@ func newPlan() *plan {
 	p.watches()
 	p.leases()
 	p.kubernetes()
+	p.cronos()
 	p.events()
 	p.lateness()
 	p.pendingEvents()

@@ -60,7 +60,9 @@ func (s *groupServer) subscribableTopics(ctx context.Context) (names []string, e
 
 // find describes the groups of a topic, or of all topics if that is empty. If a name is given, it
 // describes only the first group with that name.
-func (s *groupServer) find(ctx context.Context, topic, name string) (found []*cronosdb.ConsumerGroupMetadata, err error) {
+func (s *groupServer) find(
+	ctx context.Context, topic, name string,
+) (found []*cronosdb.ConsumerGroupMetadata, err error) {
 	topics := []string{topic}
 	if topic == "" {
 		topics, err = s.subscribableTopics(ctx)
@@ -72,7 +74,9 @@ func (s *groupServer) find(ctx context.Context, topic, name string) (found []*cr
 	}
 	for _, topic := range topics {
 		groups, err := s.groups().List(ctx, topic)
-		groups = slices.DeleteFunc(groups, func(g catalogue.Group) bool { return g.Deleted || name != "" && g.Name != name })
+		groups = slices.DeleteFunc(groups, func(g catalogue.Group) bool {
+			return g.Deleted || name != "" && g.Name != name
+		})
 		for i := 0; err == nil && i < len(groups); i++ {
 			var m *cronosdb.ConsumerGroupMetadata
 			if m, err = s.metadata(ctx, topic, groups[i].Name); err == nil {

@@ -126,7 +126,9 @@ func (s *partitionServer) count(ctx context.Context, id int32, c timeline.Count)
 			mu.Lock()
 			defer mu.Unlock()
 			for _, step := range steps {
-				sum.Events, sum.Bytes, sum.Waiting = sum.Events+step.Events, sum.Bytes+step.Bytes, sum.Waiting+step.Waiting
+				sum.Events += step.Events
+				sum.Bytes += step.Bytes
+				sum.Waiting += step.Waiting
 			}
 			return err
 		})
@@ -176,7 +178,8 @@ func (s *partitionServer) GetSchedulerStatus(
 	pending, err := s.count(ctx, r.PartitionId, timeline.Count{Filter: timeline.Filter{States: timeline.Pending}})
 	var due timeline.Step
 	if err == nil {
-		due, err = s.count(ctx, r.PartitionId, timeline.Count{Filter: timeline.Filter{States: timeline.Due}, Outcomes: true})
+		due, err = s.count(ctx, r.PartitionId,
+			timeline.Count{Filter: timeline.Filter{States: timeline.Due}, Outcomes: true})
 	}
 	return &cronosdb.SchedulerStatus{
 		PartitionId: r.PartitionId, ActiveTimers: int64(pending.Events), ReadyEvents: int64(due.Waiting),
@@ -201,7 +204,8 @@ func (*partitionServer) SplitPartition(
 	context.Context, *cronosdb.SplitPartitionRequest,
 ) (*cronosdb.SplitPartitionResponse, error) {
 	return &cronosdb.SplitPartitionResponse{
-		Error: "the partitions of a topic are fixed; spread them over more ranges with `almanac cluster split --topic`, " +
-			"or give new topics more with `almanac cluster set " + allocator.CronosPartitionsSetting + " N`",
+		Error: "the partitions of a topic are fixed; spread them over more ranges with " +
+			"`almanac cluster split --topic TOPIC --partition N`, or give new topics more with " +
+			"`almanac cluster set " + allocator.CronosPartitionsSetting + " N`",
 	}, nil
 }

@@ -186,7 +186,7 @@ func (s *eventServer) newEvent(e *cronosdb.Event, allowDuplicate bool, latestMS 
 	switch maxBytes := min(maxPayloadBytes, s.opts.Limits.PayloadBytes); {
 	case e == nil:
 		return to, fault.New(fault.Invalid, "event is required")
-	case e.MessageId == "" || len(e.MessageId) > maxIDCharacters && utf8.RuneCountInString(e.MessageId) > maxIDCharacters:
+	case e.MessageId == "" || utf8.RuneCountInString(e.MessageId) > maxIDCharacters:
 		return to, fault.New(fault.Invalid, "message_id must have 1 to %d characters", maxIDCharacters)
 	case len(e.Payload) == 0 || len(e.Payload) > maxBytes:
 		return to, fault.New(fault.Invalid, "payload must have 1 to %d bytes, but has %d", maxBytes, len(e.Payload))

@@ -54,7 +54,9 @@ func (s *eventServer) Subscribe(client cronosdb.EventService_SubscribeServer) er
 	})
 }
 
-func receiveFirst(ctx context.Context, client cronosdb.EventService_SubscribeServer) (*cronosdb.SubscribeRequest, error) {
+func receiveFirst(
+	ctx context.Context, client cronosdb.EventService_SubscribeServer,
+) (*cronosdb.SubscribeRequest, error) {
 	var r *cronosdb.SubscribeRequest
 	received := make(chan error, 1)
 	go func() { // so that a silent client does not delay a shutdown

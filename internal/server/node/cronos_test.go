@@ -273,6 +273,7 @@ func TestCronosStartOffsetSkipsOnlyDueEvents(t *testing.T) {
 	})
 	if time.Now().UnixMilli() < soon.ScheduleTs { // or else this machine was too slow to see the event pending
 		c.wantDelivery(latest, "soon")
+		c.publishAll("last") // so that a skipped event does not leave the test waiting
 		c.wantDelivery(next, "soon")
 	}
 

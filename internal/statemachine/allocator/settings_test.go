@@ -7,7 +7,7 @@ import (
 )
 
 func TestSettings(t *testing.T) {
-	s := Settings{DownAfter: 5 * MinDownAfter, Arrivals: 2, Snapshots: 64 << 20, Split: 96 << 20}
+	s := Settings{DownAfter: 5 * MinDownAfter, Arrivals: 2, Snapshots: 64 << 20, Split: 96 << 20, CronosPartitions: 1}
 	before := s
 	for _, x := range []struct {
 		name, value string
@@ -18,6 +18,8 @@ func TestSettings(t *testing.T) {
 		{"moves-per-node", "5", 0}, {"moves-per-node", "0", fault.Invalid},
 		{"snapshot-rate", "8", 0}, {"snapshot-rate", "0", fault.Invalid},
 		{"split-size", "64", 0}, {"split-size", "7", fault.Invalid}, {"split-size", "-1", fault.Invalid},
+		{"cronos-partitions", "4096", 0}, {"cronos-partitions", "4097", fault.Invalid},
+		{"cronos-partitions", "0", fault.Invalid},
 		{"colour", "red", fault.NotFound},
 	} {
 		was := s
@@ -26,7 +28,8 @@ func TestSettings(t *testing.T) {
 		}
 	}
 	want := []Setting{
-		{"balance", "off", "on", ""}, {"down-after", "1m0s", "50s", ""}, {"moves-per-node", "5", "2", ""},
+		{"balance", "off", "on", ""}, {"cronos-partitions", "4096", "1", ""},
+		{"down-after", "1m0s", "50s", ""}, {"moves-per-node", "5", "2", ""},
 		{"snapshot-rate", "8", "64", ""}, {"split-size", "64", "96", ""},
 	}
 	for i, x := range s.List(before) {

@@ -504,6 +504,10 @@ const (
 	GatewaySkipsAuthorization
 	// An import from etcd does not compact the keyspace.
 	ImportNotCompacted
+	// A subscriber of CronosDB's API gets no new credits, as if only its own node's acks counted.
+	WindowCountsLocalAcks
+	// A start offset of CronosDB's API also skips events that were not due yet.
+	StartOffsetSkipsPending
 
 	bugCount // the number of bugs; must be last
 )

@@ -108,6 +108,8 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{ShortPageWithoutMore, "gateway/etcd", "TestPagesAreShortenedOnlyIfTheyWouldFail"},
 		{GatewaySkipsAuthorization, "server/node", "TestJSONGatewayChecksPermissions"},
 		{ImportNotCompacted, "../cmd/almanac/etcdimport", "TestImportCompactsTheKeyspace"},
+		{WindowCountsLocalAcks, "server/node", "TestCronosWindowCountsAcksOfAnyNode"},
+		{StartOffsetSkipsPending, "server/node", "TestCronosStartOffsetSkipsOnlyDueEvents"},
 		{LeaseByOracle, "cluster/replica", "TestKeyLeasesIgnoreClockJumpAndElection"},
 		{LeaseRestarted, "cluster/replica", "TestKeyLeasesIgnoreClockJumpAndElection"},
 		{ExpiryDuringHold, "cluster/replica", "TestKeyLeasesSurviveOutages"},

@@ -1,0 +1,34 @@
+package admission
+
+import (
+	"bytes"
+	"testing"
+
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// The input is repeated until it is large enough to be counted.
+func FuzzUnmarshal(f *testing.F) {
+	seed, _ := proto.Marshal(&almanacv1.PublishRequest{Events: []*almanacv1.NewEvent{{Headers: []*almanacv1.Header{{}}}}})
+	f.Add(seed)
+	f.Add([]byte{0x12, 0x05, 0x01})
+	f.Fuzz(func(t *testing.T, b []byte) {
+		b = bytes.Repeat(b, uncountedRequestBytes/max(len(b), 1)+1)
+		request, limiter := &almanacv1.PublishRequest{}, &MemoryLimiter{Bytes: NewPool(1 << 30)}
+		in := &incoming{message: request, call: limiter.Begin()}
+		if (codec{encoding.GetCodecV2("proto")}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(b)}, in) != nil {
+			return
+		}
+		decoded := len(request.Events)
+		for _, e := range request.Events {
+			decoded += len(e.Headers)
+		}
+		if held := limiter.Bytes.Used(); held < int64(decoded*decodedMessageBytes) {
+			t.Errorf("%d messages were decoded with %d bytes", decoded, held)
+		}
+	})
+}
