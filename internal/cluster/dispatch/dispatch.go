@@ -118,6 +118,9 @@ type session struct {
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
 	window     int    // limit for `unsettled`; 0 means none
 	unsettled  int    // deliveries that are in flight
+	// answers counts the acks and nacks of the session's deliveries, and lastAnswered is the number
+	// of the delivery with the latest one.
+	answers, lastAnswered uint64
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
 	// Some of their events may already be settled.
 	untaken []*delivery
@@ -196,7 +199,8 @@ type SessionUpdate struct {
 	Returned  []wire.Numbers // deliveries that never reached an application, to be redelivered
 	Extended  []wire.Extension
 	// Window, if not 0, limits the deliveries in flight. Unlike credits, it also counts the acks
-	// that arrive through other gateways.
+	// that arrive through other gateways. The client of such a session does not report what its
+	// application takes, and is assumed to process its deliveries in order.
 	Window int
 }
 
@@ -339,13 +343,18 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	n := 0
 	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
 		if del := s.untaken[n]; del.inFlight() {
-			d.expiry.add(d.opts.deadline(now, del.item.owner.group.Policy.AckDeadlineMS), del)
+			d.startDeadline(now, del)
 		}
 	}
 	if n > 0 {
 		clear(s.untaken[:n])
 		s.untaken = s.untaken[n:]
 	}
+}
+
+func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
+	del.answers = del.session.answers
+	d.expiry.add(d.opts.deadline(now, del.item.owner.group.Policy.AckDeadlineMS), del)
 }
 
 // Close ends a session, and immediately makes its unfinished events available to the consumer group
@@ -362,10 +371,17 @@ func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) 
 }
 
 func (d *Dispatcher) drop(s *session, taken uint64) {
+	var held []*delivery
 	for _, l := range s.partitions {
-		for _, del := range l.leave(s) {
-			d.lost(del.item, del.number < taken)
-		}
+		held = append(held, l.leave(s)...)
+	}
+	for i := 0; s.window > 0 && i < len(held); i++ { // only the first can have crashed the client
+		taken = min(taken, held[i].number+1)
+	}
+	for _, del := range held {
+		d.lost(del.item, del.number < taken)
+	}
+	for _, l := range s.partitions {
 		d.dropIfIdle(l)
 	}
 	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
@@ -551,6 +567,10 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		}
 	}
 	for _, del := range d.expiry.due(now) {
+		if s := del.session; s.window > 0 && s.answers > del.answers && s.lastAnswered < del.number {
+			d.startDeadline(now, del) // the client is still working through earlier deliveries
+			continue
+		}
 		del.item.owner.end(del.item)
 		d.report(del.item, timeline.FailureOverdue)
 	}

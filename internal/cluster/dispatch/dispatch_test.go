@@ -619,3 +619,24 @@ func TestCloseCountsOnlyTakenDeliveries(t *testing.T) {
 		t.Fatalf("attempts %v", attempts)
 	}
 }
+
+// The client of a session with a window does not report when it starts on an event.
+func TestDeadlineRestartsWhileEarlierDeliveriesAreAcked(t *testing.T) {
+	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
+	ps := f.due(0, 3)
+	f.open(1, 100, modelParts[0])
+	f.pump()
+	update := SessionUpdate{Granted: 100, Taken: 3, Window: 3}
+	f.tell(1, update)
+	for _, p := range ps[:2] {
+		f.ack(0, p)
+		f.expire(10 * time.Second)
+		if got := positions(f.pump()[1]); len(got) > 0 {
+			t.Fatalf("%v was redelivered although the client is making progress", got)
+		}
+	}
+	f.expire(10 * time.Second)
+	if got := positions(f.pump()[1]); !slices.Equal(got, ps[2:]) {
+		t.Fatalf("after a deadline without an ack, got %v", got)
+	}
+}

@@ -46,7 +46,15 @@ type delivery struct {
 	session  *session
 	number   uint64     // sequence number of this delivery within its session
 	deadline clock.Mono // ack deadline; 0 until the application starts to process the event
+	answers  uint64     // session.answers when the ack deadline started
 	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
+}
+
+// answered records that the client has acked or nacked the item's delivery, if there is one.
+func (it *item) answered() {
+	if d := it.flight; d != nil {
+		d.session.answers, d.session.lastAnswered = d.session.answers+1, d.number
+	}
 }
 
 // inFlight reports whether d is the current delivery of its event.

@@ -237,6 +237,7 @@ func (l *partitionDispatcher) wait(it *item) {
 func (l *partitionDispatcher) settled(positions []base.Position) {
 	for _, pos := range positions {
 		if it := l.items[pos]; it != nil {
+			it.answered()
 			l.drop(it)
 		}
 		// A consumer can ack an event that it received from an earlier leader, before this leader
@@ -294,6 +295,7 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 		return
 	}
 	it.deliveries = max(it.deliveries, e.Deliveries)
+	it.answered()
 	l.giveBack(it)
 }
 
