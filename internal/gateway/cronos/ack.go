@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/status"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -92,6 +94,8 @@ func (s *eventServer) receiveAcks(ctx context.Context, client cronosdb.EventServ
 		if err != nil {
 			return err
 		}
+		// A subscriber that acks has not stalled, however full its buffers are.
+		admission.NoteProgress(ctx, time.Now())
 		a := &ack{}
 		if a.deliveryID, a.offset, err = parseDeliveryID(r.DeliveryId); err == nil {
 			err = s.opts.Authorizer.Authorize(ctx, cronosdb.EventService_Ack_FullMethodName,

@@ -12,9 +12,9 @@ var viewing = auth.Always(rbac.OnCluster(rbac.View))
 
 // rules has the authorization rule of each method. Creating a missing topic also needs `manage`.
 var rules = map[string]auth.Rule{
-	cronosdb.EventService_Publish_FullMethodName: auth.Needs(func(r *cronosdb.PublishRequest) ([]rbac.Grant, error) {
-		return []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetEvent().GetTopic())}, nil
-	}),
+	cronosdb.EventService_Publish_FullMethodName: func(ctx context.Context, request any) ([]rbac.Grant, error) {
+		return onOptionalTopic(rbac.Publish)(ctx, request.(*cronosdb.PublishRequest).GetEvent())
+	},
 	cronosdb.EventService_PublishBatch_FullMethodName: publishBatchRule,
 	cronosdb.EventService_Subscribe_FullMethodName:    onTopic(rbac.Subscribe),
 	cronosdb.EventService_Replay_FullMethodName:       onTopic(rbac.Subscribe),

@@ -36,6 +36,9 @@ func (s *eventServer) Publish(ctx context.Context, r *cronosdb.PublishRequest) (
 	if err = cmp.Or(err, results[0].Err); isRejection(err) {
 		return &cronosdb.PublishResponse{Error: describe(err)}, nil
 	}
+	if mayBeStored(err) {
+		err = fault.Wrap(fault.UnknownOutcome, err, "the event may have been stored").WithRemedy("send the event again")
+	}
 	if err != nil {
 		return nil, s.Status(ctx, err)
 	}

@@ -18,7 +18,7 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 		if err != nil {
 			return err
 		}
-		memory := s.opts.MemoryLimiter.Begin()
+		memory := s.opts.MemoryLimiter.Replays().Begin()
 		defer memory.Leave()
 		if err := memory.Hold(4 * timeline.MaxPageBytes); err != nil { // for one page of events
 			return err

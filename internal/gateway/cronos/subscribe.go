@@ -8,6 +8,7 @@ import (
 	"math"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -32,6 +33,8 @@ type subscription struct {
 	// Partitions are ordered by due time, so an event with a low offset may be due much later.
 	skipSeq uint64
 	skipMS  int64
+	// generations has the group's first generation in each partition, which a reset replaces.
+	generations map[base.Partition]uint64
 }
 
 // Subscribe implements cronosdb.EventServiceServer. It reads only the first request, so deliveries
@@ -106,6 +109,7 @@ func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeReques
 			return nil, err
 		}
 		sub.skipSeq, sub.skipMS = uint64(r.StartOffset), now.Millis()
+		sub.generations = make(map[base.Partition]uint64)
 	}
 	scope := events.Scope{Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow)}
 	scope.Partition, _ = partitionOf(&topic, r.PartitionId) // ensureTopic has checked it
@@ -127,7 +131,7 @@ func (s *subscription) deliver(ctx context.Context) error {
 	var skipped []timeline.SettleBatch
 	sent := batch[:0]
 	for _, d := range batch {
-		if at := d.Event.Position; at.Seq < s.skipSeq && at.DueMS <= s.skipMS {
+		if s.skips(&d) {
 			skipped = addAck(skipped, &group, &d)
 		} else if err := s.client.Send(&cronosdb.Delivery{
 			Event:      eventOf(topic, d.Partition.Partition, &d.Event),
@@ -147,6 +151,19 @@ func (s *subscription) deliver(ctx context.Context) error {
 	}
 	s.Grant(len(batch))
 	return nil
+}
+
+// skips reports whether an event precedes the start offset. An event that a user has replayed, or
+// that returns after a reset of the group, does not.
+func (s *subscription) skips(d *wire.Delivery) bool {
+	if at := d.Event.Position; at.Seq >= s.skipSeq || at.DueMS > s.skipMS || d.Replayed {
+		return false
+	}
+	first, known := s.generations[d.Partition.Partition]
+	if !known {
+		s.generations[d.Partition.Partition] = d.Generation
+	}
+	return !known || first == d.Generation
 }
 
 // addAck adds the ack of a delivery to a list of batches.

@@ -30,7 +30,7 @@ func (s *eventsServer) replay(
 		}
 		return nil
 	}
-	admitted := s.memory.Begin()
+	admitted := s.memory.Replays().Begin()
 	defer admitted.Leave()
 	if err := admitted.Hold(4 * timeline.MaxPageBytes); err != nil { // memory for one page of events
 		return err

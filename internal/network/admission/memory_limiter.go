@@ -3,6 +3,7 @@ package admission
 import (
 	"context"
 	"math"
+	"sync"
 	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -24,18 +25,44 @@ type MemoryLimiter struct {
 	OnReject func()
 
 	part *Pool // optional cap on how much of Bytes this limiter's calls use together
-	open openStreams
+	// partFull returns the error for a call that exceeds `part`.
+	partFull func() error
+	open     openStreams
+
+	replaysOnce sync.Once
+	replays     *MemoryLimiter
 }
 
 // Part returns a MemoryLimiter for the calls that are multiplexed on one stream. It limits their
 // combined memory to the maximum for a single call. Otherwise a client that does not read its
 // responses could exhaust the node's memory budget.
 func (in *MemoryLimiter) Part() *MemoryLimiter {
+	return in.newPart(func() error {
+		return fault.New(fault.Busy,
+			"the calls and unread responses of this stream have reached the node's memory limit per stream").
+			WithRemedy("read the pending responses, and keep fewer calls in flight")
+	})
+}
+
+// Replays returns the MemoryLimiter that all replays share. They can hold their memory for hours,
+// so it leaves some to other calls.
+func (in *MemoryLimiter) Replays() *MemoryLimiter {
+	in.replaysOnce.Do(func() {
+		in.replays = in.newPart(func() error {
+			return fault.New(fault.Busy, "this node has no memory for another replay").
+				WithRemedy("end other replays, use another node, or give the node more memory with --memory")
+		})
+	})
+	return in.replays
+}
+
+func (in *MemoryLimiter) newPart(full func() error) *MemoryLimiter {
 	if in.Bytes == nil {
 		return in
 	}
 	return &MemoryLimiter{
-		Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject, part: NewPool(maxCallBytes(in.Bytes)),
+		Bytes: in.Bytes, Streams: in.Streams, OnReject: in.OnReject,
+		part: NewPool(maxCallBytes(in.Bytes)), partFull: full,
 	}
 }
 
@@ -90,9 +117,7 @@ func (c *Call) Hold(n int) error {
 	}
 	if !c.in.part.Take(n) {
 		c.held.Add(-int64(n))
-		return fault.New(fault.Busy,
-			"the calls and unread responses of this stream have reached the node's memory limit per stream").
-			WithRemedy("read the pending responses, and keep fewer calls in flight")
+		return c.in.partFull()
 	}
 	if !p.Take(n) {
 		c.held.Add(-int64(n))

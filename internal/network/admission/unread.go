@@ -41,6 +41,22 @@ type Cutter interface {
 	Begun() *atomic.Int64
 }
 
+// progressing is a Cutter that records progress which its waits cannot see.
+type progressing interface {
+	// Progress holds the time of the connection's last such progress, in ns since 1970.
+	Progress() *atomic.Int64
+}
+
+// NoteProgress records that the caller's client is working, so that its connection does not count
+// as stalled.
+func NoteProgress(ctx context.Context, now time.Time) {
+	if p, ok := peer.FromContext(ctx); ok {
+		if c, ok := p.Addr.(progressing); ok {
+			c.Progress().Store(now.UnixNano())
+		}
+	}
+}
+
 // wait represents one operation that is waiting for a client. The operation either receives or
 // sends a message.
 type wait struct {
@@ -116,8 +132,8 @@ func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
 	var found map[Cutter]string
 	for x := w.ring.next; x != nil && x != &w.ring; x = x.next {
 		since := x.since.Load()
-		if c, ok := x.client.(interface{ LastWrite() int64 }); ok {
-			since = max(since, c.LastWrite())
+		if c, ok := x.client.(progressing); ok {
+			since = max(since, c.Progress().Load())
 		}
 		if since < maxWaitCutoff || since < cutoff && !x.lowMemory {
 			if found == nil {

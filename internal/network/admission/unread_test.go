@@ -12,23 +12,32 @@ import (
 // writingConn is the address of a connection that reports the progress of its writes.
 type writingConn struct {
 	net.Addr
-	wrote time.Time
+	wrote atomic.Int64
 	cut   bool
 }
 
-func (c *writingConn) Cut(string)           { c.cut = true }
-func (c *writingConn) Begun() *atomic.Int64 { return new(atomic.Int64) }
-func (c *writingConn) LastWrite() int64     { return c.wrote.UnixNano() }
+func (c *writingConn) Cut(string)              { c.cut = true }
+func (c *writingConn) Begun() *atomic.Int64    { return new(atomic.Int64) }
+func (c *writingConn) Progress() *atomic.Int64 { return &c.wrote }
 
 func TestWaitsCountAConnectionsWritesAsProgress(t *testing.T) {
 	now := time.Unix(1000, 0)
 	w, c := &Waits{MaxWait: time.Minute, Now: func() time.Time { return now }}, &writingConn{}
 	w.begin(peer.NewContext(t.Context(), &peer.Peer{Addr: c}), &wait{}, "")
-	c.wrote = now.Add(50 * time.Second)
+	c.wrote.Store(now.Add(50 * time.Second).UnixNano())
 	for _, want := range []bool{false, true} {
 		now = now.Add(100 * time.Second)
 		if w.Sweep(); c.cut != want {
-			t.Errorf("%v after the last write, cut = %v", now.Sub(c.wrote), c.cut)
+			t.Errorf("at %v, cut = %v", now, c.cut)
 		}
+	}
+}
+
+func TestReplaysLeaveMemoryToOtherCalls(t *testing.T) {
+	limiter := &MemoryLimiter{Bytes: NewPool(32 << 20)}
+	for limiter.Replays().Begin().Hold(4<<20) == nil {
+	}
+	if err := limiter.Begin().Hold(4 << 20); err != nil {
+		t.Error(err)
 	}
 }

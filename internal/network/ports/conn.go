@@ -46,7 +46,7 @@ func (c *conn) Write(b []byte) (sent int, err error) {
 		var n int
 		n, err = c.Conn.Write(b[sent:min(sent+writePiece, len(b))])
 		sent += n
-		c.remote.wrote.Store(time.Now().UnixNano())
+		c.remote.progress.Store(time.Now().UnixNano())
 	}
 	return sent, err
 }
@@ -92,12 +92,12 @@ func (c *conn) RemoteAddr() net.Addr { return c.remote }
 // handlers need, because gRPC passes the address to every handler.
 type remote struct {
 	net.Addr
-	conn    *conn
-	name    string    // the common name in the client's certificate
-	issued  time.Time // when the client's certificate was issued
-	begun   atomic.Int64
-	limited atomic.Bool
-	wrote   atomic.Int64 // see LastWrite
+	conn     *conn
+	name     string    // the common name in the client's certificate
+	issued   time.Time // when the client's certificate was issued
+	begun    atomic.Int64
+	limited  atomic.Bool
+	progress atomic.Int64
 }
 
 // CommonName returns the common name in the other end's certificate, or "" if it presented none.
@@ -112,9 +112,9 @@ func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }
 
-// LastWrite returns when a connection with plain HTTP last wrote data, in ns since 1970. It returns
-// 0 for other connections.
-func (r *remote) LastWrite() int64 { return r.wrote.Load() }
+// Progress holds the time of the client's last known progress for package admission, in ns since
+// 1970.
+func (r *remote) Progress() *atomic.Int64 { return &r.progress }
 
 // Limited returns a flag that is true if this client cannot receive large messages. The gateway
 // sets the flag when the client ends a stream because a message was too large.

@@ -428,8 +428,54 @@ func callCronos(ctx context.Context, conn *grpc.ClientConn, m protoreflect.Metho
 			r.Set(f, protoreflect.ValueOfString(value))
 		}
 	}
+	if f := m.Input().Fields().ByName("event"); f != nil {
+		r.Set(f, protoreflect.ValueOfMessage(cronosEvent("mail", "b").ProtoReflect()))
+	}
 	if f := m.Input().Fields().ByName("events"); f != nil {
 		r.Mutable(f).List().Append(protoreflect.ValueOfMessage(cronosEvent("mail", "b").ProtoReflect()))
 	}
 	return conn.Invoke(ctx, fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()), r, dynamicpb.NewMessage(m.Output()))
+}
+
+// group creates the group g of the topic t with a policy.
+func (c *cronosClient) group(policy *almanacv1.GroupPolicy) almanacv1.GroupsClient {
+	groups := almanacv1.NewGroupsClient(c.own.Conn())
+	_, err := groups.Create(c.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g", Policy: policy})
+	c.check(err)
+	return groups
+}
+
+// Each connection crashes on the first event. The others were only in its buffer.
+func TestCronosDisconnectCountsOnlyTheFirstUnackedEvent(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a", "b", "c")
+	groups, whole := c.group(&almanacv1.GroupPolicy{MaxDeliveries: new(uint32(2))}), c.ctx
+	for range 2 {
+		var disconnect context.CancelFunc
+		c.ctx, disconnect = context.WithCancel(whole)
+		next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"})
+		for _, id := range []string{"a", "b", "c"} {
+			c.wantDelivery(next, id)
+		}
+		disconnect()
+		poll.True(t, "the end of the session", func() bool {
+			g, err := groups.Describe(whole, &almanacv1.GroupsDescribeRequest{Topic: "t", Group: "g"})
+			return err == nil && g.Partitions[0].InFlight == 0
+		})
+	}
+	c.ctx = whole
+	c.publishAll("d")
+	c.wantDelivery(c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"}), "b")
+}
+
+func TestCronosStartOffsetDoesNotSkipEventsAfterAReset(t *testing.T) {
+	c := startCronos(t, "")
+	offsets := c.publishAll("a", "b")
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", StartOffset: offsets[1]})
+	c.wantDelivery(next, "b")
+	_, err := almanacv1.NewGroupsClient(c.own.Conn()).Reset(c.ctx, &almanacv1.GroupsResetRequest{
+		Topic: "t", Group: "g", To: &almanacv1.GroupStart{Rule: almanacv1.StartRule_START_RULE_EARLIEST},
+	})
+	c.check(err)
+	c.wantDelivery(next, "a")
 }

@@ -118,8 +118,9 @@ func clusterSettings(t *testing.T) string {
 	}
 	defaults := allocator.Settings{
 		DownAfter: downAfter, Split: uint64(number("internal/statemachine/catalogue", "DefaultSplitBytes")),
-		Arrivals:  int(number("internal/cluster/placement", "defaultArrivals")),
-		Snapshots: uint64(number("internal/cluster/placement", "defaultSnapshotRate")),
+		CronosPartitions: 1,
+		Arrivals:         int(number("internal/cluster/placement", "defaultArrivals")),
+		Snapshots:        uint64(number("internal/cluster/placement", "defaultSnapshotRate")),
 	}
 	table := "| name | default | meaning |\n|---|---|---|\n"
 	for _, s := range defaults.List(defaults) {
