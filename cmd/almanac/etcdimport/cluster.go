@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"net/url"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -22,6 +23,7 @@ import (
 type cluster struct {
 	name     string
 	isSource bool
+	id       *atomic.Uint64 // the cluster ID in the first response
 	kv       pb.KVClient
 	leases   pb.LeaseClient
 	keyspace string
@@ -46,7 +48,10 @@ func call[Q, R any](
 	for deadline := time.Now().Add(c.timeout); ; {
 		bounded, cancel := context.WithTimeout(in, cmp.Or(c.attempt, c.timeout/2))
 		response, err = method(bounded, request, grpc.MaxCallRecvMsgSize(maxResponseBytes))
-		if cancel(); !isTemporary(err) || time.Now().After(deadline) || ctx.Err() != nil {
+		if cancel(); err == nil {
+			return response, c.checkID(response)
+		}
+		if !isTemporary(err) || time.Now().After(deadline) || ctx.Err() != nil {
 			return response, c.explain(ctx, err)
 		}
 		select {
@@ -54,6 +59,21 @@ func call[Q, R any](
 		case <-ctx.Done():
 		}
 	}
+}
+
+// checkID returns an error if the endpoints belong to several clusters, whose keys would be mixed.
+func (c *cluster) checkID(response any) error {
+	r, ok := response.(interface{ GetHeader() *pb.ResponseHeader })
+	if !ok {
+		return nil
+	}
+	if id := r.GetHeader().GetClusterId(); !c.id.CompareAndSwap(0, id) && c.id.Load() != id {
+		return &client.Error{
+			Reason: client.ReasonInvalid, Message: c.name + ": the endpoints belong to different clusters",
+			Remedy: "list only the members of one cluster",
+		}
+	}
+	return nil
 }
 
 func isTemporary(err error) bool {
@@ -99,7 +119,8 @@ func (c *cluster) explain(ctx context.Context, err error) error {
 	case s.Code() == codes.ResourceExhausted, errors.Is(err, rpctypes.ErrGRPCRequestTooLarge):
 		e.Reason = client.ReasonTooLarge
 	case s.Code() == codes.PermissionDenied && !c.isSource:
-		e.Reason, e.Remedy = "permission_denied", "the import needs read, write and manage on the keyspace"
+		e.Reason, e.Remedy = "permission_denied", "the import needs read, write and manage on the keyspace, "+
+			"and must own the leases that it finds there"
 	case s.Code() == codes.PermissionDenied, s.Code() == codes.Unauthenticated,
 		errors.Is(err, rpctypes.ErrGRPCUserEmpty), errors.Is(err, rpctypes.ErrGRPCAuthFailed):
 		e.Reason, sourceRemedy = "permission_denied", "log in with --from-user, as a user who may read the keys"

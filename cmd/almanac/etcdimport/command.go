@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"sync"
+	"sync/atomic"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -75,7 +76,7 @@ func runImport(cmd *cobra.Command, a *cli.App, c *client.Client, source *cluster
 		source: source, prefix: prefix,
 		target: &cluster{
 			name: "Almanac", kv: pb.NewKVClient(c.Conn()), leases: pb.NewLeaseClient(c.Conn()),
-			keyspace: a.Keyspace, timeout: source.timeout,
+			keyspace: a.Keyspace, timeout: source.timeout, id: new(atomic.Uint64),
 		},
 		progress: func(keys uint64) {
 			printing.Lock()

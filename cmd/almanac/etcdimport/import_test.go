@@ -257,3 +257,27 @@ func TestImportReadsEveryKeyOnce(t *testing.T) {
 	r.want(0, fmt.Sprintf("written: %d, deleted: 0, unchanged: 0", len(keys)))
 	r.want(0, fmt.Sprintf("written: 0, deleted: 0, unchanged: %d", len(keys)))
 }
+
+func TestImportRejectsEndpointsOfTwoClusters(t *testing.T) {
+	r, other := newImportRun(t), startServer(t, node.Limits{})
+	for i := range 100 { // many leases, so that the calls reach both endpoints
+		r.source.grant(int64(i+1), 600)
+		other.grant(int64(i+1), 600)
+	}
+	r.want(1, "different clusters", "--from", other.address)
+}
+
+func TestImportRenewsLeasesInSeveralBatches(t *testing.T) {
+	c := &leaseCopier{granted: map[int64]*copiedLease{}}
+	for id := range int64(maxRenewals + 2) {
+		c.granted[id] = &copiedLease{ttl: 3600, renewed: time.Now().Add(-time.Minute)}
+	}
+	c.granted[0].ttl, c.granted[1].ttl = 70, 600 // the first is urgent
+	finished := time.Now()
+	first, _ := c.takeDue(finished)
+	second, _ := c.takeDue(finished)
+	if rest, _ := c.takeDue(finished); len(first) != maxRenewals || first[0] != 0 || len(second) != 2 || second[1] != 1 ||
+		len(rest) != 0 {
+		t.Errorf("the batches have %d leases, then %v, then %v", len(first), second, rest)
+	}
+}

@@ -1,6 +1,7 @@
 package etcdimport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,8 +20,10 @@ import (
 
 const (
 	parallelLeaseCalls = 64
-	maxGrantAttempts   = 20
-	renewalInterval    = 200 * time.Millisecond
+	// maxRenewals limits one batch of renewals, so that it ends before a short lease does.
+	maxRenewals      = 2000
+	maxGrantAttempts = 20
+	renewalInterval  = 200 * time.Millisecond
 )
 
 // leaseCopier grants the source's leases in the target, and keeps them alive during the import.
@@ -86,8 +89,10 @@ func (c *leaseCopier) grant(ctx context.Context, ids ...int64) error {
 			return context.Cause(ctx)
 		}
 		existing, err := c.grantMissing(ctx, ids)
-		if err == nil {
-			err = c.adopt(ctx, existing)
+		for batch := range slices.Chunk(existing, maxRenewals) {
+			if err == nil {
+				err = c.adopt(ctx, batch)
+			}
 		}
 		if err != nil {
 			return err
@@ -168,23 +173,12 @@ func (c *leaseCopier) count() int { return len(c.granted) }
 // keepAlive renews each lease after a third of its time to live. When done is closed, it renews all
 // leases and returns.
 func (c *leaseCopier) keepAlive(ctx context.Context, done <-chan struct{}) error {
-	for last := false; !last; {
-		select {
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		case <-done:
-			last = true
-		case <-time.After(renewalInterval):
+	var finished time.Time
+	for {
+		due, shortest := c.takeDue(finished)
+		if len(due) == 0 && !finished.IsZero() {
+			return nil
 		}
-		var due []int64
-		now, shortest := time.Now(), int64(lease.MaxTTL)
-		c.mu.Lock()
-		for id, l := range c.granted {
-			if shortest = min(shortest, l.ttl); last || now.Sub(l.renewed).Seconds() >= float64(l.ttl)/3 {
-				due, l.renewed = append(due, id), now
-			}
-		}
-		c.mu.Unlock()
 		ttls, err := call(ctx, c.target.within(shortest), c.renewOnce, due)
 		if err != nil {
 			return err
@@ -196,8 +190,46 @@ func (c *leaseCopier) keepAlive(ctx context.Context, done <-chan struct{}) error
 				}
 			}
 		}
+		if len(due) == maxRenewals || !finished.IsZero() {
+			continue
+		}
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-done:
+			finished = time.Now()
+		case <-time.After(renewalInterval):
+		}
 	}
-	return nil
+}
+
+// takeDue returns the next leases to renew, and the shortest time to live of all leases. After the
+// copy has finished, it also returns those that were not renewed since, with the shortest last.
+func (c *leaseCopier) takeDue(finished time.Time) (due []int64, shortest int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var last []int64
+	now, shortest, complete := time.Now(), int64(lease.MaxTTL), !finished.IsZero()
+	for id, l := range c.granted {
+		shortest, complete = min(shortest, l.ttl), complete && !l.renewed.Before(finished)
+		if now.Sub(l.renewed).Seconds() >= float64(l.ttl)/3 {
+			due = append(due, id)
+		} else if l.renewed.Before(finished) {
+			last = append(last, id)
+		}
+	}
+	if complete {
+		return nil, shortest
+	}
+	byTTL := func(a, b int64) int { return cmp.Compare(c.granted[a].ttl, c.granted[b].ttl) }
+	slices.SortFunc(due, byTTL)
+	slices.SortFunc(last, func(a, b int64) int { return byTTL(b, a) })
+	due = append(due, last...)
+	due = due[:min(len(due), maxRenewals)]
+	for _, id := range due {
+		c.granted[id].renewed = now
+	}
+	return due, shortest
 }
 
 // renewOnce renews leases in the target, and returns their times to live, or 0 if they have ended.

@@ -30,6 +30,16 @@ func (im *importer) writeLockKeys(ctx context.Context) error {
 		im.unchanged++
 	}
 	for _, p := range rest {
+		if p.target != nil && !p.equal() { // find out whether the key is too large, before it is deleted
+			skipped := im.skipped.Load()
+			if err := im.write(ctx, []*pb.RequestOp{p.put()}); err != nil {
+				return err
+			}
+			if im.skipped.Load() > skipped {
+				continue
+			}
+			im.written.Add(-1) // it is counted again below
+		}
 		if p.target != nil {
 			_, err := call(ctx, im.target, im.target.kv.DeleteRange, &pb.DeleteRangeRequest{Key: p.target.Key})
 			if err != nil {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -57,7 +58,8 @@ func (s *sourceFlags) open(ctx context.Context, a *cli.App) (*cluster, error) {
 		return nil, err
 	}
 	source := &cluster{
-		name: "etcd at " + strings.Join(config.Endpoints, ","), isSource: true, timeout: a.Timeout,
+		name: "etcd at " + strings.Join(config.Endpoints, ","), isSource: true,
+		id: new(atomic.Uint64), timeout: a.Timeout,
 	}
 	c, err := source.connect(ctx, config, func() (string, error) {
 		return a.ReadPassword(ctx, s.passwordFile, "password of "+s.user+" in etcd")
