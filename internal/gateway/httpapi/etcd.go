@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"path"
 	"strings"
 	"time"
 
@@ -85,9 +86,9 @@ func (g *EtcdGateway) RegisterService(d *grpc.ServiceDesc, service any) {
 		m := methods.Get(i)
 		rule := proto.GetExtension(m.Options(), annotations.E_Http).(*annotations.HttpRule)
 		for _, r := range append([]*annotations.HttpRule{rule}, rule.GetAdditionalBindings()...) {
-			if path, ok := strings.CutPrefix(r.GetPost(), "/v3/"); ok {
+			if rest, ok := strings.CutPrefix(r.GetPost(), "/v3/"); ok {
 				name := "/" + d.ServiceName + "/" + string(m.Name())
-				g.methods["/v3/"+path], g.methods["/v3beta/"+path] = name, name
+				g.methods["/v3/"+rest], g.methods["/v3beta/"+rest] = name, name
 			}
 		}
 	}
@@ -116,7 +117,7 @@ func (g *EtcdGateway) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	md := metadata.Join(etcdMetadata(r.Header), g.opts.Metadata)
 	r = r.WithContext(metadata.NewIncomingContext(r.Context(), md))
 	x := &exchange{Server: g.server, r: r, w: w, control: http.NewResponseController(w)}
-	method := g.methods[r.URL.Path]
+	method := g.methods[path.Clean(r.URL.Path)]
 	serve, fail := func() error { return g.call(x, method) }, x.failEtcd
 	switch {
 	case g.opts.Rejection != nil:
@@ -169,7 +170,7 @@ func (g *EtcdGateway) health(x *exchange) error {
 }
 
 func (g *EtcdGateway) call(x *exchange, method string) error {
-	if path := x.r.URL.Path; strings.Contains(path, "/lock/") || strings.Contains(path, "/election/") {
+	if p := x.r.URL.Path; strings.Contains(p, "/lock/") || strings.Contains(p, "/election/") {
 		return status.Error(codes.Unimplemented, "etcd's Lock and Election services are not implemented")
 	}
 	if method == "" {

@@ -229,7 +229,7 @@ func (x *exchange) checkOriginAndHost() error {
 		host = strings.Trim(r.Host, "[]")
 	}
 	switch {
-	case !s.opts.Local || host == "localhost" || host != "" && strings.EqualFold(host, s.opts.Host) ||
+	case !s.opts.Local || host == "" || host == "localhost" || strings.EqualFold(host, s.opts.Host) ||
 		net.ParseIP(host) != nil:
 		return nil
 	case s.opts.Authenticates == nil || !s.opts.Authenticates():
