@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
@@ -86,4 +87,51 @@ func TestPagesHaveEachChangeOnce(t *testing.T) {
 			t.Fatalf("got %q\nwant %q\nthe buffer has %d bytes", got, want, buffer.Bytes())
 		}
 	})
+}
+
+// countingReader counts the values that its iterators load.
+type countingReader struct {
+	storage.Reader
+	values int
+}
+
+type countingIterator struct {
+	storage.Iterator
+	reader *countingReader
+}
+
+func (r *countingReader) NewIter(lower, upper []byte) (storage.Iterator, error) {
+	it, err := r.Reader.NewIter(lower, upper)
+	return countingIterator{it, r}, err
+}
+
+func (it countingIterator) Value() ([]byte, error) {
+	it.reader.values++
+	return it.Iterator.Value()
+}
+
+func TestScanOfALongHistoryTakesLinearTime(t *testing.T) {
+	const versions = 1000
+	store := memengine.New(memengine.Options{})
+	batch := store.NewBatch(true)
+	for at := base.Timestamp(1); at <= versions; at++ {
+		u := &mvcc.Update{Writes: []mvcc.Write{{Key: key("hot"), Value: make([]byte, 1000)}}}
+		if _, err := mvcc.ApplyUpdate(batch, u, mvcc.Commit{At: at}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := batch.Commit(false); err != nil {
+		t.Fatal(err)
+	}
+	r, found := &countingReader{Reader: store}, 0
+	for p, end := (Position{At: 1}), After(versions); p.Before(end); {
+		page, err := Scan(r, base.PointSpan(key("hot")), p, end, 10_000)
+		if err != nil {
+			t.Fatal(err)
+		}
+		p, found = page.End, found+len(page.Versions)
+	}
+	if found != versions || r.values > 3*versions {
+		t.Errorf("the scans found %d of %d versions, and loaded %d values", found, versions, r.values)
+	}
 }

@@ -43,7 +43,8 @@ func (s *selection) scan(r storage.Reader, span base.Span, from Position) (err e
 		return err
 	}
 	defer func() { err = cmp.Or(err, it.Close()) }()
-	var seek []byte
+	var seek, key []byte
+	walked := 0 // versions of `key` that the scan has visited
 	for ok := it.First(); ok; {
 		p, err := positionOf(it.Key())
 		switch {
@@ -57,17 +58,48 @@ func (s *selection) scan(r storage.Reader, span base.Span, from Position) (err e
 			seek = keys.AppendVersion(seek[:0], p.Key, s.end.At)
 			ok = it.SeekGE(seek)
 		default:
-			if p.Before(s.end) {
-				value, err := it.Value()
-				if err != nil {
-					return err
-				}
-				s.add(p, len(value))
+			if !bytes.Equal(p.Key, key) {
+				key, walked = append(key[:0], p.Key...), 0
 			}
-			ok = it.Next()
+			if walked++; walked > maxNewestFirst {
+				ok, err = s.addOldestFirst(it, from, Position{p.At, key})
+			} else {
+				err = s.add(it, p)
+				ok = it.Next()
+			}
+			if err != nil {
+				return err
+			}
 		}
 	}
 	return it.Error()
+}
+
+// maxNewestFirst is the number of versions of a key that a scan visits in the store's order.
+const maxNewestFirst = 4
+
+// addOldestFirst adds the versions of one key up to `newest`, and moves the iterator past them. The
+// store has the newest version first, so in its order every page would read a key's whole history.
+func (s *selection) addOldestFirst(it storage.Iterator, from, newest Position) (ok bool, err error) {
+	older := keys.AppendVersion(nil, newest.Key, max(from.At, 1)-1)
+	for ok = it.SeekLT(older); ok; ok = it.Prev() {
+		p, err := positionOf(it.Key())
+		if err != nil {
+			return false, err
+		}
+		if p.At > newest.At || !bytes.Equal(p.Key, newest.Key) || !p.Before(s.end) {
+			break
+		}
+		if !p.Before(from) {
+			if err := s.add(it, p); err != nil {
+				return false, err
+			}
+		}
+	}
+	if err := it.Error(); err != nil {
+		return false, err
+	}
+	return it.SeekGE(older), nil
 }
 
 // positionOf decodes the physical key of a version. The result may share memory with that key.
@@ -95,13 +127,22 @@ type sized struct {
 	bytes int
 }
 
-func (s *selection) add(p Position, valueBytes int) {
+// add selects the version at which the iterator stands, unless it lies beyond the page.
+func (s *selection) add(it storage.Iterator, p Position) error {
+	if !p.Before(s.end) {
+		return nil
+	}
+	value, err := it.Value()
+	if err != nil {
+		return err
+	}
 	p.Key = bytes.Clone(p.Key)
-	v := sized{p, versionOverhead + len(p.Key) + valueBytes}
+	v := sized{p, versionOverhead + len(p.Key) + len(value)}
 	s.found = append(s.found, v)
 	if s.bytes += v.bytes; s.bytes > 2*s.maxBytes {
 		s.trim()
 	}
+	return nil
 }
 
 // trim sorts the versions, and discards those that follow the first maxBytes.
