@@ -52,6 +52,8 @@ type reader struct {
 	mustClose  bool   // the next request must raise the closed timestamp
 	closedAt   clock.Mono
 	failedAt   clock.Mono // the first failure since the last success
+	heldAt     clock.Mono // since when a lock has kept the closed timestamp from rising, or 0
+	exhausted  bool       // the last request began at or after the closed timestamp
 	closeDelay time.Duration
 	closeTimer router.Timer // set while the reader waits for closeDelay
 }
@@ -123,10 +125,12 @@ func (r *reader) read() {
 	if len(r.joining) == r.count {
 		req.From = r.joining[0].next
 	}
+	req.Wait = !req.Close
 	for _, p := range r.joining {
 		req.From = feed.Earlier(req.From, p.next)
+		// A lock can keep a part from reaching the reader's position for a long time.
+		req.Wait = req.Wait && r.exhausted && p.joinedDuring < r.request
 	}
-	req.Wait = !req.Close && len(r.joining) == 0
 	r.request++
 	r.polling, r.mustClose = req.Wait, false
 	request := r.request
@@ -169,9 +173,7 @@ func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err err
 		now := h.opts.Store.Clock().Coarse()
 		r.failedAt = cmp.Or(r.failedAt, now)
 		if now.Sub(r.closedAt) >= StallTimeout && now.Sub(r.failedAt) >= pollTimeout/2 {
-			for _, p := range r.parts.all(nil) {
-				p.watch.stream.stall()
-			}
+			r.stall()
 		}
 		request := r.request
 		r.mustClose = r.mustClose || req.Close
@@ -182,18 +184,29 @@ func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err err
 		})
 	default:
 		r.stopCloseTimer()
-		r.mustClose, r.failedAt = false, 0
+		now := h.opts.Store.Clock().Coarse()
+		r.mustClose, r.failedAt, r.exhausted = false, 0, !req.From.Before(reply.Next)
 		if r.position.Before(reply.Next) {
-			r.closeDelay = minCloseDelay
+			r.closeDelay, r.heldAt = minCloseDelay, 0
 		} else if req.Close {
-			r.closeDelay = min(2*r.closeDelay, maxCloseDelay)
+			r.closeDelay, r.heldAt = min(2*r.closeDelay, maxCloseDelay), cmp.Or(r.heldAt, now)
+			if r.exhausted && now.Sub(r.heldAt) >= StallTimeout {
+				r.heldAt = now
+				r.stall()
+			}
 		}
 		if req.Close {
-			r.closedAt = h.opts.Store.Clock().Coarse()
+			r.closedAt = now
 		}
 		if r.distribute(reply); r.count > 0 {
 			r.read()
 		}
+	}
+}
+
+func (r *reader) stall() {
+	for _, p := range r.parts.all(nil) {
+		p.watch.stream.stall()
 	}
 }
 

@@ -3,13 +3,18 @@ package watch
 import (
 	"math"
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 )
 
 // MaxWatches is the maximum number of watches on one Stream.
 const MaxWatches = 10_000
+
+// maxWithholding is how long a stream withholds changes for a progress report.
+const maxWithholding = time.Second
 
 // Update is the next message for the client of a Stream.
 type Update struct {
@@ -29,8 +34,8 @@ type Update struct {
 	// which a new watch can start.
 	Err    error
 	Oldest base.Timestamp
-	// Stalled reports that a watched range has been unreachable for StallTimeout. The watches
-	// continue when it returns.
+	// Stalled reports that a watched range has been unreachable, or held back by a transaction's
+	// lock, for StallTimeout. The watches continue afterwards.
 	Stalled bool
 }
 
@@ -61,7 +66,7 @@ type Stream struct {
 	requests, nextRequests int            // the number of requests for each of those two reports
 	behind                 int            // watches that have not reached `progress`
 	reported               base.Timestamp // the highest revision that an update or a new watch has named
-	withholding            bool           // the watches send nothing above `progress`
+	withholding            router.Timer   // set while the watches send nothing above `progress`
 }
 
 // NewStream returns a stream without watches. The Hub calls `wake` when Next may have an update. It
@@ -75,6 +80,7 @@ func (s *Stream) Close() {
 	for _, w := range slices.Clone(s.watches) {
 		w.end()
 	}
+	s.stopWithholding()
 	s.setSending(0)
 	s.ready, s.lanes = nil, nil
 	s.endOverdraft()
@@ -107,7 +113,7 @@ func (s *Stream) pursue(progress base.Timestamp) {
 // withhold lowers the position before which a watch may send changes, while the stream waits to
 // report its progress.
 func (s *Stream) withhold(end feed.Position) feed.Position {
-	if s.withholding {
+	if s.withholding != nil {
 		return feed.Earlier(end, feed.After(s.progress))
 	}
 	return end
@@ -187,24 +193,43 @@ func (s *Stream) progressReport() (Update, bool) {
 		return Update{}, false
 	}
 	if s.reported > s.progress {
-		s.withholding = true
+		s.startWithholding()
 		if s.pursue(s.reported); s.behind > 0 {
 			return Update{}, false
 		}
 	}
 	u, next := Update{UpTo: s.progress, Requests: s.requests}, s.nextProgress
-	s.withholding, s.nextProgress, s.requests, s.nextRequests = false, 0, s.nextRequests, 0
+	s.stopWithholding()
+	s.nextProgress, s.requests, s.nextRequests = 0, s.nextRequests, 0
 	s.pursue(next)
 	return u, len(s.watches) > 0
 }
 
-// stall reports an unreachable range to the caller. The stream stops withholding the changes of
-// other ranges, because its progress report may have to wait for a long time.
-func (s *Stream) stall() {
-	if s.stalled = true; s.withholding {
-		s.withholding = false
-		s.pursue(s.progress)
+// startWithholding withholds changes for a limited time, because a range that has no quorum or is
+// held back by a lock must not stop the watches of other ranges.
+func (s *Stream) startWithholding() {
+	s.stopWithholding()
+	var timer router.Timer
+	timer = s.hub.after(maxWithholding, func() {
+		if s.withholding == timer {
+			s.withholding = nil
+			s.pursue(s.progress)
+			s.wake()
+		}
+	})
+	s.withholding = timer
+}
+
+func (s *Stream) stopWithholding() {
+	if s.withholding != nil {
+		s.withholding.Stop()
+		s.withholding = nil
 	}
+}
+
+// stall reports to the caller that a range does not advance.
+func (s *Stream) stall() {
+	s.stalled = true
 	s.wake()
 }
 

@@ -1,10 +1,12 @@
 package watch_test
 
 import (
+	"context"
 	"fmt"
 	"runtime"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -602,4 +604,61 @@ func TestRangesEndWatchesOnlyFarBeyondTheirMemory(t *testing.T) {
 	if ended == 0 || ended == watches || pool.Used() > 2*pool.Limit()+1024 {
 		t.Errorf("%d watches have ended, and the others use %d bytes", ended, pool.Used())
 	}
+}
+
+// holdLock leaves a lock on a key until the test ends, because the transaction's other key
+// lies in an unreachable range. It counts the requests for changes that other nodes receive.
+func (r *rig) holdLock(locked, unreachable string, requests *atomic.Int64) {
+	r.write(1, locked, unreachable)
+	route, _ := r.Routers[0].CachedRoute(key(unreachable))
+	resume := r.Delay(func(c *wire.Call) bool {
+		if c.Method == wire.MethodChanges {
+			requests.Add(1)
+		}
+		return c.Range == route.Desc.Range
+	})
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		u := &mvcc.Update{Writes: []mvcc.Write{{Key: key(locked)}, {Key: key(unreachable)}}}
+		_, _ = r.Txns[1].Commit(context.Background(), base.RequestAttempt{}, u, nil) // either outcome will do
+	}()
+	r.Cleanup(func() { resume(); <-done })
+	<-time.After(100 * time.Millisecond)
+}
+
+func TestLockDoesNotStopTheWatchesOfOtherRanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, watch.Options{}, "f", "m", "x")
+		r.watch(watch.Request{Span: base.PointSpan(key("y"))})
+		r.watch(watch.Request{Span: base.PointSpan(key("b"))})
+		before := r.now()
+		r.holdLock("z", "n", new(atomic.Int64))
+		r.write(1, "b")
+		r.next()
+		r.stream.RequestProgress(before)
+		if u, ok := r.stream.Next(); ok {
+			t.Fatalf("got %+v, although the lock holds a watch back", u)
+		}
+		r.write(1, "b")
+		if began, u := time.Now(), r.next(); names(u) != "b" || time.Since(began) > 2*time.Second {
+			t.Errorf("got %+v after %v", u, time.Since(began))
+		}
+	})
+}
+
+func TestWatchBehindALockWaitsIdlyAndReportsTheStall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newRig(t, watch.Options{}, "f", "m", "x")
+		var requests atomic.Int64
+		past := r.now()
+		r.holdLock("z", "n", &requests)
+		r.watch(watch.Request{Span: base.PointSpan(key("y"))})
+		<-time.After(time.Second)
+		r.watch(watch.Request{Span: base.PointSpan(key("y")), From: past})
+		<-time.After(watch.StallTimeout + 2*time.Second)
+		if u, _ := r.stream.Next(); !u.Stalled || requests.Load() == 0 || requests.Load() > 200 {
+			t.Errorf("got %+v after %d requests", u, requests.Load())
+		}
+	})
 }
