@@ -36,7 +36,10 @@ type layoutCache struct {
 	expires time.Time
 }
 
-const layoutTTL = time.Second
+const (
+	layoutTTL     = time.Second
+	heartbeatWait = 10 * time.Second
+)
 
 func (s *Server) layout(ctx context.Context) (l layout, err error) {
 	c := &s.layouts
@@ -46,11 +49,34 @@ func (s *Server) layout(ctx context.Context) (l layout, err error) {
 	if fresh {
 		return l, nil
 	}
+	// A placement service that has just started knows no live node until the first heartbeat.
+	for deadline := time.Now().Add(heartbeatWait); ; {
+		if l, err = s.readLayout(ctx); err != nil {
+			return l, err
+		}
+		if len(l.addresses) > 0 {
+			break
+		}
+		if time.Now().After(deadline) {
+			return l, fault.New(fault.Unavailable, "the nodes have not reported to the placement service yet")
+		}
+		select {
+		case <-ctx.Done():
+			return l, ctx.Err()
+		case <-time.After(heartbeatWait / 100):
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.last, c.expires = l, time.Now().Add(layoutTTL)
+	return l, nil
+}
+
+func (s *Server) readLayout(ctx context.Context) (l layout, err error) {
 	reply, err := s.opts.Placement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {
 		return l, err
 	}
-	l = layout{}
 	for i := range reply.Reports {
 		if r := &reply.Reports[i]; r.Alive {
 			if free := r.Heartbeat.Capacity.DiskFree; len(l.addresses) == 0 || free < l.freeBytes {
@@ -59,12 +85,6 @@ func (s *Server) layout(ctx context.Context) (l layout, err error) {
 			l.addresses = append(l.addresses, r.Node.Address)
 		}
 	}
-	if len(l.addresses) == 0 {
-		return l, fault.New(fault.Unavailable, "the nodes have not reported to the placement service yet")
-	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.last, c.expires = l, time.Now().Add(layoutTTL)
 	return l, nil
 }
 
