@@ -19,6 +19,7 @@ import (
 func NewCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "etcd", Short: "Migrate from etcd", Args: cobra.ArbitraryArgs, RunE: cli.Group,
+		Example: "almanac etcd import --from etcd1:2379",
 	}
 	cmd.AddCommand(newImportCommand(a))
 	return cmd
