@@ -264,7 +264,8 @@ func TestEtcdctlElectsAnotherCandidateAfterTheLeaderResigns(t *testing.T) {
 	}
 	wantLeader := func(out *bufio.Scanner, proposal string) {
 		t.Helper()
-		if !out.Scan() || !out.Scan() || out.Text() != proposal { // the key comes first
+		out.Scan() // the key comes first
+		if !out.Scan() || out.Text() != proposal {
 			t.Fatalf("got the leader %q, want %q", out.Text(), proposal)
 		}
 	}
