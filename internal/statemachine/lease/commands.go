@@ -149,6 +149,9 @@ func (r *Range) grant(op *Op, existing *Lease) (Result, error) {
 }
 
 func (r *Range) put(l *Lease) error {
+	if l != r.attaching {
+		r.attaching = nil
+	}
 	if r.Observer != nil {
 		r.Observer.LeaseChanged(l)
 	}
@@ -156,6 +159,7 @@ func (r *Range) put(l *Lease) error {
 }
 
 func (r *Range) delete(l *Lease) error {
+	r.attaching = nil
 	if r.Observer != nil {
 		r.Observer.LeaseDeleted(l.Key)
 	}
