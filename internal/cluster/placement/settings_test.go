@@ -28,7 +28,13 @@ func TestSettingsPersistAcrossTerms(t *testing.T) {
 	in(p, func() bool { p.term.end(notReady()); return true })
 	poll.True(t, "the setting in a later term", func() bool { return in(p, holds) })
 	r, err = p.do(&wire.PlacementRequest{Settings: true})
-	if err != nil || r.Settings[1].Value != "1h0m0s" || r.Settings[1].Default != "5m0s" {
-		t.Errorf("%+v, %v", r, err)
+	if err != nil {
+		t.Fatal(err)
 	}
+	for _, s := range r.Settings {
+		if s.Name == "down-after" && s.Value == "1h0m0s" && s.Default == "5m0s" {
+			return
+		}
+	}
+	t.Errorf("the new value is missing from %+v", r.Settings)
 }
