@@ -34,10 +34,15 @@ func (d DeliveryID) String() string {
 	return base64.RawURLEncoding.EncodeToString(binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b)))
 }
 
+// maxDeliveryID is above the length of any ID that String returns.
+const maxDeliveryID = 128
+
 // ParseDeliveryID is the inverse of DeliveryID.String.
 func ParseDeliveryID(text string) (d DeliveryID, err error) {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
-	if n := len(b) - 4; err == nil && n > 0 && crc32.ChecksumIEEE(b[:n]) == binary.BigEndian.Uint32(b[n:]) {
+	// The decoder skips line breaks, so an ID could otherwise have any length.
+	if n := len(b) - 4; err == nil && n > 0 && len(text) <= maxDeliveryID &&
+		crc32.ChecksumIEEE(b[:n]) == binary.BigEndian.Uint32(b[n:]) {
 		r := codec.NewReader(b[:n])
 		d.Partition = base.PartitionID{Topic: base.TopicID(r.Uvarint()), Partition: base.Partition(r.Uint32())}
 		d.Group, d.Generation, d.Attempt, d.Position = base.GroupID(r.Uvarint()), r.Uvarint(), r.Uint32(), r.Position()
