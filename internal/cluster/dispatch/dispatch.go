@@ -118,9 +118,10 @@ type session struct {
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
 	window     int    // limit for `unsettled`; 0 means none
 	unsettled  int    // deliveries that are in flight
-	// answers counts the acks and nacks of the session's deliveries, and lastAnswered is the number
-	// of the delivery with the latest one.
-	answers, lastAnswered uint64
+	ranges     int    // see SessionUpdate.Ranges
+	// answers counts the acks and nacks of the session's deliveries, and reached is the number that
+	// follows the delivery with the latest one.
+	answers, reached uint64
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
 	// Some of their events may already be settled.
 	untaken []*delivery
@@ -202,6 +203,9 @@ type SessionUpdate struct {
 	// that arrive through other gateways. The client of such a session does not report what its
 	// application takes, and is assumed to process its deliveries in order.
 	Window int
+	// Ranges is the number of ranges that deliver to the client of a session with a window. If there
+	// are several, Heartbeat counts the client's acks and nacks in all of them.
+	Ranges int
 }
 
 // Refresh applies a gateway's update to a session and keeps the session alive. It returns the
@@ -217,11 +221,19 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
 	}
-	s.granted, s.window = max(s.granted, n.Granted), n.Window
+	s.granted, s.window, s.ranges = max(s.granted, n.Granted), n.Window, n.Ranges
 	s.giveBack(n.Returned)
 	d.take(now, s, n.Taken)
 	d.extend(now, s, n.Extended)
 	return s.sent, true
+}
+
+// Answers returns the number of acks and nacks of a session with a window, and 0 for other sessions.
+func (d *Dispatcher) Answers(id SessionID) uint64 {
+	if s := d.session(id); s != nil && s.window > 0 {
+		return s.answers
+	}
+	return 0
 }
 
 // Pause reports whether any of a session's partitions has paused the delivery of new events. It
@@ -343,6 +355,7 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	n := 0
 	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
 		if del := s.untaken[n]; del.inFlight() {
+			del.heartbeat = s.heartbeat
 			d.startDeadline(now, del)
 		}
 	}
@@ -352,9 +365,26 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	}
 }
 
+// relayMS is the time within which a range learns of an ack in another range. That takes two
+// refreshes of a session.
+const relayMS = 3000
+
 func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
-	del.answers = del.session.answers
-	d.expiry.add(d.opts.deadline(now, del.item.owner.group.Policy.AckDeadlineMS), del)
+	s, ms := del.session, del.item.owner.group.Policy.AckDeadlineMS
+	if s.ranges > 1 {
+		ms += relayMS
+	}
+	del.progress = s.answers + s.heartbeat
+	d.expiry.add(d.opts.deadline(now, ms), del)
+}
+
+// queued reports whether the client of a session with a window is still working through earlier
+// deliveries. At most one window of them came from each range. The bound is twice as high, because
+// the heartbeat lags.
+func (del *delivery) queued() bool {
+	s := del.session
+	return s.window > 0 && s.answers+s.heartbeat > del.progress && s.reached <= del.number &&
+		s.heartbeat-del.heartbeat <= uint64(2*s.window*s.ranges)
 }
 
 // Close ends a session, and immediately makes its unfinished events available to the consumer group
@@ -567,8 +597,8 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		}
 	}
 	for _, del := range d.expiry.due(now) {
-		if s := del.session; s.window > 0 && s.answers > del.answers && s.lastAnswered < del.number {
-			d.startDeadline(now, del) // the client is still working through earlier deliveries
+		if del.queued() {
+			d.startDeadline(now, del)
 			continue
 		}
 		del.item.owner.end(del.item)

@@ -186,13 +186,13 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 	}
 	next, ok := l.events.Refresh(now, id, dispatch.SessionUpdate{
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
-		Window: int(m.Window),
+		Window: int(m.Window), Ranges: int(m.Ranges),
 	})
 	if !ok {
 		return wire.SessionOpened{}, fault.New(fault.NotFound,
 			"cannot refresh the consumer's session: it is not open on the leader of range %d", l.r.id).OnRange(l.r.id)
 	}
-	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id)}, nil
+	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id), Answers: l.events.Answers(id)}, nil
 }
 
 // DeliveryStatuses asks a range's leader for delivery state that the leader keeps only in memory.

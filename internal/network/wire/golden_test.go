@@ -45,6 +45,11 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		fuzztest.Fill(b)
 		encodings[name] = b.Append(nil)
 	}
+	open := new(SessionOpen)
+	fuzztest.Fill(open)
+	open.Window, open.Ranges = 0, 0
+	encodings["SessionOpen.NoWindow"] = open.Append(nil)
+	encodings["SessionOpened.NoWindow"] = (&SessionOpened{Next: 2, Pause: 3}).Append(nil)
 	push := catalogue.Push{URL: "u", Secret: "s"}
 	encodings["CreateGroup.Push"] = (&PlacementRequest{CreateGroup: &CreateGroup{Push: push}}).Append(nil)
 	encodings["Group.Push"] = (&PlacementRequest{SetGroup: &catalogue.Group{Push: push}}).Append(nil)

@@ -32,6 +32,9 @@ type SessionOpen struct {
 	// Window, if not 0, limits the session's deliveries that are neither acked nor failed. The
 	// field requires feature level command.SessionWindowLevel.
 	Window uint32
+	// Ranges is the number of ranges from which the client receives events. It is sent only with a
+	// Window. If it is above 1, Heartbeat is the sum of their SessionOpened.Answers.
+	Ranges uint32
 }
 
 // Extension extends the ack deadline of a delivery.
@@ -57,11 +60,11 @@ func (x *SessionOpen) Append(b []byte) []byte {
 		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position),
 			e.ByMS)
 	})
-	if x.Heartbeat > 0 || x.Window > 0 {
+	if x.Heartbeat > 0 || x.Window > 0 || x.Ranges > 0 {
 		b = binary.AppendUvarint(b, x.Heartbeat)
 	}
-	if x.Window > 0 {
-		b = binary.AppendUvarint(b, uint64(x.Window))
+	if x.Window > 0 || x.Ranges > 0 {
+		b = codec.AppendNumbers(b, uint64(x.Window), uint64(x.Ranges))
 	}
 	return b
 }
@@ -93,8 +96,8 @@ func (x *SessionOpen) Decode(b []byte) error {
 	if d.Len() > 0 {
 		last := d.Uvarint()
 		if x.Heartbeat = last; d.Len() > 0 {
-			x.Window = d.Uint32()
-			last = uint64(x.Window)
+			x.Window, x.Ranges = d.Uint32(), d.Uint32()
+			last = uint64(x.Window | x.Ranges)
 		}
 		if last == 0 {
 			d.Fail("the last of the optional fields must not be 0")
@@ -116,6 +119,8 @@ func (x *SessionOpen) Spans() []base.Span {
 type SessionOpened struct {
 	Next  uint64 // number of the next delivery; all earlier ones were sent before this response
 	Pause Pause  // set if at least one of the session's partitions has paused the delivery of new events
+	// Answers counts the acks and nacks of the session's deliveries, if the session has a window.
+	Answers uint64
 }
 
 // Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
@@ -142,13 +147,22 @@ func (p Pause) String() string {
 
 // Append implements Body.
 func (x *SessionOpened) Append(b []byte) []byte {
-	return append(binary.AppendUvarint(b, x.Next), byte(x.Pause))
+	b = append(binary.AppendUvarint(b, x.Next), byte(x.Pause))
+	if x.Answers > 0 {
+		b = binary.AppendUvarint(b, x.Answers)
+	}
+	return b
 }
 
 // Decode implements Body.
 func (x *SessionOpened) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Next, x.Pause = d.Uvarint(), Pause(d.Byte())
+	if d.Len() > 0 {
+		if x.Answers = d.Uvarint(); x.Answers == 0 {
+			d.Fail("the optional field must not be 0")
+		}
+	}
 	return d.End("SessionOpened")
 }
 

@@ -53,6 +53,7 @@ type sessionState struct {
 	received        uint64           // sequence number of the next delivery expected from the leader
 	passed          uint64           // deliveries numbered below this value have been sent to the client
 	taken           uint64           // the application has received all deliveries numbered below this value
+	answers         uint64           // the part of sub.heartbeat that this session's acks and nacks have added
 	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
 	returnsInFlight []wire.Numbers   // returned deliveries that the leader has not confirmed yet
 	extended        []wire.Extension // deadline extensions that have not been sent yet
@@ -403,6 +404,7 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	}
 	if l.sub.window > 0 {
 		m.Window = uint32(max(1, l.sub.window/len(l.sub.ranges)))
+		m.Ranges = uint32(len(l.sub.ranges))
 	}
 	if l.sub.assumeTaken {
 		m.Taken = l.passed
@@ -434,6 +436,9 @@ func (l *rangeSubscription) handleOpened(session uint64, m *wire.SessionOpened) 
 	if l.id == session {
 		l.confirmed, l.returnsInFlight = true, nil
 		l.missed(m.Next)
+		if m.Answers > l.answers && len(l.sub.ranges) > 1 { // the other ranges learn of the progress
+			l.sub.heartbeat, l.answers = l.sub.heartbeat+m.Answers-l.answers, m.Answers
+		}
 		if l.pause != m.Pause {
 			l.pause = m.Pause
 			l.sub.poke()

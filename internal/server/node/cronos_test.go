@@ -479,3 +479,42 @@ func TestCronosStartOffsetDoesNotSkipEventsAfterAReset(t *testing.T) {
 	c.check(err)
 	c.wantDelivery(next, "a")
 }
+
+func TestCronosRefusesAPaddedDeliveryID(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a")
+	d := c.wantDelivery(c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"}), "a")
+	padded := strings.Repeat("\n", 1000) + d.DeliveryId
+	if r := c.ack(&cronosdb.AckRequest{DeliveryId: padded, Success: true}); r[0].Success {
+		t.Error(r[0])
+	}
+}
+
+// The events of one range wait in the client's buffer for longer than the ack deadline, while the
+// client acks those of the other range.
+func TestCronosAcksInOneRangeRestartTheDeadlinesOfAnother(t *testing.T) {
+	c := startCronos(t, "2")
+	const events = 24
+	for i := range events {
+		c.publishAll(fmt.Sprint(i))
+	}
+	_, err := almanacv1.NewClusterClient(c.own.Conn()).Split(c.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: 1})
+	c.check(err)
+	groups := c.group(&almanacv1.GroupPolicy{AckDeadlineMs: new(int64(1000))})
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", PartitionId: -1})
+	var first []*cronosdb.Delivery
+	for range events {
+		d, err := next()
+		if c.check(err); d.Event.PartitionId == 0 {
+			first = append(first, d)
+		}
+	}
+	for _, d := range first {
+		<-time.After(6 * time.Second / time.Duration(len(first)))
+		c.ack(&cronosdb.AckRequest{DeliveryId: d.DeliveryId, Success: true})
+	}
+	g, err := groups.Describe(c.ctx, &almanacv1.GroupsDescribeRequest{Topic: "t", Group: "g"})
+	if c.check(err); g.Partitions[1].Retrying > 0 || int(g.Partitions[1].InFlight) != events-len(first) {
+		t.Error(g.Partitions[1])
+	}
+}
