@@ -203,8 +203,8 @@ type SessionUpdate struct {
 	// that arrive through other gateways. The client of such a session does not report what its
 	// application takes, and is assumed to process its deliveries in order.
 	Window int
-	// Ranges is the number of ranges that deliver to the client of a session with a window. If there
-	// are several, Heartbeat counts the client's acks and nacks in all of them.
+	// Ranges is the number of ranges that deliver to the client of a session with a window. If
+	// there are several, Heartbeat counts the client's acks and nacks in all of them.
 	Ranges int
 }
 
@@ -228,7 +228,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	return s.sent, true
 }
 
-// Answers returns the number of acks and nacks of a session with a window, and 0 for other sessions.
+// Answers returns the number of acks and nacks of a session with a window, and 0 for other
+// sessions.
 func (d *Dispatcher) Answers(id SessionID) uint64 {
 	if s := d.session(id); s != nil && s.window > 0 {
 		return s.answers
