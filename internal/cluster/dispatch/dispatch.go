@@ -122,6 +122,8 @@ type session struct {
 	// answers counts the acks and nacks of the session's deliveries, and reached is the number that
 	// follows the delivery with the latest one.
 	answers, reached uint64
+	// caughtUp is the heartbeat at which the client has answered everything sent to it so far.
+	caughtUp uint64
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
 	// Some of their events may already be settled.
 	untaken []*delivery
@@ -206,6 +208,8 @@ type SessionUpdate struct {
 	// Ranges is the number of ranges that deliver to the client of a session with a window. If
 	// there are several, Heartbeat counts the client's acks and nacks in all of them.
 	Ranges int
+	// Sent is the number of deliveries that this client has been sent from all those ranges.
+	Sent uint64
 }
 
 // Refresh applies a gateway's update to a session and keeps the session alive. It returns the
@@ -222,6 +226,9 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
 	}
 	s.granted, s.window, s.ranges = max(s.granted, n.Granted), n.Window, n.Ranges
+	// Sent also counts deliveries that will never be answered, so the windows bound it. The bound
+	// is twice their sum, because the heartbeat lags.
+	s.caughtUp = min(n.Sent, s.heartbeat+uint64(2*s.window*s.ranges))
 	s.giveBack(n.Returned)
 	d.take(now, s, n.Taken)
 	d.extend(now, s, n.Extended)
@@ -356,7 +363,7 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
 	n := 0
 	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
 		if del := s.untaken[n]; del.inFlight() {
-			del.heartbeat = s.heartbeat
+			del.caughtUp = s.caughtUp
 			d.startDeadline(now, del)
 		}
 	}
@@ -380,12 +387,11 @@ func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
 }
 
 // queued reports whether the client of a session with a window is still working through earlier
-// deliveries. At most one window of them came from each range. The bound is twice as high, because
-// the heartbeat lags.
+// deliveries.
 func (del *delivery) queued() bool {
 	s := del.session
 	return s.window > 0 && s.answers+s.heartbeat > del.progress && s.reached <= del.number &&
-		s.heartbeat-del.heartbeat <= uint64(2*s.window*s.ranges)
+		(s.ranges <= 1 || s.heartbeat < del.caughtUp)
 }
 
 // Close ends a session, and immediately makes its unfinished events available to the consumer group

@@ -641,20 +641,23 @@ func TestDeadlineRestartsWhileEarlierDeliveriesAreAcked(t *testing.T) {
 	}
 }
 
-// A client that has settled more than all windows hold must have skipped the event.
+// A client that has settled as many deliveries as it had been sent, or more than all windows hold,
+// must have skipped the event.
 func TestAcksInOtherRangesRestartTheDeadlineForALimitedTime(t *testing.T) {
-	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
-	f.due(0, 1)
-	f.open(1, 100, modelParts[0])
-	f.pump()
-	for acks := range uint64(10) {
-		f.tell(1, SessionUpdate{Granted: 100, Taken: 1, Window: 2, Ranges: 2, Heartbeat: acks})
-		if acks == 0 {
-			continue
-		}
-		f.expire(13 * time.Second)
-		if redelivered := len(f.pump()[1]) > 0; redelivered != (acks == 9) {
-			t.Fatalf("after %d acks in another range, redelivered is %v", acks, redelivered)
+	for sent, limit := range map[uint64]uint64{3: 3, 1000: 8} {
+		f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
+		f.due(0, 1)
+		f.open(1, 100, modelParts[0])
+		f.send()
+		for acks := range limit + 1 {
+			f.tell(1, SessionUpdate{Granted: 100, Taken: 1, Window: 2, Ranges: 2, Sent: sent + acks, Heartbeat: acks})
+			if acks == 0 {
+				continue
+			}
+			f.expire(13 * time.Second)
+			if redelivered := len(f.send()[1]) > 0; redelivered != (acks == limit) {
+				t.Fatalf("after %d of %d acks in another range, redelivered is %v", acks, sent, redelivered)
+			}
 		}
 	}
 }

@@ -42,13 +42,13 @@ type item struct {
 func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
 type delivery struct {
-	item      *item
-	session   *session
-	number    uint64     // sequence number of this delivery within its session
-	deadline  clock.Mono // ack deadline; 0 until the application starts to process the event
-	progress  uint64     // the session's answers plus its heartbeat when the ack deadline last started
-	heartbeat uint64     // the session's heartbeat when the ack deadline first started
-	sinceMS   int64      // when the event was sent, by the timestamp oracle's clock
+	item     *item
+	session  *session
+	number   uint64     // sequence number of this delivery within its session
+	deadline clock.Mono // ack deadline; 0 until the application starts to process the event
+	progress uint64     // the session's answers plus its heartbeat when the ack deadline last started
+	caughtUp uint64     // session.caughtUp when the ack deadline first started
+	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
 }
 
 // answered records that the client has acked or nacked the item's delivery, if there is one.

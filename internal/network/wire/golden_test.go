@@ -47,7 +47,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	}
 	open := new(SessionOpen)
 	fuzztest.Fill(open)
-	open.Window, open.Ranges = 0, 0
+	open.Window, open.Ranges, open.Sent = 0, 0, 0
 	encodings["SessionOpen.NoWindow"] = open.Append(nil)
 	encodings["SessionOpened.NoWindow"] = (&SessionOpened{Next: 2, Pause: 3}).Append(nil)
 	push := catalogue.Push{URL: "u", Secret: "s"}

@@ -35,6 +35,8 @@ type SessionOpen struct {
 	// Ranges is the number of ranges from which the client receives events. It is sent only with a
 	// Window. If it is above 1, Heartbeat is the sum of their SessionOpened.Answers.
 	Ranges uint32
+	// Sent is the number of deliveries that the client has been sent from all those ranges.
+	Sent uint64
 }
 
 // Extension extends the ack deadline of a delivery.
@@ -60,11 +62,12 @@ func (x *SessionOpen) Append(b []byte) []byte {
 		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position),
 			e.ByMS)
 	})
-	if x.Heartbeat > 0 || x.Window > 0 || x.Ranges > 0 {
+	windowed := x.Window > 0 || x.Ranges > 0 || x.Sent > 0
+	if x.Heartbeat > 0 || windowed {
 		b = binary.AppendUvarint(b, x.Heartbeat)
 	}
-	if x.Window > 0 || x.Ranges > 0 {
-		b = codec.AppendNumbers(b, uint64(x.Window), uint64(x.Ranges))
+	if windowed {
+		b = codec.AppendNumbers(b, uint64(x.Window), uint64(x.Ranges), x.Sent)
 	}
 	return b
 }
@@ -96,8 +99,8 @@ func (x *SessionOpen) Decode(b []byte) error {
 	if d.Len() > 0 {
 		last := d.Uvarint()
 		if x.Heartbeat = last; d.Len() > 0 {
-			x.Window, x.Ranges = d.Uint32(), d.Uint32()
-			last = uint64(x.Window | x.Ranges)
+			x.Window, x.Ranges, x.Sent = d.Uint32(), d.Uint32(), d.Uvarint()
+			last = uint64(x.Window|x.Ranges) | x.Sent
 		}
 		if last == 0 {
 			d.Fail("the last of the optional fields must not be 0")

@@ -404,7 +404,7 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	}
 	if l.sub.window > 0 {
 		m.Window = uint32(max(1, l.sub.window/len(l.sub.ranges)))
-		m.Ranges = uint32(len(l.sub.ranges))
+		m.Ranges, m.Sent = uint32(len(l.sub.ranges)), l.sub.sent
 	}
 	if l.sub.assumeTaken {
 		m.Taken = l.passed

@@ -46,6 +46,7 @@ type Subscription struct {
 	pause       wire.Pause    // the pause state that Next last reported
 	assumeTaken bool          // the client never reports when its application starts to process an event
 	heartbeat   uint64        // increases when the application starts on an event or extends a deadline
+	sent        uint64        // deliveries sent to the client of a subscription with a window
 	changed     chan struct{} // wakes up Next; capacity 1
 }
 
@@ -340,7 +341,11 @@ func (s *Subscription) AssumeTaken() {
 func (s *Subscription) Taken(n int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.heartbeat += uint64(n)
+	if s.window > 0 { // such a client shows its progress only by acks and nacks
+		s.sent += uint64(n)
+	} else {
+		s.heartbeat += uint64(n)
+	}
 	for n > 0 && len(s.passed) > 0 {
 		first := &s.passed[0]
 		k := min(uint64(n), first.numbers.To-first.numbers.From)

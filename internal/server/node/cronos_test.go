@@ -518,3 +518,19 @@ func TestCronosAcksInOneRangeRestartTheDeadlinesOfAnother(t *testing.T) {
 		t.Error(g.Partitions[1])
 	}
 }
+
+func TestCronosNewEventsDoNotRestartTheAckDeadline(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("first")
+	c.group(&almanacv1.GroupPolicy{AckDeadlineMs: new(int64(2000))})
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t"})
+	for i := range 100 {
+		c.publishAll(fmt.Sprint(i))
+		d, err := next()
+		if c.check(err); d.Attempt > 1 {
+			return
+		}
+		<-time.After(200 * time.Millisecond)
+	}
+	t.Error("no event was delivered again, although the client acked none")
+}
