@@ -108,6 +108,11 @@ type proposal struct {
 	result    command.Result
 	ambiguous bool // an attempt got no response, and may still take effect
 	done      func(command.Result, error)
+
+	// mu keeps `body` and `done` apart, because they share variables and the request can expire
+	// during Send.
+	mu    sync.Mutex
+	ended bool
 }
 
 func (t *Transactions) newProposal(
@@ -128,7 +133,14 @@ func (o *proposal) Send(q *router.Request) {
 	if !q.Sent() {
 		return
 	}
-	o.router.Order(q, q.AttemptTimeout(), o.header, o.body(q.Route()), func(res command.Result, err error) {
+	o.mu.Lock()
+	if o.ended {
+		o.mu.Unlock()
+		return
+	}
+	body := o.body(q.Route())
+	o.mu.Unlock()
+	o.router.Order(q, q.AttemptTimeout(), o.header, body, func(res command.Result, err error) {
 		o.result, o.ambiguous = res, o.ambiguous || fault.KindOf(err) == fault.UnknownOutcome
 		q.HandleResponse(router.Verdict(res, err))
 	})
@@ -136,6 +148,9 @@ func (o *proposal) Send(q *router.Request) {
 
 // Done implements router.Task.
 func (o *proposal) Done(err error) {
+	o.mu.Lock()
+	o.ended = true
+	o.mu.Unlock()
 	if err != nil {
 		o.done(command.Result{}, err)
 		return
