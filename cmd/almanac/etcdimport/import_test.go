@@ -23,7 +23,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// server is a node. One stands in for etcd here, and the end-to-end tests use etcd itself.
+// server is an Almanac node. These tests also use one as the source of an import, through its etcd
+// API. The end-to-end tests import from a real etcd.
 type server struct {
 	*testing.T
 	*clientv3.Client
