@@ -610,6 +610,8 @@ func TestRangesEndWatchesOnlyFarBeyondTheirMemory(t *testing.T) {
 // lies in an unreachable range. It counts the requests for changes that other nodes receive.
 func (r *rig) holdLock(locked, unreachable string, requests *atomic.Int64) {
 	r.write(1, locked, unreachable)
+	// That write releases its locks in the background. Until then they can abort the transaction.
+	poll.True(r.T, "the first locks to be released", func() bool { return r.locks(locked) == 0 })
 	route, _ := r.Routers[0].CachedRoute(key(unreachable))
 	resume := r.Delay(func(c *wire.Call) bool {
 		if c.Method == wire.MethodChanges {
@@ -624,7 +626,13 @@ func (r *rig) holdLock(locked, unreachable string, requests *atomic.Int64) {
 		_, _ = r.Txns[1].Commit(context.Background(), base.RequestAttempt{}, u, nil) // either outcome will do
 	}()
 	r.Cleanup(func() { resume(); <-done })
-	<-time.After(100 * time.Millisecond)
+	poll.True(r.T, "the lock", func() bool { return r.locks(locked) > 0 })
+}
+
+// locks returns the number of locks in the range of a key.
+func (r *rig) locks(name string) uint64 {
+	route, _ := r.Routers[0].CachedRoute(key(name))
+	return r.Store(int(route.Desc.Replicas[0].Node) - 1).Replica(route.Desc.Range).Locks
 }
 
 func TestLockDoesNotStopTheWatchesOfOtherRanges(t *testing.T) {
