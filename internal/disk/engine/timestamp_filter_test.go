@@ -20,10 +20,11 @@ func TestTimestampFilterSkipsOnlyOtherVersions(t *testing.T) {
 	e, random := mustOpenPebble(t, Options{FS: vfs.NewMem()}), rand.New(rand.NewPCG(1, 2))
 	name := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%04d", i)) }
 	var written [][]byte
+	value := append([]byte{0, 0, 2}, make([]byte, 300)...) // an encoded second version
 	for at := base.Timestamp(1); at <= last; at++ {
 		b := e.NewBatch(false)
 		written = append(written, keys.AppendVersion(nil, name(int(at)/4+random.IntN(50)), at))
-		must(t, b.Set(written[at-1], make([]byte, 300)))
+		must(t, b.Set(written[at-1], value))
 		if at%5 == 0 {
 			must(t, b.Delete(written[random.IntN(len(written))]))
 		}
@@ -45,6 +46,13 @@ func TestTimestampFilterSkipsOnlyOtherVersions(t *testing.T) {
 		want, err := feed.Scan(struct{ storage.Reader }{e}, span, from, end, maxBytes)
 		if must(t, err); !reflect.DeepEqual(got, want) {
 			t.Fatalf("from %v to %v:\ngot  %v\nwant %v", from, end, got, want)
+		}
+		withPrev := random.IntN(2) == 0
+		changes, _, err := feed.Read(e, got, withPrev, maxBytes)
+		must(t, err)
+		byPointReads, _, err := feed.Read(e, feed.Page{Versions: got.Versions}, withPrev, maxBytes)
+		if must(t, err); !reflect.DeepEqual(changes, byPointReads) {
+			t.Fatalf("from %v to %v:\ngot  %v\nwant %v", from, end, changes, byPointReads)
 		}
 	}
 	it, err := e.(storage.VersionFilter).NewVersionIter(nil, nil, 1000, 1010)

@@ -12,7 +12,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
-	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // Position is a place in the order of changes. With an empty key, it precedes all changes of its
@@ -103,55 +102,5 @@ func (c *Change) size(withPrev bool, overhead int) int {
 type Page struct {
 	Versions []Position // in ascending order
 	End      Position   // the page lists every version before this position
-}
-
-// Read loads the changes of a page, and returns the position at which the next page starts. It
-// stops once the changes amount to maxBytes. It skips the versions that change nothing: those that
-// only record a request ID (K10), and the tombstones of keys that did not exist.
-func Read(r storage.Reader, page Page, withPrev bool, maxBytes int) (changes []Change, next Position, err error) {
-	size := 0
-	for i, p := range page.Versions {
-		if size >= maxBytes {
-			return changes, p, nil
-		}
-		kv, err := get(r, p.Key, p.At)
-		if err != nil {
-			return nil, next, err
-		}
-		if kv != nil && kv.ModRevision != p.At {
-			continue
-		}
-		c := Change{KeyValue: mvcc.KeyValue{Key: p.Key, ModRevision: p.At}}
-		if kv != nil {
-			c.KeyValue = *kv
-		}
-		if c.Deleted() || withPrev && c.Version > 1 {
-			if c.Prev, err = get(r, p.Key, p.At-1); err != nil {
-				return nil, next, err
-			}
-			if c.Deleted() && c.Prev == nil {
-				continue
-			}
-			if !withPrev {
-				c.Prev = nil
-			}
-		}
-		if changes == nil {
-			changes = make([]Change, 0, min(len(page.Versions)-i, maxBytes/c.Size(true)+1))
-		}
-		changes, size = append(changes, c), size+c.Size(true)
-	}
-	return changes, page.End, nil
-}
-
-// get returns the key as of a timestamp, or nil if it did not exist.
-func get(r storage.Reader, key []byte, at base.Timestamp) (*mvcc.KeyValue, error) {
-	if at == 0 { // mvcc.Range would read the newest version
-		return nil, nil
-	}
-	res, err := mvcc.Range(r, base.PointSpan(key), mvcc.RangeOptions{At: at}, nil)
-	if err != nil || len(res.KVs) == 0 {
-		return nil, err
-	}
-	return &res.KVs[0], nil
+	scanned  bool       // the page is a result of Scan
 }

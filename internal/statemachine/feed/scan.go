@@ -24,7 +24,7 @@ func Scan(r storage.Reader, span base.Span, from, end Position, maxBytes int) (p
 		err = s.scan(r, before, from)
 	}
 	s.trim()
-	page = Page{Versions: make([]Position, len(s.found)), End: s.end}
+	page = Page{Versions: make([]Position, len(s.found)), End: s.end, scanned: true}
 	for i := range s.found {
 		page.Versions[i] = s.found[i].Position
 	}

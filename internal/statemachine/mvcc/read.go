@@ -142,6 +142,17 @@ func visitVersion(key, suffix, value []byte, f func(*KeyValue) bool) error {
 	return nil
 }
 
+// CopyVersion decodes a stored version, given the timestamp suffix of its physical key, into memory
+// of its own. The result shares `key`, and is nil for a tombstone.
+func CopyVersion(key, suffix, value []byte) (copied *KeyValue, err error) {
+	err = visitVersion(key, suffix, value, func(kv *KeyValue) bool {
+		copied = new(*kv)
+		copied.Value = bytes.Clone(kv.Value)
+		return true
+	})
+	return copied, err
+}
+
 // visitSpan implements visit for a span with any number of keys.
 func (r *reader) visitSpan(span base.Span, at base.Timestamp, f func(*KeyValue) bool) (err error) {
 	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
