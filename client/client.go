@@ -312,7 +312,8 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 				if err != nil {
 					return err
 				}
-				return opts.auth.observe(method, call(withRecvLimit(ctx, o), method, r, reply, conn, o...))
+				ctx = withRecvLimit(withTraceparent(ctx), o)
+				return opts.auth.observe(method, call(ctx, method, r, reply, conn, o...))
 			}),
 		grpc.WithChainStreamInterceptor(
 			func(

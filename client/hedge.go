@@ -50,7 +50,7 @@ func (a *attempts) streamAttempt(
 		s.load.reads.Add(1)
 		defer s.load.end(time.Now())
 	}
-	f, e := m.begin(left, call)
+	f, e := m.begin(ctx, left, call)
 	if e != nil {
 		return nil, e
 	}
@@ -138,7 +138,7 @@ func (s *server) call(
 		}
 	}
 	left := remaining(deadline)
-	f, e := m.begin(left, call)
+	f, e := m.begin(ctx, left, call)
 	if e != nil {
 		return nil, e
 	}

@@ -125,15 +125,15 @@ func remaining(deadline time.Time) time.Duration {
 	return max(overdue, time.Until(deadline))
 }
 
-// begin sends a call, with the timeout `left`; 0 means no limit. It overwrites the ID and timeout
-// fields of the call, and encodes the call before it returns. The caller must pass the result to
-// mux.wait or mux.abandon.
-func (m *mux) begin(left time.Duration, call *almanacv1.StreamCall) (*flight, *Error) {
+// begin sends a call, with the timeout `left`; 0 means no limit. It overwrites the call's ID,
+// timeout and trace context, and encodes the call before it returns. The caller must pass the
+// result to mux.wait or mux.abandon.
+func (m *mux) begin(ctx context.Context, left time.Duration, call *almanacv1.StreamCall) (*flight, *Error) {
 	f, ok := m.flights.Get().(*flight)
 	if !ok {
 		f = &flight{done: make(chan struct{}, 1)}
 	}
-	call.TimeoutMs = 0
+	call.TimeoutMs, call.Traceparent = 0, traceparent(ctx)
 	if left > 0 {
 		call.TimeoutMs = max(1, left.Milliseconds())
 	}

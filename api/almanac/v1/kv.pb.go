@@ -2759,7 +2759,10 @@ type StreamCall struct {
 	//	*StreamCall_Begin
 	//	*StreamCall_Commit
 	//	*StreamCall_Turn
-	Request       isStreamCall_Request `protobuf_oneof:"request"`
+	Request isStreamCall_Request `protobuf_oneof:"request"`
+	// The caller's trace context, in the format of the W3C header of this name. It may be empty. The
+	// server ignores a malformed value.
+	Traceparent   string `protobuf:"bytes,16,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2894,6 +2897,13 @@ func (x *StreamCall) GetTurn() *TurnRequest {
 		}
 	}
 	return nil
+}
+
+func (x *StreamCall) GetTraceparent() string {
+	if x != nil {
+		return x.Traceparent
+	}
+	return ""
 }
 
 type isStreamCall_Request interface {
@@ -3451,7 +3461,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\fTurnResponse\x12\x1a\n" +
 	"\bsnapshot\x18\x01 \x01(\x04R\bsnapshot\"=\n" +
 	"\rStreamRequest\x12,\n" +
-	"\x05calls\x18\x01 \x03(\v2\x16.almanac.v1.StreamCallR\x05calls\"\xff\x03\n" +
+	"\x05calls\x18\x01 \x03(\v2\x16.almanac.v1.StreamCallR\x05calls\"\xa1\x04\n" +
 	"\n" +
 	"StreamCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -3466,7 +3476,8 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x05begin\x18\t \x01(\v2\x18.almanac.v1.BeginRequestH\x00R\x05begin\x123\n" +
 	"\x06commit\x18\n" +
 	" \x01(\v2\x19.almanac.v1.CommitRequestH\x00R\x06commit\x12-\n" +
-	"\x04turn\x18\x0f \x01(\v2\x17.almanac.v1.TurnRequestH\x00R\x04turnB\t\n" +
+	"\x04turn\x18\x0f \x01(\v2\x17.almanac.v1.TurnRequestH\x00R\x04turn\x12 \n" +
+	"\vtraceparent\x18\x10 \x01(\tR\vtraceparentB\t\n" +
 	"\arequest\"`\n" +
 	"\x0eStreamResponse\x121\n" +
 	"\areplies\x18\x01 \x03(\v2\x17.almanac.v1.StreamReplyR\areplies\x12\x1b\n" +

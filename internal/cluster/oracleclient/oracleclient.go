@@ -30,6 +30,8 @@ type Options struct {
 	Leader func() base.NodeID
 	// SystemNodes returns the nodes that were last known to hold replicas of the system range.
 	SystemNodes func() []base.NodeID
+	// Fetched receives how long the oldest request of each fetch has waited. It may be nil.
+	Fetched func(time.Duration)
 }
 
 // Fetcher fetches timestamps from the timestamp oracle. It is safe for concurrent use.
@@ -54,6 +56,7 @@ type Fetcher struct {
 
 type request struct {
 	n    int
+	at   clock.Mono
 	done func(base.Timestamp, error)
 }
 
@@ -80,7 +83,7 @@ func New(o Options) *Fetcher {
 // timestamp issued before the call. The callback `done` receives the first of them, and must not
 // block.
 func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err error)) {
-	if f.requests.Add(struct{}{}, request{n, done}) {
+	if f.requests.Add(struct{}{}, request{n, f.opts.Clock.Coarse(), done}) {
 		f.fetch()
 	}
 }
@@ -154,6 +157,9 @@ func (f *Fetcher) fetch() {
 	f.opts.Peers.Call(to, wire.MethodTimestamps, base.SystemRange, m.Append(nil), fetchTimeout,
 		func(body []byte, err error) {
 			first, err := f.handleResponse(to, began, body, err)
+			if f.opts.Fetched != nil {
+				f.opts.Fetched(f.opts.Clock.Coarse().Sub(batch[0].at))
+			}
 			for _, r := range batch {
 				r.done(first, err)
 				if err == nil {

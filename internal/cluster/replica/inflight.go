@@ -1,9 +1,12 @@
 package replica
 
 import (
+	"cmp"
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
@@ -14,18 +17,26 @@ type inFlightCommands []appendedCommand
 
 type appendedCommand struct {
 	dirty
-	envelope []byte // the encoded command; nil once its write set has been decoded
+	envelope []byte     // the encoded command; nil once its write set has been decoded
+	at       clock.Mono // the time of the worker's iteration that appended it; 0 during that iteration
 }
 
 func (u *inFlightCommands) add(index uint64, envelope []byte) {
-	*u = append(*u, appendedCommand{dirty{index: index}, envelope})
+	*u = append(*u, appendedCommand{dirty: dirty{index: index}, envelope: envelope})
 }
 
-// prune removes the commands that have been applied.
-func (u *inFlightCommands) prune(applied uint64) {
+// noteTime records the time of the commands that were appended since the last call.
+func (u inFlightCommands) noteTime(now clock.Mono) {
+	for i := len(u) - 1; i >= 0 && u[i].at == 0; i-- {
+		u[i].at = now
+	}
+}
+
+// prune removes the commands that have been applied, and reports how long each was in flight.
+func (u *inFlightCommands) prune(applied uint64, now clock.Mono, committed func(time.Duration)) {
 	n := 0
-	for n < len(*u) && (*u)[n].index <= applied {
-		n++
+	for ; n < len(*u) && (*u)[n].index <= applied; n++ {
+		committed(now.Sub(cmp.Or((*u)[n].at, now)))
 	}
 	clear((*u)[:n])
 	*u = (*u)[n:]

@@ -253,13 +253,15 @@ func (l *leaderState) work(now clock.Mono) bool {
 	}
 	l.planner.work(now)
 	l.expiry.work(now)
-	return l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
+	more := l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
+	l.inFlight.noteTime(now)
+	return more
 }
 
 // applied updates the leader's in-memory state. It runs after a batch of log entries has been
 // applied and made visible to readers.
 func (l *leaderState) applied(now clock.Mono) {
-	l.inFlight.prune(l.r.state.Applied.Index)
+	l.inFlight.prune(l.r.state.Applied.Index, now, l.r.opts.Observe.CommandCommitted)
 	// With no further entry to carry the commit index, the protocol would delay it by some
 	// milliseconds, and with it the watches on other replicas.
 	if now < l.r.changes.followerWatchesUntil && len(l.inFlight) == 0 {

@@ -26,7 +26,8 @@ type ReadIndex struct {
 	// If Apply is set, the replica calls Done only after it has applied its log up to the read
 	// index.
 	Apply bool
-	Until clock.Mono // deadline; 0 means none
+	Until clock.Mono  // deadline; 0 means none
+	Trace *wire.Trace // sent with the request if it goes to another node; may be nil
 	// Done is called once, on the replica's worker goroutine. It must not block.
 	Done func(wire.ReadIndexReply, error)
 

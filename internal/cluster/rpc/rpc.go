@@ -8,12 +8,16 @@
 package rpc
 
 import (
+	"context"
 	"time"
+
+	"go.opentelemetry.io/otel/trace"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -27,6 +31,8 @@ type Options struct {
 	// Responses is the memory pool for reassembling responses that arrive in parts. Nil means no
 	// limit.
 	Responses *admission.Pool
+	// Tracer creates a span for each traced call from another node. Nil turns that off.
+	Tracer trace.Tracer
 }
 
 // Done receives the response to a call. It is called once and must not block. If err is not nil,
@@ -107,19 +113,24 @@ func (p *Peers) Number() uint64 { return p.calls.last.Add(1) }
 //   - UnknownOutcome, if the call may have changed the cluster's data.
 //   - Unavailable, if the call was not executed or is safe to retry.
 func (p *Peers) Call(to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
-	p.call(transport.ClassCalls, to, m, r, body, timeout, done)
+	p.CallTraced(nil, to, m, r, body, timeout, done)
+}
+
+// CallTraced is like Call, but the other node continues the given trace, which may be nil.
+func (p *Peers) CallTraced(
+	t *wire.Trace, to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done,
+) {
+	p.call(transport.ClassCalls, to, &wire.Call{Method: m, Range: r, Body: body, Trace: t}, timeout, done)
 }
 
 // CallBulk is like Call, but sends the request as bulk traffic, so that a body of megabytes does
 // not delay other messages.
 func (p *Peers) CallBulk(to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done) {
-	p.call(transport.ClassBulk, to, m, r, body, timeout, done)
+	p.call(transport.ClassBulk, to, &wire.Call{Method: m, Range: r, Body: body}, timeout, done)
 }
 
-func (p *Peers) call(
-	class transport.Class, to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done Done,
-) {
-	c := &wire.Call{Method: m, Range: r, Body: body, TimeoutMS: uint32(max(1, timeout.Milliseconds()))}
+func (p *Peers) call(class transport.Class, to base.NodeID, c *wire.Call, timeout time.Duration, done Done) {
+	c.TimeoutMS = uint32(max(1, timeout.Milliseconds()))
 	if to == p.opts.Node {
 		p.handle(to, c, done)
 		return
@@ -146,12 +157,29 @@ func (p *Peers) Receive(from base.NodeID, msgs []wire.Message) {
 			m.Replication.Node = from
 			p.replicate(m.Replication)
 		case m.Call != nil:
-			p.handle(from, m.Call, p.replier(from, m.Call))
+			p.handle(from, m.Call, p.traced(m.Call, p.replier(from, m.Call)))
 		case m.Reply != nil && m.Reply.Total != 0:
 			p.part(from, m.Reply)
 		case m.Reply != nil:
 			p.calls.reply(from, m.Reply)
 		}
+	}
+}
+
+// traced starts the span of a call from another node, and returns a Done that also ends it.
+func (p *Peers) traced(c *wire.Call, done Done) Done {
+	if c.Trace == nil || p.opts.Tracer == nil {
+		return done
+	}
+	parent := trace.NewSpanContext(trace.SpanContextConfig{
+		TraceID: c.Trace.TraceID, SpanID: c.Trace.SpanID, TraceFlags: trace.FlagsSampled,
+	})
+	_, span := p.opts.Tracer.Start(trace.ContextWithRemoteSpanContext(context.Background(), parent),
+		"peer "+c.Method.Name(), trace.WithSpanKind(trace.SpanKindServer),
+		trace.WithAttributes(spans.Method.String(c.Method.Name()), spans.Range.Int64(int64(c.Range))))
+	return func(body []byte, err error) {
+		spans.End(span, err)
+		done(body, err)
 	}
 }
 

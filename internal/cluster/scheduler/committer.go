@@ -2,7 +2,9 @@ package scheduler
 
 import (
 	"sync"
+	"time"
 
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/transport"
@@ -27,6 +29,8 @@ type save struct {
 type Committer struct {
 	transport transport.Transport
 	fatal     func(error)
+	clock     clock.Clock
+	synced    func(time.Duration)
 
 	mu     sync.Mutex
 	queue  []*save
@@ -48,9 +52,11 @@ const maxLateMessages = 1 << 16
 
 // NewCommitter returns a committer. The transport t sends the messages that had to wait for a log
 // write. If the log store fails, the committer calls fatal once, and the node must then stop. Drive
-// the committer with Run or Commit.
-func NewCommitter(t transport.Transport, fatal func(error)) *Committer {
-	return &Committer{transport: t, fatal: fatal, signal: make(chan struct{}, 1), done: make(chan struct{})}
+// the committer with Run or Commit. It passes the duration of each fsynced commit to `synced`.
+func NewCommitter(t transport.Transport, c clock.Clock, synced func(time.Duration), fatal func(error)) *Committer {
+	return &Committer{
+		transport: t, fatal: fatal, clock: c, synced: synced, signal: make(chan struct{}, 1), done: make(chan struct{}),
+	}
 }
 
 // submit queues a log write. The caller must have finalized the write's batch. If the batch is
@@ -136,12 +142,16 @@ func (c *Committer) write(saves []*save) {
 			last = i
 		}
 	}
+	began := c.clock.Coarse()
 	for i, s := range saves[:last+1] {
 		if err := s.batch.Write(sync && i == last); err != nil {
 			c.failed = err
 			c.fatal(err)
 			return
 		}
+	}
+	if sync && last >= 0 {
+		c.synced(c.clock.Coarse().Sub(began))
 	}
 }
 

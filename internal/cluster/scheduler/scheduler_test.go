@@ -44,7 +44,7 @@ func newBench(t *testing.T, o Options) *bench {
 	}
 	o.Clock, o.Tick, o.Log, o.Transport = b.clock, 100*time.Millisecond, b.log, b
 	o.Fatal = func(err error) { b.note("fatal"); b.fatal = append(b.fatal, err) }
-	b.c = NewCommitter(b, o.Fatal)
+	b.c = NewCommitter(b, clock.NewSystem(), func(time.Duration) {}, o.Fatal)
 	o.Committer = b.c
 	b.w = NewWorker(o)
 	return b

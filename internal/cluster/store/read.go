@@ -31,11 +31,10 @@ func (s *Store) AwaitReadIndex(
 	r base.RangeID, leader base.NodeID, b replica.ReadIndex, done func(at base.Timestamp, err error),
 ) {
 	v, sent := s.Replica(r), s.opts.Clock.Coarse()
-	if b.Newest && v != nil && v.CommitNode != 0 {
-		leader = v.CommitNode
+	if asksTail(v, b.Newest) {
 		s.reads.tailQueries.Add(1)
 	}
-	if leader == s.opts.Node {
+	if leader = ReadIndexNode(v, leader, b.Newest); leader == s.opts.Node {
 		b.Apply, b.Done = true, func(reply wire.ReadIndexReply, err error) {
 			noteFresh(v, sent, err)
 			done(reply.At, err)
@@ -47,7 +46,7 @@ func (s *Store) AwaitReadIndex(
 		b.Spans = nil // the leader may run a version that does not support spans
 	}
 	body := (&wire.ReadIndex{At: b.At, Newest: b.Newest, Spans: b.Spans}).Append(nil)
-	s.opts.Peers.Call(leader, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()),
+	s.opts.Peers.CallTraced(b.Trace, leader, wire.MethodReadIndex, r, body, b.Until.Sub(s.opts.Clock.Mono()),
 		func(body []byte, err error) {
 			var m wire.ReadIndexReply
 			if err == nil {
@@ -246,3 +245,13 @@ func Compacted(at, threshold base.Timestamp) *fault.Error {
 		at, threshold).
 		WithRemedy("read at a later revision")
 }
+
+// ReadIndexNode returns the node from which AwaitReadIndex gets the read index for the replica v.
+func ReadIndexNode(v *replica.Visible, leader base.NodeID, newest bool) base.NodeID {
+	if asksTail(v, newest) {
+		return v.CommitNode
+	}
+	return leader
+}
+
+func asksTail(v *replica.Visible, newest bool) bool { return newest && v != nil && v.CommitNode != 0 }

@@ -220,7 +220,7 @@ func Open(o Options) (*Store, error) {
 	s.switcher.Store = s
 	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
 	s.oracle = oracleclient.New(oracleclient.Options{
-		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes,
+		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes, Fetched: o.Observe.TimestampsFetched,
 		Leader: func() base.NodeID {
 			if v := s.Replica(base.SystemRange); v != nil {
 				return v.Leader
@@ -237,7 +237,7 @@ func Open(o Options) (*Store, error) {
 		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, IdleCPUs: o.IdleCPUs,
 	}, s)
 	s.disk.dropBackups = s.backups.DropAll
-	s.commits = scheduler.NewCommitter(o.Transport, o.Fatal)
+	s.commits = scheduler.NewCommitter(o.Transport, o.Clock, o.Observe.LogSynced, o.Fatal)
 	s.requestLogs = make([]mvcc.RequestLog, 1+o.Workers)
 	for range s.requestLogs {
 		s.workers = append(s.workers, scheduler.NewWorker(scheduler.Options{

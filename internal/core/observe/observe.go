@@ -54,6 +54,10 @@ type Listener struct {
 	Transacted func(Transaction)   // a transaction that read keys has finished for a client of this node
 	Recovered  func(Recovery)      // this node tried to resolve a transaction whose coordinator stalled
 	Unlocked   func(time.Duration) // how long a request on this node waited for transaction locks
+
+	LogSynced         func(time.Duration) // how long a group commit with an fsync took
+	CommandCommitted  func(time.Duration) // the time from appending a command to applying it, at the leader
+	TimestampsFetched func(time.Duration) // how long the oldest request of a batch waited for timestamps
 }
 
 // Transaction describes a finished transaction.
@@ -331,6 +335,9 @@ func Join(all ...Listener) *Listener {
 		Transacted:         join(all, func(l *Listener) func(Transaction) { return l.Transacted }),
 		Recovered:          join(all, func(l *Listener) func(Recovery) { return l.Recovered }),
 		Unlocked:           join(all, func(l *Listener) func(time.Duration) { return l.Unlocked }),
+		LogSynced:          join(all, func(l *Listener) func(time.Duration) { return l.LogSynced }),
+		CommandCommitted:   join(all, func(l *Listener) func(time.Duration) { return l.CommandCommitted }),
+		TimestampsFetched:  join(all, func(l *Listener) func(time.Duration) { return l.TimestampsFetched }),
 	}
 }
 

@@ -1,5 +1,6 @@
 // Package admin serves a node's health checks, readiness checks and metrics over HTTP, and forwards
-// API requests to the HTTP API's handler.
+// API requests to the HTTP API's handler. Its interceptors also trace client calls, and log the
+// slow ones.
 //
 // The package defines all metrics, which are of two kinds. Some metrics are updated as things
 // happen, by gRPC interceptors and by listeners on the node. The other metrics are read from the
@@ -54,6 +55,8 @@ type Options struct {
 	CertificateExpiry func() time.Time
 	// StoreBytes returns the size of the state store on disk.
 	StoreBytes func() uint64
+	// SlowRequest is the duration above which a call is logged. 0 turns that log off.
+	SlowRequest time.Duration
 }
 
 // MemoryPart is one component's share of the memory budget, in bytes.
@@ -71,6 +74,8 @@ type Server struct {
 	api        atomic.Pointer[http.Handler]    // nil until SetAPI
 	authorizer atomic.Pointer[auth.Authorizer] // nil until SetAuthorizer
 	withheld   atomic.Bool                     // set by RequireAuthorizer
+	tracing    atomic.Pointer[tracing]         // nil until SetTracer
+	slow       slowLog
 	stopping   atomic.Bool
 	registry   *prometheus.Registry
 	metrics    *metrics
@@ -169,6 +174,9 @@ func deniedStatus(err error) int {
 // SetStopping marks the node as shutting down. From then on, the node reports that it is healthy
 // but not ready, so that load balancers stop sending it requests.
 func (s *Server) SetStopping() { s.stopping.Store(true) }
+
+// Metrics returns the source of all metrics.
+func (s *Server) Metrics() prometheus.Gatherer { return s.registry }
 
 // Handler returns the handler for all paths.
 func (s *Server) Handler() http.Handler { return s.http.Handler }

@@ -26,9 +26,9 @@ func TestHistory(t *testing.T) {
 			t.Fatalf("the next step ends in %v", left)
 		}
 		for range puts {
-			s.metrics.request("almanac.v1.KV", "Put", codes.OK, time.Now())
-			s.metrics.request("almanac.v1.KV", "Get", codes.OK, time.Now())
-			s.metrics.request("almanac.v1.KV", "Put", codes.Unavailable, time.Now())
+			s.record(t.Context(), &call{service: "almanac.v1.KV", method: "Put", begun: time.Now()}, codes.OK)
+			s.record(t.Context(), &call{service: "almanac.v1.KV", method: "Get", begun: time.Now()}, codes.OK)
+			s.record(t.Context(), &call{service: "almanac.v1.KV", method: "Put", begun: time.Now()}, codes.Unavailable)
 		}
 		c.reads.Served[wire.PathLocal] += uint64(2 * puts)
 		s.delivered(&almanacv1.Deliveries{Events: []*almanacv1.Delivery{

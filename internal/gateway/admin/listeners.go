@@ -90,14 +90,21 @@ func (s *Server) Listener() observe.Listener {
 	for r := range recovered {
 		recovered[r] = m.counters[transactionRecoveries].WithLabelValues(observe.Recovery(r).String())
 	}
-	attempts, waited := m.histograms[transactionAttempts].WithLabelValues(), m.histograms[lockWait].WithLabelValues()
+	attempts := m.histograms[transactionAttempts].WithLabelValues()
 	published, skipped := m.counters[scheduleRuns].WithLabelValues("published"),
 		m.counters[scheduleRuns].WithLabelValues("skipped")
 	var pushed [observe.PushResults]prometheus.Counter
 	for r := range pushed {
 		pushed[r] = m.counters[pushRequests].WithLabelValues(observe.PushResult(r).String())
 	}
+	timed := func(d *metric) func(time.Duration) {
+		h := m.histograms[d].WithLabelValues()
+		return func(took time.Duration) { h.Observe(took.Seconds()) }
+	}
 	return observe.Listener{
+		LogSynced:         timed(logSync),
+		CommandCommitted:  timed(commitDuration),
+		TimestampsFetched: timed(timestampWait),
 		Planned: func(e observe.Planned) {
 			published.Add(float64(e.Published))
 			skipped.Add(float64(e.Skipped))
@@ -115,7 +122,7 @@ func (s *Server) Listener() observe.Listener {
 			}
 		},
 		Recovered: func(r observe.Recovery) { recovered[r].Inc() },
-		Unlocked:  func(d time.Duration) { waited.Observe(d.Seconds()) },
+		Unlocked:  timed(lockWait),
 		Settled: func(e observe.Settled) {
 			acked.Add(float64(e.Acked))
 			failed.Add(float64(e.Failed))

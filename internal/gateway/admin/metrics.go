@@ -64,6 +64,8 @@ func newMetrics(r *prometheus.Registry) *metrics {
 	m.inFlight = m.gauges[requestsInFlight].WithLabelValues()
 
 	// Touch each label value so that its series is exported as 0 before the first increment.
+	m.counters[slowRequests].WithLabelValues()
+	m.counters[spansDropped].WithLabelValues()
 	for _, result := range []string{"accepted", "duplicate", "failed"} {
 		m.counters[eventsPublished].WithLabelValues(result)
 	}

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"regexp"
@@ -92,7 +93,7 @@ func exercised(m Member) *Server {
 	for _, store := range []string{"log", "state"} {
 		s.Listener().Flushed(store)
 	}
-	s.metrics.request("almanac.v1.KV", "Get", codes.OK, time.Now())
+	s.record(context.Background(), &call{service: "almanac.v1.KV", method: "Get", begun: time.Now()}, codes.OK)
 	s.metrics.gauges[streamsOpen].WithLabelValues("almanac.v1.KV", "Stream").Inc()
 	s.metrics.counters[streamsEnded].WithLabelValues("almanac.v1.KV", "Stream", "OK").Inc()
 	s.delivered(&almanacv1.Deliveries{Events: []*almanacv1.Delivery{{Position: &almanacv1.Position{DueMs: wallMS}}}})

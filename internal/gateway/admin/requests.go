@@ -5,6 +5,7 @@ import (
 	"strings"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -22,17 +23,26 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 	}
 }
 
-// Unary is the interceptor that counts and times a unary call. ServerOptions already installs it. A
-// service that registers its unary methods as streams must call Unary directly.
+// Unary is the interceptor that counts, times and traces a unary call. ServerOptions already
+// installs it. A service that registers its unary methods as streams must call Unary directly.
 func (s *Server) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 ) (any, error) {
-	begun := time.Now()
+	c := call{begun: time.Now()}
+	c.service, c.method = split(info.FullMethod)
+	if t := s.tracing.Load(); t != nil {
+		c.traceparent = traceparentOf(ctx)
+		if c.span = t.startSpan(ctx, &c, req); c.span != nil {
+			ctx = trace.ContextWithSpan(ctx, c.span)
+		}
+	}
 	s.metrics.inFlight.Inc()
 	defer s.metrics.inFlight.Dec()
 	resp, err := handle(ctx, req)
-	service, method := split(info.FullMethod)
-	s.metrics.request(service, method, status.Code(err), begun)
+	if c.span != nil {
+		s.endSpan(ctx, c.span, status.Code(err), reasonOf(err))
+	}
+	s.record(ctx, &c, status.Code(err))
 	if p, ok := req.(*almanacv1.PublishRequest); ok {
 		published, _ := resp.(*almanacv1.PublishResponse)
 		if err != nil {
@@ -64,7 +74,9 @@ func (s *Server) Stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 	defer open.Dec()
 	switch info.FullMethod {
 	case almanacv1.KV_Stream_FullMethodName, almanacv1.Events_Subscribe_FullMethodName:
-		ss = &countedStream{ServerStream: ss, server: s, service: service}
+		counted := &countedStream{ServerStream: ss, server: s, service: service}
+		defer counted.abandon()
+		ss = counted
 	}
 	err := handle(srv, ss)
 	s.metrics.counters[streamsEnded].WithLabelValues(service, method, codeName(status.Code(err))).Inc()
@@ -85,10 +97,15 @@ func codeName(c codes.Code) string {
 	return c.String()
 }
 
-func (m *metrics) request(service, method string, c codes.Code, begun time.Time) {
-	m.duration.WithLabelValues(service, method, codeName(c)).Observe(time.Since(begun).Seconds())
-	if c == codes.OK && wroteKeys(service, method) {
-		m.written.Inc()
+// record adds a call that has ended to the metrics and, if it was slow, to the log.
+func (s *Server) record(ctx context.Context, c *call, code codes.Code) {
+	took := time.Since(c.begun)
+	s.metrics.duration.WithLabelValues(c.service, c.method, codeName(code)).Observe(took.Seconds())
+	if code == codes.OK && wroteKeys(c.service, c.method) {
+		s.metrics.written.Inc()
+	}
+	if s.opts.SlowRequest > 0 && took > s.opts.SlowRequest {
+		s.logSlow(ctx, c, code, took)
 	}
 }
 

@@ -312,3 +312,5 @@ func TestCancelsAreCountedByResult(t *testing.T) {
 		`almanac_events_cancelled_total{answer="handed_out"} 1`,
 		`almanac_events_cancelled_total{answer="withdrawn"} 0`)
 }
+
+func (*script) Context() context.Context { return context.Background() }

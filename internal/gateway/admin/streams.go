@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
@@ -27,13 +28,19 @@ type countedStream struct {
 	calls map[uint64]call // calls awaiting a response, by client-chosen ID
 }
 
-// call describes a call on a stream while it waits for its response.
+// call describes a call while it waits for its response.
 type call struct {
 	service string
 	method  string
 	events  int // number of events in an ack or a publish
 	begun   time.Time
+	// traceparent identifies the call's span, or else the client's. It may be empty or malformed.
+	traceparent string
+	span        trace.Span // nil unless the call is sampled
 }
+
+// maxTraceparentBytes limits the text that a call keeps. Version 00 has 55 bytes.
+const maxTraceparentBytes = 128
 
 // RecvMsg implements grpc.ServerStream.
 func (s *countedStream) RecvMsg(m any) error {
@@ -46,7 +53,7 @@ func (s *countedStream) RecvMsg(m any) error {
 	switch m := m.(type) {
 	case *almanacv1.StreamRequest:
 		for _, c := range m.GetCalls() {
-			s.begin(c.GetId(), s.callOf(c, now))
+			s.beginCall(c, now)
 		}
 	case *almanacv1.SubscribeRequest:
 		if o := m.GetOpen(); o != nil && s.group.group == "" {
@@ -107,33 +114,73 @@ func (s *countedStream) end(id uint64, failed *almanacv1.Error) call {
 	c, ok := s.calls[id]
 	delete(s.calls, id)
 	s.mu.Unlock()
+	if c.span != nil {
+		s.server.endSpan(s.Context(), c.span, codes.Code(failed.GetCode()), failed.GetDetail().GetReason())
+	}
 	if ok {
-		s.server.metrics.request(c.service, c.method, codes.Code(failed.GetCode()), c.begun)
+		s.server.record(s.Context(), &c, codes.Code(failed.GetCode()))
 	}
 	return c
 }
 
 const methodPublish = "Publish"
 
-// callOf returns the record that tracks one call on a KV stream.
-func (s *countedStream) callOf(c *almanacv1.StreamCall, now time.Time) call {
-	as := call{service: s.service, method: "unknown", begun: now}
-	switch r := c.GetRequest().(type) {
-	case *almanacv1.StreamCall_Get:
-		as.method = "Get"
-	case *almanacv1.StreamCall_Range:
-		as.method = "Range"
-	case *almanacv1.StreamCall_Put:
-		as.method = "Put"
-	case *almanacv1.StreamCall_Delete:
-		as.method = "Delete"
-	case *almanacv1.StreamCall_Txn:
-		as.method = "Txn"
-	case *almanacv1.StreamCall_Publish:
-		as.service, as.method = almanacv1.Events_ServiceDesc.ServiceName, methodPublish
-		as.events = len(r.Publish.GetEvents())
+// beginCall records the start of a call on a KV stream. It replaces the call's traceparent with
+// that of the call's span, or removes it, so that the handler only continues a trace that this node
+// has sampled. The caller must hold mu.
+func (s *countedStream) beginCall(m *almanacv1.StreamCall, now time.Time) {
+	c := call{service: s.service, begun: now}
+	request := c.describe(m)
+	if len(m.Traceparent) <= maxTraceparentBytes {
+		c.traceparent = m.Traceparent
 	}
-	return as
+	m.Traceparent = ""
+	if t := s.server.tracing.Load(); t != nil && len(s.calls) < maxTimedCalls {
+		if c.span = t.startSpan(s.Context(), &c, request); c.span != nil {
+			m.Traceparent = c.traceparent
+		}
+	}
+	s.begin(m.GetId(), c)
+}
+
+// describe sets the method of a call on a KV stream, and returns its request.
+func (c *call) describe(m *almanacv1.StreamCall) (request any) {
+	transactions := almanacv1.Transactions_ServiceDesc.ServiceName
+	switch r := m.GetRequest().(type) {
+	case *almanacv1.StreamCall_Get:
+		c.method, request = "Get", r.Get
+	case *almanacv1.StreamCall_Range:
+		c.method, request = "Range", r.Range
+	case *almanacv1.StreamCall_Put:
+		c.method, request = "Put", r.Put
+	case *almanacv1.StreamCall_Delete:
+		c.method, request = "Delete", r.Delete
+	case *almanacv1.StreamCall_Txn:
+		c.method, request = "Txn", r.Txn
+	case *almanacv1.StreamCall_Publish:
+		c.service, c.method, request = almanacv1.Events_ServiceDesc.ServiceName, methodPublish, r.Publish
+		c.events = len(r.Publish.GetEvents())
+	case *almanacv1.StreamCall_Begin:
+		c.service, c.method, request = transactions, "Begin", r.Begin
+	case *almanacv1.StreamCall_Commit:
+		c.service, c.method, request = transactions, "Commit", r.Commit
+	case *almanacv1.StreamCall_Turn:
+		c.service, c.method, request = transactions, "Turn", r.Turn
+	default:
+		c.method = "unknown"
+	}
+	return request
+}
+
+// abandon ends the spans of the calls that have no response when the stream ends.
+func (s *countedStream) abandon() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.calls {
+		if c.span != nil {
+			s.server.endSpan(s.Context(), c.span, codes.Canceled, "cancelled")
+		}
+	}
 }
 
 // CountDelivered counts the deliveries to a consumer group.

@@ -302,6 +302,16 @@ var (
 	requestsRefused = counted("almanac_requests_refused_total", counter, "requests", []string{"by"},
 		"Requests that admission control rejected as busy, by reason: memory (the memory budget for "+
 			"requests is exhausted) or range (the range is overloaded).")
+	slowRequests = counted("almanac_slow_requests_total", counter, "requests", nil,
+		"Requests that took longer than `--slow-request`, including those that the log omits.")
+	spansDropped = counted("almanac_trace_spans_dropped_total", counter, "spans", nil,
+		"Spans that were lost because the export queue was full or the collector did not accept them.")
+	logSync = measured("almanac_log_sync_seconds", durationBuckets, "seconds", nil,
+		"Time to write and fsync one group of log entries on this node.")
+	commitDuration = measured("almanac_commit_seconds", durationBuckets, "seconds", nil,
+		"Time from appending a command to the log until it is committed and applied, in ranges that this node leads.")
+	timestampWait = measured("almanac_timestamp_wait_seconds", durationBuckets, "seconds", nil,
+		"Time that this node waited for a batch of timestamps from the timestamp oracle.")
 	streamsOpen = counted("almanac_streams_open", gauge, "streams", []string{"service", "method"},
 		"Open client streams.")
 	streamsEnded = counted("almanac_streams_ended_total", counter, "streams", []string{"service", "method", "code"},

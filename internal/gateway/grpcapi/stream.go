@@ -9,12 +9,14 @@ import (
 	"sync"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -237,7 +239,7 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
 		return true
 	}
-	ctx, begun := admission.With(ctx, admitted), false
+	ctx, begun := admission.With(traced(ctx, call), admitted), false
 	if err := k.kv.authorizeCall(ctx, call); err != nil {
 		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
 		return true
@@ -417,6 +419,15 @@ func callTimeout(call *almanacv1.StreamCall) time.Duration {
 	return maxTimeout
 }
 
+// traced returns a context with the span of a call. The node's stream interceptor has started that
+// span and stored it in the call, if the call is sampled.
+func traced(ctx context.Context, call *almanacv1.StreamCall) context.Context {
+	if call.Traceparent == "" {
+		return ctx
+	}
+	return trace.ContextWithSpanContext(ctx, spans.Parse(call.Traceparent).WithRemote(false))
+}
+
 // execute runs a call synchronously and returns its reply.
 func (s *kvServer) execute(
 	ctx context.Context, admitted *admission.Call, call *almanacv1.StreamCall,
@@ -424,7 +435,7 @@ func (s *kvServer) execute(
 	if err := admitted.Hold(callBytes + 2*weight(call)); err != nil {
 		return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Error{Error: s.message(err)}}
 	}
-	ctx = admission.With(ctx, admitted)
+	ctx = admission.With(traced(ctx, call), admitted)
 	if timeout := callTimeout(call); timeout < maxTimeout {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, timeout)

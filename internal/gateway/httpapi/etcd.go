@@ -137,7 +137,7 @@ func etcdMetadata(h http.Header) metadata.MD {
 	md := metadata.MD{}
 	for name, values := range h {
 		key, ok := strings.CutPrefix(name, "Grpc-Metadata-")
-		if ok || name == "Authorization" || name == "Almanac-Keyspace" {
+		if ok || name == "Authorization" || name == "Almanac-Keyspace" || name == "Traceparent" {
 			md.Append(key, values...)
 		}
 	}

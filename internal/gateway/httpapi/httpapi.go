@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -26,6 +27,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/network/spans"
 )
 
 // Options configure a Server.
@@ -116,7 +118,7 @@ func (s *Server) Stop(ctx context.Context) {
 
 // ServeHTTP implements http.Handler.
 func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	r = r.WithContext(auth.WithHeader(r.Context(), r.Header))
+	r = r.WithContext(withTraceparent(auth.WithHeader(r.Context(), r.Header), r.Header))
 	x := &exchange{Server: s, r: r, w: w, control: http.NewResponseController(w)}
 	serve, fail := x.connect, x.failConnect
 	switch {
@@ -130,6 +132,16 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		serve, fail = x.overview, x.failJSON
 	}
 	x.run(serve, fail)
+}
+
+// withTraceparent copies a request's trace context into the gRPC metadata.
+func withTraceparent(ctx context.Context, h http.Header) context.Context {
+	traceparent := h.Get(spans.Header)
+	if traceparent == "" {
+		return ctx
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	return metadata.NewIncomingContext(ctx, metadata.Join(md, metadata.Pairs(spans.Header, traceparent)))
 }
 
 // run admits and serves the request, and passes any error to the callback `fail`.

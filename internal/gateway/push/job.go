@@ -5,9 +5,12 @@ import (
 	"fmt"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -110,7 +113,7 @@ func (s *sender) attempt(retries, requests context.Context, j *job) (result obse
 		}
 		j.delivery.Event, j.unloaded = *event, false
 	}
-	if result, cause = s.post(requests, &j.delivery); result != observe.PushAcked && requests.Err() != nil {
+	if result, cause = s.tracedPost(requests, &j.delivery); result != observe.PushAcked && requests.Err() != nil {
 		return noRequest, ""
 	}
 	s.observe(result)
@@ -147,6 +150,21 @@ type message struct {
 	apimsg.DeliveryJSON
 	Topic string `json:"topic"`
 	Group string `json:"group"`
+}
+
+// tracedPost calls post. If the delivery has a span, the span lasts as long as the request, and is
+// its parent.
+func (s *sender) tracedPost(ctx context.Context, d *wire.Delivery) (observe.PushResult, string) {
+	span := s.sub.StartSpan(d)
+	if span == nil {
+		return s.post(ctx, d)
+	}
+	defer span.End()
+	result, cause := s.post(trace.ContextWithSpan(ctx, span), d)
+	if result != observe.PushAcked {
+		spans.Fail(span, result.String())
+	}
+	return result, cause
 }
 
 func (s *sender) post(ctx context.Context, d *wire.Delivery) (observe.PushResult, string) {

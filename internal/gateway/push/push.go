@@ -213,7 +213,7 @@ func (p *Pusher) reconcile(ctx, requests context.Context, senders *sync.WaitGrou
 
 // serve joins a group, and runs its sender until it stops or fails.
 func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignment) {
-	sub, err := p.opts.Events.Join(running, a.topic, a.group, events.Scope{})
+	sub, err := p.opts.Events.Join(running, a.topic, a.group, events.Scope{CallerTraces: true})
 	if err == nil {
 		s.sub = sub
 		// The assignment may be older than the group's record, which Join has just read.

@@ -15,8 +15,10 @@ import (
 	"time"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
+	"go.opentelemetry.io/otel/trace"
 
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -102,6 +104,9 @@ func (p *poster) newRequest(ctx context.Context, to catalogue.Push, id string, b
 	request.Header.Set("User-Agent", p.userAgent)
 	request.Header.Set(standardwebhooks.HeaderWebhookID, id)
 	request.Header.Set(standardwebhooks.HeaderWebhookTimestamp, strconv.FormatInt(now.Unix(), 10))
+	if spans.Sampled(ctx) {
+		request.Header.Set(spans.Header, spans.Format(trace.SpanContextFromContext(ctx)))
+	}
 	if to.Secret == "" {
 		return request, nil
 	}

@@ -5,6 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -36,6 +38,7 @@ type subscription interface {
 	Extend(p base.Partition, positions []base.Position, by time.Duration)
 	InFlight(context.Context, *wire.Delivery) (bool, error)
 	Reread(context.Context, *wire.Delivery) (*timeline.Event, error)
+	StartSpan(*wire.Delivery) trace.Span
 }
 
 // sender is a member of one consumer group that posts each event to the group's URL.

@@ -16,6 +16,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/admission"
@@ -119,6 +121,8 @@ func (r *rig) InFlight(context.Context, *wire.Delivery) (bool, error) {
 	defer r.lock.Unlock()
 	return !r.cancelled, nil
 }
+
+func (r *rig) StartSpan(*wire.Delivery) trace.Span { return nil }
 
 func (r *rig) Reread(_ context.Context, d *wire.Delivery) (*timeline.Event, error) {
 	return &timeline.Event{Position: d.Event.Position, Payload: r.payload}, nil

@@ -197,6 +197,17 @@ func (g *Authorizer) Caller(ctx context.Context) (*rbac.Caller, error) {
 	return c, g.checkCaller(r, c)
 }
 
+// UserName returns the name of the caller for logs and traces, or "" if access control is disabled
+// or the credentials are not valid. It never blocks.
+func (g *Authorizer) UserName(ctx context.Context) string {
+	if g.hasRecords() {
+		if c, _ := g.Caller(ctx); c != nil {
+			return c.User
+		}
+	}
+	return ""
+}
+
 // await returns the access control records. If the node has just started, await blocks until the
 // records have arrived.
 func (g *Authorizer) await(ctx context.Context) (*accessState, error) {

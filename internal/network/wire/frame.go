@@ -32,6 +32,7 @@ const (
 	tagCall        = 2
 	tagReply       = 3
 	tagPart        = 4
+	tagTracedCall  = 5
 )
 
 // AppendFrame appends a frame that holds msgs. The frame aliases none of them.
@@ -84,7 +85,12 @@ func AppendMessage(b []byte, m *Message) []byte {
 		return appendReplication(append(b, tagReplication), m.Replication)
 	case m.Call != nil:
 		c := m.Call
-		b = append(b, tagCall, byte(c.Method))
+		if t := c.Trace; t != nil {
+			b = append(append(append(b, tagTracedCall), t.TraceID[:]...), t.SpanID[:]...)
+		} else {
+			b = append(b, tagCall)
+		}
+		b = append(b, byte(c.Method))
 		b = codec.AppendNumbers(b, c.ID, uint64(c.Range), uint64(c.TimeoutMS))
 		return codec.AppendBytes(b, c.Body)
 	case m.Reply != nil:
@@ -107,8 +113,12 @@ func decodeMessage(d *codec.Reader) Message {
 		m := &replication.Message{}
 		decodeReplication(d, m)
 		return Message{Replication: m}
-	case tagCall:
-		c := &Call{Method: Method(d.Byte())}
+	case tagCall, tagTracedCall:
+		c := &Call{}
+		if tag == tagTracedCall {
+			c.Trace = decodeTrace(d)
+		}
+		c.Method = Method(d.Byte())
 		c.ID = d.Uvarint()
 		c.Range = base.RangeID(d.Uvarint())
 		c.TimeoutMS = d.Uint32()
@@ -135,6 +145,16 @@ func decodeMessage(d *codec.Reader) Message {
 	}
 }
 
+func decodeTrace(d *codec.Reader) *Trace {
+	t := &Trace{}
+	for _, id := range [...][]byte{t.TraceID[:], t.SpanID[:]} {
+		for i := range id {
+			id[i] = d.Byte()
+		}
+	}
+	return t
+}
+
 // Size estimates how many bytes of memory a message uses. The estimate is never below the message's
 // encoded size. It is cheap to compute, so queues can use it to limit their memory.
 func Size(m *Message) int {
@@ -142,7 +162,7 @@ func Size(m *Message) int {
 	case m.Replication != nil:
 		return replicationSize(m.Replication)
 	case m.Call != nil:
-		return 48 + len(m.Call.Body)
+		return 72 + len(m.Call.Body)
 	case m.Reply != nil:
 		n := 48 + len(m.Reply.Body)
 		if f := m.Reply.Fault; f != nil {

@@ -3,6 +3,8 @@
 package wire
 
 import (
+	"cmp"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -24,6 +26,14 @@ type Call struct {
 	// TimeoutMS is how long the caller will keep waiting, counted from the receipt of the call. 0
 	// means no limit.
 	TimeoutMS uint32
+	// Trace is set if the call belongs to a sampled trace. It needs command.TracedCallLevel.
+	Trace *Trace
+}
+
+// Trace identifies the span that is the parent of a call, as in W3C Trace Context.
+type Trace struct {
+	TraceID [16]byte
+	SpanID  [8]byte
 }
 
 // Reply is the response to a Call, or one part of a long response.
@@ -90,3 +100,14 @@ const (
 	MethodChanges    Method = 32 // body: ChangesRequest, sent to the leader; reply: Changes
 	MethodKeyLeases  Method = 33 // body: KeyLeasesRequest; reply: KeyLeases
 )
+
+// Name returns the name of a method in spans. Only the methods that serve client requests have one.
+func (m Method) Name() string {
+	return cmp.Or(methodNames[m], "Call")
+}
+
+var methodNames = map[Method]string{
+	MethodPropose: "Propose", MethodReadIndex: "ReadIndex", MethodRead: "Read", MethodPlacement: "Placement",
+	MethodEventRead: "EventRead", MethodDeliveryStatuses: "DeliveryStatuses", MethodReservation: "Reservation",
+	MethodKeyLeases: "KeyLeases",
+}

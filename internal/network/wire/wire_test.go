@@ -64,6 +64,9 @@ var messageGen = rapid.Custom(func(t *rapid.T) Message {
 		return Message{Replication: &m}
 	case tagCall:
 		c := rapid.Make[Call]().Draw(t, "call")
+		if rapid.Bool().Draw(t, "traced") {
+			c.Trace = &Trace{TraceID: [16]byte{0: 1, 15: 2}, SpanID: [8]byte{0: 3, 7: 4}}
+		}
 		return Message{Call: &c}
 	default:
 		if rapid.Bool().Draw(t, "part") {
@@ -243,5 +246,5 @@ func BenchmarkFrame(b *testing.B) {
 
 func ExampleSize() {
 	fmt.Println(Size(&Message{Call: &Call{Body: make([]byte, 100)}}))
-	// Output: 148
+	// Output: 172
 }

@@ -7,6 +7,8 @@ package events
 import (
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -26,6 +28,10 @@ type Options struct {
 	// Deliveries is the memory budget for events that are buffered for slow subscribers. If it is
 	// nil, the memory is unbounded.
 	Deliveries *admission.Pool
+	// Tracer creates the spans of deliveries. If it is nil, events also get no traceparent header.
+	Tracer trace.Tracer
+	// MaxTracedEventBytes is the size that the traceparent header must not make an event exceed.
+	MaxTracedEventBytes int
 }
 
 // Gateway handles all event requests that arrive at one node. It is safe for concurrent use.

@@ -19,7 +19,7 @@ func (g *Gateway) JoinRanges(
 			list[i] = append(list[i], base.Partition(i*each+p))
 		}
 	}
-	return g.subscribe(t, group, list, 0)
+	return g.subscribe(t, group, list, Scope{})
 }
 
 // PartitionsSpan returns the span of some of a topic's partitions.

@@ -54,12 +54,12 @@ func (g *Gateway) Publish(ctx context.Context, b Batch) ([]Published, error) {
 	}
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
-	p, ok := g.newPublication(&t, b)
+	p, ok := g.newPublication(ctx, &t, b)
 	if !ok {
 		if err := g.router.CheckRequest(ctx, b.Request); err != nil {
 			return nil, err
 		}
-		p, _ = g.newPublication(&t, b)
+		p, _ = g.newPublication(ctx, &t, b)
 	}
 	if err := p.publish(ctx, nil); err != nil {
 		return nil, err
@@ -77,7 +77,7 @@ func (g *Gateway) BeginPublish(
 	if !ok || t.Known == catalogue.LimitsUnknown {
 		return false
 	}
-	p, ok := g.newPublication(&t, b)
+	p, ok := g.newPublication(ctx, &t, b)
 	if !ok {
 		return false
 	}
@@ -124,12 +124,13 @@ type publication struct {
 	results []Published
 	topic   catalogue.Topic
 	keyless base.Partition // the partition for events without an ordering key or message ID
+	origin  []byte         // the events' traceparent header; nil if the request is not traced
 }
 
 // newPublication creates the state for a publish. If it returns false, the client's request ID has
 // to be validated first. The caller must then call Router.CheckRequest.
-func (g *Gateway) newPublication(t *catalogue.Topic, b Batch) (*publication, bool) {
-	p := &publication{Gateway: g, batch: b, id: b.Request}
+func (g *Gateway) newPublication(ctx context.Context, t *catalogue.Topic, b Batch) (*publication, bool) {
+	p := &publication{Gateway: g, batch: b, id: b.Request, origin: g.traceparent(ctx)}
 	if !g.router.AssignRequestID(&p.id) && b.Request != (base.RequestID{}) {
 		return nil, false
 	}
@@ -275,7 +276,8 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 				})
 			}
 		}
-		chains[at].add(id, key, i, &p.batch.Events[i])
+		e := &p.batch.Events[i]
+		chains[at].add(id, key, i, p.withTraceparent(e, p.origin, &p.topic), e.Weight())
 	}
 	return chains, nil
 }
@@ -296,8 +298,9 @@ type publishChain struct {
 //
 // add also divides the events into timeline.Parts. Deduplication requires every attempt of a
 // request to produce the same Parts, even if a range was split between attempts. The boundaries
-// between Parts therefore depend only on the sizes of the partition's events.
-func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent) {
+// between Parts therefore depend only on the sizes of the partition's events as the client sent
+// them. That is `sentWeight`: it omits a traceparent header, which only some attempts may get.
+func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeline.NewEvent, sentWeight int) {
 	var last *publishPart
 	if n := len(c.parts); n > 0 {
 		last = c.parts[n-1]
@@ -314,7 +317,7 @@ func (c *publishChain) add(id base.PartitionID, key []byte, index int, e *timeli
 		last.Span = router.Join(last.Span, base.PointSpan(key))
 	}
 	last.events = append(last.events, plannedEvent{id, index, begins, e})
-	c.bytes += e.Weight()
+	c.bytes += sentWeight
 	last.bytes += e.Weight()
 }
 

@@ -46,7 +46,7 @@ func TestPublishChain(t *testing.T) {
 		if i%3 == 0 { // headers count as payload does
 			e = timeline.NewEvent{MessageID: fmt.Sprint(i), Headers: []timeline.Header{{Name: "h", Value: big}}}
 		}
-		c.add(ids[i%2], keys.Partition(ids[i%2]), i, &e)
+		c.add(ids[i%2], keys.Partition(ids[i%2]), i, &e, e.Weight())
 	}
 	if len(c.parts) != 5 {
 		t.Fatalf("%d commands", len(c.parts))

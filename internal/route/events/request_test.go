@@ -23,7 +23,7 @@ func TestPublishRetriesUnknownOutcome(t *testing.T) {
 				events[i].MessageID = id
 			}
 			o := &outcome{}
-			pub, _ := p.g.newPublication(&topic,
+			pub, _ := p.g.newPublication(t.Context(), &topic,
 				Batch{Request: base.RequestID{Client: 1, Number: number}, Events: events})
 			go func() {
 				ctx, cancel := p.g.router.WithTimeout(t.Context())

@@ -137,15 +137,19 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 // result.
 func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (res command.Result, err error) {
 	newest, left := parts[0].request(), time.Duration(0)
+	var traced []*router.Request
 	for _, p := range parts {
 		q := p.request()
+		if q.Traced() {
+			traced = append(traced, q)
+		}
 		left = max(left, q.AttemptTimeout())
 		if q.Route().Desc.SpanEpoch > newest.Route().Desc.SpanEpoch {
 			newest = q
 		}
 	}
 	over := make(chan struct{})
-	g.router.Order(newest, left, command.Header{Kind: kind}, body, func(r command.Result, e error) {
+	g.router.OrderShared(newest, traced, left, command.Header{Kind: kind}, body, func(r command.Result, e error) {
 		res, err = r, router.Verdict(r, e)
 		close(over)
 	})

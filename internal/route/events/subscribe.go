@@ -27,6 +27,8 @@ type Subscription struct {
 	cancel  context.CancelFunc
 	done    sync.WaitGroup // waits for the rangeSubscription goroutines to exit
 
+	callerTraces bool // see Scope.CallerTraces
+
 	mu     sync.Mutex
 	ranges []*rangeSubscription // one per range; grows when a range is split
 	credit int                  // deliveries that the client has requested but not received
@@ -117,7 +119,7 @@ func (g *Gateway) subscribeTo(
 	if err != nil {
 		return nil, err
 	}
-	return g.subscribe(t, joined, ranges, 0), nil
+	return g.subscribe(t, joined, ranges, Scope{}), nil
 }
 
 // Scope restricts a subscription. The zero value does not.
@@ -127,6 +129,9 @@ type Scope struct {
 	// receives the acks. It is divided among the ranges, and each gets at least one. The caller
 	// must first call CheckWindows.
 	Window int
+	// CallerTraces is set if the caller creates the spans of deliveries with StartSpan. Otherwise
+	// Next does.
+	CallerTraces bool
 }
 
 // CheckWindows returns an error unless all nodes support Scope.Window.
@@ -145,22 +150,23 @@ func (g *Gateway) Join(ctx context.Context, t catalogue.Topic, group catalogue.G
 		return nil, groupDeleted(group.Name)
 	}
 	if in.Partition != nil {
-		return g.subscribe(t, joined, [][]base.Partition{{*in.Partition}}, in.Window), nil
+		return g.subscribe(t, joined, [][]base.Partition{{*in.Partition}}, in), nil
 	}
 	ranges, err := g.byRange(ctx, &t)
 	if err != nil {
 		return nil, err
 	}
-	return g.subscribe(t, joined, ranges, in.Window), nil
+	return g.subscribe(t, joined, ranges, in), nil
 }
 
 // subscribe starts a rangeSubscription for each range of a topic. ranges[i] lists the partitions of
 // the i-th range.
 func (g *Gateway) subscribe(
-	t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition, window int,
+	t catalogue.Topic, group catalogue.Group, ranges [][]base.Partition, in Scope,
 ) *Subscription {
 	s := &Subscription{
-		gateway: g, topic: t, group: group, window: window, average: firstAverage, changed: make(chan struct{}, 1),
+		gateway: g, topic: t, group: group, window: in.Window, callerTraces: in.CallerTraces, average: firstAverage,
+		changed: make(chan struct{}, 1),
 	}
 	s.running, s.cancel = context.WithCancel(context.Background())
 	s.mu.Lock()
@@ -259,6 +265,7 @@ func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		out, err := s.take()
 		if len(out) > 0 || err != nil || s.pauseChanged() {
+			s.traceDeliveries(out)
 			return out, err
 		}
 		select {

@@ -99,9 +99,9 @@ func (g *Gateway) items(
 					return nil, err
 				}
 			}
-			keyless := g.keylessPartition(t, a.Publish, a.Partition, by)
+			keyless, origin := g.keylessPartition(t, a.Publish, a.Partition, by), g.traceparent(ctx)
 			for i := range a.Publish {
-				e := &a.Publish[i]
+				e := g.withTraceparent(&a.Publish[i], origin, t)
 				items = append(items, timeline.Item{Partition: in(PartitionOf(e, t.Partitions, keyless)), Publish: e})
 			}
 		case a.Move != nil:

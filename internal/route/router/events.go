@@ -45,7 +45,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 	q.Task = Attempt(func(q *Request) {
 		id := q.route.Desc.Range
 		if v := r.store.Replica(id); v == nil || v.Fenced || v.Behind() || r.store.Disk().Full(id) {
-			r.peers.Call(q.Leader(), wire.MethodEventRead, id, req.Append(nil), min(q.TimeLeft(), attempt),
+			q.call(q.Leader(), wire.MethodEventRead, id, req.Append(nil), min(q.TimeLeft(), attempt),
 				func(b []byte, err error) {
 					q.step(func() {
 						x := new(wire.EventReadReply)
@@ -58,7 +58,7 @@ func (r *Router) ReadEvents(ctx context.Context, req *wire.EventRead) (*wire.Eve
 			return
 		}
 		until := min(q.deadline, r.store.Clock().Mono().Add(r.opts.Attempt)) // the leader may be hung
-		r.allow(q, replica.ReadIndex{At: req.At, Newest: req.At == 0}, until, func(_ base.Timestamp, err error) {
+		r.allow(q, nil, replica.ReadIndex{At: req.At, Newest: req.At == 0}, until, func(_ base.Timestamp, err error) {
 			q.step(func() {
 				if err != nil {
 					q.handleError(err)
@@ -98,7 +98,7 @@ func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (rep
 	defer cancel()
 	q := &Request{Span: req.Span(), Gated: true}
 	q.Task = Attempt(func(q *Request) {
-		r.peers.Call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, req.Append(nil),
+		q.call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, req.Append(nil),
 			min(q.TimeLeft(), r.opts.Attempt), func(b []byte, err error) {
 				q.step(func() {
 					if err == nil {

@@ -73,7 +73,7 @@ func newLeaseRead(req wire.KeyLeasesRequest) *leaseRead {
 // Send implements Task.
 func (t *leaseRead) Send(*Request) {
 	r := t.router
-	r.peers.Call(t.Leader(), wire.MethodKeyLeases, t.route.Desc.Range, t.req.Append(nil),
+	t.call(t.Leader(), wire.MethodKeyLeases, t.route.Desc.Range, t.req.Append(nil),
 		min(t.TimeLeft(), r.opts.Attempt), func(b []byte, err error) {
 			t.step(func() {
 				if err == nil {

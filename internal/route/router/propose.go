@@ -2,7 +2,9 @@ package router
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -76,6 +78,14 @@ func (p *proposal) Done(err error) {
 func (r *Router) Order(
 	q *Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
 ) {
+	r.OrderShared(q, nil, timeout, h, body, done)
+}
+
+// OrderShared is like Order, for a command that carries several requests and uses the route of q.
+// The list `traced` has those whose attempts have spans. The first is the parent of the call.
+func (r *Router) OrderShared(
+	q *Request, traced []*Request, timeout time.Duration, h command.Header, body any, done func(command.Result, error),
+) {
 	rt := q.Route()
 	h.SpanEpoch = rt.Desc.SpanEpoch
 	env, err := command.Encode(h, body)
@@ -88,7 +98,11 @@ func (r *Router) Order(
 		r.store.Propose(r.store.Node(), rt.Desc.Range, env, r.store.Clock().Coarse().Add(timeout), done)
 		return
 	}
-	r.peers.Call(to, wire.MethodPropose, rt.Desc.Range, env, timeout, func(body []byte, err error) {
+	parent := q.traceCall(to)
+	for _, other := range slices.Backward(traced) {
+		parent = cmp.Or(other.traceCall(to), parent)
+	}
+	r.peers.CallTraced(parent, to, wire.MethodPropose, rt.Desc.Range, env, timeout, func(body []byte, err error) {
 		var res *command.Result
 		if err == nil {
 			res, err = command.DecodeResult(body)
@@ -103,7 +117,7 @@ func (r *Router) Order(
 
 // Call makes one attempt of the request q, by sending an RPC to the leader of its range.
 func (r *Router) Call(q *Request, m wire.Method, body []byte, done func([]byte, error)) {
-	r.peers.Call(q.Leader(), m, q.Route().Desc.Range, body, q.TimeLeft(), done)
+	q.call(q.Leader(), m, q.Route().Desc.Range, body, q.TimeLeft(), done)
 }
 
 // Propose proposes an idempotent command, and retries it even if the outcome of an attempt is

@@ -1,11 +1,13 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -152,7 +154,7 @@ func (t *readTask) Send(*Request) {
 	case v.Behind() && t.Only == 0:
 		t.serveRemote()
 	case t.req.At != 0: // a read with an explicit timestamp cannot share a read index
-		r.allow(&t.Request, replica.ReadIndex{At: t.req.At, Spans: t.req.Spans()}, t.deadline,
+		r.allow(&t.Request, nil, replica.ReadIndex{At: t.req.At, Spans: t.req.Spans()}, t.deadline,
 			func(at base.Timestamp, err error) {
 				t.step(func() {
 					if t.final != nil && err == nil {
@@ -244,7 +246,7 @@ func (t *readTask) serveRemote() {
 		t.Leader()
 	}
 	to := t.target
-	r.peers.Call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), min(t.TimeLeft(), r.opts.Attempt),
+	t.call(to, wire.MethodRead, t.route.Desc.Range, req.Append(nil), min(t.TimeLeft(), r.opts.Attempt),
 		func(b []byte, err error) {
 			if req.From != 0 {
 				r.latencies.recordLatency(to, r.store.Clock().Coarse().Sub(began), err)
@@ -300,7 +302,7 @@ func (r *Router) requestReadIndex(b readIndexKey, batch []*readTask) {
 		}
 	}
 	latest = min(latest, r.store.Clock().Mono().Add(r.opts.Attempt))
-	r.allow(&batch[0].Request, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest,
+	r.allow(&batch[0].Request, batch, replica.ReadIndex{Newest: b.newest, Spans: spans}, latest,
 		func(at base.Timestamp, err error) {
 			// This callback runs on the goroutine of a replica worker or of a network connection,
 			// which must not be delayed. Pass all further work to other goroutines.
@@ -337,7 +339,17 @@ func (r *Router) allowed(batch []*readTask, at base.Timestamp, err error) {
 
 // allow obtains a read index from the leader. It calls the callback `done` once the local replica
 // has applied the log up to that index. From then on, the replica is allowed to serve the read.
-func (r *Router) allow(t *Request, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error)) {
-	b.Until = deadline
-	r.store.AwaitReadIndex(t.route.Desc.Range, t.Leader(), b, done)
+// If several reads share the request, `batch` lists them, and the first traced one is its parent.
+func (r *Router) allow(
+	t *Request, batch []*readTask, b replica.ReadIndex, deadline clock.Mono, done func(base.Timestamp, error),
+) {
+	id, leader := t.route.Desc.Range, t.Leader()
+	if b.Until = deadline; r.opts.Tracer != nil {
+		to := store.ReadIndexNode(r.store.Replica(id), leader, b.Newest)
+		b.Trace = t.traceCall(to)
+		for _, other := range batch {
+			b.Trace = cmp.Or(b.Trace, other.traceCall(to))
+		}
+	}
+	r.store.AwaitReadIndex(id, leader, b, done)
 }

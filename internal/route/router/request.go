@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -67,6 +69,9 @@ type Request struct {
 	ambiguous    error        // error of an earlier attempt whose outcome is unknown; nil if there was no such attempt
 	state        atomic.Int32
 	expiry       atomic.Pointer[Timer] // deadline timer of an asynchronous request; see Watch
+
+	lookupOnly bool                       // the request sends nothing to its range, so it has no spans
+	span       atomic.Pointer[trace.Span] // of the current attempt; nil unless the request is sampled
 }
 
 // Task is the part of a Request that sends each attempt to the range.
@@ -271,6 +276,7 @@ func (q *Request) startAttempt() {
 }
 
 func (q *Request) send() {
+	q.startSpan()
 	q.state.Store(waiting)
 	q.sentAt = q.router.store.Clock().Coarse()
 	q.Task.Send(q)
@@ -378,6 +384,7 @@ func (v finalError) Unwrap() error { return v.error }
 // means that the attempt succeeded.
 func (q *Request) handleError(err error) {
 	q.state.Store(running)
+	q.endSpan(err)
 	if final, ok := err.(finalError); ok {
 		q.ambiguous = nil
 		q.finish(final.error)
@@ -490,6 +497,7 @@ func (q *Request) finish(err error) {
 }
 
 func (q *Request) end(err error) {
+	q.endSpan(err)
 	q.exit()
 	if q.lockRetries > 0 {
 		q.router.opts.Observe.Unlocked(q.router.store.Clock().Coarse().Sub(q.lockAt))

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -32,6 +34,8 @@ type Options struct {
 	// RangeLimiter limits the number of concurrent client requests per range. If it is nil, there
 	// is no limit.
 	RangeLimiter *admission.RangeLimiter
+	// Tracer creates a span for each attempt of a sampled request. Nil turns that off.
+	Tracer trace.Tracer
 	Runtime
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/invariant"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -164,6 +165,7 @@ func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 		return rt, nil
 	}
 	q := &Request{Span: base.PointSpan(key), Task: Attempt(func(q *Request) { q.HandleResponse(nil) })}
+	q.lookupOnly = true
 	err := r.Do(ctx, q)
 	return q.route, err
 }
@@ -194,7 +196,7 @@ func (q *Request) lookUp(key []byte) {
 		})
 	}
 	left := q.deadline.Sub(q.router.store.Clock().Mono())
-	begun := q.router.Begin(context.Background(), left, &read.Request)
+	begun := q.router.Begin(spans.Detach(q.ctx), left, &read.Request)
 	invariant.Check(begun,
 		"a read of the system range must start at once, because the route to that range is always known")
 }

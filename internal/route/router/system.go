@@ -154,17 +154,17 @@ func (r *Router) callSystem(
 	q.Task = Attempt(func(q *Request) {
 		to, attempt := q.Leader(), min(q.TimeLeft(), r.opts.Attempt)
 		if m != wire.MethodPlacement {
-			r.peers.Call(to, m, base.SystemRange, body, attempt, handleReply)
+			q.call(to, m, base.SystemRange, body, attempt, handleReply)
 			return
 		}
-		r.peers.Call(to, wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil), attempt,
+		q.call(to, wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil), attempt,
 			func(_ []byte, err error) {
 				switch {
 				case err != nil:
 					q.HandleResponse(err)
 				case q.Sent():
 					r.routes.setLeader(base.SystemRange, to)
-					r.peers.Call(to, m, base.SystemRange, body, q.TimeLeft(), handleReply)
+					q.call(to, m, base.SystemRange, body, q.TimeLeft(), handleReply)
 				}
 			})
 	})

@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -25,14 +26,14 @@ type machine interface {
 // and passes the responses back to the machine.
 //
 // The callback `after` runs once per response, and must not block. Its argument is true if no more
-// responses are expected.
-func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(last bool)) {
+// responses are expected. The messages continue the trace of ctx, and outlive its deadline.
+func (t *Transactions) runMachine(ctx context.Context, m machine, by base.RequestAttempt, after func(last bool)) {
 	var mu sync.Mutex
 	open := 0 // messages still waiting for a response
 	var send func([]twophase.Message)
 	send = func(all []twophase.Message) {
 		for _, msg := range all {
-			t.send(msg, by, func(a twophase.Response, err error) {
+			t.send(ctx, msg, by, func(a twophase.Response, err error) {
 				mu.Lock()
 				next := m.HandleResponse(msg, a, err)
 				open += len(next) - 1
@@ -52,14 +53,16 @@ func (t *Transactions) runMachine(m machine, by base.RequestAttempt, after func(
 }
 
 // send executes one message of the commit protocol, and calls done with the response.
-func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error)) {
+func (t *Transactions) send(
+	ctx context.Context, m twophase.Message, by base.RequestAttempt, done func(twophase.Response, error),
+) {
 	switch b := m.Body.(type) {
 	case *twophase.Prewrite:
 		o := t.newProposal(b.Anchor(), messageTimeout+time.Duration(b.Size())*time.Second/minPrewriteRate,
 			command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
 		part := b.Part()
 		o.Span, o.MaxLockRetries = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
-		o.begin(func(res command.Result, err error) {
+		o.begin(ctx, func(res command.Result, err error) {
 			if err != nil {
 				done(twophase.Response{NeverPrepared: !o.mayTakeEffect(err)}, err)
 				return
@@ -70,11 +73,14 @@ func (t *Transactions) send(m twophase.Message, by base.RequestAttempt, done fun
 		o := t.newProposal(b.Anchor, messageTimeout, command.Header{Kind: command.KindProbe}, func(*router.Route) any {
 			return b
 		})
-		o.begin(func(res command.Result, err error) { done(twophase.ResponseOf(res.Responses, err)) })
+		o.begin(ctx, func(res command.Result, err error) { done(twophase.ResponseOf(res.Responses, err)) })
 	case *twophase.Outcome:
-		t.resolve(&resolution{Outcome: *b, decides: m.Decides, lazy: m.Lazy, done: done})
+		if m.Lazy { // the client has its response, so the trace has ended
+			ctx = context.Background()
+		}
+		t.resolve(&resolution{Outcome: *b, ctx: ctx, decides: m.Decides, lazy: m.Lazy, done: done})
 	case *twophase.Check:
-		t.check(b, done)
+		t.check(ctx, b, done)
 	}
 }
 
@@ -123,9 +129,10 @@ func (t *Transactions) newProposal(
 	return o
 }
 
-func (o *proposal) begin(done func(command.Result, error)) {
+// begin starts the request, which continues the trace of ctx and outlives its deadline.
+func (o *proposal) begin(ctx context.Context, done func(command.Result, error)) {
 	o.done = done
-	o.router.Begin(context.Background(), o.timeout, &o.Request)
+	o.router.Begin(spans.Detach(ctx), o.timeout, &o.Request)
 }
 
 // Send implements router.Task.
@@ -171,12 +178,12 @@ func hull(writes []mvcc.Write) base.Span {
 }
 
 // check validates the read set of a transaction, querying all of its ranges in parallel.
-func (t *Transactions) check(c *twophase.Check, done func(twophase.Response, error)) {
+func (t *Transactions) check(ctx context.Context, c *twophase.Check, done func(twophase.Response, error)) {
 	requests := t.checkRequests(c)
 	var mu sync.Mutex
 	left := len(requests)
 	for _, req := range requests {
-		t.router.BeginReadAt(context.Background(), messageTimeout, req, maxLockRetries,
+		t.router.BeginReadAt(spans.Detach(ctx), messageTimeout, req, maxLockRetries,
 			func(reply wire.ReadReply, err error) {
 				if err == nil {
 					err = verifyReply(c, req, reply)

@@ -1,6 +1,7 @@
 package txn
 
 import (
+	"context"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
@@ -65,7 +66,7 @@ func (t *Transactions) Recover(h *base.Holder) {
 // left behind would trigger another recovery.
 func (t *Transactions) recover(h *base.Holder, done func()) {
 	m, reported, over := twophase.NewRecovery(h), false, false
-	t.runMachine(m, base.RequestAttempt{}, func(last bool) {
+	t.runMachine(context.Background(), m, base.RequestAttempt{}, func(last bool) {
 		at, ended := m.Ended()
 		if ended && !reported {
 			reported = true

@@ -41,7 +41,7 @@ func (t *Transactions) ReserveAndValidate(ctx context.Context, reservation *Rese
 		return at, err
 	}
 	checked := make(chan error, 1)
-	t.check(&twophase.Check{Reads: reservation.Reads, Snapshot: reservation.Snapshot, At: at},
+	t.check(ctx, &twophase.Check{Reads: reservation.Reads, Snapshot: reservation.Snapshot, At: at},
 		func(_ twophase.Response, err error) {
 			checked <- err
 		})

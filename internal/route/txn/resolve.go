@@ -1,11 +1,13 @@
 package txn
 
 import (
+	"context"
 	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
@@ -31,6 +33,7 @@ const (
 // holds the opposite outcome, the proposal is not delivered to the other ranges.
 type resolution struct {
 	twophase.Outcome
+	ctx     context.Context // only for its trace
 	decides bool
 	lazy    bool // no client waits for the response
 	done    func(twophase.Response, error)
@@ -89,7 +92,8 @@ func (t *Transactions) sendResolve(list []*resolution, over func()) {
 			}
 			return all
 		})
-	o.begin(func(res command.Result, err error) {
+	firstSampled := max(0, slices.IndexFunc(list, func(e *resolution) bool { return spans.Sampled(e.ctx) }))
+	o.begin(list[firstSampled].ctx, func(res command.Result, err error) {
 		over()
 		if sent == nil || twophase.Gone(err) { // the error applies only to list[0], so queue the other outcomes again
 			sent, others = list[:1], list[1:]
@@ -121,6 +125,8 @@ func (t *Transactions) handleResolved(e *resolution, res command.Result, err err
 		e.done(a, err)
 		return
 	}
-	next := &resolution{Outcome: rest, lazy: e.lazy, done: func(_ twophase.Response, err error) { e.done(a, err) }}
+	next := &resolution{
+		Outcome: rest, ctx: e.ctx, lazy: e.lazy, done: func(_ twophase.Response, err error) { e.done(a, err) },
+	}
 	t.run.Background(func() { t.enqueueResolution(next) })
 }

@@ -351,7 +351,7 @@ func (x *transaction) commitOnePhase() {
 	for _, read := range x.reads {
 		o.Span = router.Join(o.Span, read)
 	}
-	o.begin(func(res command.Result, err error) {
+	o.begin(x.ctx, func(res command.Result, err error) {
 		if err == nil {
 			x.done(res.Timestamp, nil)
 			return
@@ -383,7 +383,7 @@ func (x *transaction) commitTwoPhase(g grouped) {
 		x.number())
 	m, reported := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
 	x.setCoordinating(id, true)
-	x.runMachine(m, x.requestAttempt(), func(bool) {
+	x.runMachine(x.ctx, m, x.requestAttempt(), func(bool) {
 		if m.Ended() {
 			x.setCoordinating(id, false)
 		}

@@ -92,6 +92,11 @@ func Flags(f *pflag.FlagSet) {
 		"comma-separated networks, such as 10.0.0.0/8, to which consumer groups may push events "+
 			"although the address is private or the URL uses plain HTTP. A node that listens only on loopback also "+
 			"allows loopback")
+	f.String("otlp-endpoint", "",
+		"base URL of an OpenTelemetry collector, such as http://localhost:4318. Setting it turns tracing on")
+	f.Float64("trace-sample", 0.001, "probability, from 0 to 1, of tracing a request that carries no trace context")
+	f.Bool("otlp-metrics", false, "also export the metrics to the collector at --otlp-endpoint")
+	span(f, "slow-request", time.Second, "log each request that takes longer than this; 0 turns that log off")
 	f.String("log-level", "info", "minimum level of log messages: debug, info, warn or error")
 	f.String("log-format", "text", "format of the log on stderr: text or json")
 }
@@ -215,6 +220,11 @@ func (s *settings) duration(name string) time.Duration {
 	return setting(s, name, ParseSpan, "use a duration such as 500ms, 24h or 1d")
 }
 
+func (s *settings) probability(name string) float64 {
+	return setting(s, name, func(text string) (float64, error) { return strconv.ParseFloat(text, 64) },
+		"use a probability from 0 to 1, such as 0.01")
+}
+
 func build(k *koanf.Koanf) (*Config, error) {
 	s := &settings{k: k}
 	c := &Config{
@@ -235,6 +245,10 @@ func build(k *koanf.Koanf) (*Config, error) {
 			DownAfter:       s.duration("down-after"),
 			TimerResolution: s.duration("timer-resolution"),
 			MetricsGroups:   setting(s, "metrics-groups", strconv.Atoi, "use an integer"),
+			OTLPEndpoint:    s.text("otlp-endpoint"),
+			OTLPMetrics:     setting(s, "otlp-metrics", strconv.ParseBool, "use true or false"),
+			TraceSample:     s.probability("trace-sample"),
+			SlowRequest:     s.duration("slow-request"),
 			Limits: node.Limits{
 				KeyBytes: int(s.bytes("max-key")), EtcdBytes: int(s.bytes("max-etcd-request")),
 				PayloadBytes: int(s.bytes("max-payload")), BatchBytes: int(s.bytes("max-batch")),

@@ -3,6 +3,7 @@ package node
 import (
 	"cmp"
 	"context"
+	"math"
 	"math/rand/v2"
 	"net/netip"
 	"runtime"
@@ -22,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/gateway/push"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
@@ -88,7 +90,9 @@ func newMember(n *Node) (m *member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	m.peers = rpc.New(rpc.Options{Node: id.Node, Clock: m.clock, Transport: m.transport, Responses: n.memory.requests})
+	m.peers = rpc.New(rpc.Options{
+		Node: id.Node, Clock: m.clock, Transport: m.transport, Responses: n.memory.requests, Tracer: n.tracer,
+	})
 	if err := m.openStore(id); err != nil {
 		m.transport.Close()
 		return nil, err
@@ -113,7 +117,7 @@ func newMember(n *Node) (m *member, err error) {
 			MaxInFlight: 768, MaxWaiting: 12288, MaxWait: 250 * time.Millisecond, StallGrace: time.Second,
 			OnReject: func() { n.listener.Busy(observe.Range) },
 		},
-		System: m.systemRange, Observe: n.listener,
+		System: m.systemRange, Observe: n.listener, Tracer: n.tracer,
 	})
 	m.txns = txn.New(txn.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Number: rand.Uint64, Observe: n.listener,
@@ -123,7 +127,9 @@ func newMember(n *Node) (m *member, err error) {
 	})
 	m.leases = leases.New(m.router, rand.Uint64)
 	m.events = events.New(events.Options{
-		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions,
+		Router: m.router, Store: m.store, Peers: m.peers, Deliveries: n.memory.subscriptions, Tracer: n.tracer,
+		// A delivery must also stay within the default receive limit of gRPC clients.
+		MaxTracedEventBytes: min(cmp.Or(n.opts.Limits.PayloadBytes, math.MaxInt), apimsg.DefaultRecvLimit-4<<10),
 	})
 	m.pusher = push.New(push.Options{
 		Store: m.store, Peers: m.peers, Router: m.router, Events: m.events, Network: push.Network{Allow: n.pushAllow()},

@@ -16,6 +16,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -27,6 +28,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/tlsconn"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/logging"
+	"github.com/almanacdb/almanac/internal/server/tracing"
 )
 
 // Node is a running Almanac server. It is safe for concurrent use.
@@ -38,6 +40,8 @@ type Node struct {
 	admin    *admin.Server
 	listener *observe.Listener
 	audit    auditor
+	exporter *tracing.Exporter // nil if tracing is off, and until the node has joined a cluster
+	tracer   trace.Tracer      // likewise
 
 	ports        *ports.Ports
 	tls          *tlsconn.Layer // nil if TLS is disabled
@@ -85,6 +89,7 @@ func Start(o Options) (*Node, error) {
 		LogDropped:        o.LogDropped,
 		AuditLost:         n.audit.lost,
 		CertificateExpiry: n.certificateExpiry,
+		SlowRequest:       o.SlowRequest,
 	})
 	n.audit.open(o.Audit, o.Logger)
 	n.listener = observe.Join(logging.Listener(o.Logger), n.admin.Listener())
@@ -191,6 +196,9 @@ func (n *Node) join(ctx context.Context) {
 
 // serve creates and starts the components of a cluster member.
 func (n *Node) serve(ctx context.Context) error {
+	if err := n.startTracing(); err != nil {
+		return err
+	}
 	m, err := newMember(n)
 	if fault.KindOf(err) == fault.Corrupt {
 		if err = n.stores.repair(err); err == nil {
@@ -210,6 +218,27 @@ func (n *Node) serve(ctx context.Context) error {
 	return m.start(ctx)
 }
 
+// startTracing starts the export to a collector, if there is one. The node must have its ID.
+func (n *Node) startTracing() (err error) {
+	o, id := &n.opts, n.self.Identity()
+	if o.OTLPEndpoint == "" {
+		return nil
+	}
+	export := tracing.Options{
+		Endpoint: o.OTLPEndpoint, Version: o.Version, Cluster: id.Bootstrap.Cluster, Node: id.Node,
+		Dropped: n.admin.CountDroppedSpans, Logger: o.Logger,
+	}
+	if o.OTLPMetrics {
+		export.Metrics = n.admin.Metrics()
+	}
+	if n.exporter, err = tracing.Start(export); err != nil {
+		return err
+	}
+	n.tracer = n.exporter.Tracer()
+	n.admin.SetTracer(n.tracer, o.TraceSample)
+	return nil
+}
+
 // Stop stops the node's components, in the reverse of the order in which they started. The node
 // rejects new requests, transfers leadership to other nodes, and makes applied writes durable. When
 // ctx is done, Stop cancels the calls that are still running.
@@ -225,6 +254,9 @@ func (n *Node) Stop(ctx context.Context) {
 	}
 	if m != nil {
 		m.stop(ctx)
+	}
+	if n.exporter != nil {
+		n.exporter.Stop()
 	}
 	_ = n.admin.HTTPServer().Close()
 	n.work.Wait()

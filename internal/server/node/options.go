@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/ports"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/server/tracing"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
@@ -46,6 +47,12 @@ type Options struct {
 	Limits Limits
 	// MetricsGroups is the maximum number of consumer groups that get their own metric series.
 	MetricsGroups int
+
+	// OTLPEndpoint is the base URL of an OpenTelemetry collector. If it is empty, tracing is off.
+	OTLPEndpoint string
+	OTLPMetrics  bool          // also export the metrics to OTLPEndpoint
+	TraceSample  float64       // the probability of tracing a request that has no trace context
+	SlowRequest  time.Duration // requests that take longer are logged; 0 means none
 
 	// TimerResolution is the granularity of event timers. A delivery or a retry may start up to one
 	// TimerResolution after its scheduled time. The value must be a whole number of milliseconds
@@ -130,9 +137,25 @@ func (l *Limits) validate() error {
 	return nil
 }
 
+func (o *Options) validateTracing() error {
+	switch {
+	case !(o.TraceSample >= 0 && o.TraceSample <= 1): // also rejects NaN
+		return fault.New(fault.Invalid, "--trace-sample of %v is out of range", o.TraceSample).
+			WithRemedy("use a probability from 0 to 1, such as 0.01")
+	case o.SlowRequest < 0:
+		return fault.New(fault.Invalid, "--slow-request must not be negative").WithRemedy("use 0 to turn the log off")
+	case o.OTLPEndpoint != "":
+		return tracing.CheckEndpoint(o.OTLPEndpoint)
+	case o.OTLPMetrics:
+		return fault.New(fault.Invalid, "--otlp-metrics needs --otlp-endpoint").
+			WithRemedy("pass the collector's base URL, such as --otlp-endpoint http://localhost:4318")
+	}
+	return nil
+}
+
 // Validate returns an error if a node cannot run with these options. It opens no files or ports.
 func (o *Options) Validate() error {
-	if err := o.Limits.validate(); err != nil {
+	if err := cmp.Or(o.Limits.validate(), o.validateTracing()); err != nil {
 		return err
 	}
 	if o.DataDir == "" {

@@ -98,6 +98,9 @@ const NoCountLevel = 4
 // SessionWindowLevel is the feature level that introduced wire.SessionOpen.Window.
 const SessionWindowLevel = 4
 
+// TracedCallLevel is the feature level that introduced wire.Call.Trace.
+const TracedCallLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

@@ -92,7 +92,7 @@ var siblingImports = map[string][]string{
 	"gateway/push":       {"apimsg"},
 
 	"server/format1": {"bootstrap"},
-	"server/node":    {"bootstrap", "format1", "logging"},
+	"server/node":    {"bootstrap", "format1", "logging", "tracing"},
 	"server/config":  {"node"},
 }
 
@@ -172,6 +172,7 @@ var libraryImporters = map[string][]string{
 	"github.com/hashicorp/cronexpr":     {"internal/statemachine/recur"},
 	"code.dny.dev/ssrf":                 {"internal/gateway/push"},
 	"github.com/standard-webhooks":      {"internal/gateway/push"},
+	"go.opentelemetry.io/otel/sdk":      {"internal/server/tracing"},
 	"github.com/anishathalye":           {"internal/test/lincheck"},
 	"pgregory.net/rapid":                {},
 	"github.com/cockroachdb/datadriven": {},

@@ -64,12 +64,13 @@ var limits = [][2]string{
 		"of even 100 nodes."},
 }
 
-// TestOperatingTables checks that the manual's tables of settings and limits match the code.
+// TestOperatingTables checks that the manual's tables of settings, limits and alerts match the code.
 func TestOperatingTables(t *testing.T) {
 	for _, x := range []struct{ name, heading, table string }{
 		{"docs/reference/configuration.md", "Node settings", nodeSettings()},
 		{"docs/reference/configuration.md", "Cluster settings", clusterSettings(t)},
 		{"docs/reference/limits.md", "Fixed limits", limitsTable(t)},
+		{"docs/operating/monitoring.md", "Alerts", alertsTable(t)},
 	} {
 		page := document(t, x.name)
 		want, err := InsertTable(page, x.heading, x.table)

@@ -1,0 +1,130 @@
+# Alert rules for Almanac. Add this file to rule_files in prometheus.yml, and scrape each cluster as one job.
+groups:
+  - name: almanac
+    rules:
+      - alert: AlmanacNodeUnreachable
+        expr: >-
+          up{job=~".*almanac.*"} == 0 or (up == 0 and on (job, instance) last_over_time(almanac_node_info[1d]))
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus cannot scrape a node.
+          description: Check that the node is running, and that Prometheus has valid credentials.
+      - alert: AlmanacNodeFailed
+        expr: >-
+          almanac_node_up == 0
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: A node's storage has failed.
+          description: Read the node's log, and restart it.
+      - alert: AlmanacRangeWithoutLeader
+        expr: >-
+          almanac_ranges_without_leader > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A range has lost its quorum.
+          description: Run `almanac cluster status`, and restart the nodes that are down.
+      - alert: AlmanacChainUnavailable
+        expr: >-
+          sum by (job) (almanac_chains_unavailable) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: All up-to-date replicas of a chain are down.
+          description: Run `almanac cluster chains`, and restart one of those nodes.
+      - alert: AlmanacNoTimestamps
+        expr: >-
+          max by (job) (almanac_oracle_phase{phase="issuing"}) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: No node issues timestamps, so writes and event delivery have stopped.
+          description: Run `almanac cluster status`, and restore the quorum of the system range.
+      - alert: AlmanacClockOffset
+        expr: >-
+          almanac_oracle_clocks_outside > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node's wall clock is wrong.
+          description: Find the node with `almanac cluster status`, and check its time synchronization.
+      - alert: AlmanacEventsOverdue
+        expr: >-
+          almanac_events_overdue_seconds > 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Events are more than 1 s past their due time, but the scheduler has not released them.
+          description: Run `almanac cluster status`, and check the node's CPU and disk.
+      - alert: AlmanacGroupFallingBehind
+        expr: >-
+          max by (job, topic, group) (almanac_group_lag_seconds > 60 and delta(almanac_group_lag_seconds[5m]) > 0)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A consumer group is more than a minute behind, and its lag is rising.
+          description: Run `almanac group describe` to see whether its subscribers are absent, slow or blocked.
+      - alert: AlmanacScheduleRunsSkipped
+        expr: >-
+          increase(almanac_schedule_runs_total{result="skipped"}[15m]) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Schedules have missed runs during an outage.
+          description: Run `almanac schedule show`, and publish the missed work if it is still needed.
+      - alert: AlmanacPushFailing
+        expr: >-
+          sum by (job) (increase(almanac_push_requests_total{result!="acked"}[5m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A push target is unavailable or rejects events.
+          description: Find the group with `almanac cluster status` or `almanac group describe`, and repair its target.
+      - alert: AlmanacDiskSlow
+        expr: >-
+          almanac_store_write_stalled == 1 or increase(almanac_store_slow_operations_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node's disk is too slow.
+          description: Reduce the write load, or move the node to a faster disk.
+      - alert: AlmanacDiskFull
+        expr: >-
+          almanac_node_disk_scarce == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A node's disk is nearly full, so the ranges that it leads reject new data.
+          description: Delete data, enlarge the disk or add a node.
+      - alert: AlmanacMessagesDropped
+        expr: >-
+          sum by (job, instance) (increase(almanac_transport_dropped_messages_total[5m])) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node drops messages, because a peer is down or too slow.
+          description: Run `almanac cluster status`, and check the network between the nodes.
+      - alert: AlmanacCertificateExpiring
+        expr: >-
+          0 < almanac_node_certificate_end_seconds < time() + 30 * 86400
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node's certificate expires within 30 days.
+          description: Replace its certificate files, which the node reloads without a restart.

@@ -1,0 +1,61 @@
+# Run with: promtool test rules alerts_test.yaml
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: every alert fires
+    interval: 1m
+    input_series:
+      - {series: 'up{job="almanac",instance="a"}', values: 0x40}
+      - {series: 'almanac_node_up{job="almanac",instance="a"}', values: 0x40}
+      - {series: 'almanac_ranges_without_leader{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_chains_unavailable{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_oracle_phase{job="almanac",instance="a",phase="issuing"}', values: 0x40}
+      - {series: 'almanac_oracle_clocks_outside{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_events_overdue_seconds{job="almanac",instance="a"}', values: 5x40}
+      - {series: 'almanac_group_lag_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 0+60x40}
+      - {series: 'almanac_schedule_runs_total{job="almanac",instance="a",result="skipped"}', values: 0+1x40}
+      - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0+1x40}
+      - {series: 'almanac_store_write_stalled{job="almanac",instance="a",store="log"}', values: 1x40}
+      - {series: 'almanac_node_disk_scarce{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_transport_dropped_messages_total{job="almanac",instance="a",class="calls"}', values: 0+1x40}
+      - {series: 'almanac_node_certificate_end_seconds{job="almanac",instance="a"}', values: 86400x40}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="AlmanacNodeUnreachable"}', value: 1}
+          - {labels: '{alertname="AlmanacNodeFailed"}', value: 1}
+          - {labels: '{alertname="AlmanacRangeWithoutLeader"}', value: 1}
+          - {labels: '{alertname="AlmanacChainUnavailable"}', value: 1}
+          - {labels: '{alertname="AlmanacNoTimestamps"}', value: 1}
+          - {labels: '{alertname="AlmanacClockOffset"}', value: 1}
+          - {labels: '{alertname="AlmanacEventsOverdue"}', value: 1}
+          - {labels: '{alertname="AlmanacGroupFallingBehind"}', value: 1}
+          - {labels: '{alertname="AlmanacScheduleRunsSkipped"}', value: 1}
+          - {labels: '{alertname="AlmanacPushFailing"}', value: 1}
+          - {labels: '{alertname="AlmanacDiskSlow"}', value: 1}
+          - {labels: '{alertname="AlmanacDiskFull"}', value: 1}
+          - {labels: '{alertname="AlmanacMessagesDropped"}', value: 1}
+          - {labels: '{alertname="AlmanacCertificateExpiring"}', value: 1}
+  - name: a node is recognized in a job of any name, and other targets are ignored
+    interval: 1m
+    input_series:
+      - {series: 'almanac_node_info{job="db",instance="a"}', values: 1x5}
+      - {series: 'up{job="db",instance="a"}', values: 1x5 0x35}
+      - {series: 'up{job="web",instance="b"}', values: 0x40}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="AlmanacNodeUnreachable",instance="a"}', value: 1}
+  - name: brief or shrinking problems fire nothing
+    interval: 1m
+    input_series:
+      - {series: 'almanac_node_certificate_end_seconds{job="almanac",instance="a"}', values: 0x40}
+      - {series: 'almanac_group_lag_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 9000-60x40}
+      - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0x5 1x35}
+      - {series: 'almanac_store_slow_operations_total{job="almanac",instance="a",store="log"}', values: 0x5 1x35}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing"}[40m])
+        eval_time: 40m
+        exp_samples: []
