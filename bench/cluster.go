@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -16,12 +17,15 @@ import (
 type system string
 
 const (
-	almanac system = "Almanac"
-	byGRPC  system = "Almanac, gRPC between nodes"
-	byHTTP  system = "Almanac, HTTP between nodes"
-	earlier system = "before" // Almanac, built from the commit of -against
-	etcd    system = "etcd"
-	nats    system = "NATS"
+	almanac       system = "Almanac"
+	byGRPC        system = "Almanac, gRPC between nodes"
+	byHTTP        system = "Almanac, HTTP between nodes"
+	sampled       system = "Almanac, default sampling"
+	allSampled    system = "Almanac, every request traced"
+	deadCollector system = "Almanac, unresponsive collector"
+	earlier       system = "before" // Almanac, built from the commit of -against
+	etcd          system = "etcd"
+	nats          system = "NATS"
 )
 
 // nodes is the number of nodes in every cluster.
@@ -95,8 +99,9 @@ type cluster struct {
 	dir       string
 	args      []string // additional flags for Almanac nodes
 	nodes     []*localcluster.Process
-	endpoints []string // client addresses, one for each node
-	http      []string // HTTP addresses of Almanac nodes, for /readyz and /metrics
+	endpoints []string     // client addresses, one for each node
+	http      []string     // HTTP addresses of Almanac nodes, for /readyz and /metrics
+	collector net.Listener // receives traces; nil if tracing is off
 }
 
 // start starts a new cluster and waits until it serves requests.
@@ -110,6 +115,10 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		c.args = []string{"--peer-transport", "grpc"}
 	case byHTTP:
 		c.args = []string{"--peer-transport", "http"}
+	case sampled, allSampled, deadCollector:
+		if err := c.exportTraces(); err != nil {
+			return nil, err
+		}
 	case etcd:
 		lay, ready = c.layOutEtcd, c.awaitEtcd
 	case nats:
@@ -139,6 +148,9 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 func (c *cluster) stop() {
 	for _, n := range c.nodes {
 		n.Kill()
+	}
+	if c.collector != nil {
+		_ = c.collector.Close()
 	}
 }
 

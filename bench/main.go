@@ -172,6 +172,7 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 
 // bench holds the settings and the collected results of one benchmark run.
 type bench struct {
+	together bool // see phase.together
 	settings
 	dir      string
 	log      io.Writer
@@ -185,15 +186,14 @@ func (b *bench) logf(format string, args ...any) {
 	fmt.Fprintf(b.log, time.Now().Format("15:04:05 ")+format+"\n", args...)
 }
 
-// phase runs the measures of ph, alternating between the systems. With -against, the two builds run
-// at the same time instead, so that background load on the machine affects both equally.
+// phase runs the measures of ph, alternating between the systems unless they run together.
 func (b *bench) phase(ctx context.Context, ph phase) error {
 	repeat := b.repeat
 	if ph.once {
 		repeat = 1
 	}
 	rounds := slices.Collect(slices.Chunk(ph.systems(), 1))
-	if b.against != "" {
+	if b.together = ph.together; ph.together {
 		rounds = [][]system{ph.systems()}
 	}
 	for n := range repeat {
@@ -262,12 +262,11 @@ func (b *bench) record(m *measure, found figures, err error) {
 	}
 }
 
-// fixedRate returns rate when two builds are compared, and 0 (unlimited) otherwise. The builds run
-// at the same time and are compared by CPU time per operation, which would be higher for a build
-// that completed fewer operations. Both therefore get the same rate, which callers choose to use
-// about half a core per build.
+// fixedRate returns rate when two systems run together, and 0 (unlimited) otherwise. They are
+// compared by CPU time per operation, which would be higher for a system that completed fewer
+// operations. Both therefore get the same rate, which callers choose to use about half a core each.
 func (b *bench) fixedRate(rate float64) float64 {
-	if b.against == "" {
+	if !b.together {
 		return 0
 	}
 	return rate

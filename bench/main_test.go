@@ -46,7 +46,7 @@ func TestPlan(t *testing.T) {
 			}
 			used[m] = true
 		}
-		if r.ours.m.system != almanac {
+		if !strings.HasPrefix(string(r.ours.m.system), string(almanac)) {
 			t.Errorf("row %q shows %s as ours", r.title, r.ours.m)
 		}
 		if titles[r.title] {

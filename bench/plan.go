@@ -24,8 +24,11 @@ func (m *measure) String() string { return fmt.Sprintf("%s: %s", m.system, m.nam
 // systems, -repeat times, each time with a new cluster. A drift in the machine's speed therefore
 // affects all systems alike.
 type phase struct {
-	name     string
-	once     bool // ignore -repeat and run the phase only once
+	name string
+	once bool // ignore -repeat and run the phase only once
+	// together is set if the systems run at the same time and the same rate, so that background
+	// load on the machine affects them equally. They are then compared by CPU time.
+	together bool
 	measures []*measure
 }
 
@@ -98,8 +101,11 @@ func (p *plan) againstEarlier() *plan {
 	before := make(map[*measure]*measure)
 	out := &plan{}
 	for _, ph := range p.phases {
+		if ph.together { // it already compares two variants of this build
+			continue
+		}
 		own := ph.of(almanac)
-		ph.measures = nil
+		ph.measures, ph.together = nil, true
 		for _, m := range own {
 			twin := *m
 			twin.system = earlier
@@ -113,8 +119,8 @@ func (p *plan) againstEarlier() *plan {
 		if r.ours.figure == "rate" {
 			r.ours.figure, r.unit, r.title = "cpu", seconds, "server CPU: "+r.title
 		}
-		if r.workload == "cpu" || seen[r.ours] {
-			continue // another row already covers this figure
+		if r.workload == "cpu" || seen[r.ours] || before[r.ours.m] == nil {
+			continue // another row already covers this figure, or it is about a variant
 		}
 		seen[r.ours] = true
 		switch r.theirs = (ref{before[r.ours.m], r.ours.figure}); r.unit {
@@ -133,7 +139,7 @@ func (p *plan) againstEarlier() *plan {
 // systems returns the systems that a phase measures. Almanac comes last.
 func (ph phase) systems() []system {
 	var list []system
-	for _, s := range []system{etcd, nats, byGRPC, byHTTP, earlier, almanac} {
+	for _, s := range []system{etcd, nats, byGRPC, byHTTP, sampled, allSampled, deadCollector, earlier, almanac} {
 		if len(ph.of(s)) > 0 {
 			list = append(list, s)
 		}

@@ -27,6 +27,7 @@ func newPlan() *plan {
 	p.chains()
 	p.outages()
 	p.transports()
+	p.tracing()
 	p.backups()
 	names := p.workloads()
 	slices.SortStableFunc(p.rows, func(a, b row) int {
