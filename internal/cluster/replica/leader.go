@@ -302,8 +302,8 @@ func (l *leaderState) applied(now clock.Mono) {
 	}
 	// Count the events that transactions have just committed against the rate limit. Events outside
 	// transactions were already counted before they were proposed.
-	l.rates.events.tokens -= float64(fx.Committed)
-	l.rates.bytes.tokens -= float64(fx.CommittedBytes)
+	l.rates.events.Take(float64(fx.Committed))
+	l.rates.bytes.Take(float64(fx.CommittedBytes))
 	if fx.OverQuota > 0 {
 		l.r.opts.Observe.EventsRejected(observe.Rejected{By: observe.Quota, Events: fx.OverQuota})
 	}

@@ -1,11 +1,11 @@
 package replica
 
 import (
-	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/core/tokenbucket"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -16,28 +16,7 @@ import (
 // topic's ranges, in proportion to their partition counts. Each range's leader enforces its share,
 // and allows a burst of one second's worth.
 type rates struct {
-	events, bytes tokenBucket
-}
-
-// tokenBucket is a token bucket whose token count can go negative. An event is admitted whenever
-// the count is positive, even if the event costs more tokens than are left. Later events then wait
-// longer.
-type tokenBucket struct {
-	tokens float64
-	at     clock.Mono
-}
-
-// wait refills the bucket, and returns how many milliseconds remain until the token count is
-// positive. The refill rate is in tokens per second. A rate of 0 means no limit.
-func (b *tokenBucket) wait(now clock.Mono, rate float64) int64 {
-	if rate == 0 {
-		return 0
-	}
-	b.tokens, b.at = min(rate, b.tokens+rate*now.Sub(b.at).Seconds()), now
-	if b.tokens > 0 {
-		return 0
-	}
-	return 1 + int64(math.Ceil(-b.tokens/rate*1000))
+	events, bytes tokenbucket.Bucket
 }
 
 // limitPublish applies the topic's rate limits to a publish command. It does not reject the whole
@@ -66,8 +45,8 @@ func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 			rejectedEvents += len(events)
 			return nil
 		}
-		l.rates.events.tokens -= float64(n)
-		l.rates.bytes.tokens -= float64(bytes)
+		l.rates.events.Take(float64(n))
+		l.rates.bytes.Take(float64(bytes))
 		f.Pass(events)
 		return nil
 	}
@@ -89,8 +68,8 @@ func (l *leaderState) limitPublish(now clock.Mono, p *Proposal) error {
 func (l *leaderState) rateWait(now clock.Mono) int64 {
 	policy := &l.r.state.Policy
 	share := float64(len(l.r.partitions)) / float64(max(1, policy.Partitions))
-	return max(l.rates.events.wait(now, float64(policy.RateEvents)*share),
-		l.rates.bytes.wait(now, float64(policy.RateBytes)*share))
+	return max(l.rates.events.Wait(now, float64(policy.RateEvents)*share),
+		l.rates.bytes.Wait(now, float64(policy.RateBytes)*share))
 }
 
 // limitPrewrite applies the topic's rate limit to a prewrite, the first phase of a two-phase

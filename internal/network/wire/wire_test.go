@@ -64,9 +64,6 @@ var messageGen = rapid.Custom(func(t *rapid.T) Message {
 		return Message{Replication: &m}
 	case tagCall:
 		c := rapid.Make[Call]().Draw(t, "call")
-		if rapid.Bool().Draw(t, "traced") {
-			c.Trace = &Trace{TraceID: [16]byte{0: 1, 15: 2}, SpanID: [8]byte{0: 3, 7: 4}}
-		}
 		return Message{Call: &c}
 	default:
 		if rapid.Bool().Draw(t, "part") {

@@ -41,10 +41,11 @@ var folders = [...]string{
 
 // siblingImports lists, for each package, the packages of the same layer that it may import.
 var siblingImports = map[string][]string{
-	"core/fault":   {"base"},
-	"core/keys":    {"base"},
-	"core/observe": {"base"},
-	"core/codec":   {"base", "fault"},
+	"core/fault":       {"base"},
+	"core/keys":        {"base"},
+	"core/observe":     {"base"},
+	"core/tokenbucket": {"clock"},
+	"core/codec":       {"base", "fault"},
 
 	"statemachine/raft":      {"replication", "entrycache"},
 	"statemachine/chain":     {"replication"},
