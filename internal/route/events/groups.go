@@ -70,7 +70,7 @@ func (g *Gateway) checkPush(ctx context.Context, p catalogue.Push) error {
 	if p.URL == "" {
 		return nil
 	}
-	return g.awaitLevel(ctx, command.PushLevel, "push delivery")
+	return g.router.AwaitLevel(ctx, command.PushLevel, "push delivery")
 }
 
 // checkStart validates the start position of a new group. In a topic with several partitions, a

@@ -35,7 +35,7 @@ func unknownSchedule(topic, name string) error {
 func (g Schedules) Change(
 	ctx context.Context, id base.RequestID, topic string, c timeline.ChangeSchedule,
 ) (result timeline.ChangeResult, err error) {
-	if err := g.awaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
+	if err := g.router.AwaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
 		return 0, err
 	}
 	if id, err = g.changeID(ctx, id); err != nil {
@@ -106,7 +106,7 @@ func (g Schedules) awaitPlan(ctx context.Context, topic, name string, plannedMS 
 
 // Get returns a schedule. It fails with fault.NotFound if there is none.
 func (g Schedules) Get(ctx context.Context, topic, name string) (s timeline.FoundSchedule, err error) {
-	if err := g.awaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
+	if err := g.router.AwaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
 		return s, err
 	}
 	var reply *wire.EventReadReply
@@ -130,7 +130,7 @@ func (g Schedules) Get(ctx context.Context, topic, name string) (s timeline.Foun
 func (g Schedules) List(
 	ctx context.Context, topic, after string, limit int,
 ) (page []timeline.FoundSchedule, next string, err error) {
-	if err := g.awaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
+	if err := g.router.AwaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
 		return nil, "", err
 	}
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
@@ -164,28 +164,4 @@ func (g Schedules) List(
 		page, next = page[:limit], page[limit-1].Name
 	}
 	return page, next, nil
-}
-
-// levelTimeout is how long a request waits for the cluster's feature level. A node that has just
-// started learns the level from its first heartbeats.
-const levelTimeout = 2 * time.Second
-
-// awaitLevel returns an error unless all nodes support the given feature level.
-func (g *Gateway) awaitLevel(ctx context.Context, level uint32, feature string) error {
-	const interval = 20 * time.Millisecond
-	for waited := time.Duration(0); g.store.Level() < level; waited += interval {
-		switch {
-		case waited < levelTimeout:
-		case g.store.Level() == 0:
-			return fault.New(fault.Unavailable, "this node does not know yet whether all nodes support %s", feature).
-				WithRemedy("check `almanac cluster status`, and retry")
-		default:
-			return fault.New(fault.Unimplemented, "not all nodes have reported that they support %s", feature).
-				WithRemedy("upgrade all nodes to this version")
-		}
-		if err := sleep(ctx, interval); err != nil {
-			return err
-		}
-	}
-	return nil
 }

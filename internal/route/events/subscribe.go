@@ -136,7 +136,7 @@ type Scope struct {
 
 // CheckWindows returns an error unless all nodes support Scope.Window.
 func (g *Gateway) CheckWindows(ctx context.Context) error {
-	return g.awaitLevel(ctx, command.SessionWindowLevel, "subscriptions with a limit on unacknowledged events")
+	return g.router.AwaitLevel(ctx, command.SessionWindowLevel, "subscriptions with a limit on unacknowledged events")
 }
 
 // Join is like Subscribe, but never creates the group. It fails with fault.NotFound if the group
