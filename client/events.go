@@ -128,6 +128,8 @@ type NewEvent struct {
 	// The event is delivered only if the condition is true. Until the evaluation, the event can be
 	// cancelled or rescheduled. The zero Guard is always true.
 	OnlyIf Guard
+
+	traceparent string // the trace context in which a Publisher queued the event
 }
 
 // Published is the result of publishing one event.
@@ -475,6 +477,7 @@ func (n *NewEvent) proto() *almanacv1.NewEvent {
 		Replace:     n.Replace,
 		ExpectLast:  n.ExpectLast,
 		OnlyIf:      n.OnlyIf.proto(),
+		Traceparent: n.traceparent,
 	}
 	if !n.Due.IsZero() {
 		p.DueMs = dueMillis(n.Due)

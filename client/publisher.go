@@ -83,6 +83,7 @@ func (e *Events) Publisher(topic string, o PublisherOptions) *Publisher {
 // The optional callback done receives the outcome. The callback should return quickly, and may
 // publish other events.
 func (p *Publisher) Publish(ctx context.Context, event NewEvent, done func(Published)) error {
+	event.traceparent = traceparent(ctx)
 	proto := event.proto()
 	if e := checkEvents(&almanacv1.PublishRequest{Topic: p.topic, Events: []*almanacv1.NewEvent{proto}}); e != nil {
 		return e

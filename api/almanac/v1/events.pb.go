@@ -1689,7 +1689,11 @@ type NewEvent struct {
 	// holds when the event falls due. Until the guard has been evaluated, the event can be cancelled
 	// or rescheduled. To publish or reschedule the event, the caller needs permission to read the
 	// keys in the guard.
-	OnlyIf        *Guard `protobuf:"bytes,9,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
+	OnlyIf *Guard `protobuf:"bytes,9,opt,name=only_if,json=onlyIf,proto3" json:"only_if,omitempty"`
+	// The W3C trace context of the code that created the event, for a request that batches the events
+	// of several callers. It takes the place of the request's trace context in the event's header
+	// `traceparent`. A transaction ignores it.
+	Traceparent   string `protobuf:"bytes,10,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1785,6 +1789,13 @@ func (x *NewEvent) GetOnlyIf() *Guard {
 		return x.OnlyIf
 	}
 	return nil
+}
+
+func (x *NewEvent) GetTraceparent() string {
+	if x != nil {
+		return x.Traceparent
+	}
+	return ""
 }
 
 // PublishRequest adds events to a topic.
@@ -5248,7 +5259,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value\"\xc2\x02\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\"\xe4\x02\n" +
 	"\bNewEvent\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12,\n" +
 	"\aheaders\x18\x02 \x03(\v2\x12.almanac.v1.HeaderR\aheaders\x12\x1d\n" +
@@ -5260,7 +5271,9 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\areplace\x18\a \x01(\bR\areplace\x12$\n" +
 	"\vexpect_last\x18\b \x01(\x03H\x00R\n" +
 	"expectLast\x88\x01\x01\x12*\n" +
-	"\aonly_if\x18\t \x01(\v2\x11.almanac.v1.GuardR\x06onlyIfB\x0e\n" +
+	"\aonly_if\x18\t \x01(\v2\x11.almanac.v1.GuardR\x06onlyIf\x12 \n" +
+	"\vtraceparent\x18\n" +
+	" \x01(\tR\vtraceparentB\x0e\n" +
 	"\f_expect_last\"\xd3\x01\n" +
 	"\x0ePublishRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -17,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -318,6 +320,14 @@ func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (
 			"an atomic publish has %d events and %d bytes; the limits are %d events and %d bytes",
 			n, size, maxAtomicEvents, maxAtomicBytes).
 			WithRemedy("publish fewer or smaller events per request")
+	}
+	for i, e := range r.Events {
+		if text := e.GetTraceparent(); text != "" {
+			if b.Origins == nil {
+				b.Origins = make([]trace.SpanContext, len(r.Events))
+			}
+			b.Origins[i] = spans.Parse(text)
+		}
 	}
 	by, err := attemptOf(r.RequestId)
 	b.Request = by.Request

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"go.opentelemetry.io/otel/trace"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -43,6 +45,9 @@ type Batch struct {
 	// RoutingIDs may have one element for each event. It selects the partition as a message ID
 	// would, for an event without a message ID.
 	RoutingIDs []string
+	// Origins may have one element for each event. A valid element takes the place of the request's
+	// trace context in that event's header.
+	Origins []trace.SpanContext
 }
 
 // Publish adds events to a topic, and preserves their order within each partition. The returned
@@ -124,13 +129,14 @@ type publication struct {
 	results []Published
 	topic   catalogue.Topic
 	keyless base.Partition // the partition for events without an ordering key or message ID
-	origin  []byte         // the events' traceparent header; nil if the request is not traced
+	// traceparent is the request's trace context; it is nil if the request is not traced.
+	traceparent []byte
 }
 
 // newPublication creates the state for a publish. If it returns false, the client's request ID has
 // to be validated first. The caller must then call Router.CheckRequest.
 func (g *Gateway) newPublication(ctx context.Context, t *catalogue.Topic, b Batch) (*publication, bool) {
-	p := &publication{Gateway: g, batch: b, id: b.Request, origin: g.traceparent(ctx)}
+	p := &publication{Gateway: g, batch: b, id: b.Request, traceparent: g.originOf(ctx)}
 	if !g.router.AssignRequestID(&p.id) && b.Request != (base.RequestID{}) {
 		return nil, false
 	}
@@ -277,7 +283,7 @@ func (p *publication) plan(indexes []int, find func(key []byte) (*router.Route, 
 			}
 		}
 		e := &p.batch.Events[i]
-		chains[at].add(id, key, i, p.withTraceparent(e, p.origin, &p.topic), e.Weight())
+		chains[at].add(id, key, i, p.withTraceparent(e, p.origin(i), &p.topic), e.Weight())
 	}
 	return chains, nil
 }

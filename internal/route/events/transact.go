@@ -99,7 +99,7 @@ func (g *Gateway) items(
 					return nil, err
 				}
 			}
-			keyless, origin := g.keylessPartition(t, a.Publish, a.Partition, by), g.traceparent(ctx)
+			keyless, origin := g.keylessPartition(t, a.Publish, a.Partition, by), g.originOf(ctx)
 			for i := range a.Publish {
 				e := g.withTraceparent(&a.Publish[i], origin, t)
 				items = append(items, timeline.Item{Partition: in(PartitionOf(e, t.Partitions, keyless)), Publish: e})
