@@ -45,7 +45,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No node issues timestamps, so writes and event delivery have stopped.
+          summary: No scraped node issues timestamps, so writes and event delivery have probably stopped.
           description: Run `almanac cluster status`, and restore the quorum of the system range.
       - alert: AlmanacClockOffset
         expr: >-
@@ -77,6 +77,7 @@ groups:
       - alert: AlmanacScheduleRunsSkipped
         expr: >-
           increase(almanac_schedule_runs_total{result="skipped"}[15m]) > 0
+          or (almanac_schedule_runs_total{result="skipped"} > 0 unless almanac_schedule_runs_total offset 15m)
         for: 1m
         labels:
           severity: warning

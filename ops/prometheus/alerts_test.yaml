@@ -48,6 +48,17 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{alertname="AlmanacNodeUnreachable",instance="a"}', value: 1}
+  - name: a node counts the runs that it missed in a long outage before its first scrape
+    interval: 1m
+    input_series:
+      - {series: 'almanac_schedule_runs_total{job="almanac",instance="a",result="skipped"}', values: 0x4 _x20 10x35}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="AlmanacScheduleRunsSkipped"}', value: 1}
+      - expr: ALERTS
+        eval_time: 50m
   - name: brief or shrinking problems fire nothing
     interval: 1m
     input_series:
