@@ -17,8 +17,14 @@ type Cluster struct{ c *Client }
 
 // Init bootstraps a new cluster. The node at the current endpoint becomes its first node.
 func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
-	response := new(almanacv1.InitResponse)
-	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, &almanacv1.InitRequest{}, response)
+	return k.InitExpecting(ctx, 0)
+}
+
+// InitExpecting is like Init, but fails unless the cluster would have exactly the given number of
+// nodes. Nodes that find each other by DNS require it.
+func (k *Cluster) InitExpecting(ctx context.Context, nodes uint32) (*almanacv1.InitResponse, error) {
+	request, response := &almanacv1.InitRequest{Expect: nodes}, new(almanacv1.InitResponse)
+	return response, k.callCurrentNode(ctx, almanacv1.Cluster_Init_FullMethodName, request, response)
 }
 
 // Join makes the node at the client's current endpoint join an existing cluster. That node must not

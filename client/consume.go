@@ -183,7 +183,7 @@ func outage(err error) bool {
 		return false
 	}
 	switch rejectedFor(e) {
-	case ReasonUnknownOutcome, ReasonDiskFull, "quota_exceeded", "rate_limited":
+	case ReasonUnknownOutcome, ReasonDiskFull, ReasonQuotaExceeded, ReasonRateLimited:
 		return true
 	case ReasonUnauthenticated:
 		// Retry, because the client will log in again. This cannot loop forever: if the login

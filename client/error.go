@@ -32,6 +32,8 @@ const (
 	ReasonDeadline        Reason = "deadline_exceeded"
 	ReasonBusy            Reason = "busy"
 	ReasonDiskFull        Reason = "disk_full"
+	ReasonRateLimited     Reason = "rate_limited"
+	ReasonQuotaExceeded   Reason = "quota_exceeded"
 	ReasonUninitialized   Reason = "uninitialized"
 	ReasonUnimplemented   Reason = "unimplemented"
 	ReasonCancelled       Reason = "cancelled"

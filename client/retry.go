@@ -77,6 +77,7 @@ type attempts struct {
 	// reserves is set if the call reserves keys for a transaction. Such a call has a request ID,
 	// but writes nothing.
 	reserves bool
+	resumed  bool // an earlier attempt has made progress
 }
 
 // writes reports whether the call may change the state of the cluster.
@@ -122,6 +123,7 @@ func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server)
 				return nil
 			}
 			if further {
+				a.resumed = true
 				a.n = 0 // reset the attempt counter, so that the backoff starts over
 			}
 		}
@@ -248,6 +250,9 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 		// informative.
 		return contextError(context.DeadlineExceeded, a.lastErr)
 	}
+	if e.Reason == ReasonRateLimited && a.c.opts.RetryFor >= 0 && a.waitsForRateLimit(ctx) {
+		return a.awaitRateLimit(ctx, from, e)
+	}
 	if !a.kind.mayRetry(e) && !outlasts || a.c.opts.RetryFor < 0 {
 		return e
 	}
@@ -278,6 +283,28 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 		}
 	}
 	if now.Add(pause).After(until) {
+		return e
+	}
+	return sleep(ctx, pause, e)
+}
+
+// waitsForRateLimit reports whether a rate limit delays the call instead of failing it. A write must
+// learn the outcome of its earlier attempt. A transaction or a resumed stream would lose its work,
+// and might never finish.
+func (a *attempts) waitsForRateLimit(ctx context.Context) bool {
+	return a.ambiguous != nil || a.resumed || ctx.Value(transactionalKey{}) != nil
+}
+
+// awaitRateLimit waits until the server admits requests again, and keeps the next attempt on that
+// server, because moving to another would multiply the limit.
+func (a *attempts) awaitRateLimit(ctx context.Context, from *server, e *Error) *Error {
+	now := time.Now()
+	if a.n == 0 {
+		a.until = now.Add(a.c.retryFor(ctx))
+	}
+	// The usual backoff keeps the calls that were rejected together from returning together.
+	pause := e.RetryAfter + a.c.opts.pause(a.n)
+	if a.lastErr, a.next, a.n = e, from, a.n+1; now.Add(pause).After(a.until) {
 		return e
 	}
 	return sleep(ctx, pause, e)

@@ -8,20 +8,24 @@ import (
 )
 
 func newInitCommand(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var expect uint32
+	cmd := &cobra.Command{
 		Use:     "init",
-		Example: "almanac init --endpoints 127.0.0.1:7400",
+		Example: "almanac init --endpoints 127.0.0.1:7400\nalmanac init --expect 3",
 		Short:   "Initialize a new cluster from nodes that were started with --join",
 		Long: `Initialize a new cluster. First start each node with "almanac start --join", listing the peer
 addresses of all nodes. Then run this command once, with --endpoints set to any one of the
 nodes. The command fails if it cannot reach a majority of the nodes.
+
+If the nodes find each other by DNS (--join dns:NAME:PORT), start exactly N nodes and pass
+--expect N. Start further nodes only afterwards.
 
 It is safe to retry the command, or to run it against several nodes at once. Only one cluster is
 created. If the cluster is already initialized, the command reports that.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				r, err := c.Cluster.Init(cmd.Context())
+				r, err := c.Cluster.InitExpecting(cmd.Context(), expect)
 				if err != nil {
 					return err
 				}
@@ -32,4 +36,7 @@ created. If the cluster is already initialized, the command reports that.`,
 			})
 		},
 	}
+	cmd.Flags().Uint32Var(&expect, "expect", 0,
+		"fail unless exactly this many nodes form the cluster; required with --join dns:NAME:PORT")
+	return cmd
 }

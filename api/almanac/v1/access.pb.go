@@ -30,7 +30,11 @@ type User struct {
 	// The user's own grants, in addition to those of its roles.
 	Grants []string `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
 	// The names of the user's roles.
-	Roles         []string `protobuf:"bytes,3,rep,name=roles,proto3" json:"roles,omitempty"`
+	Roles []string `protobuf:"bytes,3,rep,name=roles,proto3" json:"roles,omitempty"`
+	// The calls on keys and events that the user may make per second, per node. 0 means no limit.
+	RateRequests uint64 `protobuf:"varint,4,opt,name=rate_requests,json=rateRequests,proto3" json:"rate_requests,omitempty"`
+	// The bytes of those requests and their responses per second, per node. 0 means no limit.
+	RateBytes     uint64 `protobuf:"varint,5,opt,name=rate_bytes,json=rateBytes,proto3" json:"rate_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -84,6 +88,20 @@ func (x *User) GetRoles() []string {
 		return x.Roles
 	}
 	return nil
+}
+
+func (x *User) GetRateRequests() uint64 {
+	if x != nil {
+		return x.RateRequests
+	}
+	return 0
+}
+
+func (x *User) GetRateBytes() uint64 {
+	if x != nil {
+		return x.RateBytes
+	}
+	return 0
 }
 
 // Role is a named list of grants.
@@ -775,7 +793,11 @@ type AlterUserRequest struct {
 	Revoke bool `protobuf:"varint,6,opt,name=revoke,proto3" json:"revoke,omitempty"`
 	// The new password; an empty string removes the password. A change invalidates the login tokens
 	// that were obtained with the old password.
-	Password      *string `protobuf:"bytes,7,opt,name=password,proto3,oneof" json:"password,omitempty"`
+	Password *string `protobuf:"bytes,7,opt,name=password,proto3,oneof" json:"password,omitempty"`
+	// If set, replaces User.rate_requests.
+	RateRequests *uint64 `protobuf:"varint,8,opt,name=rate_requests,json=rateRequests,proto3,oneof" json:"rate_requests,omitempty"`
+	// If set, replaces User.rate_bytes.
+	RateBytes     *uint64 `protobuf:"varint,9,opt,name=rate_bytes,json=rateBytes,proto3,oneof" json:"rate_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -857,6 +879,20 @@ func (x *AlterUserRequest) GetPassword() string {
 		return *x.Password
 	}
 	return ""
+}
+
+func (x *AlterUserRequest) GetRateRequests() uint64 {
+	if x != nil && x.RateRequests != nil {
+		return *x.RateRequests
+	}
+	return 0
+}
+
+func (x *AlterUserRequest) GetRateBytes() uint64 {
+	if x != nil && x.RateBytes != nil {
+		return *x.RateBytes
+	}
+	return 0
 }
 
 // AlterUserResponse is the response to AlterUserRequest.
@@ -1782,11 +1818,14 @@ var File_almanac_v1_access_proto protoreflect.FileDescriptor
 const file_almanac_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/access.proto\x12\n" +
-	"almanac.v1\"H\n" +
+	"almanac.v1\"\x8c\x01\n" +
 	"\x04User\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06grants\x18\x02 \x03(\tR\x06grants\x12\x14\n" +
-	"\x05roles\x18\x03 \x03(\tR\x05roles\"2\n" +
+	"\x05roles\x18\x03 \x03(\tR\x05roles\x12#\n" +
+	"\rrate_requests\x18\x04 \x01(\x04R\frateRequests\x12\x1d\n" +
+	"\n" +
+	"rate_bytes\x18\x05 \x01(\x04R\trateBytes\"2\n" +
 	"\x04Role\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06grants\x18\x02 \x03(\tR\x06grants\"^\n" +
@@ -1823,7 +1862,7 @@ const file_almanac_v1_access_proto_rawDesc = "" +
 	"\bpassword\x18\x02 \x01(\tR\bpassword\"T\n" +
 	"\x12CreateUserResponse\x12$\n" +
 	"\x04user\x18\x01 \x01(\v2\x10.almanac.v1.UserR\x04user\x12\x18\n" +
-	"\apending\x18\x02 \x01(\tR\apending\"\xe2\x01\n" +
+	"\apending\x18\x02 \x01(\tR\apending\"\xd1\x02\n" +
 	"\x10AlterUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06grants\x18\x02 \x03(\tR\x06grants\x12#\n" +
@@ -1831,8 +1870,13 @@ const file_almanac_v1_access_proto_rawDesc = "" +
 	"\x05roles\x18\x04 \x03(\tR\x05roles\x12!\n" +
 	"\fremove_roles\x18\x05 \x03(\tR\vremoveRoles\x12\x16\n" +
 	"\x06revoke\x18\x06 \x01(\bR\x06revoke\x12\x1f\n" +
-	"\bpassword\x18\a \x01(\tH\x00R\bpassword\x88\x01\x01B\v\n" +
-	"\t_password\"S\n" +
+	"\bpassword\x18\a \x01(\tH\x00R\bpassword\x88\x01\x01\x12(\n" +
+	"\rrate_requests\x18\b \x01(\x04H\x01R\frateRequests\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"rate_bytes\x18\t \x01(\x04H\x02R\trateBytes\x88\x01\x01B\v\n" +
+	"\t_passwordB\x10\n" +
+	"\x0e_rate_requestsB\r\n" +
+	"\v_rate_bytes\"S\n" +
 	"\x11AlterUserResponse\x12$\n" +
 	"\x04user\x18\x01 \x01(\v2\x10.almanac.v1.UserR\x04user\x12\x18\n" +
 	"\apending\x18\x02 \x01(\tR\apending\"'\n" +

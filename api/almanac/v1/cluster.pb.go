@@ -80,7 +80,10 @@ func (OracleState) EnumDescriptor() ([]byte, []int) {
 
 // InitRequest asks a node to bootstrap a new cluster.
 type InitRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of nodes that form the cluster. It is required if the node finds its peers by DNS.
+	// The call fails unless exactly that many nodes respond.
+	Expect        uint32 `protobuf:"varint,1,opt,name=expect,proto3" json:"expect,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -113,6 +116,13 @@ func (x *InitRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use InitRequest.ProtoReflect.Descriptor instead.
 func (*InitRequest) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *InitRequest) GetExpect() uint32 {
+	if x != nil {
+		return x.Expect
+	}
+	return 0
 }
 
 // InitResponse is the response to InitRequest.
@@ -4272,8 +4282,9 @@ var File_almanac_v1_cluster_proto protoreflect.FileDescriptor
 const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/cluster.proto\x12\n" +
-	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/groups.proto\"\r\n" +
-	"\vInitRequest\"F\n" +
+	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/groups.proto\"%\n" +
+	"\vInitRequest\x12\x16\n" +
+	"\x06expect\x18\x01 \x01(\rR\x06expect\"F\n" +
 	"\fInitResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +

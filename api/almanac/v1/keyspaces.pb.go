@@ -62,8 +62,13 @@ type Keyspace struct {
 	// missing, because the earlier, shorter limit still applies to them. 0 means that the history is
 	// complete for the whole period of history_ms.
 	HistorySinceMs int64 `protobuf:"varint,13,opt,name=history_since_ms,json=historySinceMs,proto3" json:"history_since_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The live bytes from which the keyspace rejects new data. 0 means no limit.
+	QuotaBytes uint64 `protobuf:"varint,14,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
+	// The size of the keys and their newest values, counted once regardless of replicas. It can be a
+	// second old, and is 0 while any node runs a release without quotas.
+	LiveBytes     uint64 `protobuf:"varint,15,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Keyspace) Reset() {
@@ -187,6 +192,20 @@ func (x *Keyspace) GetHistorySinceMs() int64 {
 	return 0
 }
 
+func (x *Keyspace) GetQuotaBytes() uint64 {
+	if x != nil {
+		return x.QuotaBytes
+	}
+	return 0
+}
+
+func (x *Keyspace) GetLiveBytes() uint64 {
+	if x != nil {
+		return x.LiveBytes
+	}
+	return 0
+}
+
 // KeyspacesCreateRequest gives the name and the policy of a new keyspace.
 type KeyspacesCreateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -215,7 +234,9 @@ type KeyspacesCreateRequest struct {
 	Protocol string `protobuf:"bytes,9,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// How long superseded versions of keys are kept, in milliseconds; at least 10 minutes. The
 	// special values 0 and -1 (the default) are described at Keyspace.history_ms.
-	HistoryMs     *int64 `protobuf:"varint,10,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
+	HistoryMs *int64 `protobuf:"varint,10,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
+	// See Keyspace.quota_bytes. Setting it requires the permission "admin".
+	QuotaBytes    uint64 `protobuf:"varint,11,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -320,6 +341,13 @@ func (x *KeyspacesCreateRequest) GetHistoryMs() int64 {
 	return 0
 }
 
+func (x *KeyspacesCreateRequest) GetQuotaBytes() uint64 {
+	if x != nil {
+		return x.QuotaBytes
+	}
+	return 0
+}
+
 // KeyspacesCreateResponse is the response to KeyspacesCreateRequest.
 type KeyspacesCreateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -412,7 +440,9 @@ type KeyspacesAlterRequest struct {
 	Protocol *string `protobuf:"bytes,8,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
 	// The new retention period for old versions; see KeyspacesCreateRequest.history_ms. If absent,
 	// the setting is unchanged.
-	HistoryMs     *int64 `protobuf:"varint,9,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
+	HistoryMs *int64 `protobuf:"varint,9,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
+	// If set, replaces Keyspace.quota_bytes. That requires the permission "admin".
+	QuotaBytes    *uint64 `protobuf:"varint,10,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -506,6 +536,13 @@ func (x *KeyspacesAlterRequest) GetProtocol() string {
 func (x *KeyspacesAlterRequest) GetHistoryMs() int64 {
 	if x != nil && x.HistoryMs != nil {
 		return *x.HistoryMs
+	}
+	return 0
+}
+
+func (x *KeyspacesAlterRequest) GetQuotaBytes() uint64 {
+	if x != nil && x.QuotaBytes != nil {
+		return *x.QuotaBytes
 	}
 	return 0
 }
@@ -958,7 +995,7 @@ var File_almanac_v1_keyspaces_proto protoreflect.FileDescriptor
 const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"\n" +
 	"\x1aalmanac/v1/keyspaces.proto\x12\n" +
-	"almanac.v1\"\xfc\x02\n" +
+	"almanac.v1\"\xbc\x03\n" +
 	"\bKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
@@ -978,7 +1015,11 @@ const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"\n" +
 	"history_ms\x18\v \x01(\x03R\thistoryMs\x12\x1b\n" +
 	"\told_bytes\x18\f \x01(\x04R\boldBytes\x12(\n" +
-	"\x10history_since_ms\x18\r \x01(\x03R\x0ehistorySinceMs\"\xd3\x02\n" +
+	"\x10history_since_ms\x18\r \x01(\x03R\x0ehistorySinceMs\x12\x1f\n" +
+	"\vquota_bytes\x18\x0e \x01(\x04R\n" +
+	"quotaBytes\x12\x1d\n" +
+	"\n" +
+	"live_bytes\x18\x0f \x01(\x04R\tliveBytes\"\xf4\x02\n" +
 	"\x16KeyspacesCreateRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\breplicas\x18\x02 \x01(\rR\breplicas\x12$\n" +
@@ -993,13 +1034,15 @@ const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"\bprotocol\x18\t \x01(\tR\bprotocol\x12\"\n" +
 	"\n" +
 	"history_ms\x18\n" +
-	" \x01(\x03H\x01R\thistoryMs\x88\x01\x01B\x0e\n" +
+	" \x01(\x03H\x01R\thistoryMs\x88\x01\x01\x12\x1f\n" +
+	"\vquota_bytes\x18\v \x01(\x04R\n" +
+	"quotaBytesB\x0e\n" +
 	"\f_split_bytesB\r\n" +
 	"\v_history_ms\"\x7f\n" +
 	"\x17KeyspacesCreateResponse\x120\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x14.almanac.v1.KeyspaceR\bkeyspace\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x18\n" +
-	"\apending\x18\x03 \x01(\tR\apending\"\xf2\x02\n" +
+	"\apending\x18\x03 \x01(\tR\apending\"\xa8\x03\n" +
 	"\x15KeyspacesAlterRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\breplicas\x18\x02 \x01(\rH\x00R\breplicas\x88\x01\x01\x12$\n" +
@@ -1012,13 +1055,17 @@ const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"leaders_in\x18\a \x01(\tH\x03R\tleadersIn\x88\x01\x01\x12\x1f\n" +
 	"\bprotocol\x18\b \x01(\tH\x04R\bprotocol\x88\x01\x01\x12\"\n" +
 	"\n" +
-	"history_ms\x18\t \x01(\x03H\x05R\thistoryMs\x88\x01\x01B\v\n" +
+	"history_ms\x18\t \x01(\x03H\x05R\thistoryMs\x88\x01\x01\x12$\n" +
+	"\vquota_bytes\x18\n" +
+	" \x01(\x04H\x06R\n" +
+	"quotaBytes\x88\x01\x01B\v\n" +
 	"\t_replicasB\x0e\n" +
 	"\f_split_bytesB\x05\n" +
 	"\x03_inB\r\n" +
 	"\v_leaders_inB\v\n" +
 	"\t_protocolB\r\n" +
-	"\v_history_ms\"J\n" +
+	"\v_history_msB\x0e\n" +
+	"\f_quota_bytes\"J\n" +
 	"\x16KeyspacesAlterResponse\x120\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x14.almanac.v1.KeyspaceR\bkeyspace\".\n" +
 	"\x18KeyspacesDescribeRequest\x12\x12\n" +

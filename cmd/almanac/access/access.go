@@ -3,7 +3,9 @@
 package access
 
 import (
+	"cmp"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -150,8 +152,17 @@ func list[T any](a *cli.App, all []T, record func(T) *cli.Record) error {
 }
 
 func userRecord(u *almanacv1.User) *cli.Record {
+	var limits []string
+	if n := u.GetRateRequests(); n != 0 {
+		limits = append(limits, fmt.Sprintf("%d/s", n))
+	}
+	if n := u.GetRateBytes(); n != 0 {
+		limits = append(limits, cli.ByteCount(n)+"/s")
+	}
 	return (&cli.Record{}).Str("user", u.GetName()).Texts("roles", u.GetRoles(), " ").
-		Texts("grants", u.GetGrants(), " ")
+		Texts("grants", u.GetGrants(), " ").
+		Column("rate limits", cmp.Or(strings.Join(limits, ", "), "-"), (&cli.Record{}).
+			Num("rate_requests", int64(u.GetRateRequests())).Num("rate_bytes", int64(u.GetRateBytes())))
 }
 
 func roleRecord(r *almanacv1.Role) *cli.Record {

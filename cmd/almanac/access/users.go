@@ -44,6 +44,7 @@ The tokens of root stay valid; revoke them with "almanac token delete".`
 func newUserAddCommand(a *cli.App) *cobra.Command {
 	var roles []string
 	var file string
+	var limits rates
 	cmd := &cobra.Command{
 		Use:   "add USER [GRANT...]",
 		Short: "Create a user",
@@ -53,6 +54,7 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r := &almanacv1.CreateUserRequest{User: &almanacv1.User{Name: args[0], Grants: args[1:], Roles: roles}}
+			r.User.RateRequests, r.User.RateBytes = limits.requests, uint64(limits.bytes)
 			var err error
 			if r.Password, err = readNewPassword(a, cmd, file); err != nil {
 				return err
@@ -68,6 +70,7 @@ func newUserAddCommand(a *cli.App) *cobra.Command {
 		},
 	}
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "role to assign to the user; may be repeated")
+	limits.flags(cmd)
 	newPasswordFlag(cmd, &file)
 	return cmd
 }
@@ -76,16 +79,19 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 	r := &almanacv1.AlterUserRequest{}
 	var file string
 	var noPassword bool
+	var limits rates
 	cmd := &cobra.Command{
 		Use:   "alter USER [GRANT...]",
-		Short: "Change a user's permissions, roles or password",
-		Long: "Change a user's permissions, roles or password. Each GRANT argument gives the user a permission.\nTo " +
-			"take a permission away, use --remove.\n" +
+		Short: "Change a user's permissions, roles, rate limits or password",
+		Long: "Change a user's permissions, roles, rate limits or password. Each GRANT argument gives the user a\n" +
+			"permission. To take a permission away, use --remove.\n" +
 			grantsHelp,
 		Example: "almanac user alter ann write:shop/orders/* --remove publish:mail-*\nalmanac user alter ann --revoke",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.Name, r.Grants = args[0], args[1:]
+			r.RateRequests = cli.Given(cmd, "rate-requests", &limits.requests)
+			r.RateBytes = (*uint64)(cli.Given(cmd, "rate-bytes", &limits.bytes))
 			if noPassword && cmd.Flags().Changed(newPasswordFile) {
 				return cli.Usage(errors.New("--new-password-file and --no-password cannot be combined"),
 					"omit one of them")
@@ -110,10 +116,24 @@ func newUserAlterCommand(a *cli.App) *cobra.Command {
 	removeFlag(cmd, &r.RemoveGrants)
 	cmd.Flags().StringSliceVar(&r.Roles, "role", nil, "role to assign to the user; may be repeated")
 	cmd.Flags().StringSliceVar(&r.RemoveRoles, "remove-role", nil, "role to remove from the user; may be repeated")
+	limits.flags(cmd)
 	newPasswordFlag(cmd, &file)
 	cmd.Flags().BoolVar(&noPassword, "no-password", false, "remove the user's password")
 	cmd.Flags().BoolVar(&r.Revoke, "revoke", false, "revoke all tokens and certificates issued to the user so far")
 	return cmd
+}
+
+// rates holds the flags for a user's rate limits.
+type rates struct {
+	requests uint64
+	bytes    cli.ByteSize
+}
+
+func (r *rates) flags(cmd *cobra.Command) {
+	cmd.Flags().Uint64Var(&r.requests, "rate-requests", 0,
+		"maximum number of calls on keys and events per second, per node; 0 means no limit")
+	cmd.Flags().Var(&r.bytes, "rate-bytes",
+		"maximum size of those calls and their responses per second, per node, such as 10MiB; 0 means no limit")
 }
 
 const newPasswordFile = "new-password-file"

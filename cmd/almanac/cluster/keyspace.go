@@ -37,7 +37,7 @@ are divided into shards, which are called ranges.`,
 // policy holds the flags for a keyspace's replication, splitting, placement and history.
 type policy struct {
 	replicas, ranges uint32
-	split            cli.ByteSize
+	split, quota     cli.ByteSize
 	at               []string
 	in, leaders      string
 	history          history
@@ -90,6 +90,8 @@ func (p *policy) flags(flags *pflag.FlagSet) {
 			"random bytes")
 	flags.StringSliceVar(&p.at, "split-at", nil, "comma-separated keys at which to split the keyspace into ranges")
 	cli.PlacementFlags(flags, &p.in, &p.leaders)
+	flags.Var(&p.quota, "quota-bytes",
+		"reject new data while the keys and their newest values take this much, such as 10GiB; 0 means no limit")
 	p.history = -1
 	flags.Var(&p.history, "history",
 		"how long to keep old versions of keys: \"forever\", \"auto\", or a duration of at least 10m. \"auto\" means "+
@@ -119,7 +121,7 @@ are divided into shards, which are called ranges. Each range is replicated on se
 			request.Name, request.Replicas, request.Ranges, request.SplitAt = args[0], p.replicas, p.ranges,
 				p.splitKeys()
 			request.SplitBytes = (*uint64)(cli.Given(cmd, "split-size", &p.split))
-			request.In, request.LeadersIn = p.in, p.leaders
+			request.In, request.LeadersIn, request.QuotaBytes = p.in, p.leaders, uint64(p.quota)
 			request.HistoryMs = (*int64)(cli.Given(cmd, "history", &p.history))
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				made, err := c.Keyspaces.Create(cmd.Context(), &request)
@@ -170,6 +172,7 @@ wait, pass --no-wait. To limit the wait, pass --timeout.`,
 				LeadersIn:  cli.Given(cmd, "leaders-in", &p.leaders),
 				Protocol:   cli.Given(cmd, "protocol", &protocol.To),
 				HistoryMs:  (*int64)(cli.Given(cmd, "history", &p.history)),
+				QuotaBytes: (*uint64)(cli.Given(cmd, "quota-bytes", &p.quota)),
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				k, err := c.Keyspaces.Alter(cmd.Context(), request)
@@ -315,5 +318,11 @@ func keyspaceRecord(k *almanacv1.Keyspace) *cli.Record {
 		Num("history_since_ms", k.GetHistorySinceMs()))
 	r.Num("ranges", int64(k.GetRanges()))
 	r.Num("bytes", int64(k.GetBytes())).As("size", cli.ByteCount(k.GetBytes()))
-	return r.Num("old_bytes", int64(k.GetOldBytes())).As("old", cli.ByteCount(k.GetOldBytes()))
+	r.Num("old_bytes", int64(k.GetOldBytes())).As("old", cli.ByteCount(k.GetOldBytes()))
+	r.Num("live_bytes", int64(k.GetLiveBytes())).As("live", cli.ByteCount(k.GetLiveBytes()))
+	quota := "none"
+	if k.GetQuotaBytes() != 0 {
+		quota = cli.ByteCount(k.GetQuotaBytes())
+	}
+	return r.Num("quota_bytes", int64(k.GetQuotaBytes())).As("quota", quota)
 }

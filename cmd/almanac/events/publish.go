@@ -273,7 +273,7 @@ func (p *publisher) send(ctx context.Context) error {
 	return p.partialError(failed, next, twice)
 }
 
-// publish sends the batch. It retries events that the topic's rate limit rejected, until no such
+// publish sends the batch. It retries events that a rate limit rejected, until no such
 // event remains.
 func (p *publisher) publish(ctx context.Context) []client.Published {
 	publish := p.c.Events.Publish
@@ -286,7 +286,7 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 		var events []client.NewEvent
 		wait := time.Duration(0)
 		for i := range results {
-			if err := results[i].Err; client.ReasonOf(err) == "rate_limited" {
+			if err := results[i].Err; client.ReasonOf(err) == client.ReasonRateLimited {
 				late, events, wait = append(late, i), append(events, p.batch[i]), max(wait, err.RetryAfter)
 			}
 		}
@@ -299,7 +299,7 @@ func (p *publisher) publish(ctx context.Context) []client.Published {
 			wait = max(wait, time.Second)
 		}
 		p.rateNotice.Do(func() {
-			fmt.Fprintln(p.Err, "the topic's rate limit was reached; publishing continues at the permitted rate")
+			fmt.Fprintln(p.Err, "a rate limit was reached; publishing continues at the permitted rate")
 		})
 		select {
 		case <-ctx.Done():

@@ -102,6 +102,9 @@ func (r *Reporter) Report() *wire.Heartbeat {
 				now.Old = uint64(max(0, v.Old))
 			}
 		}
+		if d.Topic == 0 { // Size may have seen another state of the replica
+			now.Live, now.Uncounted = v.Live, !v.Counted && r.Store.Level() >= command.LimitsLevel
+		}
 		if now.WaitsFor != 0 {
 			now.WaitedMS = uint64(max(0, r.sent.Sub(v.Place.Since).Milliseconds()))
 			size.Until = 0
@@ -141,7 +144,7 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		r.reported = nil
 	}
 	r.catalogueAsOf = reply.AsOf
-	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate}
+	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas}
 	if reply.Lease {
 		cluster.Lease = &store.Lease{
 			Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply),

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -90,6 +91,9 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	delete(t.transfers, from)
 	for _, m := range reply.Transfer {
 		t.view.Moved[m.Range] = allocator.Moved{To: m.To, At: t.now}
+	}
+	if reply.Level >= command.LimitsLevel {
+		reply.Quotas = t.fullKeyspaces()
 	}
 	review := t.view.Review(from, t.now)
 	reply.Create, reply.Describe, reply.Except = review.Create, review.Describe, review.Except

@@ -63,6 +63,7 @@ func (t *owners) createKeyspace(r *request, req *wire.CreateKeyspace) error {
 		History:    history,
 	}
 	wire.Change(&k.SplitBytes, req.SplitBytes)
+	wire.Change(&k.QuotaBytes, req.Quota)
 	t.addOwner(r, &wire.PlacementReply{Keyspace: &k},
 		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)), ranges, &c)
 	return nil
@@ -119,6 +120,7 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		}
 	}
 	wire.Change(&k.SplitBytes, req.SplitBytes)
+	wire.Change(&k.QuotaBytes, req.Quota)
 	return t.commit(r, &wire.PlacementReply{Keyspace: &k},
 		put(catalogue.KeyspaceKey(k.Name), catalogue.KeyspaceTable.Encode(&k)))
 }

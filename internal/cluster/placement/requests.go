@@ -114,6 +114,9 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	case req.Problems:
 		r.respond(&wire.PlacementReply{Problems: t.problems(from)}, nil)
 		return nil
+	case req.Usage:
+		r.respond(&wire.PlacementReply{Usage: t.view.Usage()}, nil)
+		return nil
 	case req.Survey:
 		r.respond(&wire.PlacementReply{Survey: t.view.Survey(req.Of, t.now)}, nil)
 		return nil
@@ -154,7 +157,7 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 // node is below feature level command.NamesLevel, each problem contains only its text, because that
 // node cannot decode the other fields.
 func (t *term) problems(to base.NodeID) []wire.Problem {
-	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished())
+	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished(), t.quotaProblems())
 	if n := t.view.Catalogue.Node(to); n == nil || n.Level < command.NamesLevel {
 		for i := range list {
 			list[i] = wire.Problem{Text: list[i].Text}

@@ -48,6 +48,7 @@ type term struct {
 	chains    chains
 	operators operators
 	owners    owners
+	quotas    quotas
 }
 
 // writeTimeout is the timeout of a write to the system range.

@@ -1,12 +1,16 @@
 package store
 
 import (
+	"slices"
+
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
@@ -25,6 +29,10 @@ func (s *Store) Propose(
 			done(command.Result{}, err)
 			return
 		}
+	}
+	if err := s.checkQuota(r, env); err != nil {
+		done(command.Result{}, err)
+		return
 	}
 	held := s.opts.Proposals
 	if r == base.SystemRange { // the system range gets few writes, and they are exempt from the memory limit
@@ -50,6 +58,31 @@ func (s *Store) Propose(
 		done(res, err)
 	}
 	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: onResult})
+}
+
+// checkQuota returns an error if a command would add data to a keyspace that has reached its quota.
+// Only the leader rejects it, and never during a restore.
+func (s *Store) checkQuota(r base.RangeID, env []byte) error {
+	q := s.quotas.Load()
+	if q == nil || len(q.Full) == 0 {
+		return nil
+	}
+	v := s.Replica(r)
+	if v == nil || !v.IsLeader {
+		return nil
+	}
+	i := slices.IndexFunc(q.Full, func(k wire.FullKeyspace) bool { return k.ID == v.Descriptor.Keyspace })
+	if i < 0 {
+		return nil
+	}
+	if h, err := command.DecodeHeader(env); err != nil || h.Kind.Loads() || !command.Grows(env) {
+		return nil
+	}
+	s.opts.Observe.Busy(observe.KeyspaceQuota)
+	name := q.Full[i].Name
+	return fault.New(fault.QuotaExceeded, "keyspace %q has reached its quota, so it accepts no new data", name).
+		WithRemedy("delete keys, or ask a cluster administrator to run `almanac keyspace alter %s --quota-bytes SIZE`",
+			fault.ShellQuote(name))
 }
 
 // maxCommand is the maximum size of a command in bytes. It leaves space for the rest of the message

@@ -32,6 +32,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
@@ -191,6 +192,7 @@ type Store struct {
 	pending      pendingMessages
 	lastReported atomic.Pointer[logstore.Tombstone] // the tombstone that Store.Removed returned most recently
 	liveCounter  liveCounter
+	quotas       atomic.Pointer[wire.Quotas] // nil until placement has sent a list
 	gc           collector
 	switcher     protocolSwitcher
 }
@@ -267,9 +269,10 @@ func (s *Store) Committer() *scheduler.Committer { return s.commits }
 
 // Cluster holds the cluster-wide settings that a node learns from the placement service.
 type Cluster struct {
-	Level        uint32 // the feature level that all nodes support (K12)
-	SnapshotRate uint64 // snapshot rate limit in bytes per second, per node and direction; 0 means none
-	Lease        *Lease // a new lease for this node; nil if none was granted
+	Level        uint32       // the feature level that all nodes support (K12)
+	SnapshotRate uint64       // snapshot rate limit in bytes per second, per node and direction; 0 means none
+	Lease        *Lease       // a new lease for this node; nil if none was granted
+	Quotas       *wire.Quotas // nil means no change
 }
 
 // Learn applies the cluster settings from a heartbeat response. It is called once a second, so it
@@ -280,6 +283,9 @@ func (s *Store) Learn(c Cluster) {
 	s.snapshots.Tidy()
 	s.backups.Tidy()
 	s.gc.beginRound()
+	if c.Quotas != nil {
+		s.quotas.Store(c.Quotas.After(s.quotas.Load()))
+	}
 	if c.Lease != nil {
 		s.lease.last.Store(c.Lease)
 	}

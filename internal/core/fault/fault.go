@@ -43,7 +43,7 @@ const (
 	// version that does not support multi-range transactions.
 	CrossRange
 	Conflict         // the data has changed since the caller read it
-	QuotaExceeded    // a topic has reached its storage quota
+	QuotaExceeded    // a topic or keyspace has reached its storage quota
 	RateLimited      // a topic's rate limit was exceeded; see Error.RetryAfterMS
 	Unauthenticated  // the caller's credentials are missing or invalid
 	PermissionDenied // the caller lacks a permission that the call requires

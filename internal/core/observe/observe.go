@@ -248,19 +248,20 @@ type StoreError struct {
 	Err   error
 }
 
-// Share identifies a limited resource of the node. While the resource is exhausted, the node
-// rejects requests as busy.
+// Share identifies a limited resource. While the resource is exhausted, the node rejects requests.
 type Share uint8
 
 // These are the limited resources.
 const (
-	Memory Share = iota // the part of the memory budget that is reserved for requests
-	Range               // the limit on concurrent requests to one range
-	Shares              // the number of Share values
+	Memory        Share = iota // the part of the memory budget that is reserved for requests
+	Range                      // the limit on concurrent requests to one range
+	UserRate                   // the rate limit of a user
+	KeyspaceQuota              // the quota of a keyspace
+	Shares                     // the number of Share values
 )
 
 // String returns the resource's label value in metrics.
-func (s Share) String() string { return [Shares]string{"memory", "range"}[s] }
+func (s Share) String() string { return [Shares]string{"memory", "range", "rate", "quota"}[s] }
 
 // Connections holds the connection counters of a port:
 //   - Idle counts the connections that were closed because they sent nothing.

@@ -28,9 +28,9 @@ func (s *Server) ServerOptions() []grpc.ServerOption {
 func (s *Server) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 ) (any, error) {
-	c := call{begun: time.Now()}
+	c := call{begun: time.Now(), streams: req == nil}
 	c.service, c.method = split(info.FullMethod)
-	if t := s.tracing.Load(); t != nil {
+	if t := s.tracing.Load(); t != nil && !c.streams {
 		c.traceparent = traceparentOf(ctx)
 		if c.span = t.startSpan(ctx, &c, req); c.span != nil {
 			ctx = trace.ContextWithSpan(ctx, c.span)
@@ -104,7 +104,7 @@ func (s *Server) record(ctx context.Context, c *call, code codes.Code) {
 	if code == codes.OK && wroteKeys(c.service, c.method) {
 		s.metrics.written.Inc()
 	}
-	if s.opts.SlowRequest > 0 && took > s.opts.SlowRequest {
+	if s.opts.SlowRequest > 0 && took > s.opts.SlowRequest && !c.streams {
 		s.logSlow(ctx, c, code, took)
 	}
 }

@@ -166,6 +166,7 @@ func TestCallsInsideStreamsAreTimed(t *testing.T) {
 	} {
 		expect(t, s, fmt.Sprintf(line, code, method))
 	}
+	expect(t, s, fmt.Sprintf(line, "Canceled", "Get"))
 	expect(t, s, `almanac_streams_open{method="Stream",service="almanac.v1.KV"} 0`,
 		`almanac_streams_ended_total{code="Unknown",method="Stream",service="almanac.v1.KV"} 1`)
 }

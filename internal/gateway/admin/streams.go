@@ -34,6 +34,7 @@ type call struct {
 	method  string
 	events  int // number of events in an ack or a publish
 	begun   time.Time
+	streams bool // the response is a stream over HTTP, which is neither traced nor logged as slow
 	// traceparent identifies the call's span, or else the client's. It may be empty or malformed.
 	traceparent string
 	span        trace.Span // nil unless the call is sampled
@@ -172,7 +173,7 @@ func (c *call) describe(m *almanacv1.StreamCall) (request any) {
 	return request
 }
 
-// abandon ends the spans of the calls that have no response when the stream ends.
+// abandon records the calls that have no response when the stream ends.
 func (s *countedStream) abandon() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -180,6 +181,7 @@ func (s *countedStream) abandon() {
 		if c.span != nil {
 			s.server.endSpan(s.Context(), c.span, codes.Canceled, "cancelled")
 		}
+		s.server.record(s.Context(), &c, codes.Canceled)
 	}
 }
 

@@ -300,8 +300,8 @@ var (
 	requestsInFlight = counted("almanac_requests_in_flight", gauge, "requests", nil,
 		"Client calls that this node is currently handling. Excludes calls within streams.")
 	requestsRefused = counted("almanac_requests_refused_total", counter, "requests", []string{"by"},
-		"Requests that admission control rejected as busy, by reason: memory (the memory budget for "+
-			"requests is exhausted) or range (the range is overloaded).")
+		"Requests that this node rejected, by reason: `memory` (the memory budget for requests is exhausted), "+
+			"`range` (the range is overloaded), `rate` (a user's rate limit) or `quota` (a keyspace's quota).")
 	slowRequests = counted("almanac_slow_requests_total", counter, "requests", nil,
 		"Requests that took longer than `--slow-request`, including those that the log omits.")
 	spansDropped = counted("almanac_trace_spans_dropped_total", counter, "spans", nil,

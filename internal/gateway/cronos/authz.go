@@ -35,6 +35,14 @@ var rules = map[string]auth.Rule{
 	cronosdb.ConsumerGroupService_RebalanceConsumerGroup_FullMethodName: auth.Authenticated,
 }
 
+// metered lists the calls to which the rate limits of users apply.
+var metered = map[string]auth.Metering{
+	cronosdb.EventService_Publish_FullMethodName:      auth.Counted,
+	cronosdb.EventService_PublishBatch_FullMethodName: auth.Counted,
+	cronosdb.EventService_Replay_FullMethodName:       auth.Counted,
+	cronosdb.EventService_Subscribe_FullMethodName:    auth.Paced,
+}
+
 type topicRequest interface{ GetTopic() string }
 
 func onTopic(a rbac.Action) auth.Rule {

@@ -14,6 +14,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
+// metered lists the calls to which the rate limits of users apply. Renewing and revoking a lease
+// are free, because rejecting them would end locks early or keep them longer.
+var metered = map[string]auth.Metering{
+	pb.KV_Range_FullMethodName:              auth.Counted,
+	pb.KV_Put_FullMethodName:                auth.Counted,
+	pb.KV_DeleteRange_FullMethodName:        auth.Counted,
+	pb.KV_Txn_FullMethodName:                auth.Counted,
+	pb.Lease_LeaseGrant_FullMethodName:      auth.Counted,
+	pb.Lease_LeaseTimeToLive_FullMethodName: auth.Counted,
+	pb.Lease_LeaseLeases_FullMethodName:     auth.Counted,
+	pb.Watch_Watch_FullMethodName:           auth.Paced,
+}
+
 // rules returns the authorization rule of each method. Unimplemented methods require no permission,
 // because they fail for every caller.
 func (s *Server) rules() map[string]auth.Rule {

@@ -71,6 +71,8 @@ var etcdErrors = map[fault.Kind]error{
 	fault.TooLarge:       rpctypes.ErrGRPCRequestTooLarge,
 	fault.DiskFull:       rpctypes.ErrGRPCNoSpace,
 	fault.Busy:           rpctypes.ErrGRPCRequestTooManyRequests,
+	fault.QuotaExceeded:  rpctypes.ErrGRPCNoSpace,
+	fault.RateLimited:    rpctypes.ErrGRPCRequestTooManyRequests,
 	fault.UnknownOutcome: rpctypes.ErrGRPCTimeoutDueToLeaderFail,
 	fault.Deadline:       rpctypes.ErrGRPCTimeout,
 	fault.Unavailable:    rpctypes.ErrGRPCNoLeader,
@@ -97,8 +99,6 @@ var otherCodes = map[fault.Kind]codes.Code{
 	fault.Cancelled:     codes.Canceled,
 	fault.CrossRange:    codes.FailedPrecondition,
 	fault.Conflict:      codes.FailedPrecondition,
-	fault.QuotaExceeded: codes.ResourceExhausted,
-	fault.RateLimited:   codes.ResourceExhausted,
 	fault.ItemRefused:   codes.FailedPrecondition,
 }
 

@@ -102,7 +102,8 @@ func New(k Keys, n Node, o Options) *Server {
 // Register adds every service of the etcd API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: s.rules(), AuditFields: auditFields, Status: StatusOf,
+		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: s.rules(), AuditFields: auditFields, Metered: metered,
+		Status: StatusOf,
 	}
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})

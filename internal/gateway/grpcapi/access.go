@@ -168,6 +168,7 @@ func (s *accessServer) CreateUser(
 	ctx context.Context, r *almanacv1.CreateUserRequest,
 ) (*almanacv1.CreateUserResponse, error) {
 	u := &rbac.User{Name: r.GetUser().GetName(), Roles: sorted(r.GetUser().GetRoles())}
+	u.Rates = rbac.Rates{Requests: r.GetUser().GetRateRequests(), Bytes: r.GetUser().GetRateBytes()}
 	err := catalogue.CheckName("user", u.Name)
 	if err == nil {
 		u.Grants, err = rbac.ParseAll(r.GetUser().GetGrants())
@@ -216,6 +217,8 @@ func (s *accessServer) AlterUser(
 		if r.Password != nil {
 			u.Password = password
 		}
+		wire.Change(&u.Rates.Requests, r.RateRequests)
+		wire.Change(&u.Rates.Bytes, r.RateBytes)
 		if r.Revoke {
 			u.Since, u.SinceMS = to.Rules.Changes, b.AsOfMS
 		}
@@ -287,7 +290,10 @@ func byName[T, M any](all map[string]*T, info func(*T) *M) (list []*M) {
 }
 
 func userInfo(u *rbac.User) *almanacv1.User {
-	return &almanacv1.User{Name: u.Name, Grants: grantStrings(u.Grants), Roles: u.Roles}
+	return &almanacv1.User{
+		Name: u.Name, Grants: grantStrings(u.Grants), Roles: u.Roles, RateRequests: u.Rates.Requests,
+		RateBytes: u.Rates.Bytes,
+	}
 }
 
 func grantStrings(grants []rbac.Grant) (list []string) {

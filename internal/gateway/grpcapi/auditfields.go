@@ -32,10 +32,11 @@ var auditFields = map[string]auth.AuditFields{
 
 	almanacv1.Keyspaces_Create_FullMethodName: {
 		"name", "replicas", "split_bytes", "ranges", "split_at", "if_not_exists", "in", "leaders_in", "protocol",
-		"history_ms",
+		"history_ms", "quota_bytes",
 	},
 	almanacv1.Keyspaces_Alter_FullMethodName: {
 		"name", "replicas", "split_bytes", "ranges", "split_at", "in", "leaders_in", "protocol", "history_ms",
+		"quota_bytes",
 	},
 	almanacv1.Keyspaces_Delete_FullMethodName:  {"name"},
 	almanacv1.Keyspaces_Compact_FullMethodName: {"name", "revision"},
@@ -48,7 +49,7 @@ var auditFields = map[string]auth.AuditFields{
 		"targets.revision", "targets.owner.keyspace", "targets.owner.topic",
 	},
 
-	almanacv1.Cluster_Init_FullMethodName:           {},
+	almanacv1.Cluster_Init_FullMethodName:           {"expect"},
 	almanacv1.Cluster_Join_FullMethodName:           {"peers"},
 	almanacv1.Cluster_Split_FullMethodName:          {"keyspace", "key", "topic", "partition"},
 	almanacv1.Cluster_Drain_FullMethodName:          {"node_id", "only_leaders"},
@@ -63,11 +64,13 @@ var auditFields = map[string]auth.AuditFields{
 		"range_id", "reorder.node_ids", "add", "remove", "recover", "discard", "accept_data_loss", "dry_run", "add_at",
 	},
 
-	almanacv1.Access_Check_FullMethodName:      {"user", "grant"},
-	almanacv1.Access_Set_FullMethodName:        {"on"},
-	almanacv1.Access_CreateUser_FullMethodName: {"user.name", "user.grants", "user.roles"},
+	almanacv1.Access_Check_FullMethodName: {"user", "grant"},
+	almanacv1.Access_Set_FullMethodName:   {"on"},
+	almanacv1.Access_CreateUser_FullMethodName: {
+		"user.name", "user.grants", "user.roles", "user.rate_requests", "user.rate_bytes",
+	},
 	almanacv1.Access_AlterUser_FullMethodName: {
-		"name", "grants", "remove_grants", "roles", "remove_roles", "revoke",
+		"name", "grants", "remove_grants", "roles", "remove_roles", "revoke", "rate_requests", "rate_bytes",
 	},
 	almanacv1.Access_DeleteUser_FullMethodName:  {"name"},
 	almanacv1.Access_ListUsers_FullMethodName:   {},

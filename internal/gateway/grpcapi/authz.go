@@ -179,8 +179,12 @@ var rules = map[string]auth.Rule{
 	almanacv1.DeadLetters_Redrive_FullMethodName: deadLetterRule,
 	almanacv1.DeadLetters_Purge_FullMethodName:   deadLetterRule,
 
-	almanacv1.Keyspaces_Create_FullMethodName:   onNamedKeyspace(rbac.Manage),
-	almanacv1.Keyspaces_Alter_FullMethodName:    onNamedKeyspace(rbac.Manage),
+	almanacv1.Keyspaces_Create_FullMethodName: auth.Needs(func(r *almanacv1.KeyspacesCreateRequest) ([]rbac.Grant, error) {
+		return keyspaceRule(r.Name, r.QuotaBytes != 0)
+	}),
+	almanacv1.Keyspaces_Alter_FullMethodName: auth.Needs(func(r *almanacv1.KeyspacesAlterRequest) ([]rbac.Grant, error) {
+		return keyspaceRule(r.Name, r.QuotaBytes != nil)
+	}),
 	almanacv1.Keyspaces_Delete_FullMethodName:   onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Compact_FullMethodName:  onNamedKeyspace(rbac.Manage),
 	almanacv1.Keyspaces_Describe_FullMethodName: onNamedKeyspace(rbac.See),
@@ -228,6 +232,44 @@ var rules = map[string]auth.Rule{
 	almanacv1.Access_CreateToken_FullMethodName: needsAdmin,
 	almanacv1.Access_DeleteToken_FullMethodName: needsAdmin,
 	almanacv1.Access_ListTokens_FullMethodName:  needsAdmin,
+}
+
+// metered lists the calls on keys and events, to which the rate limits of users apply. KV.Stream
+// meters each of its calls itself.
+var metered = map[string]auth.Metering{
+	almanacv1.KV_Get_FullMethodName:              auth.Counted,
+	almanacv1.KV_History_FullMethodName:          auth.Counted,
+	almanacv1.KV_Range_FullMethodName:            auth.Counted,
+	almanacv1.KV_Scan_FullMethodName:             auth.Counted,
+	almanacv1.KV_Put_FullMethodName:              auth.Counted,
+	almanacv1.KV_Delete_FullMethodName:           auth.Counted,
+	almanacv1.KV_Txn_FullMethodName:              auth.Counted,
+	almanacv1.Transactions_Begin_FullMethodName:  auth.Counted,
+	almanacv1.Transactions_Turn_FullMethodName:   auth.Counted,
+	almanacv1.Transactions_Commit_FullMethodName: auth.Counted,
+	almanacv1.Events_Publish_FullMethodName:      auth.Counted,
+	almanacv1.Events_Cancel_FullMethodName:       auth.Counted,
+	almanacv1.Events_CancelWhere_FullMethodName:  auth.Counted,
+	almanacv1.Events_Reschedule_FullMethodName:   auth.Counted,
+	almanacv1.Events_Get_FullMethodName:          auth.Counted,
+	almanacv1.Events_List_FullMethodName:         auth.Counted,
+	almanacv1.Events_Count_FullMethodName:        auth.Counted,
+	almanacv1.Events_Replay_FullMethodName:       auth.Counted,
+	almanacv1.Events_Receive_FullMethodName:      auth.Counted,
+	almanacv1.DeadLetters_List_FullMethodName:    auth.Counted,
+	almanacv1.DeadLetters_Get_FullMethodName:     auth.Counted,
+	almanacv1.KV_Watch_FullMethodName:            auth.Paced,
+	almanacv1.Events_Subscribe_FullMethodName:    auth.SelfPaced,
+}
+
+// keyspaceRule requires the permission to manage a keyspace. A request that sets a quota also needs
+// admin, or tenants could raise their own quotas.
+func keyspaceRule(name string, setsQuota bool) ([]rbac.Grant, error) {
+	needs := []rbac.Grant{rbac.OnKeyspace(rbac.Manage, spaceName(name))}
+	if setsQuota {
+		needs = append(needs, rbac.OnCluster(rbac.Admin))
+	}
+	return needs, nil
 }
 
 var (

@@ -36,8 +36,8 @@ type clusterServer struct {
 }
 
 // Init implements almanacv1.ClusterServer.
-func (s *clusterServer) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
-	return initCluster(ctx, s.bootstrapper, s.errorEncoder)
+func (s *clusterServer) Init(ctx context.Context, r *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
+	return initCluster(ctx, s.bootstrapper, r, s.errorEncoder)
 }
 
 // Join implements almanacv1.ClusterServer.

@@ -253,7 +253,9 @@ func TestStatusReportsProblems(t *testing.T) {
 // forming makes a cluster at once.
 type forming struct{}
 
-func (forming) Init(context.Context) (base.ClusterID, base.NodeID, error) { return testCluster, 1, nil }
+func (forming) Init(context.Context, int) (base.ClusterID, base.NodeID, error) {
+	return testCluster, 1, nil
+}
 
 func (forming) Join(_ context.Context, peers []string) (base.ClusterID, base.NodeID, error) {
 	return testCluster, base.NodeID(3 + len(peers)), nil

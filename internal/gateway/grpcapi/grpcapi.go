@@ -34,8 +34,9 @@ type Node interface {
 // Bootstrapper makes a node a member of a cluster. Both methods return the cluster ID and the
 // node's ID. Both are idempotent: they succeed if the node is already a member of the cluster.
 type Bootstrapper interface {
-	// Init forms a new cluster from the nodes that list each other as peers.
-	Init(context.Context) (base.ClusterID, base.NodeID, error)
+	// Init forms a new cluster from the nodes that list each other as peers. `expect` is their
+	// number, or 0 if the caller has not given it.
+	Init(ctx context.Context, expect int) (base.ClusterID, base.NodeID, error)
 	// Join joins the cluster of the first peer that responds.
 	Join(ctx context.Context, peers []string) (base.ClusterID, base.NodeID, error)
 }
@@ -159,6 +160,7 @@ func New(o Options) *Server {
 		stopping:       stopping,
 	}
 	s.events.subscribers = subscriber.Options{
+		Pace:            func(ctx context.Context) { o.Authorizer.MeterOf(ctx).Wait(ctx) },
 		Events:          o.Events,
 		Message:         errs.message,
 		Stopping:        stopping,
@@ -233,7 +235,8 @@ func errStopping() error { return fault.New(fault.Stopped, "the node is shutting
 // Register adds every service of the API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: rules, AuditFields: auditFields, Status: s.Status,
+		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: rules, AuditFields: auditFields, Metered: metered,
+		Status: s.Status,
 	}
 	r = sizeLimitRegistrar{r, s.status}
 	almanacv1.RegisterKVServer(r, s.kv)

@@ -39,6 +39,9 @@ func (s *keyspacesServer) Create(
 	req := &wire.CreateKeyspace{Name: r.Name, Protocol: protocol, Replicas: int(r.Replicas), SplitBytes: r.SplitBytes,
 		IfNotExists: r.IfNotExists,
 		Domains:     catalogue.Domains{In: r.In, LeadersIn: r.LeadersIn}, History: (*catalogue.History)(r.HistoryMs)}
+	if r.QuotaBytes != 0 {
+		req.Quota = &r.QuotaBytes
+	}
 	if req.Cuts, err = s.splitKeys(r.Ranges, r.SplitAt); err == nil {
 		err = req.Check()
 	}
@@ -80,7 +83,7 @@ func optionalProtocol(name *string) (base.Protocol, error) {
 func (s *keyspacesServer) Alter(
 	ctx context.Context, r *almanacv1.KeyspacesAlterRequest,
 ) (*almanacv1.KeyspacesAlterResponse, error) {
-	req := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes,
+	req := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes, Quota: r.QuotaBytes,
 		DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
 		History:      (*catalogue.History)(r.HistoryMs)}
 	if r.Replicas != nil {
@@ -143,7 +146,23 @@ func (s *keyspacesServer) List(
 	for i := range list {
 		resp.Keyspaces = append(resp.Keyspaces, keyspaceInfo(v, &list[i]))
 	}
-	return resp, nil
+	return resp, s.status(s.addLiveBytes(ctx, resp.Keyspaces...))
+}
+
+// addLiveBytes sets the field LiveBytes of keyspaces.
+func (s *keyspacesServer) addLiveBytes(ctx context.Context, list ...*almanacv1.Keyspace) error {
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Usage: true})
+	if err != nil {
+		return err
+	}
+	live := make(map[uint64]uint64, len(reply.Usage))
+	for _, u := range reply.Usage {
+		live[uint64(u.Keyspace)] = u.Live
+	}
+	for _, k := range list {
+		k.LiveBytes = live[k.KeyspaceId]
+	}
+	return nil
 }
 
 // Delete implements almanacv1.KeyspacesServer.
@@ -153,8 +172,24 @@ func (s *keyspacesServer) Delete(
 	if err := catalogue.CheckName("keyspace", r.Name); err != nil {
 		return nil, s.status(err)
 	}
-	_, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
+	err := s.authorizeDeletion(ctx, r.Name)
+	if err == nil {
+		_, err = s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
+	}
 	return &almanacv1.KeyspacesDeleteResponse{}, s.status(err)
+}
+
+// authorizeDeletion requires the permission admin if a keyspace has a quota, because its tenant
+// could otherwise recreate it without one.
+func (s *keyspacesServer) authorizeDeletion(ctx context.Context, name string) error {
+	if s.authorizer.May(ctx, rbac.OnCluster(rbac.Admin)) {
+		return nil
+	}
+	k, err := keyspaceNamed(ctx, s.catalogue, name)
+	if err != nil || k.QuotaBytes == 0 {
+		return err
+	}
+	return s.authorizer.Authorize(ctx, almanacv1.Keyspaces_Delete_FullMethodName, needsAdmin, nil)
 }
 
 // Compact implements almanacv1.KeyspacesServer.
@@ -181,7 +216,8 @@ func (s *keyspacesServer) describe(ctx context.Context, name string) (*almanacv1
 	if err != nil {
 		return nil, err
 	}
-	return keyspaceInfo(v, k), nil
+	info := keyspaceInfo(v, k)
+	return info, s.addLiveBytes(ctx, info)
 }
 
 func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspace {
@@ -200,6 +236,7 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 		HistoryMs:      int64(k.History),
 		HistorySinceMs: k.SinceMS,
 		OldBytes:       sum.Old,
+		QuotaBytes:     k.QuotaBytes,
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -61,12 +62,13 @@ type kvStream struct {
 	replies  []reply   // replies waiting to be sent
 	oracleMS int64     // the timestamp oracle's time, to be sent in the next frame; 0 if there is none
 	sending  bool
-	holding  bool  // the reader goroutine is collecting replies for one frame, and will send them itself
-	calls    int   // number of calls in flight
-	bytes    int   // total size of the calls in flight and their replies
-	idle     int   // number of idle workers
-	err      error // why the stream is broken; once it is set, replies are dropped
-	ending   bool  // the stream is draining and starts no more calls
+	holding  bool        // the reader goroutine is collecting replies for one frame, and will send them itself
+	calls    int         // number of calls in flight
+	bytes    int         // total size of the calls in flight and their replies
+	idle     int         // number of idle workers
+	err      error       // why the stream is broken; once it is set, replies are dropped
+	ending   bool        // the stream is draining and starts no more calls
+	meter    *auth.Meter // the user's rate limits when the last call started
 }
 
 // reply is a queued reply, with the sizes needed for memory accounting.
@@ -170,9 +172,10 @@ func (k *kvStream) read() error {
 // completed.
 func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 	ctx := k.kv.authorizer.WithCaller(k.stream.Context()) // may block, so call it before locking mu
+	meter := k.kv.authorizer.MeterOf(ctx)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.holding = true
+	k.holding, k.meter = true, meter
 	defer k.release()
 	for _, call := range calls {
 		if err := k.admit(weight(call)); err != nil {
@@ -183,7 +186,9 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 		if waited { // the caller's permissions may have changed during the wait
 			ctx = k.kv.authorizer.WithCaller(k.stream.Context())
 		}
-		if !k.begin(ctx, call) {
+		if err := meter.Admit(call); err != nil {
+			k.complete(call, k.memory.Begin(), &almanacv1.StreamReply{}, err)
+		} else if !k.begin(ctx, call) {
 			k.submitToWorker(call)
 		}
 		k.mu.Lock()
@@ -320,6 +325,9 @@ func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m
 			Error: k.kv.message(apimsg.TooLarge("the call was executed, but its response", own, k.maxReplyBytes)),
 		}
 		own = replyWeight(m)
+	}
+	if m.GetError() == nil {
+		k.meter.Charge(m)
 	}
 	k.replies = append(k.replies, reply{message: m, size: own, totalSize: own + weight(call), call: admitted})
 	k.bytes += own

@@ -102,8 +102,8 @@ type uninitializedCluster struct {
 }
 
 // Init implements almanacv1.ClusterServer.
-func (c *uninitializedCluster) Init(ctx context.Context, _ *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
-	return initCluster(ctx, c.u.bootstrapper, nil)
+func (c *uninitializedCluster) Init(ctx context.Context, r *almanacv1.InitRequest) (*almanacv1.InitResponse, error) {
+	return initCluster(ctx, c.u.bootstrapper, r, nil)
 }
 
 // Join implements almanacv1.ClusterServer.
@@ -127,8 +127,10 @@ func (c *uninitializedCluster) Overview(
 	return &almanacv1.OverviewResponse{Status: status, Problems: []*almanacv1.Problem{{Text: status.Problems[0]}}}, err
 }
 
-func initCluster(ctx context.Context, f Bootstrapper, s *errorEncoder) (*almanacv1.InitResponse, error) {
-	cluster, node, err := f.Init(ctx)
+func initCluster(
+	ctx context.Context, f Bootstrapper, r *almanacv1.InitRequest, s *errorEncoder,
+) (*almanacv1.InitResponse, error) {
+	cluster, node, err := f.Init(ctx, int(r.GetExpect()))
 	if err != nil {
 		return nil, s.status(err)
 	}

@@ -133,10 +133,11 @@ func (x *exchange) failConnect(err error) {
 	}
 	s, code := x.statusOf(err)
 	body := struct {
-		Code    string   `json:"code"`
-		Message string   `json:"message"`
-		Details []detail `json:"details,omitempty"`
-	}{Code: code.name, Message: s.Message()}
+		Code         string   `json:"code"`
+		Message      string   `json:"message"`
+		Details      []detail `json:"details,omitempty"`
+		RetryAfterMS int64    `json:"retry_after_ms,omitempty"`
+	}{Code: code.name, Message: s.Message(), RetryAfterMS: x.retryAfter(s)}
 	for _, d := range s.Proto().GetDetails() {
 		var readable []byte // human-readable copy of the detail
 		if m, err := d.UnmarshalNew(); err == nil {

@@ -4,11 +4,13 @@ import (
 	"errors"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
@@ -60,6 +62,18 @@ func (x *exchange) statusOf(err error) (*status.Status, code) {
 		c.http = r.status
 	}
 	return s, c
+}
+
+// retryAfter returns the delay in an error of a rate limit, or 0 for other errors. It also sets the
+// header Retry-After.
+func (x *exchange) retryAfter(s *status.Status) (ms int64) {
+	for _, d := range s.Details() {
+		if d, ok := d.(*almanacv1.ErrorDetail); ok && d.GetReason() == fault.RateLimited.String() {
+			ms = d.GetRetryAfterMs()
+			x.w.Header().Set("Retry-After", strconv.FormatInt((ms+999)/1000, 10))
+		}
+	}
+	return ms
 }
 
 // allow returns a 405 error unless the request uses one of the given HTTP methods.

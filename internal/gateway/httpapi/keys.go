@@ -256,10 +256,11 @@ func (x *exchange) failJSON(err error) {
 func (x *exchange) errorLine(err error) (line []byte, status int) {
 	s, code := x.statusOf(err)
 	f := struct {
-		Error  string `json:"error"`
-		Reason string `json:"reason"`
-		Remedy string `json:"remedy"`
-	}{Error: s.Message()}
+		Error        string `json:"error"`
+		Reason       string `json:"reason"`
+		Remedy       string `json:"remedy"`
+		RetryAfterMS int64  `json:"retry_after_ms,omitempty"`
+	}{Error: s.Message(), RetryAfterMS: x.retryAfter(s)}
 	for _, d := range s.Details() {
 		if d, ok := d.(*almanacv1.ErrorDetail); ok {
 			f.Reason, f.Remedy = d.GetReason(), d.GetRemedy()
@@ -271,6 +272,6 @@ func (x *exchange) errorLine(err error) (line []byte, status int) {
 	case fault.TooLarge.String():
 		code.http = http.StatusRequestEntityTooLarge
 	}
-	line, _ = json.Marshal(f) // cannot fail for string fields
+	line, _ = json.Marshal(f) // cannot fail for these field types
 	return append(line, '\n'), code.http
 }

@@ -31,6 +31,9 @@ type Options struct {
 	Events Events
 	// Message converts an error to a protobuf message, for use inside a response.
 	Message func(error) *almanacv1.Error
+	// Pace blocks while the client is above its rate limit; it may be nil. A stream calls it between
+	// batches, so that it delays neither acks nor deliveries whose ack deadlines have started.
+	Pace func(ctx context.Context)
 	// Stopping is cancelled when the node shuts down. Streams then end with the error
 	// context.Cause(Stopping).
 	Stopping context.Context
@@ -309,6 +312,9 @@ func (c *subscriber) forwardCredits() {
 // deliver sends deliveries and pause notices until ctx is cancelled or an error occurs.
 func (c *subscriber) deliver(ctx context.Context) error {
 	for {
+		if c.Pace != nil {
+			c.Pace(ctx)
+		}
 		batch, err := c.sub.Next(ctx)
 		if err != nil {
 			return err

@@ -1,7 +1,7 @@
 // Package auth is the authentication and authorization middleware of the gateways. Each API method
 // has a Rule, which computes the grants that a request needs. An Authorizer checks those grants
 // against the caller's permissions. The gateways supply the rules, and the node supplies the access
-// control records.
+// control records. The Authorizer also enforces the rate limits of users.
 package auth
 
 import (
@@ -38,22 +38,26 @@ type Options struct {
 	// Audit records denied calls, logins and administrative changes. It is nil if there is no audit
 	// log.
 	Audit *audit.Log
+	// RateLimited is called for each request that a user's rate limit rejects. It may be nil.
+	RateLimited func()
 }
 
 // Authorizer authenticates and authorizes calls. It is safe for concurrent use.
 type Authorizer struct {
-	opts    Options
-	open    atomic.Bool   // set while access control is disabled
-	known   chan struct{} // closed once any access control records are installed, even if only root's
-	state   atomic.Pointer[accessState]
-	watches watchSet
+	opts     Options
+	open     atomic.Bool   // set while access control is disabled
+	known    chan struct{} // closed once any access control records are installed, even if only root's
+	state    atomic.Pointer[accessState]
+	watches  watchSet
+	stopping atomic.Bool // see StopPacing
 }
 
 // accessState is this node's cached copy of the access control records.
 type accessState struct {
 	records *rbac.Snapshot
-	until   atomic.Int64 // when this copy becomes stale, as a clock.Mono; from then on, only root can make calls
-	callers sync.Map     // cache of *rbac.Caller by callerKey
+	until   atomic.Int64      // when this copy becomes stale, as a clock.Mono; from then on, only root can make calls
+	callers sync.Map          // cache of *rbac.Caller by callerKey
+	meters  map[string]*Meter // of the users who have rate limits
 	// rootOnly is set if this copy holds only the records of the user root. The node saved those
 	// records to disk before it restarted.
 	rootOnly bool
@@ -107,7 +111,7 @@ func (g *Authorizer) InstallRoot(b *rbac.Snapshot) {
 // argument `requestedAt` is when the node requested the records, and their validity period starts
 // then. The caller must ensure that the records were current at some time after `requestedAt`.
 func (g *Authorizer) Install(b *rbac.Snapshot, requestedAt clock.Mono) {
-	r := &accessState{records: b}
+	r := &accessState{records: b, meters: g.updateMeters(g.state.Load().meters, b)}
 	r.until.Store(int64(requestedAt.Add(g.opts.Validity)))
 	g.state.Store(r)
 	g.open.Store(!b.Rules.On)
@@ -276,36 +280,36 @@ func (g *Authorizer) Authorize(ctx context.Context, method string, rule Rule, re
 	if g.open.Load() && g.requireCertificate(ctx) == nil {
 		return nil
 	}
-	_, err := g.authorize(ctx, method, rule, request)
+	_, _, err := g.authorize(ctx, method, rule, request)
 	return err
 }
 
-// authorize implements Authorize, and also returns the grants that the call needs. If access
-// control and the audit log are both disabled, it does not compute the grants, and returns a nil
-// list.
+// authorize implements Authorize, and also returns the caller and the grants that the call needs.
+// If access control and the audit log are both disabled, it does not compute the grants, and
+// returns a nil list.
 func (g *Authorizer) authorize(
 	ctx context.Context, method string, rule Rule, request any,
-) (needs []rbac.Grant, err error) {
+) (c *rbac.Caller, needs []rbac.Grant, err error) {
 	c, rejected := g.Caller(ctx)
 	if c == nil && rejected == nil && g.opts.Audit == nil {
-		return nil, nil
+		return nil, nil, nil
 	}
 	needs, err = rule(ctx, request)
 	switch {
 	case errors.Is(err, errPublic):
-		return nil, nil
+		return nil, nil, nil
 	case rejected != nil:
 		g.auditDenial(ctx, method, nil, rejected)
-		return nil, rejected
+		return nil, nil, rejected
 	case c == nil:
-		return needs, nil // access control is disabled; the handler reports any error in the request
+		return nil, needs, nil // access control is disabled; the handler reports any error in the request
 	case errors.Is(err, errAuthenticated):
 		err = c.Admitted()
 	case err == nil:
 		err = c.May(needs...)
 	}
 	g.auditDenial(ctx, method, needs, err)
-	return needs, err
+	return c, needs, err
 }
 
 // checkGrants returns an error unless the caller has all needed grants.

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/invariant"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
@@ -49,6 +50,8 @@ type Registrar struct {
 	// AuditFields maps the full name of a gRPC method to the request fields that the audit log may
 	// record.
 	AuditFields map[string]AuditFields
+	// Metered maps the full name of a gRPC method to the way in which rate limits apply to it.
+	Metered map[string]Metering
 	// Status converts an error into a gRPC status error.
 	Status func(context.Context, error) error
 }
@@ -79,20 +82,26 @@ func (r *Registrar) rule(method string) Rule {
 }
 
 func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodHandler {
-	rule, fields := r.rule(method), r.AuditFields[method]
+	rule, fields, counted := r.rule(method), r.AuditFields[method], r.Metered[method] == Counted
 	return func(
 		service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
 	) (any, error) {
 		return handle(service, ctx, receive,
 			func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 				authorized := func(ctx context.Context, request any) (any, error) {
-					needs, err := r.Authorizer.authorize(ctx, method, rule, request)
+					caller, needs, err := r.Authorizer.authorize(ctx, method, rule, request)
+					var meter *Meter
+					if counted && err == nil {
+						meter = r.Authorizer.meterOf(caller)
+						err = meter.Admit(request)
+					}
 					if err != nil {
 						return nil, r.Status(ctx, err)
 					}
 					audited := r.Authorizer.BeginAudit(ctx, method, needs)
 					response, err := do(ctx, request)
 					audited.End(request, fields, err)
+					meter.Charge(response)
 					return response, err
 				}
 				if around == nil {
@@ -108,7 +117,7 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 	return func(service any, s grpc.ServerStream) error {
 		w := r.Authorizer.newWatch(s.Context(), method)
 		defer w.close()
-		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w})
+		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w, metering: r.Metered[method]})
 		if err != nil && w.denied() != nil {
 			return r.Status(s.Context(), w.denied())
 		}
@@ -123,6 +132,7 @@ type stream struct {
 	registrar *Registrar
 	rule      Rule
 	watch     *watch
+	metering  Metering
 	opened    bool // the first message has arrived; accessed only by RecvMsg
 }
 
@@ -134,12 +144,35 @@ func (s *stream) RecvMsg(m any) error {
 	if err := s.ServerStream.RecvMsg(m); err != nil {
 		return err
 	}
-	if !s.opened {
+	first := !s.opened
+	if first {
 		s.opened = true
 		s.watch.require(s.rule(s.watch.ctx, m))
 	}
-	if err := s.watch.denied(); err != nil {
+	err := s.watch.denied()
+	if err == nil && first && s.metering == Counted {
+		err = s.registrar.Authorizer.MeterOf(s.watch.ctx).Admit(m)
+	}
+	if err != nil {
 		return s.registrar.Status(s.watch.ctx, err)
 	}
 	return nil
+}
+
+// SendMsg implements grpc.ServerStream.
+func (s *stream) SendMsg(m any) error {
+	err := s.ServerStream.SendMsg(m)
+	if err == nil && s.metering != 0 && !isAckResult(m) {
+		meter := s.registrar.Authorizer.MeterOf(s.watch.ctx)
+		if meter.Charge(m); s.metering != SelfPaced {
+			meter.Wait(s.watch.ctx)
+		}
+	}
+	return err
+}
+
+// isAckResult reports whether a message confirms acks, which are free.
+func isAckResult(m any) bool {
+	r, ok := m.(*almanacv1.SubscribeResponse)
+	return ok && r.GetAckResults() != nil
 }

@@ -138,7 +138,17 @@ func (a ClientAuth) check(chain []*x509.Certificate) error {
 
 // Dial connects to another node.
 func (s *Layer) Dial(ctx context.Context, addr string) (net.Conn, error) {
-	conn, err := s.dial(ctx, addr)
+	return s.dialNode(ctx, addr, false)
+}
+
+// DialAnyHost is like Dial, but accepts any node certificate of a trusted CA, whichever hosts it
+// names.
+func (s *Layer) DialAnyHost(ctx context.Context, addr string) (net.Conn, error) {
+	return s.dialNode(ctx, addr, true)
+}
+
+func (s *Layer) dialNode(ctx context.Context, addr string, anyHost bool) (net.Conn, error) {
+	conn, err := s.dial(ctx, addr, anyHost)
 	if s.AllowPlaintext && isPlaintextPeer(err) {
 		return transport.Dial(ctx, addr)
 	}
@@ -148,7 +158,7 @@ func (s *Layer) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return conn, nil
 }
 
-func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
+func (s *Layer) dial(ctx context.Context, addr string, anyHost bool) (*Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
 		return nil, err
@@ -159,8 +169,15 @@ func (s *Layer) dial(ctx context.Context, addr string) (*Conn, error) {
 	}
 	set := s.set.Load()
 	c := s.config(set, "h2")
-	c.RootCAs, c.ServerName = set.Pool(), host
-	c.VerifyConnection = func(state tls.ConnectionState) error { return Nodes.check(state.PeerCertificates) }
+	c.RootCAs, c.ServerName, c.InsecureSkipVerify = set.Pool(), host, anyHost
+	c.VerifyConnection = func(state tls.ConnectionState) error {
+		if anyHost { // crypto/tls has verified nothing
+			if err := set.Verify(state.PeerCertificates, s.dir.Now()); err != nil {
+				return err
+			}
+		}
+		return Nodes.check(state.PeerCertificates)
+	}
 	encrypted, err := s.handshake(ctx, set, tls.Client(conn, c))
 	if err != nil {
 		_ = conn.Close()

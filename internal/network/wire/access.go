@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"bytes"
 	"cmp"
 	"maps"
 	"slices"
@@ -186,4 +187,12 @@ func readChangeAccess(d *codec.Reader) *ChangeAccess {
 	x.Put = codec.List(d, 2, func(d *codec.Reader, r *catalogue.Record) { r.Key, r.Value = d.Bytes(), d.Bytes() })
 	x.Delete = codec.List(d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() })
 	return x
+}
+
+// setsRates reports whether the change stores a user who has rate limits.
+func (x *ChangeAccess) setsRates() bool {
+	return slices.ContainsFunc(x.Put, func(r catalogue.Record) bool {
+		u, err := catalogue.UserTable.Decode(r.Value)
+		return err == nil && u.Rates != rbac.Rates{} && bytes.Equal(r.Key, catalogue.UserKey(u.Name))
+	})
 }

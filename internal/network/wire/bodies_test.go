@@ -74,7 +74,7 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 }
 
 var placementGen = rapid.Custom(func(t *rapid.T) Body {
-	switch rapid.IntRange(adminCreateTopic, adminFits).Draw(t, "request") {
+	switch rapid.IntRange(adminCreateTopic, adminUsage).Draw(t, "request") {
 	case adminCreateTopic:
 		return &PlacementRequest{CreateTopic: new(rapid.Make[CreateTopic]().Draw(t, "topic"))}
 	case adminDeleteTopic:
@@ -113,6 +113,8 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 		return &PlacementRequest{Settings: true}
 	case adminSet:
 		return &PlacementRequest{Set: new(rapid.Make[catalogue.Setting]().Draw(t, "setting"))}
+	case adminUsage:
+		return &PlacementRequest{Usage: true}
 	case adminProblems:
 		return &PlacementRequest{Problems: true}
 	case adminSurvey:
@@ -146,6 +148,10 @@ var placementReplies = rapid.Custom(func(t *rapid.T) Body {
 	for i := range r.Reports {
 		r.Reports[i].Heartbeat.Permissions = 0
 	}
+	if rapid.Bool().Draw(t, "usage") {
+		return &PlacementReply{Usage: r.Usage}
+	}
+	r.Usage, r.Keyspace.QuotaBytes = nil, 0
 	return r
 })
 

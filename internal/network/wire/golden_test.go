@@ -5,6 +5,7 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
@@ -15,6 +16,8 @@ var rewrite = flag.Bool("rewrite", false, "regenerate testdata/bodies.txt")
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
 var level4 = []string{
 	"RangeOptions.Changed", "EventRead.Schedules", "EventReadReply.Schedules", "Group.Push", "CreateGroup.Push",
+	"CreateKeyspace.Quota", "AlterKeyspace.Quota", "PlacementRequest.Usage", "PlacementReply.Usage",
+	"HeartbeatReply.Quotas", "Replica.Uncounted", "Keyspace.QuotaBytes",
 }
 
 // The encoding of messages is the same in all releases that use the same version of the peer
@@ -31,7 +34,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		all := new(PlacementRequest)
 		fuzztest.Fill(all, level4...)
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
-			if one := new(PlacementRequest); field.Name != "Of" {
+			if one := new(PlacementRequest); field.Name != "Of" && field.Name != "Usage" {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
 				encodings[name+"."+field.Name] = one.Append(nil)
 			}
@@ -53,6 +56,15 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	push := catalogue.Push{URL: "u", Secret: "s"}
 	encodings["CreateGroup.Push"] = (&PlacementRequest{CreateGroup: &CreateGroup{Push: push}}).Append(nil)
 	encodings["Group.Push"] = (&PlacementRequest{SetGroup: &catalogue.Group{Push: push}}).Append(nil)
+	for name, b := range map[string]Body{
+		"PlacementRequest.Usage": &PlacementRequest{Usage: true},
+		"PlacementReply.Usage":   &PlacementReply{Usage: []allocator.Usage{{Keyspace: 2, Live: 3}}},
+		"AlterKeyspace.Quota":    &PlacementRequest{AlterKeyspace: &AlterKeyspace{Quota: new(uint64(2))}},
+		"HeartbeatReply.Quotas":  &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k", true}}}},
+		"Replica.Uncounted":      &Heartbeat{Replicas: []allocator.Replica{{Uncounted: true}}},
+	} {
+		encodings[name] = b.Append(nil)
+	}
 	fuzztest.Golden(t, "testdata/bodies.txt", "raise protocolVersion in internal/network/transport if a released "+
 		"version speaks it; then run this test with -rewrite", *rewrite, encodings)
 }

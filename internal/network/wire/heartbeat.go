@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"slices"
 	"encoding/binary"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -74,6 +75,32 @@ type HeartbeatReply struct {
 	// The field is 0 if the rules have never changed, or if the service could not confirm their
 	// version.
 	Permissions uint64
+	// Quotas is nil if the feature level is below command.LimitsLevel.
+	Quotas *Quotas
+}
+
+// Quotas lists the keyspaces that have reached their quotas.
+type Quotas struct{ Full []FullKeyspace }
+
+// After returns the keyspaces that are full, given its previous result, which may be nil.
+func (q *Quotas) After(previous *Quotas) *Quotas {
+	next := &Quotas{}
+	for _, k := range q.Full {
+		same := func(p FullKeyspace) bool { return p.ID == k.ID }
+		if !k.Uncounted || previous != nil && slices.ContainsFunc(previous.Full, same) {
+			next.Full = append(next.Full, k)
+		}
+	}
+	return next
+}
+
+// FullKeyspace identifies a keyspace that has reached its quota. The name is for error messages.
+type FullKeyspace struct {
+	ID   base.KeyspaceID
+	Name string
+	// Uncounted means that a new placement leader does not know the keyspace's size yet. The keyspace
+	// is full only if it was in the node's previous list.
+	Uncounted bool
 }
 
 // Append implements Body.
@@ -140,14 +167,15 @@ const (
 	flagChain
 	flagWrites
 	flagEnded
-	flagHistory // requires feature level command.HistoryLevel
+	flagHistory   // requires feature level command.HistoryLevel
+	flagUncounted // requires feature level command.LimitsLevel
 )
 
 func appendReplica(b []byte, r *allocator.Replica) []byte {
 	flags := byte(0)
 	for i, set := range [...]bool{
 		r.IsLeader, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0,
-		r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.GCThreshold) != 0,
+		r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.GCThreshold) != 0, r.Uncounted,
 	} {
 		if set {
 			flags |= 1 << i
@@ -173,9 +201,7 @@ func appendReplica(b []byte, r *allocator.Replica) []byte {
 
 func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	flags := d.Byte()
-	if flags >= flagHistory<<1 {
-		d.Fail("a replica has the unknown flags %#x", flags)
-	}
+	r.Uncounted = flags&flagUncounted != 0
 	r.IsLeader, r.Active, r.Effective = flags&flagLeader != 0, flags&flagActive != 0, flags&flagEffective != 0
 	r.Range = base.RangeID(d.Uvarint())
 	r.Replica = base.ReplicaID(d.Uvarint())
@@ -221,12 +247,17 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	b = codec.AppendBool(codec.AppendList(b, x.Forget, appendRemove), x.Expelled)
 	b = codec.AppendBool(codec.AppendNumbers(b, uint64(x.Level), x.SnapshotRate), x.Lease)
 	// Omit the field unless it is needed, because nodes below feature level command.ExceptLevel
-	// cannot decode it. It is needed if it has entries, or if Permissions follows it.
-	if len(x.Except) > 0 || x.Permissions != 0 {
+	// cannot decode it. It is needed if it has entries, or if another field follows it.
+	if len(x.Except) > 0 || x.Permissions != 0 || x.Quotas != nil {
 		b = codec.AppendList(b, x.Except, appendRangeID)
 	}
-	if x.Permissions != 0 { // nodes below feature level command.AccessLevel cannot decode this field
+	if x.Permissions != 0 || x.Quotas != nil { // nodes below command.AccessLevel cannot decode this field
 		b = binary.AppendUvarint(b, x.Permissions)
+	}
+	if x.Quotas != nil {
+		b = codec.AppendList(b, x.Quotas.Full, func(b []byte, k *FullKeyspace) []byte {
+			return codec.AppendBool(codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name), k.Uncounted)
+		})
 	}
 	return b
 }
@@ -252,11 +283,21 @@ func (x *HeartbeatReply) Decode(b []byte) error {
 	x.AsOf = base.Timestamp(d.Uvarint())
 	x.Forget, x.Expelled = codec.List(&d, 2, decodeRemove), d.Bool()
 	x.Level, x.SnapshotRate, x.Lease = d.Uint32(), d.Uvarint(), d.Bool()
+	lastIsEmpty := false
 	if d.Len() > 0 {
 		x.Except = codec.List(&d, 1, readRangeID)
-		if x.Permissions = readPermissionsVersion(&d); len(x.Except) == 0 && x.Permissions == 0 {
-			d.Fail("the optional list of lease exceptions must not be empty when it is the last field")
-		}
+		lastIsEmpty = len(x.Except) == 0
+	}
+	if d.Len() > 0 {
+		x.Permissions = d.Uvarint()
+		lastIsEmpty = x.Permissions == 0
+	}
+	if d.Len() > 0 {
+		x.Quotas = &Quotas{Full: codec.List(&d, 2, func(d *codec.Reader, k *FullKeyspace) {
+			k.ID, k.Name, k.Uncounted = base.KeyspaceID(d.Uvarint()), d.Text(), d.Bool()
+		})}
+	} else if lastIsEmpty {
+		d.Fail("the last optional field must not be empty")
 	}
 	return d.End("HeartbeatReply")
 }

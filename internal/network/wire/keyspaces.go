@@ -3,6 +3,7 @@ package wire
 import (
 	"bytes"
 	"encoding/binary"
+	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -21,6 +22,7 @@ type CreateKeyspace struct {
 	IfNotExists bool
 	catalogue.Domains
 	History *catalogue.History // nil means the default; setting it requires command.HistoryLevel
+	Quota   *uint64            // see catalogue.Keyspace.QuotaBytes; setting it requires command.LimitsLevel
 }
 
 // AlterKeyspace changes the policy of a keyspace.
@@ -31,6 +33,7 @@ type AlterKeyspace struct {
 	SplitBytes *uint64       // nil means no change
 	DomainChange
 	History *catalogue.History // nil means no change; setting it requires command.HistoryLevel
+	Quota   *uint64            // see catalogue.Keyspace.QuotaBytes; setting it requires command.LimitsLevel
 }
 
 // DeleteKeyspace asks the placement service to delete a keyspace and its ranges.
@@ -59,7 +62,7 @@ func (x *CreateKeyspace) Check() error {
 	if err := CheckReplicas(x.Protocol, x.Replicas); err != nil {
 		return err
 	}
-	return checkPolicy(x.SplitBytes, x.Domains, x.History)
+	return checkPolicy(x.SplitBytes, x.Quota, x.Domains, x.History)
 }
 
 // CheckReplicas returns an error if n is not a valid replication factor for a keyspace with
@@ -93,10 +96,13 @@ func (x *AlterKeyspace) Check() error {
 			return err
 		}
 	}
-	return checkPolicy(x.SplitBytes, x.ApplyTo(catalogue.Domains{}), x.History)
+	return checkPolicy(x.SplitBytes, x.Quota, x.ApplyTo(catalogue.Domains{}), x.History)
 }
 
-func checkPolicy(split *uint64, domains catalogue.Domains, history *catalogue.History) error {
+func checkPolicy(split, quota *uint64, domains catalogue.Domains, history *catalogue.History) error {
+	if quota != nil && *quota > math.MaxInt64 { // such as a negative number that was converted
+		return fault.New(fault.Invalid, "the quota of %d bytes is out of range", *quota).WithRemedy("use 0 for no limit")
+	}
 	if split != nil && *split != 0 && (*split < catalogue.MinSplitBytes || *split > catalogue.MaxSplitBytes) {
 		return fault.New(fault.Invalid, "the split size of %d bytes is out of range",
 			*split).WithRemedy("use 8 MiB to 1 GiB, or 0 to disable automatic splits")
@@ -113,7 +119,8 @@ func (x *CreateKeyspace) append(b []byte) []byte {
 	b = binary.AppendVarint(append(codec.AppendBytes(b, x.Name), byte(x.Protocol)), int64(x.Replicas))
 	b = appendOptional(b, x.SplitBytes, appendNumber)
 	b = codec.AppendList(b, x.Cuts, func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
-	return appendHistory(catalogue.AppendDomains(codec.AppendBool(b, x.IfNotExists), &x.Domains), x.History)
+	b = catalogue.AppendDomains(codec.AppendBool(b, x.IfNotExists), &x.Domains)
+	return appendPolicyTrailer(b, x.History, x.Quota)
 }
 
 func readCreateKeyspace(d *codec.Reader) *CreateKeyspace {
@@ -126,39 +133,52 @@ func readCreateKeyspace(d *codec.Reader) *CreateKeyspace {
 		IfNotExists: d.Bool(),
 	}
 	catalogue.ReadDomains(d, &x.Domains)
-	x.History = readHistory(d)
+	x.History, x.Quota = readPolicyTrailer(d)
 	return x
 }
 
 func (x *AlterKeyspace) append(b []byte) []byte {
 	b = appendOptional(append(codec.AppendBytes(b, x.Name), byte(x.Protocol)), x.Replicas, appendCount)
-	return appendHistory(x.DomainChange.append(appendOptional(b, x.SplitBytes, appendNumber)), x.History)
+	return appendPolicyTrailer(x.DomainChange.append(appendOptional(b, x.SplitBytes, appendNumber)), x.History, x.Quota)
 }
 
 func readAlterKeyspace(d *codec.Reader) *AlterKeyspace {
-	return &AlterKeyspace{
+	x := &AlterKeyspace{
 		Name:         d.Text(),
 		Protocol:     base.Protocol(d.Byte()),
 		Replicas:     readOptional(d, readCount),
 		SplitBytes:   readOptional(d, readNumber),
 		DomainChange: readDomainChange(d),
-		History:      readHistory(d),
 	}
+	x.History, x.Quota = readPolicyTrailer(d)
+	return x
 }
 
-// appendHistory appends the optional history policy, which must be the last field of a request.
-func appendHistory(b []byte, h *catalogue.History) []byte {
-	if h == nil {
-		return b
+// appendPolicyTrailer appends the optional last fields of a request. Without a quota, it uses the
+// encoding of older versions: nothing, or only the history policy. With a quota, it appends a
+// placeholder for that policy, the optional policy, and the quota.
+func appendPolicyTrailer(b []byte, h *catalogue.History, quota *uint64) []byte {
+	switch {
+	case quota != nil:
+		return appendNumber(appendOptional(append(b, 0), h, appendHistory), quota)
+	case h != nil:
+		return appendHistory(b, h)
 	}
-	return binary.AppendVarint(b, int64(*h))
+	return b
 }
 
-func readHistory(d *codec.Reader) *catalogue.History {
+func appendHistory(b []byte, h *catalogue.History) []byte { return binary.AppendVarint(b, int64(*h)) }
+
+func readPolicyTrailer(d *codec.Reader) (h *catalogue.History, quota *uint64) {
 	if d.Len() == 0 {
-		return nil
+		return nil, nil
 	}
-	return new(catalogue.History(d.Varint()))
+	first := catalogue.History(d.Varint())
+	if d.Len() == 0 || first != 0 { // the caller rejects any remaining bytes
+		return &first, nil
+	}
+	h = readOptional(d, func(d *codec.Reader, h *catalogue.History) { *h = catalogue.History(d.Varint()) })
+	return h, new(d.Uvarint())
 }
 
 func appendCount(b []byte, n *int) []byte { return binary.AppendVarint(b, int64(*n)) }

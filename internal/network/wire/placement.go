@@ -47,6 +47,7 @@ type PlacementRequest struct {
 	Chain        base.RangeID // requests the state of the chain-replicated range with this ID
 	ChainOrder   *allocator.ChainOrder
 	Problems     bool
+	Usage        bool // requests the live bytes of all keyspaces; requires command.LimitsLevel
 	ChangeAccess *ChangeAccess
 	OpenRestored *OpenRestored
 	// checks whether the cluster's nodes can satisfy these placement constraints; fails with
@@ -56,7 +57,8 @@ type PlacementRequest struct {
 
 // Reads reports whether the request is read-only.
 func (x *PlacementRequest) Reads() bool {
-	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 || x.Fits != nil
+	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 ||
+		x.Fits != nil || x.Usage
 }
 
 // RequiredLevel returns the name of the feature that the request uses, and the feature level that a
@@ -64,6 +66,11 @@ func (x *PlacementRequest) Reads() bool {
 // the request.
 func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 	switch {
+	case x.CreateKeyspace != nil && x.CreateKeyspace.Quota != nil ||
+		x.AlterKeyspace != nil && x.AlterKeyspace.Quota != nil:
+		return "quotas of keyspaces", command.LimitsLevel
+	case x.ChangeAccess != nil && x.ChangeAccess.setsRates():
+		return "rate limits of users", command.LimitsLevel
 	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
 		x.AlterKeyspace != nil && x.AlterKeyspace.History != nil:
 		return "keyspaces with automatic garbage collection of old versions", command.HistoryLevel
@@ -77,6 +84,7 @@ func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 
 // PlacementReply is the response to a PlacementRequest.
 type PlacementReply struct {
+	Usage     []allocator.Usage // if it is set, no other field is
 	Topic     *catalogue.Topic
 	Keyspace  *catalogue.Keyspace
 	Created   bool   // the topic or keyspace did not exist before
@@ -289,6 +297,7 @@ const (
 	adminChangeAccess
 	adminOpenRestored
 	adminFits
+	adminUsage
 )
 
 // Append implements Body. It panics if x is empty.
@@ -347,6 +356,8 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		return binary.AppendUvarint(append(b, adminChain), uint64(x.Chain))
 	case x.ChainOrder != nil:
 		return appendChainOrder(append(b, adminChainOrder), x.ChainOrder)
+	case x.Usage:
+		return append(b, adminUsage)
 	case x.Problems:
 		return append(b, adminProblems)
 	case x.ChangeAccess != nil:
@@ -408,6 +419,8 @@ func (x *PlacementRequest) Decode(b []byte) error {
 		catalogue.ReadMove(&d, x.Move)
 	case adminCancelMove:
 		x.CancelMove = base.RangeID(d.Uvarint())
+	case adminUsage:
+		x.Usage = true
 	case adminProblems:
 		x.Problems = true
 	case adminChangeAccess:
@@ -472,8 +485,14 @@ func (x *PlacementReply) Append(b []byte) []byte {
 //   - The second holds the node IDs and range IDs of each entry in x.Problems. A node needs feature
 //     level command.NamesLevel to decode it.
 //
-// Trailing sections are omitted if they are empty, so that older nodes can decode the reply.
+// Trailing sections are omitted if they are empty, so that older nodes can decode the reply. A
+// reply with Usage has nothing for either section, so that list takes their place.
 func (x *PlacementReply) appendTrailer(b []byte) []byte {
+	if len(x.Usage) > 0 {
+		return codec.AppendList(b, x.Usage, func(b []byte, u *allocator.Usage) []byte {
+			return codec.AppendNumbers(b, uint64(u.Keyspace), u.Live)
+		})
+	}
 	end, some := b, int64(0)
 	if x.Keyspace != nil {
 		end = binary.AppendVarint(binary.AppendVarint(end, int64(x.Keyspace.History)), x.Keyspace.SinceMS)
@@ -499,6 +518,15 @@ func (x *PlacementReply) appendTrailer(b []byte) []byte {
 
 func (x *PlacementReply) readTrailer(d *codec.Reader) {
 	if d.Len() == 0 {
+		return
+	}
+	if x.Keyspace == nil && x.Survey == nil && len(x.Problems) == 0 {
+		x.Usage = codec.List(d, 2, func(d *codec.Reader, u *allocator.Usage) {
+			u.Keyspace, u.Live = base.KeyspaceID(d.Uvarint()), d.Uvarint()
+		})
+		if len(x.Usage) == 0 {
+			d.Fail("the optional usage of keyspaces must not be empty when present")
+		}
 		return
 	}
 	some := int64(0)

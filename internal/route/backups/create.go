@@ -151,12 +151,16 @@ func (b *Backups) makeAt(ctx context.Context, t *Target, at wire.Place) (wire.Pl
 
 func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*catalogue.Keyspace, error) {
 	k := t.Owner.Keyspace
+	var quota *uint64 // only if there is one, so that other restores work below command.LimitsLevel
+	if k.QuotaBytes != 0 {
+		quota = &k.QuotaBytes
+	}
 	// The default keyspace always exists, so only update its policy. The first Load command checks
 	// again that the keyspace is empty.
 	if isDefault(k, t.Name) {
 		policy := &wire.AlterKeyspace{
 			Name: k.Name, Protocol: k.Protocol, Replicas: &at.Replicas, SplitBytes: &k.SplitBytes,
-			DomainChange: wire.DomainChange{In: &at.In, LeadersIn: &at.LeadersIn}, History: &k.History,
+			DomainChange: wire.DomainChange{In: &at.In, LeadersIn: &at.LeadersIn}, History: &k.History, Quota: quota,
 		}
 		reply, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{AlterKeyspace: policy})
 		if err != nil {
@@ -172,6 +176,7 @@ func (b *Backups) makeKeyspace(ctx context.Context, t *Target, at wire.Place) (*
 		IfNotExists: true,
 		Domains:     at.Domains,
 		History:     &k.History,
+		Quota:       quota,
 	}
 	// If there are too many split keys for one request, send an evenly spaced subset. CreateTarget
 	// performs the remaining splits afterwards.

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
@@ -93,7 +94,16 @@ const placementTimeout = 15 * time.Second
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	// Skip this check if the node has just started and does not know the cluster's feature level
 	// yet. The placement service then delays or rejects the request if necessary.
-	if what, level := req.RequiredLevel(); r.store.Level() > 0 && r.store.Level() < level {
+	what, level := req.RequiredLevel()
+	if level >= command.LimitsLevel { // an older placement service would store what it cannot read
+		if err := r.AwaitLevel(ctx, level, what); err != nil {
+			return nil, err
+		}
+	}
+	if req.Usage && r.store.Level() < command.LimitsLevel {
+		return &wire.PlacementReply{}, nil
+	}
+	if r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not all nodes have reported that they support %s", what).
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}

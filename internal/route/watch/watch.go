@@ -80,7 +80,7 @@ func (s *Stream) Watch(r Request) (*Watch, base.Timestamp, error) {
 		return nil, 0, fault.New(fault.Unavailable, "not all nodes have reported that they support watches").
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	case len(s.watches) >= MaxWatches:
-		return nil, 0, fault.New(fault.QuotaExceeded, "a stream must not have more than %d watches", MaxWatches).
+		return nil, 0, fault.New(fault.Invalid, "a stream must not have more than %d watches", MaxWatches).
 			WithRemedy("cancel watches, watch a prefix instead of single keys, or open another stream")
 	case !h.opts.Memory.Take(memory):
 		return nil, 0, fault.New(fault.Busy, "this node's memory budget for watches is exhausted").

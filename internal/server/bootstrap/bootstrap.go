@@ -25,12 +25,16 @@ import (
 
 // Bootstrapper runs one node's side of forming or joining a cluster. It is safe for concurrent use.
 type Bootstrapper struct {
-	self     *Self
-	joins    []string // peer addresses from --join
-	dial     Dial
-	logger   *slog.Logger
-	member   atomic.Pointer[Member]
-	deciding sync.Mutex // serializes the operations that can give this node an identity
+	self              *Self
+	joins             []string // peer addresses from --join
+	lookups           []Lookup // DNS names from --join
+	dial, dialAnyHost Dial
+	resolver          Resolver
+	logger            *slog.Logger
+	started           time.Time
+	warned            sync.Map // see warnOnce
+	member            atomic.Pointer[Member]
+	deciding          sync.Mutex // serializes the operations that can give this node an identity
 }
 
 // Member holds what a node needs in order to admit other nodes, once it has joined a cluster
@@ -44,10 +48,29 @@ type Member struct {
 	Level func() uint32
 }
 
-// New returns a Bootstrapper. The parameter `joins` lists the peer addresses of the nodes with
-// which to form or join a cluster.
-func New(self *Self, joins []string, dial Dial, logger *slog.Logger) *Bootstrapper {
-	return &Bootstrapper{self: self, joins: joins, dial: dial, logger: logger}
+// Options configure a Bootstrapper.
+type Options struct {
+	Join []string // the values of --join; see ParseJoin
+	Dial Dial
+	// DialAnyHost is like Dial, but accepts a node's certificate for any host. The default is Dial.
+	DialAnyHost Dial
+	Resolver    Resolver // the default uses DNS
+	Logger      *slog.Logger
+}
+
+// New returns a Bootstrapper.
+func New(self *Self, o Options) (_ *Bootstrapper, err error) {
+	f := &Bootstrapper{
+		self: self, dial: o.Dial, dialAnyHost: o.DialAnyHost, resolver: o.Resolver, logger: o.Logger, started: time.Now(),
+	}
+	if f.dialAnyHost == nil {
+		f.dialAnyHost = o.Dial
+	}
+	if f.resolver == nil {
+		f.resolver = resolveByDNS
+	}
+	f.joins, f.lookups, err = ParseJoin(o.Join)
+	return f, err
 }
 
 // SetMember records that the node is running as a cluster member and can admit other nodes.
@@ -66,8 +89,9 @@ func (f *Bootstrapper) founders() []string {
 }
 
 // Init forms the cluster unless it already exists. It returns the cluster ID and this node's ID.
-func (f *Bootstrapper) Init(ctx context.Context) (base.ClusterID, base.NodeID, error) {
-	if _, err := f.init(ctx, nil); err != nil {
+// `expect` is the number of founders. It may be 0, unless the node finds them by DNS.
+func (f *Bootstrapper) Init(ctx context.Context, expect int) (base.ClusterID, base.NodeID, error) {
+	if _, err := f.init(ctx, &initRequest{Expect: expect}); err != nil {
 		return base.ClusterID{}, 0, err
 	}
 	return f.joined(ctx)
@@ -87,17 +111,36 @@ func (f *Bootstrapper) joined(ctx context.Context) (base.ClusterID, base.NodeID,
 // init forms the cluster if it does not exist yet, and returns the cluster ID. It is safe to retry
 // init, or to call it on several nodes concurrently. Every founding node forwards the call to the
 // same coordinator, which chooses the cluster ID only once.
-func (f *Bootstrapper) init(ctx context.Context, _ *struct{}) (*base.ClusterID, error) {
+func (f *Bootstrapper) init(ctx context.Context, req *initRequest) (_ *base.ClusterID, err error) {
 	founders := f.founders()
-	decides := founders[0] == f.address()
-	if id := f.self.Identity(); id != nil && (!decides || id.Node != 1 || len(id.Bootstrap.Nodes) == 1) {
+	if id := f.self.Identity(); id != nil &&
+		(len(f.lookups) > 0 || founders[0] != f.address() || id.Node != 1 || len(id.Bootstrap.Nodes) == 1) {
 		return &id.Bootstrap.Cluster, nil
 	}
-	if !decides {
+	if len(f.lookups) > 0 {
+		founders, err = f.discoverFounders(ctx, req.Expect)
+	} else if req.Expect != 0 {
+		err = f.checkCount(founders, req.Expect)
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case founders == nil: // a concurrent call has formed the cluster, and Wait is about to join it
+		cluster, _, err := f.joined(ctx)
+		return &cluster, err
+	case req.Founders != nil && !slices.Equal(req.Founders, founders):
+		return nil, fault.New(fault.Invalid, "node %s found the nodes %s, but another node found %s",
+			f.address(), enumerate(founders), enumerate(req.Founders)).
+			WithRemedy("stop the surplus nodes, give all nodes the same --join, and run `almanac init` again")
+	}
+	if founders[0] != f.address() {
+		if req.Expect != 0 {
+			req.Founders = founders
+		}
 		if _, err := describeFounder(ctx, f.dial, founders[0]); err != nil {
 			return nil, err
 		}
-		return call[base.ClusterID](ctx, f.dial, founders[0], "Init", struct{}{})
+		return call[base.ClusterID](ctx, f.dial, founders[0], "Init", req)
 	}
 	id, err := f.decide(ctx, founders)
 	if err != nil {

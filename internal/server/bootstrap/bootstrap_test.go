@@ -121,7 +121,7 @@ func (p *place) start(t *testing.T) *process {
 	if err != nil {
 		t.Fatal(err)
 	}
-	x := &process{Bootstrapper: New(self, p.joins, transport.Dial, slog.New(slog.DiscardHandler)), dir: dir, log: log}
+	x := &process{Bootstrapper: newBootstrapper(t, self, p.joins...), dir: dir, log: log}
 	s := grpc.NewServer()
 	x.Register(s)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -203,7 +203,7 @@ func TestInitKeepsDecisionAfterCrashBeforeOffers(t *testing.T) {
 	}
 
 	first, second, third := three[0].start(t), three[1].start(t), three[2].start(t)
-	if _, _, err := third.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := third.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, b.Cluster, first, second, third)
@@ -211,7 +211,7 @@ func TestInitKeepsDecisionAfterCrashBeforeOffers(t *testing.T) {
 
 func TestInitNamesUnresponsiveCoordinator(t *testing.T) {
 	three := places(t, 3)
-	_, _, err := three[1].start(t).Init(poll.Context(t, 20*time.Second))
+	_, _, err := three[1].start(t).Init(poll.Context(t, 20*time.Second), 0)
 	if f := wantFault(t, err, fault.Unavailable); !strings.Contains(f.Text, three[0].listen) {
 		t.Errorf("%q does not name %s", f.Text, three[0].listen)
 	}
@@ -284,7 +284,7 @@ func TestNodesUnderOtherAddressesAreRejected(t *testing.T) {
 		p := places(t, 1)[0]
 		_, port, _ := strings.Cut(p.listen, ":")
 		p.joins = append(p.joins, "localhost:"+port)
-		_, _, err := p.start(t).Init(poll.Context(t, 20*time.Second))
+		_, _, err := p.start(t).Init(poll.Context(t, 20*time.Second), 0)
 		wantFault(t, err, fault.Invalid)
 	})
 	t.Run("another", func(t *testing.T) {
@@ -292,7 +292,7 @@ func TestNodesUnderOtherAddressesAreRejected(t *testing.T) {
 		_, port, _ := strings.Cut(p.listen, ":")
 		// This name sorts first, so the node would ask itself for ever.
 		p.joins, p.advertise = []string{p.listen}, "localhost:"+port
-		_, _, err := p.start(t).Init(poll.Context(t, 20*time.Second))
+		_, _, err := p.start(t).Init(poll.Context(t, 20*time.Second), 0)
 		wantFault(t, err, fault.Invalid)
 	})
 }
@@ -329,10 +329,17 @@ func TestOldVersionsCannotJoin(t *testing.T) {
 		base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"})
 	wantFault(t, err, fault.Unimplemented)
 	self := NewSelf(base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"}, slog.New(slog.DiscardHandler))
-	err = New(self, []string{member.address()}, transport.Dial, slog.New(slog.DiscardHandler)).
-		Wait(poll.Context(t, 10*time.Second))
+	err = newBootstrapper(t, self, member.address()).Wait(poll.Context(t, 10*time.Second))
 	wantFault(t, err, fault.Unimplemented)
 	if self.Identity() != nil {
 		t.Error("the node has a place")
 	}
+}
+
+func newBootstrapper(t *testing.T, self *Self, join ...string) *Bootstrapper {
+	f, err := New(self, Options{Join: join, Dial: transport.Dial, Logger: slog.New(slog.DiscardHandler)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return f
 }

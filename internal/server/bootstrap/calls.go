@@ -26,6 +26,12 @@ type describeReply struct {
 	System  base.RangeDescriptor `json:"system"` // the system range, as far as the node knows
 }
 
+// initRequest asks a node to form the cluster.
+type initRequest struct {
+	Expect   int      `json:"expect,omitempty"`   // the number of founders; 0 if the user gave none
+	Founders []string `json:"founders,omitempty"` // those that the forwarding node has counted
+}
+
 // joinRequest is the request with which a node registers with a cluster.
 type joinRequest struct {
 	base.NodeDescriptor

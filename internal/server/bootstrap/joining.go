@@ -2,7 +2,6 @@ package bootstrap
 
 import (
 	"context"
-	"log/slog"
 	"slices"
 	"time"
 
@@ -56,52 +55,61 @@ func (f *Bootstrapper) joinAt(ctx context.Context, addr string) error {
 //
 // Wait returns an error if the cluster requires a newer version of Almanac.
 func (f *Bootstrapper) Wait(ctx context.Context) error {
-	t := time.NewTicker(300 * time.Millisecond)
-	defer t.Stop()
-	unreachable := unreachableLog{began: time.Now(), logged: make(map[string]bool), logger: f.logger}
-	for f.self.Identity() == nil {
-		for _, addr := range f.founders() {
-			if addr == f.address() {
-				continue
-			}
-			rep, err := describeFounder(ctx, f.dial, addr)
-			unreachable.warnOnce(addr, err)
-			if err == nil && !rep.Cluster.IsZero() {
-				err := f.registerAt(ctx, addr)
-				if fault.KindOf(err) == fault.Unimplemented {
-					return err
-				}
-				if err != nil {
-					f.logger.Warn("cannot register with the cluster yet", "peer", addr, "err", err)
-				}
-				break
-			}
+	join, interval := f.joinListed, 300*time.Millisecond
+	if len(f.lookups) > 0 {
+		join, interval = f.joinDiscovered, lookupInterval
+	}
+	// An offer can arrive while this node is still asking addresses that do not respond.
+	asking, cancel := context.WithCancel(ctx)
+	defer cancel()
+	go func() {
+		select {
+		case <-f.self.Joined():
+			cancel()
+		case <-asking.Done():
+		}
+	}()
+	for f.self.Identity() == nil && asking.Err() == nil {
+		if err := join(asking); err != nil {
+			return err
 		}
 		select {
-		case <-ctx.Done():
-			return nil
-		case <-f.self.Joined():
-			return nil
-		case <-t.C:
+		case <-asking.Done():
+		case <-time.After(interval):
 		}
 	}
 	return nil
 }
 
-// unreachableLog warns about unreachable nodes in --join, once per node. It stays silent for a
-// short time at first, because nodes that are started together do not come up at the same instant.
-type unreachableLog struct {
-	began  time.Time
-	logged map[string]bool
-	logger *slog.Logger
+// joinListed registers with the first member of a cluster among the addresses in --join.
+func (f *Bootstrapper) joinListed(ctx context.Context) error {
+	for _, addr := range f.founders() {
+		if addr == f.address() {
+			continue
+		}
+		rep, err := describeFounder(ctx, f.dial, addr)
+		if err == nil && !rep.Cluster.IsZero() {
+			return f.tryRegister(ctx, addr)
+		}
+		// Stay silent at first, because nodes that are started together need some time.
+		if e := fault.As(err); e != nil && ctx.Err() == nil &&
+			(e.Kind == fault.Invalid || time.Since(f.started) > 2*time.Second) {
+			f.warnOnce(addr, "waiting for a node in --join", "peer", addr, "err", e, "remedy", e.Remedy)
+		}
+	}
+	return nil
 }
 
-func (s *unreachableLog) warnOnce(addr string, err error) {
-	if f := fault.As(err); f != nil &&
-		!s.logged[addr] && (f.Kind == fault.Invalid || time.Since(s.began) > 2*time.Second) {
-		s.logged[addr] = true
-		s.logger.Warn("waiting for a node in --join", "peer", addr, "err", f, "remedy", f.Remedy)
+// tryRegister registers with a member. It returns only an error that no retry can fix.
+func (f *Bootstrapper) tryRegister(ctx context.Context, addr string) error {
+	err := f.registerAt(ctx, addr)
+	if fault.KindOf(err) == fault.Unimplemented {
+		return err
 	}
+	if err != nil && ctx.Err() == nil {
+		f.logger.Warn("cannot register with the cluster yet", "peer", addr, "err", err)
+	}
+	return nil
 }
 
 func (f *Bootstrapper) registerAt(ctx context.Context, addr string) error {
@@ -152,14 +160,22 @@ func (f *Bootstrapper) FindMoved(ctx context.Context, learn func([]base.NodeDesc
 // cluster.
 func (f *Bootstrapper) find(ctx context.Context, addr string, learn func([]base.NodeDescriptor)) bool {
 	rep, err := describe(ctx, f.dial, addr)
-	if err != nil || rep.Cluster.IsZero() {
+	return err == nil && f.learnFrom(rep, learn)
+}
+
+// learnFrom records the addresses in a peer's description. It returns false if the peer belongs to
+// no cluster.
+func (f *Bootstrapper) learnFrom(rep *describeReply, learn func([]base.NodeDescriptor)) bool {
+	if rep.Cluster.IsZero() {
 		return false
 	}
 	id := f.self.Identity()
 	if ours := id.Bootstrap.Cluster; rep.Cluster != ours {
-		f.logger.Error("a node in --join belongs to a different cluster; this node stays in its own cluster",
-			"peer", addr, "its_cluster", rep.Cluster, "this_cluster", ours,
-			"remedy", "to move this node, give it an empty --data-dir; otherwise remove that peer from --join")
+		if _, logged := f.warned.LoadOrStore(rep.Node.Peer+" cluster", true); !logged {
+			f.logger.Error("a node in --join belongs to a different cluster; this node stays in its own cluster",
+				"peer", rep.Node.Peer, "its_cluster", rep.Cluster, "this_cluster", ours,
+				"remedy", "to move this node, give it an empty --data-dir; otherwise remove that peer from --join")
+		}
 		return true
 	}
 	if rep.Node.Node != id.Node {

@@ -34,8 +34,12 @@ func TestWaitLogsBadJoinAddresses(t *testing.T) {
 	self := NewSelf(base.NodeDescriptor{Address: "127.0.0.1:1", Peer: "127.0.0.1:2"}, logger)
 	ctx, cancel := context.WithCancel(poll.Context(t, 20*time.Second))
 	ended := make(chan struct{})
+	f, err := New(self, Options{Join: []string{client.Addr().String(), nobody}, Dial: transport.Dial, Logger: logger})
+	if err != nil {
+		t.Fatal(err)
+	}
 	go func() {
-		New(self, []string{client.Addr().String(), nobody}, transport.Dial, logger).Wait(ctx)
+		f.Wait(ctx)
 		_ = log.Close()
 		close(ended)
 	}()

@@ -52,7 +52,7 @@ func Flags(f *pflag.FlagSet) {
 	f.String("advertise", "", "address at which clients reach this node, if it differs from --listen")
 	f.String("advertise-peer", "", "address at which other nodes reach this node, if it differs from --peer")
 	f.StringSlice("join", nil, "comma-separated peer addresses (see --peer) of nodes in the cluster to join. For a "+
-		"new cluster, list all of its nodes")
+		"new cluster, list all of its nodes. dns:NAME:PORT or dns://SERVER:PORT/NAME:PORT finds them by DNS")
 	f.String("peer-transport", "tcp", "transport for messages to other nodes: tcp, grpc or http")
 	f.String("locality", "",
 		"location of the node, such as region=eu,zone=a. List up to 4 labels, from broadest to narrowest")

@@ -185,7 +185,7 @@ func TestParseBytes(t *testing.T) {
 	}
 	for _, s := range []string{
 		"", "GiB", "-1", "-1GiB", "1iB", "1Gii", "1X", "1,5G", "m", "lots", "1 2", "NaN", "NaNGiB", "Inf", "InfB",
-		"1e400", "4194305TiB", "1GiBB",
+		"1e400", "4194305TiB", "1GiBB", "0.5",
 	} {
 		if got, err := ParseBytes(s); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%q is %d, %v", s, got, err)

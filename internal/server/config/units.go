@@ -34,6 +34,9 @@ func ParseBytes(s string) (int64, error) {
 	if err != nil || !(f >= 0 && f*float64(size) <= 1<<62) { // the negated form also rejects NaN
 		return 0, fault.New(fault.Invalid, "%q is not a valid size", s).WithRemedy("use a size such as 512MiB or 2GiB")
 	}
+	if f > 0 && f*float64(size) < 1 { // it would round to 0, which often means "no limit"
+		return 0, fault.New(fault.Invalid, "%q is less than one byte", s).WithRemedy("add a unit, as in 0.5GiB")
+	}
 	return int64(f * float64(size)), nil
 }
 

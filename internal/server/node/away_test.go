@@ -17,7 +17,7 @@ func TestAbsentFounderKeepsItsNodeID(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options[:2])
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	put(t, connect(t, nodes...), "a", "1")

@@ -55,7 +55,7 @@ func TestInitOnAllNodesAtOnceFormsOneCluster(t *testing.T) {
 	var wg sync.WaitGroup
 	for _, n := range nodes {
 		wg.Go(func() {
-			if _, _, err := n.bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+			if _, _, err := n.bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 				t.Error(err)
 			}
 		})
@@ -65,7 +65,7 @@ func TestInitOnAllNodesAtOnceFormsOneCluster(t *testing.T) {
 	c := connect(t, nodes...)
 	put(t, c, "a", "1")
 	wantValue(t, c, "a", "1")
-	first, _, err := nodes[1].bootstrapper.Init(t.Context())
+	first, _, err := nodes[1].bootstrapper.Init(t.Context(), 0)
 	if err != nil || first != nodes[0].self.Identity().Bootstrap.Cluster {
 		t.Fatalf("init of a formed cluster: %s %v", first, err)
 	}
@@ -75,13 +75,13 @@ func TestInitWithoutAMajorityFailsAndMayBeRepeated(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options[:1])
-	_, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second))
+	_, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0)
 	wantFault(t, err, fault.Unavailable)
 	if nodes[0].self.Identity() != nil {
 		t.Fatal("a node decided without a majority")
 	}
 	nodes = append(nodes, startAll(t, options[1:2])...)
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	put(t, connect(t, nodes...), "a", "1")

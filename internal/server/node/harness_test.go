@@ -146,7 +146,7 @@ func chained(t *testing.T, adjust ...func(*Options)) ([]*Node, *client.Client) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

@@ -28,13 +28,14 @@ const savedRootDelay = 4 * time.Second
 // instructions in the responses.
 type heartbeats struct {
 	*member
-	reporter liveness.Reporter
-	started  clock.Mono
-	fellBack bool // fallBackToRoot has run
+	reporter  liveness.Reporter
+	started   clock.Mono
+	fellBack  bool   // fallBackToRoot has run
+	connected func() // called for each response of the placement service
 }
 
 func newHeartbeats(m *member) *heartbeats {
-	h := &heartbeats{member: m, started: m.clock.Mono()}
+	h := &heartbeats{member: m, started: m.clock.Mono(), connected: func() {}}
 	h.reporter = liveness.Reporter{
 		Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity,
 	}
@@ -73,6 +74,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			return err
 		}
 		h.learn(reply.Nodes)
+		h.connected()
 		system = reply.System
 		// If this fails, the next heartbeat retries it.
 		if err := h.syncPermissions(ctx, reply.Permissions, sentAt); err != nil {

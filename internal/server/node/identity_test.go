@@ -220,7 +220,7 @@ func TestNodesFormAClusterByName(t *testing.T) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[1].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[1].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

@@ -155,7 +155,7 @@ func TestNodeIsFoundAgainAfterItsPortsChanged(t *testing.T) {
 	t.Parallel()
 	options := joined(t, 3)
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)
@@ -231,7 +231,7 @@ func TestStopOfAWaitingNode(t *testing.T) {
 func TestHealthChecksAgree(t *testing.T) {
 	t.Parallel()
 	nodes := startAll(t, joined(t, 3))
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

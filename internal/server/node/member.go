@@ -139,12 +139,13 @@ func newMember(n *Node) (m *member, err error) {
 		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
 	})
 	m.authorizer = auth.New(auth.Options{
-		Mono:      m.clock.Mono,
-		OracleMS:  func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
-		Validity:  wire.PermissionsValidity * 9 / 10,
-		Closed:    id.AccessControl,
-		Encrypted: n.tls != nil,
-		Audit:     n.audit.log,
+		Mono:        m.clock.Mono,
+		OracleMS:    func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
+		Validity:    wire.PermissionsValidity * 9 / 10,
+		Closed:      id.AccessControl,
+		Encrypted:   n.tls != nil,
+		Audit:       n.audit.log,
+		RateLimited: func() { n.listener.Busy(observe.UserRate) },
 	})
 	m.stats = newStatsServer(m)
 	m.servers = newServers(m)
@@ -187,6 +188,9 @@ func (m *member) start(ctx context.Context) error {
 	// while the node shuts down.
 	beating, stopHeartbeats := context.WithCancel(context.WithoutCancel(ctx))
 	m.stopHeartbeats = stopHeartbeats
+	searching, connected := context.WithCancel(ctx)
+	h.connected = connected
+	n.work.Go(func() { n.bootstrapper.DiscoverMoved(searching, h.learn) })
 	n.work.Go(func() { h.run(beating) })
 	n.work.Go(func() { h.watchDisk(ctx) })
 	n.work.Go(func() { m.stats.sample(ctx) })
@@ -213,6 +217,7 @@ func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
 	m.stopPushing() // first, while the acks of the last requests can still be committed
 	lingered := m.transferLeaderships(ctx)
+	m.authorizer.StopPacing()
 	m.servers.gateway.Stop()
 	m.servers.etcd.Stop()
 	m.servers.cronos.Stop()

@@ -26,7 +26,7 @@ func TestMembersOverHTTP(t *testing.T) {
 		options[i].HTTPAPI = true
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

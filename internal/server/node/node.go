@@ -144,8 +144,12 @@ func (n *Node) open() (err error) {
 	if err := n.encrypt(); err != nil {
 		return err
 	}
-	n.bootstrapper = bootstrap.New(n.self, o.Join, n.dial, o.Logger)
-	return nil
+	joining := bootstrap.Options{Join: o.Join, Dial: n.dial, Resolver: o.Resolver, Logger: o.Logger}
+	if n.tls != nil {
+		joining.DialAnyHost = n.tls.DialAnyHost
+	}
+	n.bootstrapper, err = bootstrap.New(n.self, joining)
+	return err
 }
 
 // begin starts serving. The node serves as a cluster member if it has joined a cluster before, or
@@ -181,7 +185,11 @@ func (n *Node) begin(ctx context.Context) error {
 
 // join waits until the node has joined a cluster, and then starts it as a member.
 func (n *Node) join(ctx context.Context) {
-	n.opts.Logger.Info("waiting for the cluster to be initialized", "command", "almanac init --endpoints "+n.Address())
+	command := "almanac init --endpoints " + n.Address()
+	if _, lookups, _ := bootstrap.ParseJoin(n.opts.Join); len(lookups) > 0 {
+		command += " --expect N"
+	}
+	n.opts.Logger.Info("waiting for the cluster to be initialized", "command", command)
 	err := n.bootstrapper.Wait(ctx)
 	if ctx.Err() != nil {
 		return

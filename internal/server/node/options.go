@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/ports"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/tracing"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -25,7 +26,7 @@ type Options struct {
 	HTTPAPI       bool              // also serve the almanac.v1 API over HTTP
 	Advertise     string            // client address to advertise; default: Listen
 	AdvertisePeer string            // peer address to advertise; default: Peer
-	Join          []string          // peer addresses of the nodes to form or join a cluster with
+	Join          []string          // the nodes to form or join a cluster with; see bootstrap.ParseJoin
 	PeerTransport transport.Carrier // protocol for messages to other nodes; default: TCP
 	Locality      base.Locality
 	Memory        int64 // memory budget of the process, in bytes
@@ -78,6 +79,9 @@ type Options struct {
 	// Now reads the local wall clock. The node uses it to check certificate validity until the node
 	// has learned the time from the timestamp oracle. The default is time.Now.
 	Now func() time.Time
+
+	// Resolver replaces DNS for the names in Join. Only tests set it.
+	Resolver bootstrap.Resolver
 
 	// Storage is an optional hook that adjusts a store's options before the store is opened. The
 	// argument `store` is "log" or "state". Tests use the hook to inject disk failures.
@@ -145,7 +149,7 @@ func (o *Options) validateTracing() error {
 	case o.SlowRequest < 0:
 		return fault.New(fault.Invalid, "--slow-request must not be negative").WithRemedy("use 0 to turn the log off")
 	case o.OTLPEndpoint != "":
-		return tracing.CheckEndpoint(o.OTLPEndpoint)
+		return cmp.Or(tracing.CheckEndpoint(o.OTLPEndpoint), tracing.CheckEnvironment())
 	case o.OTLPMetrics:
 		return fault.New(fault.Invalid, "--otlp-metrics needs --otlp-endpoint").
 			WithRemedy("pass the collector's base URL, such as --otlp-endpoint http://localhost:4318")
@@ -201,12 +205,8 @@ func (o *Options) Validate() error {
 			return err
 		}
 	}
-	for _, addr := range o.Join {
-		if err := ports.CheckAddress("join", addr, true); err != nil {
-			return err
-		}
-	}
-	return nil
+	_, _, err := bootstrap.ParseJoin(o.Join)
+	return err
 }
 
 func (o *Options) setDefaults() {

@@ -35,7 +35,7 @@ func three(t *testing.T, changes ...func(*Options)) ([]Options, []*Node) {
 		}
 	}
 	nodes := startAll(t, options)
-	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second)); err != nil {
+	if _, _, err := nodes[0].bootstrapper.Init(poll.Context(t, 20*time.Second), 0); err != nil {
 		t.Fatal(err)
 	}
 	members(t, nodes)

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -143,6 +144,38 @@ func TestDeliveryLinksToThePublisher(t *testing.T) {
 	}
 }
 
+func TestPublisherKeepsTheTraceOfEachEvent(t *testing.T) {
+	r := newTracedRig(t, collector.Start(t).URL, func(o *Options) { o.TraceSample = 1 })
+	unsampled := trace.ContextWithSpanContext(t.Context(), spans.Parse(exampleParent).WithTraceFlags(0))
+	p := r.client.Events.Publisher("t", client.PublisherOptions{InFlight: 1})
+	r.must(nil, p.Publish(r.sampled, client.NewEvent{}, nil))
+	r.must(nil, p.Publish(unsampled, client.NewEvent{}, nil))
+	r.must(nil, p.Flush(r.sampled))
+	sub, err := r.client.Events.Subscribe(t.Context(), client.SubscribeOptions{Topic: "t", Group: "g"})
+	r.must(nil, err)
+	defer sub.Close(t.Context())
+	for _, want := range []string{exampleTrace, trace.TraceID{}.String()} {
+		e, err := sub.Next(r.sampled)
+		r.must(nil, err)
+		if got := e.SpanContext().TraceID().String(); got != want {
+			t.Errorf("got the trace %s, want %s", got, want)
+		}
+	}
+}
+
+func TestSamplingDoesNotUseUpATopicsLimits(t *testing.T) {
+	r := newTracedRig(t, collector.Start(t).URL, func(*Options) {})
+	for _, topic := range []*almanacv1.CreateTopicRequest{
+		{Name: "quota", Partitions: 1, QuotaBytes: 2000}, {Name: "rate", Partitions: 1, RateBytes: 400},
+	} {
+		r.must(r.events.CreateTopic(t.Context(), topic))
+		r.must(r.client.Events.Publish(r.sampled, topic.Name, slices.Repeat([]client.NewEvent{{Payload: []byte("x")}}, 30)...))
+	}
+	r.publish(r.sampled, &almanacv1.PublishRequest{Events: []*almanacv1.NewEvent{{MessageId: "m", DelayMs: 1e6}}})
+	r.must(r.client.Events.Reschedule(t.Context(), "t", client.EventRef{MessageID: "m"},
+		client.NewEvent{Delay: time.Hour, Payload: make([]byte, 4990)}))
+}
+
 // The header must not move the boundaries by which a range deduplicates the parts of a large batch.
 func TestRetriedPublishIsDeduplicatedIfOnlyOneAttemptIsSampled(t *testing.T) {
 	r := newTracedRig(t, collector.Start(t).URL, func(*Options) {})
@@ -227,9 +260,13 @@ func TestMetricsAreExportedByOTLP(t *testing.T) {
 
 func TestSlowRequestsAreLoggedWithoutACollector(t *testing.T) {
 	began := time.Now()
-	r := newTracedRig(t, "", func(o *Options) { o.SlowRequest = time.Nanosecond })
+	r := newTracedRig(t, "", func(o *Options) { o.SlowRequest, o.HTTPAPI = time.Nanosecond, true })
 	wait := int64(1)
 	r.must(r.events.Receive(t.Context(), &almanacv1.ReceiveRequest{Topic: "t", Group: "g", WaitMs: &wait}))
+	tail, err := http.Get("http://" + r.node.HTTPAddress() + "/v1/topics/t/tail")
+	r.must(nil, err)
+	r.must(nil, tail.Body.Close())
+	poll.True(t, "the end of the tail", func() bool { return strings.Contains(r.metrics(), `method="Replay"`) })
 	poll.True(t, "a line with the trace", func() bool {
 		r.must(r.client.KV.Get(r.sampled, []byte("secret")))
 		log := r.log.String()
@@ -244,7 +281,7 @@ func TestSlowRequestsAreLoggedWithoutACollector(t *testing.T) {
 	})
 	log := r.log.String()
 	if n := strings.Count(log, "slow request"); n > 10*int(1+time.Since(began).Seconds()) ||
-		strings.Contains(log, "secret") || strings.Contains(log, "Receive") {
+		strings.Contains(log, "secret") || strings.Contains(log, "Receive") || strings.Contains(log, "Replay") {
 		t.Errorf("the log is:\n%s", log)
 	}
 }
@@ -264,5 +301,22 @@ func TestInvalidTracingOptionsAreRejected(t *testing.T) {
 		if err := o.Validate(); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "secret") {
 			t.Errorf("got %v, want an error with %q", err, want)
 		}
+	}
+}
+
+func TestHarmfulOpenTelemetryVariablesAreRejected(t *testing.T) {
+	for name, value := range map[string]string{
+		"OTEL_EXPORTER_OTLP_HEADERS":     "Authorization: Bearer secret",
+		"OTEL_BSP_SCHEDULE_DELAY":        "0",
+		"OTEL_BSP_MAX_EXPORT_BATCH_SIZE": "-1",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv(name, value)
+			o := testOptions("unused")
+			o.OTLPEndpoint = "http://localhost:4318"
+			if err := o.Validate(); err == nil || !strings.Contains(err.Error(), name) || strings.Contains(err.Error(), "secret") {
+				t.Errorf("got %v", err)
+			}
+		})
 	}
 }

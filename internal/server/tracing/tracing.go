@@ -8,6 +8,8 @@ import (
 	"fmt"
 	"log/slog"
 	"net/url"
+	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -22,6 +24,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/resource"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/trace"
+	"golang.org/x/net/http/httpguts"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -62,6 +65,33 @@ func CheckEndpoint(endpoint string) error {
 			WithRemedy("pass credentials in the variable OTEL_EXPORTER_OTLP_HEADERS")
 	}
 	return nil
+}
+
+// CheckEnvironment returns an error for the variables whose bad values the SDK would print, with
+// any credentials in them, or would crash or spin on.
+func CheckEnvironment() error {
+	for _, name := range []string{"OTEL_BSP_SCHEDULE_DELAY", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE"} {
+		if text := os.Getenv(name); text != "" {
+			if n, err := strconv.Atoi(text); err != nil || n <= 0 {
+				return fault.New(fault.Invalid, "%s must be a positive whole number", name)
+			}
+		}
+	}
+	for _, signal := range []string{"", "TRACES_", "METRICS_"} {
+		name := "OTEL_EXPORTER_OTLP_" + signal + "HEADERS"
+		text := strings.TrimSpace(os.Getenv(name))
+		if text != "" && slices.ContainsFunc(strings.Split(text, ","), malformedHeader) {
+			return fault.New(fault.Invalid, "%s must be a list of NAME=VALUE, separated by commas", name).
+				WithRemedy("write it like Authorization=Bearer%20TOKEN")
+		}
+	}
+	return nil
+}
+
+func malformedHeader(pair string) bool {
+	name, value, found := strings.Cut(pair, "=")
+	_, err := url.PathUnescape(value)
+	return !found || err != nil || !httpguts.ValidHeaderFieldName(strings.TrimSpace(name))
 }
 
 func validPort(port string) bool {

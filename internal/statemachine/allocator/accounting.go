@@ -47,6 +47,7 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		Pasts:     make(ChainPasts),
 		Switching: make(map[base.RangeID]ProtocolChange),
 		reports:   make(reports),
+		usage:     usage{make(map[base.RangeID]rangeUsage), make(map[base.KeyspaceID]*keyspaceUsage)},
 		tallies:   make(map[base.NodeID]tally),
 		dirty:     make(map[base.RangeID]bool),
 		scanLimit: maxScanPerPass,
@@ -54,6 +55,9 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 	v.Catalogue.RangeChanged = func(was, is *base.RangeDescriptor) {
 		v.tally(was, -1)
 		v.tally(is, 1)
+		if v.usage.replace(was, is); is != nil {
+			v.usage.update(is.Range, v.reports.of(is.Range))
+		}
 		if is != nil && slices.ContainsFunc(is.Replicas, func(r base.ReplicaDescriptor) bool {
 			return !r.Role.Settled()
 		}) {
@@ -151,6 +155,7 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		was := list[i].Replica
 		n.applyChange(was, r)
 		list[i].Replica = r
+		v.usage.update(r.Range, list)
 		v.nodesChanged = v.nodesChanged || r.IsLeader != was.IsLeader
 		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 || r.Next != 0 {
 			v.dirty[r.Range] = true

@@ -37,6 +37,7 @@ type View struct {
 	Switching map[base.RangeID]ProtocolChange
 
 	reports      reports
+	usage        usage
 	tallies      map[base.NodeID]tally
 	dirty        map[base.RangeID]bool // ranges that may need work; every allocator pass visits them
 	lastHosts    map[base.NodeID]*host // the nodes as of the allocator's previous pass
@@ -106,6 +107,8 @@ type Replica struct {
 	// command.HistoryLevel.
 	Old         uint64
 	GCThreshold base.Timestamp
+	// Uncounted is set if Live is unknown, as after a split. It needs command.LimitsLevel.
+	Uncounted bool
 
 	// The remaining fields are set only for chain replicas.
 

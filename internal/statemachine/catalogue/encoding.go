@@ -107,15 +107,17 @@ func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 	ReadDomains(r, &k.Domains)
 }
 
-// appendKeyspace appends a keyspace's encoding, followed by its history policy. It omits the policy
-// if that has always been "keep forever". Older versions of Almanac support only that policy, and
-// can then still read the record.
+// appendKeyspace appends a keyspace's encoding, followed by its history policy and its quota. It
+// omits trailing fields that are 0, so that versions of Almanac without them can read the record.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
-	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 {
+	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 || k.QuotaBytes != 0 {
 		b = binary.AppendVarint(b, int64(k.History))
 	}
-	if k.SinceMS != 0 {
+	if k.SinceMS != 0 || k.QuotaBytes != 0 {
 		b = binary.AppendUvarint(b, uint64(k.SinceMS))
+	}
+	if k.QuotaBytes != 0 {
+		b = binary.AppendUvarint(b, k.QuotaBytes)
 	}
 	return b
 }
@@ -130,8 +132,12 @@ func readKeyspace(r *codec.Reader, k *Keyspace) {
 		k.SinceMS = int64(r.Uvarint())
 		nonEmpty = k.SinceMS != 0
 	}
+	if r.Len() > 0 {
+		k.QuotaBytes = r.Uvarint()
+		nonEmpty = k.QuotaBytes != 0
+	}
 	if !nonEmpty {
-		r.Fail("the optional history field of the keyspace must not be 0 when present")
+		r.Fail("the last optional field of the keyspace must not be 0")
 	}
 }
 

@@ -70,6 +70,8 @@ type Keyspace struct {
 	// versions might be missing, even if History says to keep them. SinceMS is 0 unless the
 	// keyspace previously had a shorter History.
 	SinceMS int64
+	// QuotaBytes is the size of live data from which the keyspace rejects more; 0 means no limit.
+	QuotaBytes uint64
 }
 
 // Domains holds the constraints on where replicas are placed. Each constraint is a locality label,

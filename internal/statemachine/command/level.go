@@ -101,6 +101,10 @@ const SessionWindowLevel = 4
 // TracedCallLevel is the feature level that introduced wire.Call.Trace.
 const TracedCallLevel = 4
 
+// LimitsLevel is the feature level that introduced the rate limits of users and the quotas of
+// keyspaces.
+const LimitsLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

@@ -32,8 +32,12 @@ func AppendUser(b []byte, u *User) []byte {
 	b = appendGrants(codec.AppendBytes(b, u.Name), u.Grants)
 	b = codec.AppendList(b, u.Roles, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
 	b = codec.AppendBytes(binary.AppendUvarint(b, u.Since), u.Password)
-	if u.SinceMS != 0 {
+	limited := u.Rates != Rates{}
+	if u.SinceMS != 0 || limited {
 		b = codec.AppendBool(binary.AppendVarint(b, u.SinceMS), u.Deleted)
+	}
+	if limited {
+		b = codec.AppendNumbers(b, u.Rates.Requests, u.Rates.Bytes)
 	}
 	return b
 }
@@ -45,8 +49,14 @@ func ReadUser(d *codec.Reader, u *User) {
 	if u.Password = d.Bytes(); d.Len() == 0 {
 		return
 	}
-	if u.SinceMS, u.Deleted = d.Varint(), d.Bool(); u.SinceMS == 0 {
-		d.Fail("the optional revocation time must not be 0 when present")
+	if u.SinceMS, u.Deleted = d.Varint(), d.Bool(); d.Len() == 0 {
+		if u.SinceMS == 0 {
+			d.Fail("the optional revocation time must not be 0 when it is the last field")
+		}
+		return
+	}
+	if u.Rates = (Rates{Requests: d.Uvarint(), Bytes: d.Uvarint()}); u.Rates == (Rates{}) {
+		d.Fail("the optional rate limits must not both be 0 when present")
 	}
 }
 

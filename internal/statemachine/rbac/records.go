@@ -3,6 +3,7 @@ package rbac
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -63,7 +64,11 @@ type User struct {
 	// revocation time SinceMS. The user's old certificates therefore stay invalid, even if a new
 	// user gets the same name.
 	Deleted bool
+	Rates   Rates
 }
+
+// Rates are the limits that each node applies to a user, per second. 0 means no limit.
+type Rates struct{ Requests, Bytes uint64 }
 
 // Role is a named list of grants.
 type Role struct {
@@ -98,6 +103,13 @@ func (u *User) Check() error {
 	if u.Name == Root && len(u.Grants) > 0 { // roles are allowed, because etcd clients assign roles to root
 		return fault.New(fault.Invalid, "root must not have grants, because it already has all permissions").
 			WithRemedy("omit the grants, or give them to another user")
+	}
+	if u.Name == Root && u.Rates != (Rates{}) {
+		return fault.New(fault.Invalid, "root must not have rate limits").
+			WithRemedy("limit another user, and let the program authenticate as that user")
+	}
+	if max(u.Rates.Requests, u.Rates.Bytes) > math.MaxInt64 { // such as a negative number that was converted
+		return fault.New(fault.Invalid, "a rate limit is out of range").WithRemedy("use 0 for no limit")
 	}
 	return checkGrants(u.Grants)
 }

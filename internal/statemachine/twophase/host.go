@@ -71,5 +71,6 @@ func (o *Outcome) Next(rest []base.Span, decides bool, a Response) (Outcome, boo
 // if any attempt of the request might have committed.
 func (v *Verdict) EndsRequest(ambiguous bool) bool {
 	kind := fault.KindOf(v.Cause)
-	return v.Final || !ambiguous && (kind == fault.NotFound || kind == fault.TooLarge)
+	return v.Final || !ambiguous &&
+		(kind == fault.NotFound || kind == fault.TooLarge || kind == fault.QuotaExceeded || kind == fault.DiskFull)
 }

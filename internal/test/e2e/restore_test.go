@@ -100,6 +100,31 @@ func TestRestoreKeepsPolicyOfDefaultKeyspace(t *testing.T) {
 	}
 }
 
+func TestRestoreKeepsLimitsAndIgnoresTheQuota(t *testing.T) {
+	t.Parallel()
+	c := start(t, 1)
+	dir := filepath.Join(t.TempDir(), "backups")
+	c.ok("keyspace", "create", "shop")
+	for _, keyspace := range []string{"shop", "default"} {
+		c.ok("kv", "put", "a", strings.Repeat("x", 5000), "--keyspace", keyspace)
+		c.ok("keyspace", "alter", keyspace, "--quota-bytes", "1000")
+	}
+	c.ok("user", "add", "ann", "view", "--rate-requests", "7", "--rate-bytes", "900")
+	c.ok("backup", "create", dir)
+	other := start(t, 1)
+	other.ok("restore", dir, "--users")
+	for _, keyspace := range []string{"shop", "default"} {
+		k, err := other.Client.Keyspaces.Describe(t.Context(), keyspace)
+		if out := other.ok("kv", "get", "a", "--keyspace", keyspace); err != nil || k.GetQuotaBytes() != 1000 || len(out) < 5000 {
+			t.Errorf("%s has %d bytes and the description %v, %v", keyspace, len(out), k, err)
+		}
+	}
+	users, err := other.Client.Access.ListUsers(t.Context())
+	if err != nil || users[0].GetRateRequests() != 7 || users[0].GetRateBytes() != 900 {
+		t.Errorf("the users are %v, %v", users, err)
+	}
+}
+
 // One restore command brings back many topics, and keyspaces that have more ranges than a single
 // request may create by splitting. The range boundaries are preserved.
 func TestRestoreOfManyRanges(t *testing.T) {

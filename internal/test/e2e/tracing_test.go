@@ -141,14 +141,17 @@ func TestTracesConnectClientGatewayAndLeader(t *testing.T) {
 	}
 }
 
-// startServer runs the program that a variable names, with a configuration file, until the test
-// ends. It skips the test if the variable is not set.
-func startServer(t *testing.T, variable, configFlag, config string, args ...string) {
+// programIn returns the program that a variable names, and skips the test if it is not set.
+func programIn(t *testing.T, variable string) string {
 	tier.NeedProcesses(t)
-	program := os.Getenv(variable)
-	if program == "" {
+	if os.Getenv(variable) == "" {
 		t.Skip(variable + " is not set")
 	}
+	return os.Getenv(variable)
+}
+
+// startServer runs a program with a configuration file until the test ends.
+func startServer(t *testing.T, program, configFlag, config string, args ...string) {
 	cmd := exec.Command(program, append(args, configFlag+"=config.yaml")...)
 	cmd.Dir, cmd.Stderr = t.TempDir(), t.Output()
 	if err := os.WriteFile(filepath.Join(cmd.Dir, "config.yaml"), []byte(config), 0o644); err != nil {
@@ -196,7 +199,7 @@ func freeAddresses(t *testing.T, n int) (list []string) {
 func TestJaegerShowsAPut(t *testing.T) {
 	t.Parallel()
 	at := freeAddresses(t, 3)
-	startServer(t, "ALMANAC_JAEGER", "--config", fmt.Sprintf(`
+	startServer(t, programIn(t, "ALMANAC_JAEGER"), "--config", fmt.Sprintf(`
 receivers: {otlp: {protocols: {http: {endpoint: %q}}}}
 exporters: {jaeger_storage_exporter: {trace_storage: store}}
 extensions:
@@ -220,12 +223,10 @@ service:
 
 func TestPrometheusAlertsOnlyWhenANodeIsKilled(t *testing.T) {
 	t.Parallel()
-	if os.Getenv("ALMANAC_PROMETHEUS") == "" {
-		t.Skip("ALMANAC_PROMETHEUS is not set")
-	}
+	prometheus := programIn(t, "ALMANAC_PROMETHEUS")
 	c, address := start(t, 3), freeAddresses(t, 1)[0]
 	rules, _ := filepath.Abs("../../../ops/prometheus/alerts.yaml")
-	startServer(t, "ALMANAC_PROMETHEUS", "--config.file", fmt.Sprintf(`
+	startServer(t, prometheus, "--config.file", fmt.Sprintf(`
 global: {scrape_interval: 1s, evaluation_interval: 1s}
 rule_files: [%q]
 scrape_configs: [{job_name: database, static_configs: [{targets: [%q, %q, %q]}]}]

@@ -508,6 +508,12 @@ const (
 	WindowCountsLocalAcks
 	// A start offset of CronosDB's API also skips events that were not due yet.
 	StartOffsetSkipsPending
+	// A keyspace's live bytes lose a range that has split, until its halves are counted.
+	SplitResetsLiveBytes
+	// The Go client returns rate_limited for a write whose earlier attempt may have taken effect.
+	RefusedRetryReportedAsNotDone
+	// Forming a cluster by DNS accepts any number of nodes.
+	InitIgnoresCount
 
 	bugCount // the number of bugs; must be last
 )

@@ -1,0 +1,44 @@
+package allocator
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+)
+
+func TestLiveBytesSurviveASplit(t *testing.T) {
+	const keyspace = base.DefaultKeyspace
+	for _, order := range [][2]base.RangeID{{2, 3}, {3, 2}} {
+		v := NewView(0, 1)
+		store := func(id base.RangeID, span base.Span, epoch uint64) {
+			d := catalogue.NewRange(id, span, keyspace, 0, []base.NodeID{1})
+			d.SpanEpoch = epoch
+			if err := v.Catalogue.Put(catalogue.RangeKey(span), catalogue.RangeTable.Encode(&d)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		step := func(what string, r Replica, want uint64) {
+			t.Helper()
+			v.Report(1, false, []Replica{r}, nil)
+			if live, known := v.Live(keyspace); live != want || !known {
+				t.Errorf("%s: %d live bytes, known: %v; want %d", what, live, known, want)
+			}
+		}
+		whole, middle := keys.KeyspaceSpan(keyspace), keys.User(keyspace, []byte("m"))
+		if store(2, whole, 1); func() bool { _, known := v.Live(keyspace); return known }() {
+			t.Error("the size is known before any report")
+		}
+		step("the parent", Replica{Range: 2, SpanEpoch: 1, Live: 100}, 100)
+		step("the split is not in the catalogue yet", Replica{Range: 2, SpanEpoch: 2, Uncounted: true}, 100)
+		spans := map[base.RangeID]base.Span{2: {Start: whole.Start, End: middle}, 3: {Start: middle, End: whole.End}}
+		store(order[0], spans[order[0]], 2)
+		store(order[1], spans[order[1]], 2)
+		step("no half is counted", Replica{Range: 3, SpanEpoch: 2, Uncounted: true}, 100)
+		step("one half is counted", Replica{Range: order[0], SpanEpoch: 2, Live: 40}, 100)
+		step("that half outgrows the parent", Replica{Range: order[0], SpanEpoch: 2, Live: 120}, 120)
+		step("both are counted", Replica{Range: order[1], SpanEpoch: 2, Live: 60}, 180)
+		step("one half is emptied", Replica{Range: order[0], SpanEpoch: 2}, 60)
+	}
+}
