@@ -23,6 +23,8 @@ const (
 	sampled       system = "Almanac, default sampling"
 	allSampled    system = "Almanac, every request traced"
 	deadCollector system = "Almanac, unresponsive collector"
+	withAccess    system = "Almanac, access control"
+	withLimits    system = "Almanac, limits not reached"
 	earlier       system = "before" // Almanac, built from the commit of -against
 	etcd          system = "etcd"
 	nats          system = "NATS"
@@ -135,7 +137,11 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 	}
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if err := ready(ctx); err != nil {
+	err := ready(ctx)
+	if err == nil && (s == withAccess || s == withLimits) {
+		err = c.enableAccess(ctx)
+	}
+	if err != nil {
 		err = fmt.Errorf("%s did not become ready: %w\nend of its first node's log:\n%s",
 			s, err, c.nodes[0].LogTail(2000))
 		c.stop()

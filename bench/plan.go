@@ -139,7 +139,9 @@ func (p *plan) againstEarlier() *plan {
 // systems returns the systems that a phase measures. Almanac comes last.
 func (ph phase) systems() []system {
 	var list []system
-	for _, s := range []system{etcd, nats, byGRPC, byHTTP, sampled, allSampled, deadCollector, earlier, almanac} {
+	for _, s := range []system{
+		etcd, nats, byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits, earlier, almanac,
+	} {
 		if len(ph.of(s)) > 0 {
 			list = append(list, s)
 		}

@@ -11,8 +11,8 @@ import (
 )
 
 func (p *plan) tracing() {
-	p.overhead("tracing", sampled, ratioAtMost(1/0.95))
-	p.overhead("tracing", allSampled, noTarget)
+	p.overhead("tracing", almanac, sampled, ratioAtMost(1/0.95))
+	p.overhead("tracing", almanac, allSampled, noTarget)
 	ph := phase{name: "dead collector", once: true}
 	m := ph.add(heapGrowthMeasure(deadCollector))
 	p.row("tracing", "growth of the live Go heap while the collector does not respond", memory, m.as("heap"), ref{},
@@ -21,13 +21,14 @@ func (p *plan) tracing() {
 }
 
 // overhead compares the CPU time of puts, gets and publishes on a variant of Almanac with that of
-// the default settings.
-func (p *plan) overhead(name string, variant system, limit target) {
+// a baseline.
+func (p *plan) overhead(name string, baseline, variant system, limit target) {
 	ph := phase{name: string(variant), together: true}
 	for _, m := range []measure{
 		putMeasure(almanac, ownAPI, everywhere, 64), getMeasure(almanac, ownAPI, everywhere, 64),
 		publishMeasure(64, 1, "raft"),
 	} {
+		m.system = baseline
 		plain := ph.add(m)
 		m.system = variant
 		p.row(name, fmt.Sprintf("server CPU, %s: %s", variant, m.name), seconds, ph.add(m).as("cpu"), plain.as("cpu"),

@@ -28,6 +28,7 @@ func newPlan() *plan {
 	p.outages()
 	p.transports()
 	p.tracing()
+	p.limits()
 	p.backups()
 	names := p.workloads()
 	slices.SortStableFunc(p.rows, func(a, b row) int {
