@@ -289,10 +289,21 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 }
 
 // waitsForRateLimit reports whether a rate limit delays the call instead of failing it. A write must
-// learn the outcome of its earlier attempt. A transaction or a resumed stream would lose its work,
-// and might never finish.
+// learn the outcome of its earlier attempt. A transaction, a resumed stream or a later page would
+// lose its work, and might never finish.
 func (a *attempts) waitsForRateLimit(ctx context.Context) bool {
-	return a.ambiguous != nil || a.resumed || ctx.Value(transactionalKey{}) != nil
+	return a.ambiguous != nil || a.resumed || ctx.Value(transactionalKey{}) != nil ||
+		ctx.Value(laterPageKey{}) != nil
+}
+
+type laterPageKey struct{}
+
+// forLaterPages returns the context for the calls that continue a paged operation.
+func forLaterPages(ctx context.Context) context.Context {
+	if ctx.Value(laterPageKey{}) != nil {
+		return ctx
+	}
+	return context.WithValue(ctx, laterPageKey{}, true)
 }
 
 // awaitRateLimit waits until the server admits requests again, and keeps the next attempt on that

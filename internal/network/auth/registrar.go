@@ -162,9 +162,10 @@ func (s *stream) RecvMsg(m any) error {
 // SendMsg implements grpc.ServerStream.
 func (s *stream) SendMsg(m any) error {
 	err := s.ServerStream.SendMsg(m)
-	if err == nil && s.metering != 0 && !isAckResult(m) {
+	if s.metering != 0 && !isAckResult(m) {
+		// An error does not mean that nothing was sent: the HTTP API ends a limited listing with one.
 		meter := s.registrar.Authorizer.MeterOf(s.watch.ctx)
-		if meter.Charge(m); s.metering != SelfPaced {
+		if meter.Charge(m); err == nil && s.metering != SelfPaced {
 			meter.Wait(s.watch.ctx)
 		}
 	}

@@ -151,7 +151,9 @@ var placementReplies = rapid.Custom(func(t *rapid.T) Body {
 	if rapid.Bool().Draw(t, "usage") {
 		return &PlacementReply{Usage: r.Usage}
 	}
-	r.Usage, r.Keyspace.QuotaBytes = nil, 0
+	if r.Usage = nil; r.Keyspace != nil {
+		r.Keyspace.QuotaBytes = 0
+	}
 	return r
 })
 

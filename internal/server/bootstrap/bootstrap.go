@@ -119,8 +119,9 @@ func (f *Bootstrapper) init(ctx context.Context, req *initRequest) (_ *base.Clus
 	}
 	if len(f.lookups) > 0 {
 		founders, err = f.discoverFounders(ctx, req.Expect)
-	} else if req.Expect != 0 {
-		err = f.checkCount(founders, req.Expect)
+	} else if req.Expect != 0 && req.Expect != len(founders) {
+		err = fault.New(fault.Invalid, "expected %d nodes, but --join names %d: %s",
+			req.Expect, len(founders), enumerate(founders)).WithRemedy("correct --join, or omit --expect")
 	}
 	switch {
 	case err != nil:

@@ -137,7 +137,7 @@ func (f *Bootstrapper) discover(ctx context.Context, found func(*describeReply) 
 			case ctx.Err() != nil:
 			case err != nil && time.Since(f.started) > 2*time.Second: // nodes that start together need some time
 				f.warnOnce(addr, "an address in --join does not respond as a node", "peer", addr, "err", err)
-			case err == nil && processOf(rep.Node) != processOf(f.self.Descriptor()) && !found(rep):
+			case err == nil && candidateOf(rep.Node) != candidateOf(f.self.Descriptor()) && !found(rep):
 				cancel()
 			}
 			return nil
@@ -146,13 +146,13 @@ func (f *Bootstrapper) discover(ctx context.Context, found func(*describeReply) 
 	_ = asking.Wait()
 }
 
-// process tells nodes apart that have no ID yet, however many addresses lead to each.
-type process struct {
+// candidate tells nodes apart that have no ID yet, however many addresses lead to each.
+type candidate struct {
 	instance base.InstanceID
 	peer     string
 }
 
-func processOf(n base.NodeDescriptor) process { return process{n.Instance, n.Peer} }
+func candidateOf(n base.NodeDescriptor) candidate { return candidate{n.Instance, n.Peer} }
 
 // discoverFounders returns the sorted peer addresses of the nodes that form the cluster, if exactly
 // `expect` distinct nodes respond. It returns nil if one of them is already a member of a cluster.
@@ -165,9 +165,9 @@ func (f *Bootstrapper) discoverFounders(ctx context.Context, expect int) ([]stri
 			"this node finds its peers by DNS, so it must be told how many nodes form the cluster").
 			WithRemedy("start exactly N nodes, and run `almanac init --expect N`")
 	}
-	nodes, formed := map[process]string{processOf(f.self.Descriptor()): f.address()}, false
+	nodes, formed := map[candidate]string{candidateOf(f.self.Descriptor()): f.address()}, false
 	f.discover(ctx, func(rep *describeReply) bool {
-		nodes[processOf(rep.Node)], formed = rep.Node.Peer, !rep.Cluster.IsZero()
+		nodes[candidateOf(rep.Node)], formed = rep.Node.Peer, !rep.Cluster.IsZero()
 		return !formed
 	})
 	if formed {

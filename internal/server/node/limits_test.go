@@ -182,6 +182,36 @@ func TestScanIsSlowedDownToTheLimit(t *testing.T) {
 	}
 }
 
+func TestPagedReadsAreChargedAndFinish(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, map[string][]string{"ann": tenantGrants})
+	ann := showing(t, s.Node, s.secrets["ann"])
+	for range 21 {
+		put(t, ann, "k", strings.Repeat("v", 5000))
+	}
+	s.limit(t, "ann", 1, 0)
+	versions := 0
+	for _, err := range ann.KV.History(s.ctx, []byte("k")) {
+		wantReason(t, "reading the history", err, "")
+		versions++
+	}
+	if versions != 21 {
+		t.Errorf("got %d versions", versions)
+	}
+	s.limit(t, "ann", 0, 10)
+	r, _ := http.NewRequestWithContext(s.ctx, http.MethodGet, "http://"+s.HTTPAddress()+"/v1/kv/default/?prefix=k&limit=1", nil)
+	r.Header.Set("Authorization", s.secrets["ann"])
+	r.Close = true
+	response, err := http.DefaultClient.Do(r)
+	wantReason(t, "listing", err, "")
+	_, _ = io.Copy(io.Discard, response.Body)
+	_ = response.Body.Close()
+	_, err = ann.KV.Get(s.ctx, []byte("a"))
+	if e, _ := errors.AsType[*client.Error](err); e == nil || e.RetryAfter < time.Minute {
+		t.Errorf("after the listing, a get returns %v", err)
+	}
+}
+
 func TestSubscriberInDebtHasItsAcksConfirmed(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, map[string][]string{"ann": tenantGrants})
