@@ -587,14 +587,17 @@ func TestRangesEndWatchesOnlyFarBeyondTheirMemory(t *testing.T) {
 	pool := admission.NewPool(32 << 10)
 	r := newRig(t, watch.Options{Memory: pool}, manySplitKeys(32)...)
 	now := r.now()
+	ended := 0
 	for range watches {
-		if _, _, err := r.stream.Watch(watch.Request{Span: allKeys, Now: now}); err != nil {
+		// The lookup runs in the background. If it is quick, the ranges crowd out the last watches.
+		if _, _, err := r.stream.Watch(watch.Request{Span: allKeys, Now: now}); fault.KindOf(err) == fault.Busy {
+			ended++
+		} else if err != nil {
 			t.Fatal(err)
 		}
 	}
 	r.write(1, "0000")
-	ended := 0
-	for range watches {
+	for range watches - ended {
 		if u := r.next(); fault.KindOf(u.Err) == fault.Busy {
 			ended++
 		} else if names(u) != "0000" {
