@@ -288,9 +288,9 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	return sleep(ctx, pause, e)
 }
 
-// waitsForRateLimit reports whether a rate limit delays the call instead of failing it. A write must
-// learn the outcome of its earlier attempt. A transaction, a resumed stream or a later page would
-// lose its work, and might never finish.
+// waitsForRateLimit reports whether a rate limit delays the call instead of failing it. A write
+// must learn the outcome of its earlier attempt. A transaction, a resumed stream or a later page
+// would lose its work, and might never finish.
 func (a *attempts) waitsForRateLimit(ctx context.Context) bool {
 	return a.ambiguous != nil || a.resumed || ctx.Value(transactionalKey{}) != nil ||
 		ctx.Value(laterPageKey{}) != nil

@@ -179,10 +179,14 @@ var rules = map[string]auth.Rule{
 	almanacv1.DeadLetters_Redrive_FullMethodName: deadLetterRule,
 	almanacv1.DeadLetters_Purge_FullMethodName:   deadLetterRule,
 
-	almanacv1.Keyspaces_Create_FullMethodName: auth.Needs(func(r *almanacv1.KeyspacesCreateRequest) ([]rbac.Grant, error) {
+	almanacv1.Keyspaces_Create_FullMethodName: auth.Needs(func(
+		r *almanacv1.KeyspacesCreateRequest,
+	) ([]rbac.Grant, error) {
 		return keyspaceRule(r.Name, r.QuotaBytes != 0)
 	}),
-	almanacv1.Keyspaces_Alter_FullMethodName: auth.Needs(func(r *almanacv1.KeyspacesAlterRequest) ([]rbac.Grant, error) {
+	almanacv1.Keyspaces_Alter_FullMethodName: auth.Needs(func(
+		r *almanacv1.KeyspacesAlterRequest,
+	) ([]rbac.Grant, error) {
 		return keyspaceRule(r.Name, r.QuotaBytes != nil)
 	}),
 	almanacv1.Keyspaces_Delete_FullMethodName:   onNamedKeyspace(rbac.Manage),

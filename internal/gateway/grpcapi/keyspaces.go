@@ -174,7 +174,8 @@ func (s *keyspacesServer) Delete(
 	}
 	err := s.authorizeDeletion(ctx, r.Name)
 	if err == nil {
-		_, err = s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
+		_, err = s.catalogue.CallPlacement(ctx,
+			&wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: r.Name}})
 	}
 	return &almanacv1.KeyspacesDeleteResponse{}, s.status(err)
 }

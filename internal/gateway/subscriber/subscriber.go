@@ -31,8 +31,9 @@ type Options struct {
 	Events Events
 	// Message converts an error to a protobuf message, for use inside a response.
 	Message func(error) *almanacv1.Error
-	// Pace blocks while the client is above its rate limit; it may be nil. A stream calls it between
-	// batches, so that it delays neither acks nor deliveries whose ack deadlines have started.
+	// Pace blocks while the client is above its rate limit; it may be nil. A stream calls it
+	// between batches, so that it delays neither acks nor deliveries whose ack deadlines have
+	// started.
 	Pace func(ctx context.Context)
 	// Stopping is cancelled when the node shuts down. Streams then end with the error
 	// context.Cause(Stopping).

@@ -117,7 +117,8 @@ func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.Stream
 	return func(service any, s grpc.ServerStream) error {
 		w := r.Authorizer.newWatch(s.Context(), method)
 		defer w.close()
-		err := handle(service, &stream{ServerStream: s, registrar: r, rule: rule, watch: w, metering: r.Metered[method]})
+		err := handle(service,
+			&stream{ServerStream: s, registrar: r, rule: rule, watch: w, metering: r.Metered[method]})
 		if err != nil && w.denied() != nil {
 			return r.Status(s.Context(), w.denied())
 		}
@@ -163,7 +164,8 @@ func (s *stream) RecvMsg(m any) error {
 func (s *stream) SendMsg(m any) error {
 	err := s.ServerStream.SendMsg(m)
 	if s.metering != 0 && !isAckResult(m) {
-		// An error does not mean that nothing was sent: the HTTP API ends a limited listing with one.
+		// An error does not mean that nothing was sent: the HTTP API ends a limited listing with
+		// one.
 		meter := s.registrar.Authorizer.MeterOf(s.watch.ctx)
 		if meter.Charge(m); err == nil && s.metering != SelfPaced {
 			meter.Wait(s.watch.ctx)

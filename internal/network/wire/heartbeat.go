@@ -1,8 +1,8 @@
 package wire
 
 import (
-	"slices"
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -98,8 +98,8 @@ func (q *Quotas) After(previous *Quotas) *Quotas {
 type FullKeyspace struct {
 	ID   base.KeyspaceID
 	Name string
-	// Uncounted means that a new placement leader does not know the keyspace's size yet. The keyspace
-	// is full only if it was in the node's previous list.
+	// Uncounted means that a new placement leader does not know the keyspace's size yet. The
+	// keyspace is full only if it was in the node's previous list.
 	Uncounted bool
 }
 

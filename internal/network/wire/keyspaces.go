@@ -101,7 +101,8 @@ func (x *AlterKeyspace) Check() error {
 
 func checkPolicy(split, quota *uint64, domains catalogue.Domains, history *catalogue.History) error {
 	if quota != nil && *quota > math.MaxInt64 { // such as a negative number that was converted
-		return fault.New(fault.Invalid, "the quota of %d bytes is out of range", *quota).WithRemedy("use 0 for no limit")
+		return fault.New(fault.Invalid, "the quota of %d bytes is out of range", *quota).
+			WithRemedy("use 0 for no limit")
 	}
 	if split != nil && *split != 0 && (*split < catalogue.MinSplitBytes || *split > catalogue.MaxSplitBytes) {
 		return fault.New(fault.Invalid, "the split size of %d bytes is out of range",

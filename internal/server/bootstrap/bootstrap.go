@@ -61,7 +61,8 @@ type Options struct {
 // New returns a Bootstrapper.
 func New(self *Self, o Options) (_ *Bootstrapper, err error) {
 	f := &Bootstrapper{
-		self: self, dial: o.Dial, dialAnyHost: o.DialAnyHost, resolver: o.Resolver, logger: o.Logger, started: time.Now(),
+		self: self, dial: o.Dial, dialAnyHost: o.DialAnyHost, resolver: o.Resolver, logger: o.Logger,
+		started: time.Now(),
 	}
 	if f.dialAnyHost == nil {
 		f.dialAnyHost = o.Dial
