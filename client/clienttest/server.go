@@ -2,6 +2,9 @@
 // The fake models keys and events, and supports fault injection. It responds like a cluster, but
 // does not simulate individual nodes.
 //
+// The package is frozen: it keeps working, but gains no features. For new tests, use package
+// github.com/almanacdb/almanac/almanactest, which runs a real node.
+//
 // It differs from a real cluster in these ways:
 //   - Every keyspace exists.
 //   - Reads that allow a stale result return the newest state.

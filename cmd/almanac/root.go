@@ -21,6 +21,7 @@ var commands = []func(*cli.App) *cobra.Command{
 	newStartCommand,
 	newInitCommand,
 	newDemoCommand,
+	newDevCommand,
 	keys.NewCommand,
 	keys.NewTxnCommand,
 	cluster.NewKeyspaceCommand,

@@ -291,10 +291,14 @@ permissions, list them as GRANT arguments.
 				return cli.Usage(errors.New("--ttl must not be negative"),
 					"to create a token that never expires, omit --ttl")
 			}
-			if ttl > 0 {
-				t.EndMs = time.Now().Add(ttl).UnixMilli()
-			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
+				if ttl > 0 {
+					now, err := a.DevNow(cmd.Context(), c)
+					if err != nil { // only a development node's time differs from this machine's
+						now = time.Now()
+					}
+					t.EndMs = now.Add(ttl).UnixMilli()
+				}
 				r, err := c.Access.CreateToken(cmd.Context(), &almanacv1.CreateTokenRequest{Token: t})
 				if err != nil {
 					return err

@@ -298,6 +298,16 @@ func (o *Oracle) correct(us int64) {
 	o.step(-ahead)
 }
 
+// Jump moves the oracle's clock forward to `ms` at once, unless it is already there. The voters'
+// wall clocks must have made the same jump.
+func (o *Oracle) Jump(ms int64, now clock.Mono) {
+	o.observe(now)
+	if o.time.raiseTo(ms, o.now) > 0 {
+		o.time.slewToward(0, o.now)
+		o.proposed = o.bound // as in step
+	}
+}
+
 // step makes the oracle's clock jump forward by the given duration.
 func (o *Oracle) step(by time.Duration) {
 	o.time.slewToward(0, o.now)

@@ -172,6 +172,7 @@ func (a *applier) apply(batch engine.Batch, e *base.Entry, responses *[]response
 	case base.EntryCommand:
 		local := command.Local{
 			Respond: p != nil, RequestLog: a.requestLog, TxnTable: &r.txnTable, Leases: &r.leaseTimers, Loader: a,
+			TimeJumps: r.opts.TimeJumps,
 		}
 		if l := r.leader; l != nil && l.events != nil {
 			local.Effects = &l.effects

@@ -165,6 +165,8 @@ type Options struct {
 	Watches *admission.Pool
 	// LowDisk reports whether the node has too little disk space to accept new data. It may be nil.
 	LowDisk func() bool
+	// TimeJumps is set on a development node; see command.Local.
+	TimeJumps bool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds
 	// the requests that wait for a timestamp.
 	MaxQueued int

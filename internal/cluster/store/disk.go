@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -21,6 +22,7 @@ import (
 type Disk struct {
 	node        base.NodeID
 	observe     *observe.Listener
+	cause       *fault.Error                // Options.DiskFull
 	dropBackups func()                      // releases the engine snapshots of the backups in progress
 	scarce      atomic.Pointer[fault.Error] // the error with which to reject writes; nil while there is enough space
 	full        atomic.Bool                 // followers have stopped accepting entries
@@ -30,10 +32,10 @@ type Disk struct {
 func (d *Disk) Set(c allocator.Capacity) {
 	var f *fault.Error
 	if c.LowDisk() {
-		f = fault.New(fault.DiskFull,
+		f = cmp.Or(d.cause, fault.New(fault.DiskFull,
 			"the disk of node %d has %d MiB left and must keep %d MiB in reserve, so it accepts no new data",
 			d.node, c.DiskFree>>20, c.Reserve()>>20).
-			WithRemedy("free up space on that disk or delete unneeded data; writes then resume automatically")
+			WithRemedy("free up space on that disk or delete unneeded data; writes then resume automatically"))
 	}
 	full := c.LowDisk() && c.DiskFree < c.Reserve()/2
 	old, wasFull := d.scarce.Swap(f), d.full.Swap(full)

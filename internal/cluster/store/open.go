@@ -53,6 +53,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		MaxQueued:        s.opts.Limits.MaxQueued,
 		Unsaved:          s.unsaved(d.Range),
 		Watches:          s.opts.Watches,
+		TimeJumps:        s.opts.TimeJumps,
 		LowDisk:          func() bool { return s.Disk().Scarce(d.Range) != nil },
 	}
 	if d.Range == base.SystemRange {

@@ -56,6 +56,8 @@ type Options struct {
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
+	TimeJumps     bool         // set on a development node; see Store.Jump
+	DiskFull      *fault.Error // replaces the error for a full disk; may be nil
 	// KeepEntries is how many applied log entries a replica keeps for slow followers. 0 means 4096,
 	// or fewer if the node has more than 256 replicas.
 	KeepEntries uint64
@@ -213,7 +215,7 @@ func Open(o Options) (*Store, error) {
 			replays: make(map[base.RangeID]uint64),
 			changes: newChangeSet(),
 		},
-		disk:    &Disk{node: o.Node, observe: o.Observe},
+		disk:    &Disk{node: o.Node, observe: o.Observe, cause: o.DiskFull},
 		begun:   o.Clock.Mono(),
 		pending: pendingMessages{ranges: make(map[base.RangeID]pendingMessage)},
 		lease:   nodeLease{steady: o.Steady},

@@ -26,6 +26,7 @@ import (
 type Options struct {
 	Events    *events.Gateway
 	Placement func(context.Context, *wire.PlacementRequest) (*wire.PlacementReply, error)
+	Now       func() time.Time // reads the wall clock
 	// Timestamp fetches a fresh timestamp from the oracle.
 	Timestamp func(context.Context) (base.Timestamp, error)
 	// Settle is the handler of almanac.v1, without authorization. It checks that a delivery ID

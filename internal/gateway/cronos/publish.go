@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
 	"unicode/utf8"
 
 	"golang.org/x/sync/errgroup"
@@ -147,7 +146,7 @@ func (s *eventServer) publish(
 func (s *eventServer) divide(
 	list []*cronosdb.Event, allowDuplicate bool, results []events.Published,
 ) (batches []*topicBatch, err error) {
-	latest, size := time.Now().Add(s.opts.Limits.MaxScheduleAhead).UnixMilli(), 0
+	latest, size := s.opts.Now().Add(s.opts.Limits.MaxScheduleAhead).UnixMilli(), 0
 	var b *topicBatch
 	for i, e := range list {
 		event, err := s.newEvent(e, allowDuplicate, latest)

@@ -150,6 +150,9 @@ func TestRulesRequireExpectedGrants(t *testing.T) {
 func TestEveryMethodHasMatchingRule(t *testing.T) {
 	seen := 0
 	protoregistry.GlobalFiles.RangeFilesByPackage("almanac.v1", func(file protoreflect.FileDescriptor) bool {
+		if file == almanacv1.File_almanac_v1_dev_proto { // package dev serves it, with its own rules
+			return true
+		}
 		for i := range file.Services().Len() {
 			methods := file.Services().Get(i).Methods()
 			for j := range methods.Len() {

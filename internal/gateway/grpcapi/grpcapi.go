@@ -102,6 +102,8 @@ type Options struct {
 	MemoryLimiter *admission.MemoryLimiter
 	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
+	// Now reads the wall clock. The default is time.Now.
+	Now func() time.Time
 	// LargeEventDelay is how long the server pauses a stream after the first large event on it. An
 	// event is large if it exceeds gRPC's default message size limit. If the stream is still open
 	// after the pause, the server assumes that the client accepts large events. The default is one
@@ -131,6 +133,9 @@ type Server struct {
 // New returns a server. Each service receives only the dependencies that it uses.
 func New(o Options) *Server {
 	o.Limits.setDefaults()
+	if o.Now == nil {
+		o.Now = time.Now
+	}
 	if o.Authorizer == nil {
 		o.Authorizer = auth.New(auth.Options{})
 	}
@@ -141,11 +146,11 @@ func New(o Options) *Server {
 	errs := &errorEncoder{keyspaces: o.Keys, topics: o.Events, addresses: o.Node, accessControl: o.Authorizer}
 	resolver := &keyResolver{keys: o.Keys, limits: &o.Limits}
 	validator := &eventValidator{
-		keyResolver: resolver, timeline: o.Timeline, catalogue: o.Catalogue, authorizer: o.Authorizer, now: time.Now,
+		keyResolver: resolver, timeline: o.Timeline, catalogue: o.Catalogue, authorizer: o.Authorizer, now: o.Now,
 	}
 	s := &Server{errorEncoder: errs, limits: &o.Limits, stop: stop}
 	s.accounts = &accounts{
-		catalogue: o.Catalogue, node: o.Node, authorizer: o.Authorizer, passwords: newPasswords(), now: time.Now,
+		catalogue: o.Catalogue, node: o.Node, authorizer: o.Authorizer, passwords: newPasswords(), now: o.Now,
 	}
 	s.transactions = &transactionsServer{
 		errorEncoder: errs, keyResolver: resolver, validator: validator, events: o.Events, catalogue: o.Catalogue,
@@ -208,7 +213,7 @@ func New(o Options) *Server {
 	s.deadLetters = &deadLettersServer{
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
-	s.schedules = &schedulesServer{errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
+	s.schedules = &schedulesServer{now: o.Now, errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
 	s.backups = &backupsServer{
 		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
 	}

@@ -19,6 +19,7 @@ type schedulesServer struct {
 	*errorEncoder
 	schedules Schedules
 	limits    *Limits
+	now       func() time.Time
 }
 
 // maxSchedulesPerPage is the default and the maximum size of a page of Schedules.List.
@@ -72,7 +73,7 @@ func (s *schedulesServer) definitionOf(r *almanacv1.SchedulesPutRequest) (d time
 	// change.
 	slices.SortStableFunc(d.Headers, func(a, b timeline.Header) int { return cmp.Compare(a.Name, b.Name) })
 	d.Rule = d.Rule.Normalize()
-	_, err = recur.CompileRunning(d.Rule, time.Now().UnixMilli())
+	_, err = recur.CompileRunning(d.Rule, s.now().UnixMilli())
 	return d, err
 }
 

@@ -50,6 +50,8 @@ type suspendAwareClock struct {
 	start time.Duration        // the kernel clock's reading when Go's monotonic time was 0
 	last  atomic.Pointer[clockSample]
 	mu    sync.Mutex // serializes resample, so that the suspended time never decreases
+	// offsetMS is added to wall time. It is 0, except on a development node.
+	offsetMS atomic.Int64
 }
 
 // clockSample holds the clock readings from the most recent query of the kernel.
@@ -122,3 +124,13 @@ func (c *suspendAwareClock) resample(ahead time.Duration) *clockSample {
 
 // Coarse implements clock.Clock.
 func (c *suspendAwareClock) Coarse() clock.Mono { return c.System.Coarse().Add(c.last.Load().slept) }
+
+// WallMS implements clock.Clock.
+func (c *suspendAwareClock) WallMS() int64 { return c.System.WallMS() + c.offsetMS.Load() }
+
+func (c *suspendAwareClock) wall() time.Time {
+	return time.Now().Add(time.Duration(c.offsetMS.Load()) * time.Millisecond)
+}
+
+// setWall sets the wall time that the clock reports.
+func (c *suspendAwareClock) setWall(ms int64) { c.offsetMS.Store(ms - c.System.WallMS()) }

@@ -178,7 +178,7 @@ func (h *heartbeats) learn(nodes []base.NodeDescriptor) {
 
 func (h *heartbeats) capacity() allocator.Capacity {
 	c := allocator.Capacity{MemoryLimit: uint64(h.node.opts.Memory), CPUs: uint32(runtime.NumCPU())}
-	c.DiskTotal, c.DiskFree = h.node.stores.disk()
+	c.DiskTotal, c.DiskFree = h.node.disk()
 	return c
 }
 

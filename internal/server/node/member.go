@@ -72,6 +72,9 @@ type member struct {
 func newMember(n *Node) (m *member, err error) {
 	id := n.self.Identity()
 	m = &member{node: n, clock: newClock(), stopHeartbeats: func() {}, stopPushing: func() {}}
+	if d := n.opts.Development; d != nil && !d.Start.IsZero() {
+		m.clock.setWall(d.Start.UnixMilli())
+	}
 	m.directory = bootstrap.NewDirectory(id.Bootstrap.Nodes, id.Known, []base.NodeDescriptor{n.self.Descriptor()})
 	// Create the transport first, because the RPC layer and the store send messages through it.
 	m.transport, err = transport.NewLinks(transport.Options{
@@ -358,6 +361,8 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Dispatch:      dispatch.Options{Memory: n.memory.dispatch, TimerResolution: o.TimerResolution},
 		Limits:        store.Limits{VersionCacheBytes: int(n.memory.versionCache), Scans: n.memory.scans},
 		Machines:      store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
+		TimeJumps:     o.Development != nil,
+		DiskFull:      o.Development.fullError(),
 		Proposals:     n.memory.proposals,
 		Unsaved:       n.memory.unsaved,
 		Snapshots:     n.memory.snapshots,

@@ -71,7 +71,9 @@ func Start(o Options) (*Node, error) {
 	}
 	o.setDefaults()
 	n := &Node{opts: o, started: time.Now(), memory: divideBudget(o.Memory), failure: newFailure(o.Logger)}
-	n.memory.limitGo()
+	if o.Development == nil { // a development node may share its process with a program's tests
+		n.memory.limitGo()
+	}
 	var pages http.Handler
 	if o.HTTPAPI { // the dashboard is a client of the HTTP API
 		pages = dashboard.New()
@@ -84,7 +86,7 @@ func Start(o Options) (*Node, error) {
 		Address:           n.Address,
 		Memory:            o.Memory,
 		Parts:             func() []admin.MemoryPart { return n.memory.parts(&n.stores) },
-		Disk:              n.stores.disk,
+		Disk:              n.disk,
 		Failed:            n.failure.get,
 		LogDropped:        o.LogDropped,
 		AuditLost:         n.audit.lost,
@@ -163,7 +165,9 @@ func (n *Node) begin(ctx context.Context) error {
 	// The HTTP server for health checks and metrics is the first to start and the last to stop.
 	http := n.ports.HTTP.Listener()
 	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // returns when the server is closed
-	n.work.Go(func() { n.memory.manageHeap(ctx) })
+	if n.opts.Development == nil {
+		n.work.Go(func() { n.memory.manageHeap(ctx) })
+	}
 	if n.audit.log != nil {
 		n.work.Go(func() { every(ctx, time.Minute, n.audit.log.FlushRepeats) })
 	}

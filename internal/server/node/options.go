@@ -80,6 +80,9 @@ type Options struct {
 	// has learned the time from the timestamp oracle. The default is time.Now.
 	Now func() time.Time
 
+	// Development makes the node a development node. It is nil for an ordinary node.
+	Development *Development
+
 	// Resolver replaces DNS for the names in Join. Only tests set it.
 	Resolver bootstrap.Resolver
 

@@ -71,6 +71,7 @@ func newServers(m *member) *servers {
 	}
 	s.gateway = grpcapi.New(grpcapi.Options{
 		Authorizer:      m.authorizer,
+		Now:             m.clock.wall,
 		MemoryLimiter:   limiter,
 		Keys:            m.txns.Keys(),
 		Watches:         m.watches,
@@ -96,6 +97,11 @@ func newServers(m *member) *servers {
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
 	s.gateway.Register(s.web)
+	if d := o.Development; d != nil {
+		for _, r := range []grpc.ServiceRegistrar{admitting(s.gateway.Status), s.web} {
+			d.Register(auth.Registrar{ServiceRegistrar: r, Authorizer: m.authorizer, Status: s.gateway.Status}, Time{m})
+		}
+	}
 	s.etcd = etcd.New(m.txns.Keys(), etcdStatus{m}, etcd.Options{
 		Authorizer: m.authorizer, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
 		Watches: m.watches, Leases: m.leases,
@@ -116,7 +122,7 @@ func newServers(m *member) *servers {
 	s.cronos = cronos.New(cronos.Options{
 		Events: m.events, Placement: m.router.CallPlacement, Timestamp: m.router.FreshTimestamp,
 		Settle: s.gateway.Settle, Status: s.gateway.Status, Authorizer: m.authorizer, MemoryLimiter: limiter,
-		Metrics: n.admin, TimerResolution: o.TimerResolution,
+		Now: m.clock.wall, Metrics: n.admin, TimerResolution: o.TimerResolution,
 		Limits: cronos.Limits{
 			PayloadBytes: limits.PayloadBytes, BatchBytes: limits.RequestBytes, BatchEvents: limits.PublishEvents,
 			MaxScheduleAhead: limits.MaxScheduleAhead,

@@ -49,6 +49,9 @@ type Local struct {
 	Written    mvcc.WriteObserver   // if not nil, it is notified of each put and delete
 	Leases     lease.Observer       // if not nil, it is notified of each changed key lease
 	Loader     Loader               // writes restored records; if nil, Apply writes them to its storage batch
+	// TimeJumps accepts request IDs of any age. Unlike the other fields, it changes results, so
+	// only a development node sets it, whose ranges have no other replica.
+	TimeJumps bool
 }
 
 // Loader writes the records of a backup directly to the storage engine, instead of to the command's
@@ -73,7 +76,7 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	if err != nil {
 		return Result{}, err
 	}
-	if f := fence(st, c); f != nil {
+	if f := fence(st, c, &l); f != nil {
 		return reject(st, f), nil
 	}
 	k := c.Kind.row()
@@ -112,7 +115,7 @@ func reject(st *State, f *fault.Error) Result {
 // fence runs the checks that must pass before a command changes any state, including the range's
 // replicated clock. It returns nil if the command passes, and otherwise the reason for rejecting
 // it.
-func fence(st *State, c *Command) *fault.Error {
+func fence(st *State, c *Command, l *Local) *fault.Error {
 	if c.Timestamp > base.MaxTimestamp || c.Time > base.MaxTimestamp {
 		return fault.New(fault.Invalid, "a command's timestamp (%d) or leader time (%d) exceeds the maximum timestamp",
 			uint64(c.Timestamp), uint64(c.Time))
@@ -131,7 +134,7 @@ func fence(st *State, c *Command) *fault.Error {
 		// A command that cancels events has no commit timestamp, so use the range's replicated
 		// clock to compute the age of the request.
 		if c.Kind == KindCancel {
-			return expired(c.Request, st.Clock)
+			return l.expired(c.Request, st.Clock)
 		}
 	case c.Timestamp == 0:
 		return fault.New(fault.Invalid, "a command of kind %v must have a timestamp", c.Kind)
@@ -139,7 +142,7 @@ func fence(st *State, c *Command) *fault.Error {
 		return fault.New(fault.Restamp, "commit timestamp %d must be higher than the range's last timestamp, %d",
 			uint64(c.Timestamp), uint64(st.LastTimestamp))
 	}
-	return checkRequestTime(c.Request, c.Timestamp)
+	return l.checkRequestTime(c.Request, c.Timestamp)
 }
 
 // checkSpan returns a WrongRange error if a command touches keys outside the range. It also does so

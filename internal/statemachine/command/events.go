@@ -90,7 +90,7 @@ func applyPublish(a application, p *timeline.Publish) (res Result, err error) {
 		batch := &p.Batches[i]
 		for j := range batch.Parts {
 			part := &batch.Parts[j]
-			if f := checkRequestTime(part.Request, a.Timestamp); f != nil {
+			if f := a.checkRequestTime(part.Request, a.Timestamp); f != nil {
 				return Result{Rejection: f}, nil
 			}
 			part.New = a.RequestLog.New(partID(batch.Partition.Partition, part), a.Timestamp)

@@ -23,20 +23,20 @@ var (
 //
 // A request that committed before its creation time could not be deduplicated. A retry searches
 // only the versions written since that time, and would miss the commit.
-func checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
+func (l *Local) checkRequestTime(id base.RequestID, ts base.Timestamp) *fault.Error {
 	if first := id.Since(); first > ts {
 		return fault.New(fault.Unavailable,
 			"the time in the request ID, %d ms, is ahead of the cluster's time, %d ms",
 			first.Millis(), ts.Millis()).
 			WithRemedy("generate request IDs from a time that a server returned")
 	}
-	return expired(id, ts)
+	return l.expired(id, ts)
 }
 
 // expired returns an error if a request is too old to be deduplicated. The records of such a
 // request's earlier attempts might already be deleted. The parameter `now` is the current time.
-func expired(id base.RequestID, now base.Timestamp) *fault.Error {
-	if id == (base.RequestID{}) || now.Millis()-id.Since().Millis() <= RequestWindow.Milliseconds() {
+func (l *Local) expired(id base.RequestID, now base.Timestamp) *fault.Error {
+	if id == (base.RequestID{}) || now.Millis()-id.Since().Millis() <= RequestWindow.Milliseconds() || l.TimeJumps {
 		return nil
 	}
 	return fault.New(fault.UnknownOutcome,

@@ -187,7 +187,8 @@ func Exits(t *Tree) []Violation {
 						out = append(out, t.at(n, "panics: return an error, or use internal/core/invariant"))
 					}
 				case *ast.SelectorExpr:
-					if p, name := qualifiedName(names, fun); slices.Contains(exitCalls[p], name) {
+					if p, name := qualifiedName(names, fun); slices.Contains(exitCalls[p], name) &&
+						!isUnder(f.Dir, "examples") {
 						out = append(out, t.at(n, "calls %s.%s: only cmd/ may terminate the process", p, name))
 					}
 				}

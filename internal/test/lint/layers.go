@@ -95,14 +95,15 @@ var siblingImports = map[string][]string{
 	"server/format1": {"bootstrap"},
 	"server/node":    {"bootstrap", "format1", "logging", "tracing"},
 	"server/config":  {"node"},
+	"server/dev":     {"node"},
 }
 
 // layerOf returns the layer of a package. dir is relative to the module's root.
 func layerOf(dir string) int {
 	switch {
-	case isUnder(dir, "api") || isUnder(dir, "client"):
+	case isUnder(dir, "api") || isUnder(dir, "client") || isUnder(dir, "examples"):
 		return public
-	case isUnder(dir, "internal/test") || isUnder(dir, "specs") ||
+	case isUnder(dir, "internal/test") || isUnder(dir, "specs") || isUnder(dir, "almanactest") ||
 		isUnder(dir, "internal") && strings.HasSuffix(dir, "test"):
 		return tests
 	}
@@ -146,7 +147,7 @@ func mayImport(from, to string) bool {
 	case b == tests || b == noLayer:
 		return false
 	case a == public:
-		return isUnder(to, "api") || isUnder(from, "client") && isUnder(to, "client")
+		return isUnder(to, "api") || !isUnder(from, "api") && isUnder(to, "client")
 	case isUnder(to, "api"):
 		return a >= network
 	case isUnder(to, "client"):

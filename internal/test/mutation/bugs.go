@@ -514,6 +514,10 @@ const (
 	RefusedRetryReportedAsNotDone
 	// Forming a cluster by DNS accepts any number of nodes.
 	InitIgnoresCount
+	// An advance of a development node jumps to its target without stopping at due times.
+	AdvanceSkipsRuns
+	// An advance of a development node does not wait for the work that is due.
+	AdvanceDoesNotWait
 
 	bugCount // the number of bugs; must be last
 )

@@ -113,6 +113,8 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{SplitResetsLiveBytes, "statemachine/allocator", "TestLiveBytesSurviveASplit"},
 		{RefusedRetryReportedAsNotDone, "server/node", "TestClientWaitsForARateLimitAfterAnUnknownOutcome"},
 		{InitIgnoresCount, "server/node", "TestPartialDNSAnswersFormNoSecondCluster"},
+		{AdvanceSkipsRuns, "../almanactest", "TestAWeekYieldsSevenRunsOfADailySchedule"},
+		{AdvanceDoesNotWait, "../almanactest", "TestAdvanceReturnsAfterGuardsAreDecided"},
 		{LeaseByOracle, "cluster/replica", "TestKeyLeasesIgnoreClockJumpAndElection"},
 		{LeaseRestarted, "cluster/replica", "TestKeyLeasesIgnoreClockJumpAndElection"},
 		{ExpiryDuringHold, "cluster/replica", "TestKeyLeasesSurviveOutages"},
