@@ -1,0 +1,55 @@
+# `goreleaser release --snapshot --clean` builds the archives and Debian packages into dist/.
+version: 2
+project_name: almanac
+
+before:
+  hooks:
+    - mkdir -p bin/completions
+    - sh -c 'for shell in bash zsh fish; do go run -trimpath ./cmd/almanac completion $shell >bin/completions/almanac.$shell || exit; done'
+
+env: [CGO_ENABLED=0]
+
+builds:
+  - main: ./cmd/almanac
+    flags: [-trimpath]
+    ldflags: [-s] # the version and the commit come from Go's build information
+    goos: [linux, darwin, windows]
+    goarch: [amd64, arm64]
+
+archives:
+  - files:
+      - LICENSE
+      - README.md
+      - {src: bin/completions/*, dst: completions, strip_parent: true}
+    format_overrides:
+      - {goos: windows, formats: [zip]}
+
+checksum:
+  name_template: checksums.txt
+
+snapshot:
+  # Later commits must sort higher, or apt would take an upgrade for a downgrade.
+  version_template: "0.0.{{ .CommitTimestamp }}+{{ .ShortCommit }}"
+
+nfpms:
+  - formats: [deb]
+    description: Distributed key-value store with a built-in event scheduler
+    maintainer: The Almanac authors
+    license: Apache-2.0
+    section: database
+    dependencies: [passwd]
+    recommends: [ca-certificates]
+    contents:
+      - {src: ops/package/almanac.yaml, dst: /etc/almanac/almanac.yaml, type: config|noreplace}
+      - {src: ops/package/almanac.service, dst: /usr/lib/systemd/system/almanac.service}
+      - {src: bin/completions/almanac.bash, dst: /usr/share/bash-completion/completions/almanac}
+      - {src: bin/completions/almanac.zsh, dst: /usr/share/zsh/vendor-completions/_almanac}
+      - {src: bin/completions/almanac.fish, dst: /usr/share/fish/vendor_completions.d/almanac.fish}
+      - {src: LICENSE, dst: /usr/share/doc/almanac/copyright}
+    scripts:
+      postinstall: ops/package/postinst
+      preremove: ops/package/prerm
+      postremove: ops/package/postrm
+
+changelog: {disable: true}
+release: {disable: true}
