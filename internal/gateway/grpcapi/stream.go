@@ -186,7 +186,7 @@ func (k *kvStream) start(calls []*almanacv1.StreamCall) error {
 		if waited { // the caller's permissions may have changed during the wait
 			ctx = k.kv.authorizer.WithCaller(k.stream.Context())
 		}
-		if err := meter.Admit(call); err != nil {
+		if err := admitRate(meter, call); err != nil {
 			k.complete(call, k.memory.Begin(), &almanacv1.StreamReply{}, err)
 		} else if !k.begin(ctx, call) {
 			k.submitToWorker(call)
@@ -327,7 +327,7 @@ func (k *kvStream) queue(call *almanacv1.StreamCall, admitted *admission.Call, m
 		own = replyWeight(m)
 	}
 	if m.GetError() == nil {
-		k.meter.Charge(m)
+		k.meter.ChargeBytes(own - callWeight)
 	}
 	k.replies = append(k.replies, reply{message: m, size: own, totalSize: own + weight(call), call: admitted})
 	k.bytes += own
@@ -534,6 +534,15 @@ const callWeight = 256
 // publishedWeight is the approximate size in bytes of the result for one published event, not
 // counting any error.
 const publishedWeight = 64
+
+// admitRate applies a user's rate limits to a call. It avoids proto.Size where it can, which is
+// slow compared with a get.
+func admitRate(m *auth.Meter, call *almanacv1.StreamCall) error {
+	if m == nil || call.GetPublish() != nil { // the weight of events is much more than their size
+		return m.Admit(call)
+	}
+	return m.AdmitBytes(weight(call) - callWeight)
+}
 
 // weight estimates the memory that a call needs, in bytes.
 func weight(call *almanacv1.StreamCall) int {

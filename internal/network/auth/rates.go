@@ -87,7 +87,12 @@ func (m *Meter) Admit(request any) error {
 	if m == nil {
 		return nil
 	}
-	waitMS, limit, unit := m.take(sizeOf(request))
+	return m.AdmitBytes(sizeOf(request))
+}
+
+// AdmitBytes is like Admit, for a caller that knows the request's size. m must not be nil.
+func (m *Meter) AdmitBytes(size int) error {
+	waitMS, limit, unit := m.take(size)
 	if waitMS == 0 {
 		return nil
 	}
@@ -122,6 +127,13 @@ func (m *Meter) take(bytes int) (waitMS int64, limit uint64, unit string) {
 func (m *Meter) Charge(response any) {
 	if m != nil {
 		m.takeBytes(sizeOf(response))
+	}
+}
+
+// ChargeBytes is like Charge, for a caller that knows the response's size.
+func (m *Meter) ChargeBytes(size int) {
+	if m != nil {
+		m.takeBytes(size)
 	}
 }
 
