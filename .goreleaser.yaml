@@ -11,7 +11,7 @@ env: [CGO_ENABLED=0]
 
 builds:
   - main: ./cmd/almanac
-    flags: [-trimpath]
+    flags: [-trimpath, -buildvcs=true]
     ldflags: [-s] # the version and the commit come from Go's build information
     goos: [linux, darwin, windows]
     goarch: [amd64, arm64]
