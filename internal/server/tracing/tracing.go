@@ -82,7 +82,7 @@ func CheckEnvironment() error {
 		text := strings.TrimSpace(os.Getenv(name))
 		if text != "" && slices.ContainsFunc(strings.Split(text, ","), malformedHeader) {
 			return fault.New(fault.Invalid, "%s must be a list of NAME=VALUE, separated by commas", name).
-				WithRemedy("write it like Authorization=Bearer%20TOKEN")
+				WithRemedy("write it like Authorization=Bearer%%20TOKEN")
 		}
 	}
 	return nil
