@@ -21,9 +21,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	if err := run(ctx, c); err != nil {
-		log.Fatal(err)
-	}
+	log.Fatal(run(ctx, c))
 }
 
 func run(ctx context.Context, c *client.Client) error {
