@@ -28,7 +28,9 @@ func TestMeterAdmitsTheLimitAndCarriesDebt(t *testing.T) {
 	if admitted < 1099 || admitted > 1101 {
 		t.Errorf("%d requests were admitted in 10 s, want a burst of 100 and 1,000 more", admitted)
 	}
-	if install(rbac.Rates{Requests: 100}) != m || m.Admit(nil) == nil && m.Admit(nil) == nil {
+	same := install(rbac.Rates{Requests: 100}) == m
+	_ = m.Admit(nil) // uses the token that may have accrued since the last request
+	if !same || m.Admit(nil) == nil {
 		t.Error("another change of the records has refilled the bucket")
 	}
 	large := wrapperspb.Bytes(make([]byte, 2997))
