@@ -28,13 +28,17 @@ const (
 	earlier       system = "before" // Almanac, built from the commit of -against
 	etcd          system = "etcd"
 	nats          system = "NATS"
+	river         system = "River" // on PostgreSQL
 )
 
 // nodes is the number of nodes in every cluster.
 const nodes = 3
 
 // programs are the paths of the binaries.
-type programs struct{ almanac, earlier, etcd, nats string }
+type programs struct {
+	almanac, earlier, etcd, nats string
+	postgres                     string // a directory; empty if PostgreSQL is not installed
+}
 
 // buildAgainst builds two Almanac binaries into dir: one from the working tree at root, and one
 // from the given commit.
@@ -65,9 +69,10 @@ func buildAgainst(ctx context.Context, root, commit, dir string) (programs, erro
 // systems with tools/peers/build.
 func build(ctx context.Context, root, dir string) (programs, error) {
 	p := programs{
-		almanac: filepath.Join(dir, "almanac"),
-		etcd:    filepath.Join(dir, "etcd"),
-		nats:    filepath.Join(dir, "nats-server"),
+		almanac:  filepath.Join(dir, "almanac"),
+		etcd:     filepath.Join(dir, "etcd"),
+		nats:     filepath.Join(dir, "nats-server"),
+		postgres: findPostgres(),
 	}
 	if _, err := output(ctx, root, "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.almanac,
 		"./cmd/almanac"); err != nil {
@@ -84,7 +89,11 @@ func build(ctx context.Context, root, dir string) (programs, error) {
 // versions returns the versions of the other systems.
 func (p programs) versions(ctx context.Context) ([]string, error) {
 	var list []string
-	for _, program := range []string{p.etcd, p.nats} {
+	installed := []string{p.etcd, p.nats}
+	if p.postgres != "" {
+		installed = append(installed, filepath.Join(p.postgres, "postgres"))
+	}
+	for _, program := range installed {
 		v, err := output(ctx, "", program, "--version")
 		if err != nil {
 			return nil, err
@@ -125,6 +134,8 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 		lay, ready = c.layOutEtcd, c.awaitEtcd
 	case nats:
 		lay, ready = c.layOutNATS, c.awaitNATS
+	case river:
+		lay, ready = func(p programs) error { return c.layOutPostgres(ctx, p) }, c.awaitPostgres
 	}
 	if err := lay(p); err != nil {
 		return nil, err
@@ -153,6 +164,9 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 // stop kills the nodes. A graceful shutdown is unnecessary, because their data is discarded.
 func (c *cluster) stop() {
 	for _, n := range c.nodes {
+		if c.system == river { // a killed PostgreSQL server leaves its shared memory behind
+			quit(n)
+		}
 		n.Kill()
 	}
 	if c.collector != nil {

@@ -219,3 +219,31 @@ func (c *cluster) keysLeader(ctx context.Context, keyspace string) (string, erro
 	defer func() { _ = a.Close() }()
 	return workload.KeysLeader(ctx, a, keyspace)
 }
+
+// manyKeysMeasure fills a keyspace that splits as usual with the given number of keys. It then
+// measures random gets and puts.
+func manyKeysMeasure(number int) measure {
+	return measure{system: almanac, name: thousands(float64(number)) + " keys",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			keys, err := c.keys(ctx, ownAPI, everywhere, policy{keys: number})
+			if err != nil {
+				return nil, err
+			}
+			defer closeAll(keys.Stores)
+			if err := keys.Fill(ctx, 8, 128, io.Discard); err != nil {
+				return nil, err
+			}
+			if !pause(ctx, b.idle) { // lets compactions and splits finish
+				return nil, ctx.Err()
+			}
+			rates := figures{}
+			for _, keys.Op = range []workload.Op{workload.Get, workload.Put} {
+				f, err := b.drive(ctx, c, workload.Load{Clients: 64, Batch: 1, Seed: 1, Request: keys.Request})
+				if err != nil {
+					return nil, err
+				}
+				rates[string(keys.Op)] = f["rate"]
+			}
+			return rates, nil
+		}}
+}

@@ -102,7 +102,7 @@ func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over t
 	start := time.Now().Add(2*time.Second + time.Duration(count)*time.Second/natsSchedulesPerSecond)
 	due := workload.FireTimes(start, count, over)
 	for n := range count {
-		if err := s.schedule(int(n), due(n), target); err != nil {
+		if _, err := s.js[int(n)%len(s.js)].PublishMsgAsync(s.scheduled(int(n), due(n), target)); err != nil {
 			return workload.Fired{}, err
 		}
 	}
@@ -131,14 +131,13 @@ func (c *cluster) fireNATS(ctx context.Context, name string, count int64, over t
 	return f, nil
 }
 
-// schedule publishes a message that NATS republishes to target when it is due. It sets the headers
+// scheduled returns a message that NATS republishes to target when it is due. It sets the headers
 // directly, because the NATS client's scheduling option supports only whole seconds.
-func (s *natsStream) schedule(n int, due time.Time, target string) error {
+func (s *natsStream) scheduled(n int, due time.Time, target string) *natsgo.Msg {
 	m := natsgo.NewMsg(s.subject + "at." + strconv.Itoa(n))
 	m.Data = append([]byte(nil), s.payloads.Value(int64(n))...)
 	binary.BigEndian.PutUint64(m.Data, uint64(due.UnixMilli()))
 	m.Header.Set("Nats-Schedule", "@at "+due.Truncate(time.Millisecond).UTC().Format(time.RFC3339Nano))
 	m.Header.Set("Nats-Schedule-Target", target)
-	_, err := s.js[n%len(s.js)].PublishMsgAsync(m)
-	return err
+	return m
 }

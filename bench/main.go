@@ -58,6 +58,8 @@ type settings struct {
 	settle           time.Duration
 	kills            int
 	pending          int64
+	backlog          int64
+	backlogTime      time.Duration
 	schedules        int64
 	idle             time.Duration
 }
@@ -78,6 +80,10 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags.IntVar(&s.kills, "n", 50,
 		"number of kills of each leader (failover), or of replica outages (chain-failover)")
 	flags.Int64Var(&s.pending, "pending", 1_000_000, "number of events in the pending workload")
+	flags.Int64Var(&s.backlog, "backlog", 3_000_000,
+		"number of events in the backlog workload; a third as many then fall due at the same instant")
+	flags.DurationVar(&s.backlogTime, "backlog-time", 10*time.Minute,
+		"time limit for scheduling the backlog, and for consuming the burst; a slow system gets fewer events")
 	flags.Int64Var(&s.schedules, "schedules", 100_000,
 		"number of schedules in the schedules workload; a tenth of them fire at the same instant")
 	flags.DurationVar(&s.idle, "idle", 30*time.Second,
@@ -97,6 +103,8 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 		return nil, errors.New("-repeat must be at least 1")
 	case s.kills < 1 || s.pending < 1 || s.idle < 0:
 		return nil, errors.New("-n and -pending must be at least 1, and -idle must not be negative")
+	case s.backlog < 10 || s.backlogTime <= 0:
+		return nil, errors.New("-backlog must be at least 10, and -backlog-time must be positive")
 	case s.schedules < 10:
 		return nil, errors.New("-schedules must be at least 10")
 	case s.duration <= 0 || s.warmup < 0 || s.settle < 0:
@@ -122,6 +130,9 @@ func run(ctx context.Context, args []string, out, errOut io.Writer) error {
 		return err
 	}
 	defer os.RemoveAll(dir)
+	if err := os.Chmod(dir, 0o755); err != nil { // PostgreSQL may run as another user
+		return err
+	}
 	root, err := output(ctx, "", "go", "list", "-m", "-f", "{{.Dir}}", "github.com/almanacdb/almanac")
 	if err != nil {
 		return err

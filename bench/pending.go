@@ -34,7 +34,7 @@ func pendingMeasure() measure {
 				Batch:   500,
 				Count:   b.pending,
 				Seed:    1,
-				Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
+				Request: events.Publish(workload.ScatteredTimes(time.Now().Add(time.Hour), time.Second)),
 			}.Run(ctx, io.Discard)
 			done()
 			if err != nil {

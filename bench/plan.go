@@ -29,7 +29,10 @@ type phase struct {
 	// together is set if the systems run at the same time and the same rate, so that background
 	// load on the machine affects them equally. They are then compared by CPU time.
 	together bool
-	measures []*measure
+	// alternate is set if the builds that -against compares must also run one after the other,
+	// because each needs the whole machine.
+	alternate bool
+	measures  []*measure
 }
 
 // ref identifies one figure of a measure. The zero ref means no figure.
@@ -105,7 +108,7 @@ func (p *plan) againstEarlier() *plan {
 			continue
 		}
 		own := ph.of(almanac)
-		ph.measures, ph.together = nil, true
+		ph.measures, ph.together = nil, !ph.alternate
 		for _, m := range own {
 			twin := *m
 			twin.system = earlier
@@ -140,7 +143,7 @@ func (p *plan) againstEarlier() *plan {
 func (ph phase) systems() []system {
 	var list []system
 	for _, s := range []system{
-		etcd, nats, byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits, earlier, almanac,
+		etcd, nats, river, byGRPC, byHTTP, sampled, allSampled, deadCollector, withAccess, withLimits, earlier, almanac,
 	} {
 		if len(ph.of(s)) > 0 {
 			list = append(list, s)

@@ -111,7 +111,7 @@ func (c *cluster) fill(ctx context.Context) error {
 		Batch:   500,
 		Count:   restoredEvents,
 		Seed:    1,
-		Request: events.Publish(workload.PendTimes(time.Now().Add(time.Hour))),
+		Request: events.Publish(workload.ScatteredTimes(time.Now().Add(time.Hour), time.Second)),
 	}.Run(ctx, io.Discard)
 	if err == nil && t.Ops < restoredEvents {
 		err = fmt.Errorf("only %d of %d events were published; first error: %v", t.Ops, restoredEvents, t.FirstError)

@@ -11,12 +11,14 @@ import (
 func newPlan() *plan {
 	p := &plan{}
 	p.keys()
+	p.manyKeys()
 	p.transactions()
 	p.watches()
 	p.leases()
 	p.kubernetes()
 	p.cronos()
 	p.events()
+	p.backlog()
 	p.lateness()
 	p.pendingEvents()
 	p.schedules()
@@ -88,6 +90,17 @@ func (p *plan) keys() {
 	p.phases = append(p.phases, ph)
 }
 
+// manyKeys compares keys that far exceed the memory budget with a tenth as many.
+func (p *plan) manyKeys() {
+	ph := phase{name: "many keys", once: true, alternate: true}
+	few, many := ph.add(manyKeysMeasure(1_000_000)), ph.add(manyKeysMeasure(10_000_000))
+	for _, op := range []string{"get", "put"} {
+		p.row("many-keys", op+", 10,000,000 keys vs. 1,000,000, our client, 64 clients", perSecond, many.as(op),
+			few.as(op), ratioAtLeast(0.75))
+	}
+	p.phases = append(p.phases, ph)
+}
+
 // transactions compares Almanac's transactions with the software transactional memory (STM) of
 // etcd's client.
 func (p *plan) transactions() {
@@ -96,7 +109,7 @@ func (p *plan) transactions() {
 	peer := ph.add(keysMeasure(etcd, etcdAPI, everywhere, policy{keys: lowContentionKeys}, workload.Transfer, 64))
 	ours := ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 64))
 	title := "read and write two keys, in two ranges for Almanac, 64 clients"
-	p.row("txn", title, perSecond, ours.as("rate"), peer.as("rate"), atLeast(1000))
+	p.row("txn", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(1.1))
 	p.row("txn", title+", p99", seconds, ours.as("p99"), peer.as("p99"), atMost(0.060))
 	peer = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Put, 1))
 	ours = ph.add(keysMeasure(almanac, ownAPI, everywhere, two, workload.Transfer, 1))
@@ -124,7 +137,7 @@ func (p *plan) events() {
 	peer := ph.add(natsBatches(publishers, batch))
 	ours := ph.add(publishMeasure(publishers, batch, "raft"))
 	title := fmt.Sprintf("publish, %d publishers, batches of %d", publishers, batch)
-	p.row("publish", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(2))
+	p.row("publish", title, perSecond, ours.as("rate"), peer.as("rate"), ratioAtLeast(2.3))
 	named := ph.add(publishNamedMeasure(publishers, batch))
 	p.row("publish", title+", with vs. without message IDs", perSecond, named.as("rate"), ours.as("rate"),
 		ratioAtLeast(0.6))

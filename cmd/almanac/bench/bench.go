@@ -168,7 +168,7 @@ func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
 		"length of the period over which the events' due times are spread")
 	flags.Int64Var(&f.pending, "pending", 0,
 		"publish this many events without waiting for their delivery, and report the publish rate and memory use")
-	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "with --pending: how far in the future the events are due")
+	cli.SpanVar(flags, &f.dueIn, "due-in", time.Hour, "with --pending: how far in the future the first event is due")
 	flags.Uint64Var(&f.seed, "seed", 1, "seed for all random choices")
 
 	const orderingKeys = "number of distinct ordering keys. Events get ordering keys only if you pass --keys or " +

@@ -153,7 +153,7 @@ func (b *eventBench) publishPending(ctx context.Context) (*cli.Record, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := b.f.load(b.f.pending, b.Publish(workload.PendTimes(time.Now().Add(b.f.dueIn))))
+	l := b.f.load(b.f.pending, b.Publish(workload.ScatteredTimes(time.Now().Add(b.f.dueIn), b.f.over)))
 	l.Duration = 0
 	t, err := l.Run(ctx, b.a.Err)
 	if err != nil {

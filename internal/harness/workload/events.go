@@ -41,6 +41,10 @@ type Events struct {
 	next atomic.Int64
 }
 
+// MessageID returns the ID of the nth event. The IDs are scrambled, because real IDs are rarely
+// sequential.
+func MessageID(n int64) string { return fmt.Sprintf("%016x", uint64(n)*0x9e3779b97f4a7c15) }
+
 // AtOnce is a due-time function for Publish that makes every event due immediately.
 func AtOnce(int64) time.Time { return time.Time{} }
 
@@ -60,8 +64,8 @@ func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 				if e.Keys > 0 {
 					events[k].OrderingKey = fmt.Appendf(nil, "%08x", number%int64(e.Keys))
 				}
-				if e.IDs { // scramble the IDs, because real IDs are rarely sequential
-					events[k].MessageID = fmt.Sprintf("%016x", uint64(number)*0x9e3779b97f4a7c15)
+				if e.IDs {
+					events[k].MessageID = MessageID(number)
 				}
 			}
 			results, err := c.Events.Publish(ctx, e.Topic, events...)
@@ -221,8 +225,10 @@ func FireTimes(start time.Time, count int64, over time.Duration) func(n int64) t
 	}
 }
 
-// PendTimes returns a function that computes the due time of the nth event. The due times are
-// spread across one second, from the given start time.
-func PendTimes(start time.Time) func(n int64) time.Time {
-	return func(n int64) time.Time { return start.Add(time.Duration(n%1000) * time.Millisecond) }
+// ScatteredTimes returns a function that computes the due time of the nth event. The due times are
+// spread across the given duration, from the given start time, in random order.
+func ScatteredTimes(start time.Time, over time.Duration) func(n int64) time.Time {
+	return func(n int64) time.Time {
+		return start.Add(time.Duration(rand.NewPCG(uint64(n), 0).Uint64() % uint64(over)))
+	}
 }

@@ -1,0 +1,93 @@
+package main
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync/atomic"
+	"time"
+
+	natsgo "github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+
+	"github.com/almanacdb/almanac/internal/harness/workload"
+)
+
+// natsQueue is a stream of scheduled messages, which NATS deduplicates by their IDs.
+type natsQueue struct {
+	*natsStream
+	name string
+	next atomic.Int64
+}
+
+func (c *cluster) natsQueue(ctx context.Context, name string) (queue, error) {
+	s, err := c.stream(ctx, jetstream.StreamConfig{Name: name, AllowMsgSchedules: true, Duplicates: backlogOver},
+		backlogClients, backlogBatch)
+	return &natsQueue{natsStream: s, name: name}, err
+}
+
+// target is the subject to which NATS republishes a message when it is due.
+func (q *natsQueue) target() string { return q.subject + "due" }
+
+func (q *natsQueue) schedule(due func(int64) time.Time) func(int) workload.Request {
+	return func(i int) workload.Request {
+		return func(ctx context.Context, _ *rand.Rand, batch int) (int, error) {
+			futures := make([]jetstream.PubAckFuture, batch)
+			for k := range futures {
+				n := q.next.Add(1)
+				m := q.scheduled(int(n), due(n), q.target())
+				m.Header.Set(natsgo.MsgIdHdr, workload.MessageID(n))
+				var err error
+				if futures[k], err = q.js[i].PublishMsgAsync(m); err != nil {
+					return 0, err
+				}
+			}
+			for done, future := range futures {
+				select {
+				case <-future.Ok():
+				case err := <-future.Err():
+					return done, err
+				case <-ctx.Done():
+					return done, ctx.Err()
+				}
+			}
+			return batch, nil
+		}
+	}
+}
+
+func (q *natsQueue) consume(ctx context.Context, count int64, deadline time.Time) (int64, error) {
+	config := jetstream.ConsumerConfig{
+		Durable: "group", FilterSubject: q.target(), AckPolicy: jetstream.AckExplicitPolicy,
+		MaxAckPending: deliverMembers * 10_000,
+	}
+	// The members count their acks, because the server does not respond to queries during a burst.
+	// Only the last ack waits for a confirmation.
+	var received, acked atomic.Int64
+	for _, js := range q.js[:deliverMembers] {
+		group, err := js.CreateOrUpdateConsumer(ctx, q.name, config)
+		if err != nil {
+			return 0, err
+		}
+		reading, err := group.Consume(func(m jetstream.Msg) {
+			ack := m.Ack
+			if received.Add(1) == count {
+				ack = func() error { return m.DoubleAck(ctx) }
+			}
+			if ack() == nil {
+				acked.Add(1)
+			}
+		})
+		if err != nil {
+			return 0, err
+		}
+		defer reading.Stop()
+	}
+	return awaitCount(ctx, &acked, count, deadline), ctx.Err()
+}
+
+// awaitCount waits until n has reached count, or until the deadline. It returns the value of n.
+func awaitCount(ctx context.Context, n *atomic.Int64, count int64, deadline time.Time) int64 {
+	for n.Load() < count && time.Now().Before(deadline) && pause(ctx, 10*time.Millisecond) {
+	}
+	return n.Load()
+}
