@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -41,6 +42,8 @@ type Pebble struct {
 	// memFilter lets a lookup skip the memtables if they do not contain the key. It is nil if the
 	// engine has a write-ahead log, because such an engine rarely looks up missing keys.
 	memFilter *memtableFilter
+	ids       idFilter
+	cache     *Cache
 
 	// mu is read-locked while db is in use. Only Close takes the write lock, so a long flush does
 	// not block other operations.
@@ -65,10 +68,15 @@ func OpenPebble(dir string, opts Options) (Engine, error) {
 		p.opts.FlushAge = defaultFlushAge
 	}
 	p.fs, p.fsCloser = WatchedFS(opts.FS, opts.Listener)
-	p.fs = backoffFS{p.fs, p}
+	p.fs = tableFS{p.fs, p}
 	if !opts.WAL {
 		p.memFilter = &memtableFilter{}
 	}
+	if p.cache = opts.Cache; p.cache == nil {
+		p.cache = NewCache(cmp.Or(opts.CacheBytes, defaultCache))
+		defer p.cache.Unref() // Pebble holds its own reference
+	}
+	p.ids.size = max(int(p.cache.MaxSize()/idFilterShare), 8)
 	p.po = p.pebbleOptions(opts)
 	var db *pebble.DB
 	err := p.checkFiles(dir)
@@ -407,6 +415,9 @@ func (p *Pebble) Close() error {
 		return nil
 	}
 	p.closed = true
+	if p.ids.release != nil {
+		p.ids.release()
+	}
 	err := p.db.Close()
 	p.closeFS()
 	return MapError(err)

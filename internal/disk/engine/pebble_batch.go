@@ -74,13 +74,14 @@ type pebbleBatch struct {
 	indexed      bool
 	spare        *pebbleIter // a closed iterator that the next NewIter reuses
 	filter       batchFilter
+	ids          batchIDs
 	spareFlushed *pebbleIter // like spare, for iterators that read only SSTables
 	last         *sequence   // the write counter that was updated most recently; saves a map lookup
 }
 
 // NewBatch implements Engine.
 func (p *Pebble) NewBatch(indexed bool) Batch {
-	b := &pebbleBatch{p: p, indexed: indexed}
+	b := &pebbleBatch{p: p, indexed: indexed, ids: p.ids.begin()}
 	if p.memFilter != nil {
 		b.filter = p.memFilter.begin()
 	}
@@ -103,6 +104,7 @@ func (b *pebbleBatch) Set(key, value []byte) error {
 	if b.p.memFilter != nil {
 		b.filter.add(key)
 	}
+	b.ids.set(key)
 	return MapError(b.b.Set(key, value, nil))
 }
 
@@ -147,6 +149,9 @@ func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 		return nil, false, err
 	}
 	defer b.p.release()
+	if b.ids.absent(key) {
+		return nil, false, nil
+	}
 	if b.p.memFilter == nil || !b.filter.onlyFlushed(key) {
 		return get(b.b, key)
 	}
@@ -241,14 +246,14 @@ func (b *pebbleBatch) Commit(sync bool) error {
 	if b.p.memFilter != nil {
 		defer b.filter.commit(b.b)()
 	}
-	if err := b.p.commit(b.b, sync); err != nil {
+	if err := b.p.commit(b, sync); err != nil {
 		return err
 	}
 	b.p.flushByAge()
 	return nil
 }
 
-func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
+func (p *Pebble) commit(b *pebbleBatch, sync bool) error {
 	if err := p.acquire(); err != nil {
 		return err
 	}
@@ -262,7 +267,7 @@ func (p *Pebble) commit(b *pebble.Batch, sync bool) error {
 	} else {
 		p.unsynced.Store(true)
 	}
-	err := MapError(b.Commit(wo))
+	err := MapError(p.commitIDs(b.ids.written, func() error { return b.b.Commit(wo) }))
 	p.version.Add(1)
 	if err != nil {
 		p.fail(err)

@@ -1,10 +1,12 @@
 package engine
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"io/fs"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -28,24 +30,94 @@ func SpareFiles(engines int) int { return maxOpenFiles() - engines*(openTables()
 // would retry immediately, about a thousand times a second.
 const flushRetryDelay = time.Second
 
-// backoffFS enforces flushRetryDelay: after a failed flush or compaction, it delays the creation of
-// the next SSTable.
-type backoffFS struct {
+// tableFS creates the SSTables of flushes and compactions. It buffers their writes, and enforces
+// flushRetryDelay.
+type tableFS struct {
 	vfs.FS
 	p *Pebble
 }
 
 // Unwrap implements vfs.FS.
-func (f backoffFS) Unwrap() vfs.FS { return f.FS }
+func (f tableFS) Unwrap() vfs.FS { return f.FS }
 
-func (f backoffFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	if strings.HasSuffix(path, ".sst") && f.p.flushFailed.Swap(false) {
+func (f tableFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	if !strings.HasSuffix(path, ".sst") {
+		return f.FS.Create(path, c)
+	}
+	if f.p.flushFailed.Swap(false) {
 		select {
 		case <-time.After(flushRetryDelay):
 		case <-f.p.closing:
 		}
 	}
-	return f.FS.Create(path, c)
+	file, err := f.FS.Create(path, c)
+	if err != nil {
+		return nil, err
+	}
+	return newBufferedFile(file), nil
+}
+
+// bufferedFile is a new file that is written sequentially, in large pieces. Pebble alone would make
+// one system call for each block of 4 KiB.
+type bufferedFile struct {
+	vfs.File
+	buf *[]byte // data that has not been written yet; nil after Close
+	err error   // the first write error; the file then has a gap, so it must never sync
+}
+
+const writeBufferBytes = 256 << 10
+
+var writeBuffers = sync.Pool{New: func() any { return new(make([]byte, 0, writeBufferBytes)) }}
+
+func newBufferedFile(f vfs.File) *bufferedFile {
+	return &bufferedFile{File: f, buf: writeBuffers.Get().(*[]byte)}
+}
+
+// Write always copies p, because vfs.File.Write is allowed to modify its argument.
+func (f *bufferedFile) Write(p []byte) (written int, err error) {
+	for written < len(p) && f.err == nil {
+		n := min(len(p)-written, writeBufferBytes-len(*f.buf))
+		*f.buf = append(*f.buf, p[written:written+n]...)
+		if written += n; len(*f.buf) == writeBufferBytes {
+			f.flush()
+		}
+	}
+	return written, f.err
+}
+
+func (f *bufferedFile) flush() {
+	if len(*f.buf) > 0 && f.err == nil {
+		_, f.err = f.File.Write(*f.buf)
+	}
+	*f.buf = (*f.buf)[:0]
+}
+
+// flushed writes the buffer, and then calls op unless a write has failed.
+func (f *bufferedFile) flushed(op func() error) error {
+	if f.flush(); f.err != nil {
+		return f.err
+	}
+	return op()
+}
+
+func (f *bufferedFile) Sync() error     { return f.flushed(f.File.Sync) }
+func (f *bufferedFile) SyncData() error { return f.flushed(f.File.SyncData) }
+
+func (f *bufferedFile) SyncTo(length int64) (full bool, err error) {
+	err = f.flushed(func() error {
+		full, err = f.File.SyncTo(length)
+		return err
+	})
+	return full, err
+}
+
+func (f *bufferedFile) Close() error {
+	if f.buf != nil {
+		f.flush()
+		writeBuffers.Put(f.buf)
+		f.buf = nil
+	}
+	return cmp.Or(f.err, f.File.Close())
 }
 
 // WatchedFS wraps the file system of an engine. The wrapper adds file paths to errors, and notifies

@@ -69,6 +69,7 @@ type Listener struct {
 }
 
 const (
+	defaultCache      = 8 << 20
 	defaultMemtable   = 16 << 20
 	maxMemtable       = 32 << 20
 	defaultFlushAge   = 3 * time.Second
@@ -136,8 +137,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		memtable = defaultMemtable
 	}
 	po := &pebble.Options{
-		Cache:                       o.Cache,
-		CacheSize:                   o.CacheBytes,
+		Cache:                       p.cache,
 		Comparer:                    comparer,
 		DisableWAL:                  !o.WAL,
 		EventListener:               p.listener(o),

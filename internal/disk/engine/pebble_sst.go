@@ -7,7 +7,6 @@ import (
 	"errors"
 	"os"
 	"strings"
-	"sync"
 
 	"github.com/cockroachdb/pebble/v2/objstorage"
 	"github.com/cockroachdb/pebble/v2/sstable"
@@ -27,37 +26,13 @@ func (o *memObject) Finish() error { return nil }
 func (o *memObject) Abort()        {}
 
 // fileObject is an SSTable that is being written to disk.
-type fileObject struct {
-	f   vfs.File
-	buf []byte // data that has not been written to f yet
-}
+type fileObject struct{ f *bufferedFile }
 
-// writeBufferBytes is the size of each write to a staged file.
-const writeBufferBytes = 256 << 10
-
-var writeBuffers = sync.Pool{New: func() any { b := make([]byte, 0, writeBufferBytes); return &b }}
-
-// Write copies p into the buffer instead of passing it to the file, because vfs.File.Write is
-// allowed to modify its argument.
 func (o *fileObject) Write(p []byte) error {
-	for len(p) > 0 {
-		n := min(len(p), writeBufferBytes-len(o.buf))
-		if o.buf, p = append(o.buf, p[:n]...), p[n:]; len(o.buf) == writeBufferBytes {
-			if err := o.flush(); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}
-
-func (o *fileObject) flush() error {
-	_, err := o.f.Write(o.buf)
-	o.buf = o.buf[:0]
+	_, err := o.f.Write(p)
 	return err
 }
-
-func (o *fileObject) Finish() error { return cmp.Or(o.flush(), o.f.Sync()) }
+func (o *fileObject) Finish() error { return o.f.Sync() }
 func (o *fileObject) Abort()        {}
 
 type pebbleSSTWriter struct {
@@ -134,10 +109,8 @@ func (p *Pebble) stage(name string, write func(*fileObject) error) error {
 	if err != nil {
 		return MapError(err)
 	}
-	buf := writeBuffers.Get().(*[]byte)
-	defer writeBuffers.Put(buf)
-	err = write(&fileObject{f, (*buf)[:0]})
-	if err = errors.Join(err, f.Close()); err != nil {
+	buffered := newBufferedFile(f)
+	if err = errors.Join(write(&fileObject{buffered}), buffered.Close()); err != nil {
 		p.fs.Remove(path)
 		return MapError(err)
 	}
@@ -173,7 +146,7 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 			return fault.Wrap(fault.NotFound, err, "staged file %q does not exist", n)
 		}
 	}
-	if err := p.db.Ingest(context.Background(), paths); err != nil {
+	if err := p.ingestIDs(paths, func() error { return p.db.Ingest(context.Background(), paths) }); err != nil {
 		return MapError(err)
 	}
 	p.version.Add(1)

@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
@@ -219,9 +220,10 @@ func TestCompactionDetectsCorruption(t *testing.T) {
 		}
 	}}})
 	defer e.Close()
-	for range 4 {
+	for range l0CompactionThreshold / 2 {
 		write(e)
 	}
+	poll.True(t, "the corruption is reported", func() bool { return len(told) > 0 })
 	if err := <-told; fault.KindOf(err) != fault.Corrupt || !strings.Contains(err.Error(), table) {
 		t.Fatal(err)
 	}

@@ -107,7 +107,7 @@ func (p *partition) findID(
 //
 // findIDs sorts the slice `ids` in place, because lookups are faster in key order. It calls Get for
 // each ID instead of using an iterator. Nearly all IDs are absent, and Get can detect that without
-// searching the memtable.
+// searching the store.
 func (p *partition) findIDs(
 	r storage.Reader, used buckets, clockMS int64, ids []string,
 ) (found map[string]takenID, err error) {

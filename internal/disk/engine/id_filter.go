@@ -1,0 +1,218 @@
+package engine
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math/bits"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/cockroachdb/pebble/v2/sstable"
+
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
+
+// idFilter is a Bloom filter of all message ID keys in the store. Nearly every published ID is new,
+// and without this filter each lookup would open the filter of one SSTable per level.
+//
+// The filter has a fixed size, so its false positive rate rises with the number of IDs. Expired IDs
+// cannot be removed from it. The engine therefore rebuilds it from the store in the background,
+// whenever enough IDs have been added to pay for the scan. Lookups bypass it in the meantime. The
+// first ID that is written after a start triggers the first build.
+//
+// An idFilter is safe for concurrent use.
+type idFilter struct {
+	size int // in bytes
+
+	// mu is read-locked from the moment a write adds its IDs until the write is visible. A rebuild
+	// clears the filter under the write lock. Each ID is therefore either added after the filter
+	// was cleared, or visible to the scan that follows.
+	mu      sync.RWMutex
+	words   []atomic.Uint64 // nil until the first build
+	release func()          // returns the memory of words to the block cache
+	// complete identifies the last build while the filter contains all IDs, and is 0 otherwise.
+	complete atomic.Uint64
+	builds   uint64 // only the running rebuild accesses it
+
+	untilRebuild atomic.Int64 // how many more IDs may be added before the next rebuild
+	rebuilding   atomic.Bool
+}
+
+const (
+	// idFilterShare is the size of the block cache divided by the size of the filter.
+	idFilterShare = 16
+	// idsPerByte is the load at which the filter counts as full. About 3 % of the lookups of new IDs
+	// then reach the store.
+	idsPerByte = 1
+	// maxIDsPerByte is the load at which a rebuild gives up, because the filter would let half of
+	// the lookups through.
+	maxIDsPerByte = 4
+)
+
+var firstID, afterIDs = []byte{byte(keys.FamilyMessageID)}, []byte{byte(keys.FamilyMessageID) + 1}
+
+func isID(key []byte) bool { return len(key) > 0 && keys.Family(key[0]) == keys.FamilyMessageID }
+
+// locate returns the word and the bits that represent a hash. All bits are in one word, so that a
+// lookup costs a single cache miss.
+func (f *idFilter) locate(h uint64) (word *atomic.Uint64, mask uint64) {
+	i, _ := bits.Mul64(h, uint64(len(f.words)))
+	return &f.words[i], 1<<(h&63) | 1<<(h>>6&63) | 1<<(h>>12&63)
+}
+
+func (f *idFilter) add(h uint64) {
+	if word, mask := f.locate(h); word.Load()&mask != mask {
+		word.Or(mask)
+	}
+}
+
+// batchIDs gives one batch access to the idFilter.
+type batchIDs struct {
+	f       *idFilter
+	build   uint64   // the value of f.complete when the batch began
+	written []uint64 // hashes of the IDs that the batch has set
+}
+
+func (f *idFilter) begin() batchIDs { return batchIDs{f: f, build: f.complete.Load()} }
+
+// set records that the batch sets key.
+func (b *batchIDs) set(key []byte) {
+	if !isID(key) {
+		return
+	}
+	h := xxhash.Sum64(key)
+	b.written = append(b.written, h)
+	if b.build != 0 {
+		b.f.add(h) // the batch must find its own writes
+	}
+}
+
+// absent reports whether key is a message ID that is certainly in neither the store nor the batch.
+func (b *batchIDs) absent(key []byte) bool {
+	if b.build == 0 || !isID(key) {
+		return false
+	}
+	word, mask := b.f.locate(xxhash.Sum64(key))
+	// The order matters: a rebuild resets complete before it clears any word.
+	return word.Load()&mask != mask && b.f.complete.Load() == b.build
+}
+
+// commitIDs adds the hashes of message IDs to the filter, and calls commit to make the IDs visible.
+func (p *Pebble) commitIDs(hashes []uint64, commit func() error) error {
+	if len(hashes) == 0 {
+		return commit()
+	}
+	defer p.noteIDs(len(hashes))
+	p.ids.mu.RLock()
+	defer p.ids.mu.RUnlock()
+	if p.ids.words != nil {
+		for _, h := range hashes {
+			p.ids.add(h)
+		}
+	}
+	return commit()
+}
+
+// ingestIDs adds the message IDs in staged files to the filter, and calls ingest to make them
+// visible.
+func (p *Pebble) ingestIDs(paths []string, ingest func() error) error {
+	n := 0
+	defer func() { p.noteIDs(n) }()
+	p.ids.mu.RLock()
+	defer p.ids.mu.RUnlock()
+	if p.ids.words != nil {
+		for _, path := range paths {
+			if err := p.eachStagedID(path, func(key []byte) { n++; p.ids.add(xxhash.Sum64(key)) }); err != nil {
+				return err
+			}
+		}
+	}
+	return ingest()
+}
+
+func (p *Pebble) eachStagedID(path string, visit func(key []byte)) (err error) {
+	file, err := p.fs.Open(path)
+	if err != nil {
+		return err
+	}
+	readable, err := sstable.NewSimpleReadable(file)
+	if err != nil {
+		return errors.Join(err, file.Close())
+	}
+	r, err := sstable.NewReader(context.Background(), readable, p.po.MakeReaderOptions())
+	if err != nil {
+		return errors.Join(err, readable.Close())
+	}
+	defer func() { err = cmp.Or(err, r.Close()) }()
+	it, err := r.NewIter(sstable.NoTransforms, firstID, afterIDs, sstable.AssertNoBlobHandles)
+	if err != nil {
+		return err
+	}
+	for kv := it.SeekGE(firstID, 0); kv != nil; kv = it.Next() {
+		visit(kv.K.UserKey)
+	}
+	return cmp.Or(it.Error(), it.Close())
+}
+
+// noteIDs counts n new IDs, and starts a rebuild if one is due.
+func (p *Pebble) noteIDs(n int) {
+	if f := &p.ids; n > 0 && f.untilRebuild.Add(int64(-n)) < 0 && f.rebuilding.CompareAndSwap(false, true) {
+		go func() {
+			defer f.rebuilding.Store(false)
+			p.rebuildIDs()
+		}()
+	}
+}
+
+// rebuildIDs clears the filter and fills it from the store. If the scan fails, the filter stays out
+// of use, and Pebble has already reported any corruption to the listener.
+func (p *Pebble) rebuildIDs() {
+	if p.acquire() != nil {
+		return
+	}
+	defer p.release()
+	f := &p.ids
+	f.mu.Lock()
+	f.complete.Store(0)
+	if f.words == nil {
+		f.words, f.release = make([]atomic.Uint64, f.size/8), p.cache.Reserve(f.size)
+	}
+	for i := range f.words {
+		f.words[i].Store(0)
+	}
+	f.untilRebuild.Store(0)
+	f.mu.Unlock()
+
+	n, complete := p.scanIDs(f.size * maxIDsPerByte)
+	f.untilRebuild.Add(int64(max(f.size*idsPerByte-n, n)))
+	if complete {
+		f.builds++
+		f.complete.Store(f.builds)
+	}
+}
+
+// scanIDs adds up to limit IDs from the store to the filter. It returns how many it has added, and
+// whether those were all.
+func (p *Pebble) scanIDs(limit int) (n int, complete bool) {
+	it, err := newIter(p.db, firstID, afterIDs)
+	if err != nil {
+		return 0, false
+	}
+	more := it.First()
+	for ; more && n < limit && !p.isClosing(); more = it.Next() {
+		p.ids.add(xxhash.Sum64(it.Key()))
+		n++
+	}
+	return n, it.Close() == nil && !more
+}
+
+func (p *Pebble) isClosing() bool {
+	select {
+	case <-p.closing:
+		return true
+	default:
+		return false
+	}
+}
