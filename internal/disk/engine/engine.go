@@ -40,6 +40,7 @@ type KV interface {
 type Engine interface {
 	KV
 	storage.Reader
+	storage.VersionFilter
 
 	// NewSnapshot returns a view of the current state. The caller closes it.
 	NewSnapshot() Snapshot

@@ -14,10 +14,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
-// Versions are written and deleted in many files, which are partly compacted.
+// Versions are written and deleted in many files, which are partly compacted. The engine has a
+// version cache, as in a node.
 func TestTimestampFilterSkipsOnlyOtherVersions(t *testing.T) {
 	const last = 6000
-	e, random := mustOpenPebble(t, Options{FS: vfs.NewMem()}), rand.New(rand.NewPCG(1, 2))
+	e := WithVersionCache(mustOpenPebble(t, Options{FS: vfs.NewMem()}), 1<<20)
+	random := rand.New(rand.NewPCG(1, 2))
 	name := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%04d", i)) }
 	var written [][]byte
 	value := append([]byte{0, 0, 2}, make([]byte, 300)...) // an encoded second version
@@ -55,7 +57,7 @@ func TestTimestampFilterSkipsOnlyOtherVersions(t *testing.T) {
 			t.Fatalf("from %v to %v:\ngot  %v\nwant %v", from, end, changes, byPointReads)
 		}
 	}
-	it, err := e.(storage.VersionFilter).NewVersionIter(nil, nil, 1000, 1010)
+	it, err := e.NewVersionIter(nil, nil, 1000, 1010)
 	must(t, err)
 	visited := 0
 	for ok := it.First(); ok; ok = it.Next() {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/google/btree"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -285,4 +286,9 @@ func (m *Engine) CrashClone(survive func(n int) int) *Engine {
 	}
 	c.durable = c.current.Clone()
 	return c
+}
+
+// NewVersionIter implements storage.VersionFilter. It omits no version.
+func (e *Engine) NewVersionIter(lower, upper []byte, _, _ base.Timestamp) (storage.Iterator, error) {
+	return e.NewIter(lower, upper)
 }
