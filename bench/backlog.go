@@ -183,25 +183,27 @@ func (q topicQueue) close() { q.done() }
 // Meanwhile, the requests r add events to the same topic at the given rate.
 func (q topicQueue) latenessBeside(ctx context.Context, r func(int) workload.Request, rate float64) (float64, error) {
 	filling, stop := context.WithCancel(ctx)
-	stopped := make(chan struct{})
+	filled := make(chan workload.Tally, 1)
 	go func() {
-		defer close(stopped)
 		// The load ends only when it is cancelled, so its error says nothing.
-		_, _ = workload.Load{
+		t, _ := workload.Load{
 			Clients: backlogClients, Batch: backlogBatch, Rate: rate, Seed: 1, Request: r,
 		}.Run(filling, io.Discard)
-	}()
-	defer func() {
-		stop()
-		<-stopped
+		filled <- t
 	}()
 	e := q.events
 	steady := &workload.Events{Topic: e.Topic, Publishers: e.Publishers, Subscriber: e.Subscriber, Payloads: e.Payloads}
 	fired, err := steady.Fire(ctx, workload.Load{
 		Clients: 2, Batch: backlogBatch, Count: int64(steadyRate * steadyDuration.Seconds()), Seed: 1,
 	}, steadyDuration, io.Discard)
+	stop()
+	t := <-filled
 	if err != nil {
 		return 0, err
+	}
+	if t.Errors+t.Rejected > 0 || t.PerSecond() < 0.9*rate {
+		return 0, fmt.Errorf("the backlog grew at %.0f events/s instead of %.0f; first error: %v",
+			t.PerSecond(), rate, t.FirstError)
 	}
 	if lost := fired.Missing + fired.Rejected + fired.Errors; lost > 0 {
 		return 0, fmt.Errorf("%d events were not delivered", lost)
