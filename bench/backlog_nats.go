@@ -8,6 +8,7 @@ import (
 
 	natsgo "github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+	"github.com/synadia-io/orbit.go/jetstreamext"
 
 	"github.com/almanacdb/almanac/internal/harness/workload"
 )
@@ -20,8 +21,9 @@ type natsQueue struct {
 }
 
 func (c *cluster) natsQueue(ctx context.Context, name string) (queue, error) {
-	s, err := c.stream(ctx, jetstream.StreamConfig{Name: name, AllowMsgSchedules: true, Duplicates: backlogOver},
-		backlogClients, backlogBatch)
+	s, err := c.stream(ctx, jetstream.StreamConfig{
+		Name: name, AllowMsgSchedules: true, AllowBatchPublish: true, Duplicates: backlogOver,
+	}, backlogClients, backlogBatch)
 	return &natsQueue{natsStream: s, name: name}, err
 }
 
@@ -31,24 +33,19 @@ func (q *natsQueue) target() string { return q.subject + "due" }
 func (q *natsQueue) schedule(due func(int64) time.Time) func(int) workload.Request {
 	return func(i int) workload.Request {
 		return func(ctx context.Context, _ *rand.Rand, batch int) (int, error) {
-			futures := make([]jetstream.PubAckFuture, batch)
-			for k := range futures {
+			publisher, err := jetstreamext.NewFastPublisher(q.js[i],
+				jetstreamext.FastPublishFlowControl{AckTimeout: requestTimeout})
+			for k := 1; k <= batch && err == nil; k++ {
 				n := q.next.Add(1)
 				m := q.scheduled(int(n), due(n), q.target())
-				m.Header.Set(natsgo.MsgIdHdr, workload.MessageID(n))
-				var err error
-				if futures[k], err = q.js[i].PublishMsgAsync(m); err != nil {
-					return 0, err
+				if m.Header.Set(natsgo.MsgIdHdr, workload.MessageID(n)); k < batch {
+					_, err = publisher.AddMsg(m)
+				} else {
+					_, err = publisher.CommitMsg(ctx, m)
 				}
 			}
-			for done, future := range futures {
-				select {
-				case <-future.Ok():
-				case err := <-future.Err():
-					return done, err
-				case <-ctx.Done():
-					return done, ctx.Err()
-				}
+			if err != nil {
+				return 0, err
 			}
 			return batch, nil
 		}
@@ -56,9 +53,10 @@ func (q *natsQueue) schedule(due func(int64) time.Time) func(int) workload.Reque
 }
 
 func (q *natsQueue) consume(ctx context.Context, count int64, deadline time.Time) (int64, error) {
+	const prefetch = 10_000 // as for Almanac's subscribers
 	config := jetstream.ConsumerConfig{
 		Durable: "group", FilterSubject: q.target(), AckPolicy: jetstream.AckExplicitPolicy,
-		MaxAckPending: deliverMembers * 10_000,
+		MaxAckPending: deliverMembers * prefetch,
 	}
 	// The members count their acks, because the server does not respond to queries during a burst.
 	// Only the last ack waits for a confirmation.
@@ -76,7 +74,7 @@ func (q *natsQueue) consume(ctx context.Context, count int64, deadline time.Time
 			if ack() == nil {
 				acked.Add(1)
 			}
-		})
+		}, jetstream.PullMaxMessages(prefetch))
 		if err != nil {
 			return 0, err
 		}
