@@ -181,7 +181,7 @@ func catchUpMeasure() measure {
 		}
 		defer func() { _ = a.Close() }()
 		_, err = a.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "history", Replicas: 1})
-		kv := a.WithKeyspace("history").KV
+		kv := a.WithKeyspace("history")
 		var from, last uint64
 		value, changed := randomBytes(32), rand.New(rand.NewPCG(1, 1)).Perm(keys)
 		for written := 0; written < storedVersions && err == nil; written += batch {
