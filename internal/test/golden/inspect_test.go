@@ -48,7 +48,7 @@ func (a *inspector) everything(ctx context.Context) {
 		a.t.Fatal(err)
 	}
 	for _, k := range keyspaces {
-		k.Bytes, k.OldBytes = 0, 0 // estimates of what is on disk
+		k.Bytes, k.OldBytes, k.LiveBytes = 0, 0, 0 // sizes that depend on the latest heartbeats
 		a.note("keyspace %s", text(k))
 		if k.GetName() != "system" {
 			a.keys(ctx, k.GetName())
