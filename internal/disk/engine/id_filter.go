@@ -43,8 +43,8 @@ type idFilter struct {
 const (
 	// idFilterShare is the size of the block cache divided by the size of the filter.
 	idFilterShare = 16
-	// idsPerByte is the load at which the filter counts as full. About 3 % of the lookups of new IDs
-	// then reach the store.
+	// idsPerByte is the load at which the filter counts as full. About 3 % of the lookups of new
+	// IDs then reach the store.
 	idsPerByte = 1
 	// maxIDsPerByte is the load at which a rebuild gives up, because the filter would let half of
 	// the lookups through.
