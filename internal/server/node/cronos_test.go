@@ -493,28 +493,36 @@ func TestCronosRefusesAPaddedDeliveryID(t *testing.T) {
 // The events of one range wait in the client's buffer for longer than the ack deadline, while the
 // client acks those of the other range.
 func TestCronosAcksInOneRangeRestartTheDeadlinesOfAnother(t *testing.T) {
-	c := startCronos(t, "2")
-	const events = 24
-	for i := range events {
-		c.publishAll(fmt.Sprint(i))
-	}
-	_, err := almanacv1.NewClusterClient(c.own.Conn()).Split(c.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: 1})
+	c := startCronos(t, "")
+	_, err := c.own.Events.CreateTopic(c.ctx, "t", client.TopicOptions{Partitions: 2})
+	c.check(err)
+	_, err = almanacv1.NewClusterClient(c.own.Conn()).Split(c.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: 1})
 	c.check(err)
 	groups := c.group(&almanacv1.GroupPolicy{AckDeadlineMs: new(int64(1000))})
 	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", PartitionId: -1})
-	var first []*cronosdb.Delivery
-	for range events {
-		d, err := next()
-		if c.check(err); d.Event.PartitionId == 0 {
-			first = append(first, d)
+	const events = 12
+	receive := func(partition uint32) (list []*cronosdb.Delivery) {
+		_, err := almanacv1.NewEventsClient(c.own.Conn()).Publish(c.ctx, &almanacv1.PublishRequest{
+			Topic: "t", Partition: &partition,
+			Events: slices.Repeat([]*almanacv1.NewEvent{{Payload: []byte("p")}}, events),
+		})
+		for c.check(err); len(list) < events; {
+			d, err := next()
+			c.check(err)
+			list = append(list, d)
 		}
+		return list
 	}
+	// The order matters: a client that acks later deliveries has skipped the earlier ones, and
+	// their deadlines rightly expire.
+	first := receive(0)
+	receive(1)
 	for _, d := range first {
 		<-time.After(6 * time.Second / time.Duration(len(first)))
 		c.ack(&cronosdb.AckRequest{DeliveryId: d.DeliveryId, Success: true})
 	}
 	g, err := groups.Describe(c.ctx, &almanacv1.GroupsDescribeRequest{Topic: "t", Group: "g"})
-	if c.check(err); g.Partitions[1].Retrying > 0 || int(g.Partitions[1].InFlight) != events-len(first) {
+	if c.check(err); g.Partitions[1].Retrying > 0 || g.Partitions[1].InFlight != events {
 		t.Error(g.Partitions[1])
 	}
 }
