@@ -12,8 +12,8 @@ import (
 type Gap struct{ After, Before base.Timestamp }
 
 // Gaps lists the periods that are missing from a range's history, earliest first. Each restore from
-// a backup adds one gap, and drops any gaps that are older than the GC threshold. A Gaps slice is
-// never modified in place.
+// a backup adds one gap, and drops any gaps that are older than the GC threshold. So does
+// MarkLoss. A Gaps slice is never modified in place.
 type Gaps []Gap
 
 // Around returns the gap that contains a timestamp, if there is one.
@@ -58,6 +58,16 @@ func (g Gaps) with(last Gap, gcThreshold base.Timestamp) *Gaps {
 	}
 	all = append(all, last)
 	return &all
+}
+
+// MarkLoss is the command that follows the forced recovery of a chain. Clients may have seen writes
+// that the range has lost, so the command ends the history on which their watches and transactions
+// rely. Its gap contains no timestamp, so past revisions stay readable.
+type MarkLoss struct{}
+
+func applyMarkLoss(a application, _ *MarkLoss) (Result, error) {
+	a.state.Gaps = a.state.Gaps.List().with(Gap{After: a.Timestamp - 1, Before: a.Timestamp}, a.state.GCThreshold)
+	return Result{}, nil
 }
 
 // AppendGap appends the encoding of a history gap to b.

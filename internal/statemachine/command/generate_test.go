@@ -315,6 +315,8 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 		}
 		return c
+	case KindMarkLoss:
+		return &MarkLoss{}
 	case KindLeases, KindEndLeases:
 		last := map[Kind]lease.OpKind{KindLeases: lease.Release, KindEndLeases: lease.Expire}[k]
 		return &lease.Batch{Ops: several(t, 3, "operations", func(t *rapid.T) lease.Op {

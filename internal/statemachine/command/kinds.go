@@ -43,6 +43,7 @@ const (
 	KindPlan           Kind = 37
 	KindLeases         Kind = 38
 	KindEndLeases      Kind = 39 // like KindLeases, but may delete any key of the range
+	KindMarkLoss       Kind = 40 // records that a forced recovery may have lost writes
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -154,6 +155,9 @@ var kinds = [...]kind{
 	KindEndLeases: withBody(kind{
 		name: "end of key leases", needsTimestamp: true, raisesClock: true, level: KeyLeaseLevel,
 	}, encodeLeases, decodeLeases(true), applyLeases),
+	KindMarkLoss: withBody(kind{
+		name: "mark of lost writes", needsTimestamp: true, raisesClock: true, level: WatchLevel,
+	}, encodeNothing[MarkLoss], decodeNothing[MarkLoss], applyMarkLoss),
 }
 
 // withBody completes k with the functions that encode, decode and apply a command body of type *T.
