@@ -1,12 +1,16 @@
 package placement
 
 import (
+	"cmp"
 	"fmt"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // order carries out a user's request to change a replication chain. It works one step at a time,
@@ -46,12 +50,54 @@ func (t *chains) order(r *request, o *allocator.ChainOrder) error {
 				retry(step.Reason)
 			case err != nil:
 				r.respond(nil, err)
+			case o.Do == allocator.RecoverChain:
+				t.markLoss(r, o, t.now.Add(markLossTimeout))
 			default:
 				t.show(r, o.Range, "")
 			}
 		})
 	}
 	return nil
+}
+
+// markLossTimeout is how long a recovered chain may take to accept its first write.
+const markLossTimeout = 15 * time.Second
+
+// markLoss ends the watches of a recovered chain, which may have delivered writes that are now
+// lost. It then responds to the request.
+func (t *chains) markLoss(r *request, o *allocator.ChainOrder, until clock.Mono) {
+	d, system := t.view.Catalogue.Range(o.Range), t.opts.Store.Replica(base.SystemRange)
+	if d == nil || d.Topic != 0 || system == nil || system.Level < command.WatchLevel {
+		t.show(r, o.Range, "")
+		return
+	}
+	env, err := command.Encode(command.Header{Kind: command.KindMarkLoss, SpanEpoch: d.SpanEpoch}, &command.MarkLoss{})
+	if err != nil {
+		r.respond(nil, err)
+		return
+	}
+	head := cmp.Or(t.view.Leader(o.Range, t.now), o.Nodes[0])
+	t.opts.Peers.Call(head, wire.MethodPropose, o.Range, env, confirmTimeout, func(body []byte, err error) {
+		var res *command.Result
+		if err == nil {
+			res, err = command.DecodeResult(body)
+		}
+		if err == nil && res.Rejection != nil {
+			err = res.Rejection
+		}
+		t.box.post(func() {
+			switch {
+			case err == nil:
+				t.show(r, o.Range, "")
+			case t.now < until:
+				t.after(pollInterval, func() { t.markLoss(r, o, until) })
+			default:
+				r.respond(nil, fault.Wrap(fault.UnknownOutcome, err,
+					"range %d was recovered, but its watches may not have been ended", o.Range).OnRange(o.Range).
+					WithRemedy("see `almanac cluster chains`, and restart the programs that watch the range's keys"))
+			}
+		})
+	})
 }
 
 // show responds with the current state of a chain.

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"iter"
 	"context"
 	"fmt"
 	"slices"
@@ -60,7 +61,21 @@ func TestChainRecover(t *testing.T) {
 		t.Errorf("while all is well: %d, %s", a.code, a.err)
 	}
 	c.Kill(tail, "the chain goes on without it")
+	other := slices.IndexFunc(nodes, func(n *almanacv1.Node) bool {
+		return n.NodeId != first.Head && n.NodeId != first.Tail
+	})
+	watcher := c.NewClient(client.Options{Endpoints: []string{nodes[other].Address}}).WithKeyspace("k")
+	old, err := watcher.Get(ctx, []byte("a"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	nextChange, stopWatch := iter.Pull2(watcher.Watch(ctx, client.Key([]byte("a")),
+		client.WatchOptions{FromRevision: old.ModRevision + 1}))
+	defer stopWatch()
 	ok("kv", "put", "a", "new", "--keyspace", "k")
+	if change, err, _ := nextChange(); err != nil {
+		t.Fatal(change, err)
+	}
 	c.Kill(head, "it alone has the last write")
 	c.Restart(tail)
 	waits := until("chain that waits", func(x *almanacv1.Chain) bool {
@@ -82,6 +97,9 @@ func TestChainRecover(t *testing.T) {
 		t.Errorf("the chain has %q", v)
 	}
 	ok("kv", "put", "a", "newer", "--keyspace", "k")
+	if change, err, _ := nextChange(); client.ReasonOf(err) != client.ReasonCompacted {
+		t.Errorf("the watch that delivered the lost write continued with %v, %v", change, err)
+	}
 
 	c.Restart(head)
 	c.Healthy(3)
