@@ -131,6 +131,7 @@ func (s *eventServer) publish(
 	}
 	s.publishTopic(ctx, batches[0], results)
 	_ = group.Wait() // the errors are in the results
+	s.retryBusy(ctx, batches, results)
 	for i := range results {
 		if results[i].Err == nil && results[i].Outcome == timeline.OutcomeDuplicate {
 			duplicate++
@@ -222,4 +223,39 @@ func (s *eventServer) publishTopic(ctx context.Context, b *topicBatch, results [
 			results[at] = published[i]
 		}
 	}
+}
+
+// retryBusy publishes the events again that a leader has rejected for lack of memory, for as long
+// as other events of the request get stored. The parts of a large request compete for that memory,
+// and CronosDB's response cannot tell the client which events to retry.
+func (s *eventServer) retryBusy(ctx context.Context, batches []*topicBatch, results []events.Published) {
+	anyStored := func(b *topicBatch) bool {
+		return slices.ContainsFunc(b.indexes, func(at int) bool { return results[at].Err == nil })
+	}
+	for slices.ContainsFunc(batches, anyStored) {
+		var retried []*topicBatch
+		for _, b := range batches {
+			if rest := b.busy(results); rest != nil {
+				s.publishTopic(ctx, rest, results)
+				retried = append(retried, rest)
+			}
+		}
+		batches = retried
+	}
+}
+
+// busy returns the events of the batch whose result is a Busy error, or nil if there are none.
+func (b *topicBatch) busy(results []events.Published) (rest *topicBatch) {
+	for i, at := range b.indexes {
+		if err := results[at].Err; err == nil || fault.KindOf(err) != fault.Busy {
+			continue
+		}
+		if rest == nil {
+			rest = &topicBatch{Batch: events.Batch{Topic: b.Topic}}
+		}
+		if rest.Events, rest.indexes = append(rest.Events, b.Events[i]), append(rest.indexes, at); b.RoutingIDs != nil {
+			rest.RoutingIDs = append(rest.RoutingIDs, b.RoutingIDs[i])
+		}
+	}
+	return rest
 }
