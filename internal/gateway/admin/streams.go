@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/network/admission"
 )
 
 // maxTimedCalls limits the number of calls on one stream that are timed concurrently. Calls beyond
@@ -51,7 +52,7 @@ func (s *countedStream) RecvMsg(m any) error {
 	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	switch m := m.(type) {
+	switch m := admission.Message(m).(type) {
 	case *almanacv1.StreamRequest:
 		for _, c := range m.GetCalls() {
 			s.beginCall(c, now)

@@ -5,6 +5,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // A nested message can take two bytes in a request and a hundred times as much once it is decoded,
@@ -16,16 +18,44 @@ const (
 	uncountedRequestBytes = 64 << 10
 	// maxCountedDepth exceeds the nesting of any valid request.
 	maxCountedDepth = 64
+	// minStreamDecodeBytes lets even a small node decode any frame that Almanac's client fills with
+	// small calls.
+	minStreamDecodeBytes = 32 << 20
 )
 
 // HoldMessages reserves the memory for decoding n messages. It returns the same errors as Hold.
 func (c *Call) HoldMessages(n int) error { return c.Hold(n * decodedMessageBytes) }
 
-// incoming is a request that the codec decodes only if its call can reserve the memory.
+// streamLimit limits the decoded size of a message on a stream. It reserves nothing, because a
+// rejection ends the whole stream, and a temporary shortage of memory must not do that.
+type streamLimit struct{ pool *Pool }
+
+// HoldMessages returns a TooLarge error if n messages exceed the limit.
+func (l streamLimit) HoldMessages(n int) error {
+	if l.pool == nil {
+		return nil
+	}
+	if limit := max(maxCallBytes(l.pool), minStreamDecodeBytes) / decodedMessageBytes; int64(n) > limit {
+		return fault.New(fault.TooLarge, "a message on the stream has %d nested messages, but this node allows only %d",
+			n, limit).WithRemedy("send smaller batches, or give the node more memory with --memory")
+	}
+	return nil
+}
+
+// incoming is a request that the codec decodes only if there is memory for it.
 type incoming struct {
 	message  proto.Message
-	call     *Call
+	memory   interface{ HoldMessages(n int) error }
 	rejected error
+}
+
+// Message returns the protobuf message, given the argument with which a stream interceptor's
+// RecvMsg was called.
+func Message(m any) any {
+	if in, ok := m.(*incoming); ok {
+		return in.message
+	}
+	return m
 }
 
 // Unmarshal implements encoding.CodecV2.
@@ -40,7 +70,7 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	whole := data.MaterializeToBuffer(mem.DefaultBufferPool())
 	defer whole.Free()
 	n := countMessages(whole.ReadOnlyData(), in.message.ProtoReflect().Descriptor(), 0)
-	if in.rejected = in.call.HoldMessages(n); in.rejected != nil {
+	if in.rejected = in.memory.HoldMessages(n); in.rejected != nil {
 		return nil // gRPC would report an error of the codec as an internal one
 	}
 	return proto.Unmarshal(whole.ReadOnlyData(), in.message)

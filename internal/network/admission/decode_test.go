@@ -19,7 +19,7 @@ func FuzzUnmarshal(f *testing.F) {
 	f.Fuzz(func(t *testing.T, b []byte) {
 		b = bytes.Repeat(b, uncountedRequestBytes/max(len(b), 1)+1)
 		request, limiter := &almanacv1.PublishRequest{}, &MemoryLimiter{Bytes: NewPool(1 << 30)}
-		in := &incoming{message: request, call: limiter.Begin()}
+		in := &incoming{message: request, memory: limiter.Begin()}
 		if (codec{encoding.GetCodecV2("proto")}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(b)}, in) != nil {
 			return
 		}

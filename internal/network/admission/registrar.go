@@ -44,10 +44,20 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 	}
 	for _, s := range d.Streams {
 		kind := r.Kinds["/"+d.ServiceName+"/"+s.StreamName]
-		s.Handler = r.stream(s.Handler, kind, kind == WatchStream)
+		s.Handler = r.limitDecoding(r.stream(s.Handler, kind, kind == WatchStream))
 		wrapped.Streams = append(wrapped.Streams, s)
 	}
 	r.Server.RegisterService(&wrapped, impl)
+}
+
+func (r *Registrar) limitDecoding(handle grpc.StreamHandler) grpc.StreamHandler {
+	if r.Waits == nil { // the server may lack the codec
+		return handle
+	}
+	limit := streamLimit{r.MemoryLimiter.Bytes}
+	return func(impl any, s grpc.ServerStream) error {
+		return handle(impl, &limitedStream{ServerStream: s, status: r.Status, received: incoming{memory: limit}})
+	}
 }
 
 func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.StreamHandler {

@@ -28,6 +28,10 @@ const (
 	// RenewalStream is the kind of streams without which leases expire. Each connection gets one
 	// even if the budget is exhausted.
 	RenewalStream
+	// PacedStream is the kind of streams whose clients read at the pace of their own work, and do
+	// not resume after a disconnect. Flow control hides slow reading from the node for minutes, so
+	// Waits disconnects such a client only while memory is scarce.
+	PacedStream
 )
 
 // maxWatchStreams leaves half of a connection's concurrent calls to other methods.
@@ -51,7 +55,9 @@ func (r *Registrar) stream(handle grpc.StreamHandler, kind StreamKind, flushed b
 		}
 		defer leave()
 		if r.Waits != nil {
-			s = &watchedStream{ServerStream: s, waits: r.Waits, flushed: flushed}
+			s = &watchedStream{
+				ServerStream: s, waits: r.Waits, flushed: flushed, sends: wait{paced: kind == PacedStream},
+			}
 		}
 		return handle(impl, s)
 	}
@@ -60,7 +66,7 @@ func (r *Registrar) stream(handle grpc.StreamHandler, kind StreamKind, flushed b
 // openStreams counts the open streams of a node.
 type openStreams struct {
 	mu     sync.Mutex
-	byKind [RenewalStream + 1]int
+	byKind [PacedStream + 1]int
 	byConn map[connStreams]int
 }
 

@@ -26,6 +26,8 @@ type Waits struct {
 	MaxWait, MaxWaitUnderPressure time.Duration
 	// Now returns the current time. It must not be nil.
 	Now func() time.Time
+	// Scarce, if set, reports whether the memory that each PacedStream holds is in short supply.
+	Scarce func() bool
 
 	mu      sync.Mutex
 	ring    wait // sentinel of the circular list of active waits
@@ -64,6 +66,7 @@ type wait struct {
 	client     Cutter
 	reason     string
 	lowMemory  bool         // this wait ties up little memory, so MaxWaitUnderPressure does not apply
+	paced      bool         // MaxWait applies only while memory is scarce; see PacedStream
 	since      atomic.Int64 // time of the last progress, in ns since 1970
 }
 
@@ -118,19 +121,23 @@ func (w *Waits) Sweep() {
 	now := w.Now()
 	maxWaitCutoff := now.Add(-w.MaxWait).UnixNano()
 	cutoff := maxWaitCutoff
+	scarce := w.Scarce != nil && w.Scarce()
 	if w.pressed.Swap(false) {
-		cutoff = now.Add(-w.MaxWaitUnderPressure).UnixNano()
+		cutoff, scarce = now.Add(-w.MaxWaitUnderPressure).UnixNano(), true
 	}
-	for client, reason := range w.overdue(cutoff, maxWaitCutoff) {
+	for client, reason := range w.overdue(cutoff, maxWaitCutoff, scarce) {
 		client.Cut(reason)
 	}
 }
 
-func (w *Waits) overdue(cutoff, maxWaitCutoff int64) map[Cutter]string {
+func (w *Waits) overdue(cutoff, maxWaitCutoff int64, scarce bool) map[Cutter]string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	var found map[Cutter]string
 	for x := w.ring.next; x != nil && x != &w.ring; x = x.next {
+		if x.paced && !scarce {
+			continue
+		}
 		since := x.since.Load()
 		if c, ok := x.client.(progressing); ok {
 			since = max(since, c.Progress().Load())
@@ -166,7 +173,7 @@ func (w *Waits) receive(s grpc.ServerStream, call *Call, m any) error {
 		}
 	}
 	defer w.end(&x)
-	in := &incoming{message: m.(proto.Message), call: call}
+	in := &incoming{message: m.(proto.Message), memory: call}
 	if err := s.RecvMsg(in); err != nil {
 		return err
 	}
@@ -265,6 +272,23 @@ type watchedStream struct {
 	waits   *Waits
 	flushed bool // see WatchStream
 	sends   wait // a stream has at most one send in progress
+}
+
+// limitedStream is a gRPC stream that ends at a message that is too large to decode.
+type limitedStream struct {
+	grpc.ServerStream
+	status   func(context.Context, error) error
+	received incoming // a stream has at most one receive in progress
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s *limitedStream) RecvMsg(m any) error {
+	s.received.message, s.received.rejected = m.(proto.Message), nil
+	err := s.ServerStream.RecvMsg(&s.received)
+	if s.received.message = nil; err == nil && s.received.rejected != nil {
+		return s.status(s.Context(), s.received.rejected)
+	}
+	return err
 }
 
 // SendMsg implements grpc.ServerStream. It blocks until the client reads.

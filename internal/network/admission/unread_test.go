@@ -41,3 +41,16 @@ func TestReplaysLeaveMemoryToOtherCalls(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestWaitsDisconnectPacedStreamsOnlyWhileMemoryIsScarce(t *testing.T) {
+	now, scarce := time.Unix(1000, 0), false
+	w := &Waits{MaxWait: time.Minute, Now: func() time.Time { return now }, Scarce: func() bool { return scarce }}
+	c := &writingConn{}
+	w.begin(peer.NewContext(t.Context(), &peer.Peer{Addr: c}), &wait{paced: true}, "")
+	for _, scarce = range []bool{false, true} {
+		now = now.Add(time.Hour)
+		if w.Sweep(); c.cut != scarce {
+			t.Errorf("with scarce = %v, cut = %v", scarce, c.cut)
+		}
+	}
+}

@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	grpcstatus "google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -541,4 +542,68 @@ func TestCronosNewEventsDoNotRestartTheAckDeadline(t *testing.T) {
 		<-time.After(200 * time.Millisecond)
 	}
 	t.Error("no event was delivered again, although the client acked none")
+}
+
+// Each event takes more than half of the node's memory for in-flight writes.
+func TestCronosBatchDoesNotCompeteWithItselfForMemory(t *testing.T) {
+	c := startCronos(t, "")
+	var batch []*cronosdb.Event
+	for _, topic := range []string{"a", "b", "c", "d"} {
+		e := cronosEvent(topic, "x")
+		e.Payload = make([]byte, 1280<<10)
+		batch = append(batch, e)
+	}
+	r, err := c.PublishBatch(c.ctx, &cronosdb.PublishBatchRequest{Events: batch})
+	if c.check(err); !r.Success || r.PublishedCount != 4 {
+		t.Error(r)
+	}
+}
+
+func TestStreamRejectsMessageThatIsTooLargeToDecode(t *testing.T) {
+	c := startCronos(t, "")
+	stream, err := almanacv1.NewKVClient(c.own.Conn()).Stream(c.ctx)
+	c.check(err)
+	calls := slices.Repeat([]*almanacv1.StreamCall{{}}, 1_000_000)
+	_ = stream.Send(&almanacv1.StreamRequest{Calls: calls}) // Recv reports the error
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	if !strings.Contains(err.Error(), "1000000 nested messages") {
+		t.Error(err)
+	}
+}
+
+// The client's flow control window fills up, so the node cannot see that it is still working.
+func TestCronosKeepsSlowReadersConnected(t *testing.T) {
+	t.Parallel()
+	o := testOptions(t.TempDir())
+	o.ClientTimeout = time.Second
+	n := start(t, o)
+	awaitWatches(t, n)
+	c := newCronosClient(t, n)
+	var batch []*cronosdb.Event
+	for i := range 400 {
+		batch = append(batch, cronosEvent("t", fmt.Sprint(i)))
+		batch[i].Payload = make([]byte, 1<<10)
+	}
+	_, err := c.PublishBatch(c.ctx, &cronosdb.PublishBatchRequest{Events: batch})
+	c.check(err)
+	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(64<<10))
+	c.check(err)
+	defer conn.Close()
+	c.EventServiceClient = cronosdb.NewEventServiceClient(conn)
+	replay, err := c.Replay(c.ctx, &cronosdb.ReplayRequest{Topic: "t"})
+	c.check(err)
+	next := c.subscribe(&cronosdb.SubscribeRequest{Topic: "t", ConsumerGroup: "g"})
+	for range 2 { // wait until the node has disconnected clients that stalled later
+		stalled, err := connect(t, n).Conn().NewStream(c.ctx, &grpc.StreamDesc{}, almanacv1.KV_Get_FullMethodName)
+		c.check(err)
+		wantCode(t, "a call without a request", stalled.RecvMsg(&almanacv1.GetResponse{}), codes.Unavailable)
+	}
+	for _, e := range batch {
+		c.wantDelivery(next, e.MessageId)
+		_, err := replay.Recv()
+		c.check(err)
+	}
 }

@@ -113,6 +113,12 @@ func (m *memory) limitGo() {
 
 func (m *memory) allMemtables() int64 { return m.memtables.bytes * int64(m.memtables.count) }
 
+// scarceForReaders reports whether half of a share is in use that slow subscribers or replays can
+// occupy.
+func (m *memory) scarceForReaders() bool {
+	return 2*m.subscriptions.Used() >= m.subscriptions.Limit() || 2*m.requests.Used() >= m.requests.Limit()
+}
+
 // parts returns each component's share of the budget and its current usage.
 func (m *memory) parts(s *stores) []admin.MemoryPart {
 	list := []admin.MemoryPart{

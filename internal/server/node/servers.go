@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/reflection"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
@@ -53,6 +54,7 @@ func newServers(m *member) *servers {
 		watches: m.watches,
 		waits: &admission.Waits{
 			Now: time.Now, MaxWait: o.ClientTimeout, MaxWaitUnderPressure: min(o.ClientTimeout, 5*time.Second),
+			Scarce: n.memory.scarceForReaders,
 		},
 	}
 	limiter := &admission.MemoryLimiter{Bytes: n.memory.requests, Streams: n.memory.streams, OnReject: func() {
@@ -65,7 +67,9 @@ func newServers(m *member) *servers {
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
 			Kinds: map[string]admission.StreamKind{
 				almanacv1.KV_Watch_FullMethodName: admission.WatchStream, etcd.WatchMethod: admission.WatchStream,
-				etcd.KeepAliveMethod: admission.RenewalStream,
+				etcd.KeepAliveMethod:                           admission.RenewalStream,
+				cronosdb.EventService_Subscribe_FullMethodName: admission.PacedStream,
+				cronosdb.EventService_Replay_FullMethodName:    admission.PacedStream,
 			},
 		}
 	}

@@ -21,7 +21,10 @@ var rewrite = flag.Bool("rewrite", false, "regenerate the parts of the documents
 // value of that constant, and [bytes dir.Name] by the value formatted as a size.
 var limits = [][2]string{
 	{"request size", "A request and its response may together use 3/32 of the node's memory budget (--memory). " +
-		"No setting that limits a size can be raised above [bytes internal/server/node.maxBatchBytes]."},
+		"No setting that limits a size can be raised above [bytes internal/server/node.maxBatchBytes]. " +
+		"Each nested message, such as an event or a header, counts as " +
+		"[internal/network/admission.decodedMessageBytes] bytes. On a stream, the nested messages of one " +
+		"request may use [bytes internal/network/admission.minStreamDecodeBytes] even on a small node."},
 	{"transaction", "[internal/statemachine/mvcc.MaxOps] comparisons and operations in total, nested at most " +
 		"[internal/statemachine/mvcc.MaxDepth] levels deep. The etcd API allows only " +
 		"[internal/gateway/etcd.MaxTxnOps] operations."},
