@@ -58,7 +58,7 @@ func (q *natsQueue) consume(ctx context.Context, count int64, deadline time.Time
 		Durable: "group", FilterSubject: q.target(), AckPolicy: jetstream.AckExplicitPolicy,
 		MaxAckPending: deliverMembers * prefetch,
 	}
-	// The members count their acks, because the server does not respond to queries during a burst.
+	// The members count their acks, so that no query for the progress competes with the burst.
 	// Only the last ack waits for a confirmation.
 	var received, acked atomic.Int64
 	for _, js := range q.js[:deliverMembers] {

@@ -2,7 +2,7 @@
 // time, and prints a comparison table. This command defines the comparisons and their targets.
 // Package internal/harness/workload generates the load.
 //
-//	cd bench && go run .                          # everything; takes about an hour
+//	cd bench && go run .                          # everything; takes hours
 //	cd bench && go run . -only put,get -repeat 1
 //	cd bench && go run . -only failover -n 5
 //	cd bench && go run . -against HEAD~1 -only put # check the last commit for regressions
