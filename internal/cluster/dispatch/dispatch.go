@@ -136,16 +136,30 @@ type session struct {
 	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
 	groupDeleted bool // the session's group was deleted
+	// unresponsive is set while a session with a window has settled nothing since a whole ack
+	// deadline. It is probing if another member can take over, and then has one delivery at a time.
+	unresponsive, probing bool
 }
 
 func (s *session) credit() int {
 	if s.stalled {
 		return 0
 	}
+	if s.probing {
+		return max(0, min(int(s.granted-s.sent), 1-s.unsettled))
+	}
 	if s.window > 0 {
 		return max(0, min(int(s.granted-s.sent), s.window-s.unsettled))
 	}
 	return int(s.granted - s.sent)
+}
+
+// hasResponsivePeer reports whether another member that is still working shares a partition with s.
+func (s *session) hasResponsivePeer() bool {
+	responsive := func(o *session) bool { return o != s && !o.unresponsive && !o.stalled }
+	return slices.ContainsFunc(s.partitions, func(l *partitionDispatcher) bool {
+		return slices.ContainsFunc(l.sessions, responsive)
+	})
 }
 
 // New returns a Dispatcher that has no sessions yet.
@@ -224,6 +238,7 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	s.lastSeen = now
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
+		s.unresponsive, s.probing = false, false
 	}
 	s.granted, s.window, s.ranges = max(s.granted, n.Granted), n.Window, n.Ranges
 	// Sent also counts deliveries that will never be answered, so the windows bound it. The bound
@@ -608,10 +623,10 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 			d.startDeadline(now, del)
 			continue
 		}
-		del.item.owner.end(del.item)
-		d.report(del.item, timeline.FailureOverdue)
+		d.overdue(del)
 	}
 	for _, s := range slices.Clone(d.sessions) {
+		s.probing = s.unresponsive && s.hasResponsivePeer()
 		d.reassignStalled(now, s)
 		var cause *fault.Error
 		switch {
@@ -626,6 +641,20 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		d.drop(s, s.taken)
 		emit(Batch{Session: s.id, End: cause})
 	}
+}
+
+// overdue ends a delivery that has missed its ack deadline. A hung client with a window still
+// accepts deliveries, and would use up the attempts of events that another member could process. So
+// while it is probing, its deliveries do not count as attempts.
+func (d *Dispatcher) overdue(del *delivery) {
+	s, cause := del.session, timeline.FailureOverdue
+	if s.probing {
+		cause = timeline.FailureUntaken
+	} else if s.window > 0 && !s.unresponsive && s.answers+s.heartbeat == del.progress {
+		s.unresponsive, s.probing = true, s.hasResponsivePeer()
+	}
+	del.item.owner.end(del.item)
+	d.report(del.item, cause)
 }
 
 // NextReady returns the earliest due time or retry time of any waiting event, or 0 if no event is

@@ -661,3 +661,36 @@ func TestAcksInOtherRangesRestartTheDeadlineForALimitedTime(t *testing.T) {
 		}
 	}
 }
+
+func TestHungSessionWithAWindowDoesNotUseUpAttempts(t *testing.T) {
+	f := newFixture(t, Options{SessionTimeout: time.Hour},
+		timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1, MaxAttempts: 2})
+	f.due(0, 5)
+	f.open(1, 1000, modelParts[0])
+	f.open(2, 0, modelParts[0]) // a member that is busy
+	receive := func() []base.Position {
+		f.tell(1, SessionUpdate{Window: 10})
+		got := positions(f.send()[1])
+		f.tell(1, SessionUpdate{Taken: math.MaxUint64, Window: 10})
+		return got
+	}
+	probe := receive()
+	for range 20 {
+		f.expire(10 * time.Second)
+		if probe = receive(); len(probe) != 1 {
+			t.Fatalf("the hung session got %v, want one event", probe)
+		}
+	}
+	f.ack(0, probe...)
+	if got := receive(); len(got) != 4 {
+		t.Fatalf("after its ack, the session got %v, want the other four events", got)
+	}
+	f.close(2)
+	for range 2 { // without another member, the attempts count
+		f.expire(10 * time.Second)
+		probe = receive()
+	}
+	if len(probe) > 0 {
+		t.Errorf("%v was delivered after its last attempt", probe)
+	}
+}

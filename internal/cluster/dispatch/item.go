@@ -55,6 +55,7 @@ type delivery struct {
 func (it *item) answered() {
 	if d := it.flight; d != nil {
 		d.session.answers, d.session.reached = d.session.answers+1, d.number+1
+		d.session.unresponsive, d.session.probing = false, false
 	}
 }
 
