@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 func newChainsCommand(a *cli.App) *cobra.Command {
@@ -253,6 +254,9 @@ If a lost node does return later, its replica becomes an orphan, which keeps its
 no requests. You can delete the orphan with "almanac cluster chain discard". To use the orphan's
 data instead, run this command again with the orphan's node as --from.
 
+If the range belongs to a keyspace that uses leases or locks, run "almanac etcd repair-leases"
+afterwards.
+
 Without --accept-data-loss, the command only reports what would be lost, and changes nothing.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -315,6 +319,10 @@ func changeChain(
 		done, err := c.Cluster.ChangeChain(ctx, change)
 		if err != nil {
 			return err
+		}
+		if k := done.GetChain().GetKeyspace(); k != "" && change.GetRecover() != 0 {
+			fmt.Fprintf(a.Err, "warning: leased keys and locks may now never expire; once all ranges of the keyspace "+
+				"are available, run `almanac etcd repair-leases --keyspace %s`\n", fault.ShellQuote(k))
 		}
 		chain, err := waitEffective(ctx, a, c, w, done.GetChain())
 		if err != nil {

@@ -37,6 +37,18 @@ const (
 	maxResponseBytes = 64 << 20
 )
 
+// openTarget returns a keyspace of the Almanac cluster, once it has read a key with the prefix.
+func openTarget(
+	ctx context.Context, c *client.Client, keyspace, prefix string, timeout time.Duration,
+) (*cluster, error) {
+	// Almanac's own API explains best why a cluster or keyspace cannot be used.
+	_, err := c.WithKeyspace(keyspace).Get(ctx, []byte(prefix+"\x00"))
+	return &cluster{
+		name: "Almanac", kv: pb.NewKVClient(c.Conn()), leases: pb.NewLeaseClient(c.Conn()),
+		keyspace: keyspace, timeout: timeout, id: new(atomic.Uint64),
+	}, err
+}
+
 // call invokes an idempotent method, and retries temporary failures until the cluster's timeout.
 func call[Q, R any](
 	ctx context.Context, c *cluster, method func(context.Context, Q, ...grpc.CallOption) (R, error), request Q,
@@ -119,7 +131,7 @@ func (c *cluster) explain(ctx context.Context, err error) error {
 	case s.Code() == codes.ResourceExhausted, errors.Is(err, rpctypes.ErrGRPCRequestTooLarge):
 		e.Reason = client.ReasonTooLarge
 	case s.Code() == codes.PermissionDenied && !c.isSource:
-		e.Reason, e.Remedy = "permission_denied", "the import needs read, write and manage on the keyspace, "+
+		e.Reason, e.Remedy = "permission_denied", "the command needs read, write and manage on the keyspace, "+
 			"and must own the leases that it finds there"
 	case s.Code() == codes.PermissionDenied, s.Code() == codes.Unauthenticated,
 		errors.Is(err, rpctypes.ErrGRPCUserEmpty), errors.Is(err, rpctypes.ErrGRPCAuthFailed):

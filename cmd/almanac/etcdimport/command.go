@@ -1,4 +1,5 @@
-// Package etcdimport implements "almanac etcd import", which copies keys and leases from etcd.
+// Package etcdimport implements the commands of "almanac etcd", which work through etcd's API: the
+// import of keys and leases from etcd, and the repair of leases.
 package etcdimport
 
 import (
@@ -6,10 +7,8 @@ import (
 	"fmt"
 	"math"
 	"sync"
-	"sync/atomic"
 
 	"github.com/spf13/cobra"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
@@ -18,10 +17,10 @@ import (
 // NewCommand returns the command "almanac etcd".
 func NewCommand(a *cli.App) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "etcd", Short: "Migrate from etcd", Args: cobra.ArbitraryArgs, RunE: cli.Group,
+		Use: "etcd", Short: "Migrate from etcd, and repair leases", Args: cobra.ArbitraryArgs, RunE: cli.Group,
 		Example: "almanac etcd import --from etcd1:2379",
 	}
-	cmd.AddCommand(newImportCommand(a))
+	cmd.AddCommand(newImportCommand(a), newRepairCommand(a))
 	return cmd
 }
 
@@ -68,17 +67,13 @@ func newImportCommand(a *cli.App) *cobra.Command {
 
 func runImport(cmd *cobra.Command, a *cli.App, c *client.Client, source *cluster, prefix string, yes bool) error {
 	ctx, meter := cmd.Context(), cli.NewMeter(a)
-	// Almanac's own API explains best why a cluster or keyspace cannot be used.
-	if _, err := c.WithKeyspace(a.Keyspace).Get(ctx, []byte(prefix+"\x00")); err != nil {
+	target, err := openTarget(ctx, c, a.Keyspace, prefix, source.timeout)
+	if err != nil {
 		return err
 	}
 	var printing sync.Mutex
 	im := &importer{
-		source: source, prefix: prefix,
-		target: &cluster{
-			name: "Almanac", kv: pb.NewKVClient(c.Conn()), leases: pb.NewLeaseClient(c.Conn()),
-			keyspace: a.Keyspace, timeout: source.timeout, id: new(atomic.Uint64),
-		},
+		source: source, prefix: prefix, target: target,
 		progress: func(keys uint64) {
 			printing.Lock()
 			defer printing.Unlock()
@@ -91,7 +86,7 @@ func runImport(cmd *cobra.Command, a *cli.App, c *client.Client, source *cluster
 			fmt.Fprintf(a.Err, "warning: "+format+"\n", args...)
 		},
 	}
-	err := im.prepare(ctx)
+	err = im.prepare(ctx)
 	if im.deletable = math.MaxInt; err == nil && !yes {
 		var first []byte
 		im.deletable, first, err = im.countSurplus(ctx)

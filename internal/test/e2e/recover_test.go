@@ -1,13 +1,16 @@
 package e2e
 
 import (
-	"iter"
 	"context"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/metadata"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
@@ -53,6 +56,7 @@ func TestChainRecover(t *testing.T) {
 		return c.At(nodes[i].GetAddress())
 	}
 	ok("keyspace", "create", "k", "--protocol", "chain", "--replicas", "2")
+	ok("cluster", "split", "m", "--keyspace", "k")
 	ok("kv", "put", "a", "old", "--keyspace", "k")
 	first := until("chain", func(x *almanacv1.Chain) bool { return x.State == "serving" })
 	id, head, tail := fmt.Sprint(first.RangeId), process(first.Head), process(first.Tail)
@@ -60,10 +64,28 @@ func TestChainRecover(t *testing.T) {
 	if a := c.cli(append(recover, "--accept-data-loss")...); a.code != 1 || !strings.Contains(a.err, "has all data") {
 		t.Errorf("while all is well: %d, %s", a.code, a.err)
 	}
-	c.Kill(tail, "the chain goes on without it")
 	other := slices.IndexFunc(nodes, func(n *almanacv1.Node) bool {
 		return n.NodeId != first.Head && n.NodeId != first.Tail
 	})
+	// The second range loses nothing. Leases with small IDs are in the first.
+	chains, err := c.Client.Cluster.Chains(ctx, 0, "k", "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ok("cluster", "chain", "add", fmt.Sprint(chains[1].RangeId), fmt.Sprint(nodes[other].NodeId))
+	conn := c.NewClient(client.Options{Endpoints: []string{nodes[other].Address}}).Conn()
+	inKeyspace, leases := metadata.AppendToOutgoingContext(ctx, "almanac-keyspace", "k"), pb.NewLeaseClient(conn)
+	must := func(_ any, err error) {
+		if t.Helper(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	attach := func(key string, id int64) {
+		must(pb.NewKVClient(conn).Put(inKeyspace, &pb.PutRequest{Key: []byte(key), Value: []byte("v"), Lease: id}))
+	}
+	must(leases.LeaseGrant(inKeyspace, &pb.LeaseGrantRequest{ID: 1, TTL: 600}))
+	attach("listed", 1)
+	c.Kill(tail, "the chain goes on without it")
 	watcher := c.NewClient(client.Options{Endpoints: []string{nodes[other].Address}}).WithKeyspace("k")
 	old, err := watcher.Get(ctx, []byte("a"))
 	if err != nil {
@@ -76,6 +98,9 @@ func TestChainRecover(t *testing.T) {
 	if change, err, _ := nextChange(); err != nil {
 		t.Fatal(change, err)
 	}
+	must(leases.LeaseGrant(inKeyspace, &pb.LeaseGrantRequest{ID: 2, TTL: 600}))
+	attach("unlisted", 1)
+	attach("without a lease", 2)
 	c.Kill(head, "it alone has the last write")
 	c.Restart(tail)
 	waits := until("chain that waits", func(x *almanacv1.Chain) bool {
@@ -99,6 +124,17 @@ func TestChainRecover(t *testing.T) {
 	ok("kv", "put", "a", "newer", "--keyspace", "k")
 	if change, err, _ := nextChange(); client.ReasonOf(err) != client.ReasonCompacted {
 		t.Errorf("the watch that delivered the lost write continued with %v, %v", change, err)
+	}
+	if out := ok("etcd", "repair-leases", "--keyspace", "k"); !strings.Contains(out, "deleted: 1, attached: 1") {
+		t.Error(out)
+	}
+	if v := ok("kv", "get", "unlisted", "--value-only", "--keyspace", "k"); v != "v" {
+		t.Errorf("the attached key has the value %q", v)
+	}
+	must(leases.LeaseRevoke(inKeyspace, &pb.LeaseRevokeRequest{ID: 1}))
+	left, err := pb.NewKVClient(conn).Range(inKeyspace, &pb.RangeRequest{Key: []byte("b"), RangeEnd: []byte{0}})
+	if err != nil || len(left.Kvs) > 0 {
+		t.Errorf("keys outlive their leases: %v, %v", left, err)
 	}
 
 	c.Restart(head)
