@@ -136,17 +136,14 @@ type session struct {
 	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
 	groupDeleted bool // the session's group was deleted
-	// unresponsive is set while a session with a window has settled nothing since a whole ack
-	// deadline. It is probing if another member can take over, and then has one delivery at a time.
-	unresponsive, probing bool
+	// unresponsive is set when a session with a window has settled nothing for a whole ack
+	// deadline. It is cleared when the client has worked through its buffer; see item.answered.
+	unresponsive bool
 }
 
 func (s *session) credit() int {
 	if s.stalled {
 		return 0
-	}
-	if s.probing {
-		return max(0, min(int(s.granted-s.sent), 1-s.unsettled))
 	}
 	if s.window > 0 {
 		return max(0, min(int(s.granted-s.sent), s.window-s.unsettled))
@@ -154,13 +151,9 @@ func (s *session) credit() int {
 	return int(s.granted - s.sent)
 }
 
-// hasResponsivePeer reports whether another member that is still working shares a partition with s.
-func (s *session) hasResponsivePeer() bool {
-	responsive := func(o *session) bool { return o != s && !o.unresponsive && !o.stalled }
-	return slices.ContainsFunc(s.partitions, func(l *partitionDispatcher) bool {
-		return slices.ContainsFunc(l.sessions, responsive)
-	})
-}
+func (s *session) responsive() bool { return !s.unresponsive && !s.stalled }
+
+func (s *session) idle() bool { return s.responsive() && s.credit() > 0 }
 
 // New returns a Dispatcher that has no sessions yet.
 func New(o Options) *Dispatcher {
@@ -238,7 +231,6 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	s.lastSeen = now
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
-		s.unresponsive, s.probing = false, false
 	}
 	s.granted, s.window, s.ranges = max(s.granted, n.Granted), n.Window, n.Ranges
 	// Sent also counts deliveries that will never be answered, so the windows bound it. The bound
@@ -452,7 +444,7 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 			return true
 		}
 		l := del.item.owner
-		idle := func(o *session) bool { return o != s && o.credit() > 0 }
+		idle := func(o *session) bool { return o != s && o.idle() }
 		if d.opts.deadline(s.lastProgress, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now ||
 			!slices.ContainsFunc(l.sessions, idle) {
 			return false
@@ -626,7 +618,6 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		d.overdue(del)
 	}
 	for _, s := range slices.Clone(d.sessions) {
-		s.probing = s.unresponsive && s.hasResponsivePeer()
 		d.reassignStalled(now, s)
 		var cause *fault.Error
 		switch {
@@ -645,13 +636,15 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 
 // overdue ends a delivery that has missed its ack deadline. A hung client with a window still
 // accepts deliveries, and would use up the attempts of events that another member could process. So
-// while it is probing, its deliveries do not count as attempts.
+// while it is probed, its deliveries do not count as attempts.
 func (d *Dispatcher) overdue(del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
-	if s.probing {
+	if del.item.owner.probes(s) {
 		cause = timeline.FailureUntaken
-	} else if s.window > 0 && !s.unresponsive && s.answers+s.heartbeat == del.progress {
-		s.unresponsive, s.probing = true, s.hasResponsivePeer()
+	}
+	if s.window > 0 {
+		s.unresponsive = s.unresponsive || s.answers+s.heartbeat == del.progress
+		del.item.missedBy = s
 	}
 	del.item.owner.end(del.item)
 	d.report(del.item, cause)
@@ -735,7 +728,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 	even := (len(picked) + members - 1) / members
 	for len(picked) > 0 {
 		s := l.nextSession()
-		share := min(s.credit(), even, len(picked))
+		share := min(l.creditOf(s), even, len(picked))
 		if len(s.untaken) == 0 {
 			s.lastProgress = now
 		}

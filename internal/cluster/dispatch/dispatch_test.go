@@ -662,35 +662,70 @@ func TestAcksInOtherRangesRestartTheDeadlineForALimitedTime(t *testing.T) {
 	}
 }
 
-func TestHungSessionWithAWindowDoesNotUseUpAttempts(t *testing.T) {
+// newHungFixture returns a fixture whose session 1 has a window, and has missed the ack deadlines of
+// n events in each of two partitions. Session 2 is a member without credits in the first partition.
+func newHungFixture(t *testing.T, n int) *fixture {
 	f := newFixture(t, Options{SessionTimeout: time.Hour},
-		timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1, MaxAttempts: 2})
-	f.due(0, 5)
-	f.open(1, 1000, modelParts[0])
-	f.open(2, 0, modelParts[0]) // a member that is busy
-	receive := func() []base.Position {
-		f.tell(1, SessionUpdate{Window: 10})
-		got := positions(f.send()[1])
-		f.tell(1, SessionUpdate{Taken: math.MaxUint64, Window: 10})
-		return got
+		timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1, MaxAttempts: 3})
+	f.due(0, n)
+	f.due(1, n)
+	f.open(1, 1000, modelParts[:2]...)
+	f.open(2, 0, modelParts[0])
+	f.receiveInWindow()
+	f.expire(10 * time.Second)
+	return f
+}
+
+// receiveInWindow returns the next deliveries to session 1.
+func (f *fixture) receiveInWindow() (got []wire.Delivery) {
+	f.tell(1, SessionUpdate{Window: 20})
+	for _, b := range f.send()[1] {
+		got = append(got, b.Deliveries...)
 	}
-	probe := receive()
+	f.tell(1, SessionUpdate{Taken: math.MaxUint64, Window: 20})
+	return got
+}
+
+func TestHungSessionUsesUpAttemptsOnlyWhereItIsAlone(t *testing.T) {
+	f := newHungFixture(t, 5)
+	var probe []wire.Delivery
 	for range 20 {
+		probe = f.receiveInWindow()
 		f.expire(10 * time.Second)
-		if probe = receive(); len(probe) != 1 {
-			t.Fatalf("the hung session got %v, want one event", probe)
+	}
+	if len(probe) != 1 || probe[0].Partition != modelParts[0] {
+		t.Fatalf("the hung session got %v, want one event of the shared partition", probe)
+	}
+	f.tell(2, SessionUpdate{Granted: 100})
+	if got := f.send(); len(got[1]) > 0 || len(positions(got[2])) != 5 {
+		t.Fatalf("got %v, want all five events at the idle member", got)
+	}
+}
+
+func TestUnresponsiveSessionRecoversWithAnEventThatIsNewToIt(t *testing.T) {
+	f := newHungFixture(t, 0)
+	f.due(0, 1)
+	f.receiveInWindow()
+	f.expire(10 * time.Second)
+	f.due(0, 5)
+	for _, want := range []int{1, 1, 4} { // the missed event, a new one, and the rest
+		got := f.receiveInWindow()
+		if len(got) != want {
+			t.Fatalf("got %v, want %d events", got, want)
 		}
+		f.ack(0, got[0].Event.Position)
 	}
-	f.ack(0, probe...)
-	if got := receive(); len(got) != 4 {
-		t.Fatalf("after its ack, the session got %v, want the other four events", got)
-	}
+}
+
+// The client still has the missed deliveries in its buffer, in another order than the new ones.
+func TestAcksOfMissedDeliveriesRestartTheDeadlinesOfNewOnes(t *testing.T) {
+	f := newHungFixture(t, 5)
 	f.close(2)
-	for range 2 { // without another member, the attempts count
+	for _, d := range slices.Backward(f.receiveInWindow()) {
+		f.ack(slices.Index(modelParts, d.Partition), d.Event.Position)
 		f.expire(10 * time.Second)
-		probe = receive()
-	}
-	if len(probe) > 0 {
-		t.Errorf("%v was delivered after its last attempt", probe)
+		if got := f.receiveInWindow(); len(got) > 0 {
+			t.Fatalf("%v was redelivered although the client is making progress", got)
+		}
 	}
 }

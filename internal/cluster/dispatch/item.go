@@ -32,6 +32,7 @@ type item struct {
 	replayed   bool  // a redrive or replay queued the event again after the group had finished with it
 	delivered  bool  // a group member might already have received the event
 	flight     *delivery
+	missedBy   *session // the last session with a window that missed the ack deadline of this event
 	// report holds a delivery failure that still has to be recorded in the log. It is 0 if there is
 	// none.
 	report timeline.FailureKind
@@ -51,11 +52,15 @@ type delivery struct {
 	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
 }
 
-// answered records that the client has acked or nacked the item's delivery, if there is one.
+// answered records that the client has acked or nacked the item's delivery, if there is one. A
+// client that has missed an earlier delivery of the event may have answered that one, so its answer
+// does not show how far it has come.
 func (it *item) answered() {
 	if d := it.flight; d != nil {
-		d.session.answers, d.session.reached = d.session.answers+1, d.number+1
-		d.session.unresponsive, d.session.probing = false, false
+		s := d.session
+		if s.answers++; it.missedBy != s {
+			s.reached, s.unresponsive = d.number+1, false
+		}
 	}
 }
 

@@ -74,10 +74,27 @@ func (l *partitionDispatcher) readRetries(r storage.Reader) error {
 	})
 }
 
+// probes reports whether s is unresponsive, and another member can process the partition's events.
+func (l *partitionDispatcher) probes(s *session) bool {
+	return s.unresponsive && slices.ContainsFunc(l.sessions, (*session).responsive)
+}
+
+// creditOf returns the number of events that the partition may deliver to s. A session that is
+// probed gets one event at a time, and only while the other members are busy.
+func (l *partitionDispatcher) creditOf(s *session) int {
+	switch {
+	case !l.probes(s):
+		return s.credit()
+	case s.unsettled > 0 || slices.ContainsFunc(l.sessions, (*session).idle):
+		return 0
+	}
+	return min(s.credit(), 1)
+}
+
 func (l *partitionDispatcher) credit() int {
 	n := 0
 	for _, s := range l.sessions {
-		n += s.credit()
+		n += l.creditOf(s)
 	}
 	return n
 }
@@ -86,7 +103,7 @@ func (l *partitionDispatcher) credit() int {
 func (l *partitionDispatcher) withCredit() int {
 	n := 0
 	for _, s := range l.sessions {
-		if s.credit() > 0 {
+		if l.creditOf(s) > 0 {
 			n++
 		}
 	}
@@ -98,7 +115,7 @@ func (l *partitionDispatcher) withCredit() int {
 func (l *partitionDispatcher) nextSession() *session {
 	for {
 		l.roundRobin = (l.roundRobin + 1) % len(l.sessions)
-		if s := l.sessions[l.roundRobin]; s.credit() > 0 {
+		if s := l.sessions[l.roundRobin]; l.creditOf(s) > 0 {
 			return s
 		}
 	}
