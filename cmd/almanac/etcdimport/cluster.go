@@ -131,8 +131,8 @@ func (c *cluster) explain(ctx context.Context, err error) error {
 	case s.Code() == codes.ResourceExhausted, errors.Is(err, rpctypes.ErrGRPCRequestTooLarge):
 		e.Reason = client.ReasonTooLarge
 	case s.Code() == codes.PermissionDenied && !c.isSource:
-		e.Reason, e.Remedy = "permission_denied", "the command needs read, write and manage on the keyspace, "+
-			"and must own the leases that it finds there"
+		e.Reason, e.Remedy = "permission_denied", "the command needs read and write on the keyspace, "+
+			"and must own the leases that it finds there; an import also needs manage"
 	case s.Code() == codes.PermissionDenied, s.Code() == codes.Unauthenticated,
 		errors.Is(err, rpctypes.ErrGRPCUserEmpty), errors.Is(err, rpctypes.ErrGRPCAuthFailed):
 		e.Reason, sourceRemedy = "permission_denied", "log in with --from-user, as a user who may read the keys"

@@ -55,16 +55,29 @@ func runRepair(ctx context.Context, a *cli.App, c *client.Client) error {
 	if meter.Clear(); err != nil {
 		return err
 	}
-	group, ctx := errgroup.WithContext(ctx)
+	// Continue after a failure, unless each further lease would wait for its timeout.
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	var group errgroup.Group
 	group.SetLimit(parallelLeaseCalls)
 	for id, keys := range leased {
-		group.Go(func() error { return r.repair(ctx, id, keys) })
+		group.Go(func() error {
+			err := r.repair(ctx, id, keys)
+			if client.ReasonOf(err) == client.ReasonUnavailable {
+				stop(err)
+			}
+			return err
+		})
 	}
 	err = group.Wait()
 	deleted, attached := r.deleted.Load(), r.attached.Load()
 	if err != nil {
+		remedy := ""
+		if client.ReasonOf(err) == client.ReasonDiskFull {
+			remedy = "raise the keyspace's quota or free disk space, and run the command again"
+		}
 		return cli.Partial(fmt.Errorf("the repair stopped after it deleted %d keys and attached %d: %w",
-			deleted, attached, err), "")
+			deleted, attached, err), remedy)
 	}
 	return a.Emit(a.Out, new(cli.Record).Num("deleted", deleted).Num("attached", attached),
 		fmt.Sprintf("repaired the leases: keys deleted: %d, attached: %d", deleted, attached))
@@ -97,14 +110,18 @@ func (r *leaseRepair) repair(ctx context.Context, id int64, keys []*mvccpb.KeyVa
 	for _, key := range lease.Keys {
 		listed[string(key)] = true
 	}
+	ended := lease.GrantedTTL == 0
 	for _, kv := range keys {
 		if listed[string(kv.Key)] {
 			continue
 		}
-		err := r.ifUnchanged(ctx, kv, &r.attached, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{
-			RequestPut: &pb.PutRequest{Key: kv.Key, Lease: id, IgnoreValue: true},
-		}})
-		if errors.Is(err, rpctypes.ErrGRPCLeaseNotFound) {
+		if !ended {
+			err = r.ifUnchanged(ctx, kv, &r.attached, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{
+				RequestPut: &pb.PutRequest{Key: kv.Key, Lease: id, IgnoreValue: true},
+			}})
+			ended = errors.Is(err, rpctypes.ErrGRPCLeaseNotFound)
+		}
+		if ended {
 			err = r.ifUnchanged(ctx, kv, &r.deleted, &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{
 				RequestDeleteRange: &pb.DeleteRangeRequest{Key: kv.Key},
 			}})
