@@ -139,6 +139,10 @@ type session struct {
 	// unresponsive is set when a session with a window has settled nothing for a whole ack
 	// deadline. It is cleared when the client has worked through its buffer; see item.answered.
 	unresponsive bool
+	// An unresponsive session gets a probe from nextProbe on, even if other members are idle.
+	nextProbe    clock.Mono
+	probePauseMS int64
+	probeDue     bool
 }
 
 func (s *session) credit() int {
@@ -615,9 +619,10 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 			d.startDeadline(now, del)
 			continue
 		}
-		d.overdue(del)
+		d.overdue(now, del)
 	}
 	for _, s := range slices.Clone(d.sessions) {
+		s.probeDue = s.unresponsive && now >= s.nextProbe
 		d.reassignStalled(now, s)
 		var cause *fault.Error
 		switch {
@@ -634,17 +639,25 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 }
 
+// maxProbePause caps the pause between probes, in ack deadlines. The pause doubles, because a probe
+// of a hung client delays its event, and any later event with the same ordering key.
+const maxProbePause = 32
+
 // overdue ends a delivery that has missed its ack deadline. A hung client with a window still
 // accepts deliveries, and would use up the attempts of events that another member could process. So
 // while it is probed, its deliveries do not count as attempts.
-func (d *Dispatcher) overdue(del *delivery) {
+func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
 	if del.item.owner.probes(s) {
 		cause = timeline.FailureUntaken
 	}
 	if s.window > 0 {
-		s.unresponsive = s.unresponsive || s.answers+s.heartbeat == del.progress
 		del.item.missedBy = s
+		deadlineMS := del.item.owner.group.Policy.AckDeadlineMS
+		if s.probeDue || !s.unresponsive && s.answers+s.heartbeat == del.progress {
+			s.probePauseMS = min(max(2*s.probePauseMS, deadlineMS), maxProbePause*deadlineMS)
+			s.unresponsive, s.probeDue, s.nextProbe = true, false, d.opts.deadline(now, s.probePauseMS)
+		}
 	}
 	del.item.owner.end(del.item)
 	d.report(del.item, cause)

@@ -729,3 +729,26 @@ func TestAcksOfMissedDeliveriesRestartTheDeadlinesOfNewOnes(t *testing.T) {
 		}
 	}
 }
+
+func TestUnresponsiveSessionIsProbedBesideAnIdleMember(t *testing.T) {
+	f := newFixture(t, Options{SessionTimeout: time.Hour}, timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1})
+	f.open(1, 1000, modelParts[0])
+	f.open(2, 1000, modelParts[0])
+	var probed []int
+	for round := range 20 {
+		f.due(0, 2)
+		f.tell(1, SessionUpdate{Window: 20})
+		got := f.send()
+		f.tell(1, SessionUpdate{Taken: math.MaxUint64, Window: 20})
+		if f.ack(0, positions(got[2])...); len(got[1]) > 0 {
+			probed = append(probed, round)
+		}
+		if round >= 10 { // the client has recovered
+			f.ack(0, positions(got[1])...)
+		}
+		f.expire(10 * time.Second)
+	}
+	if want := []int{0, 2, 5, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19}; !slices.Equal(probed, want) {
+		t.Errorf("the session got events in the rounds %v, want %v", probed, want)
+	}
+}

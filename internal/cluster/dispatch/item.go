@@ -59,7 +59,7 @@ func (it *item) answered() {
 	if d := it.flight; d != nil {
 		s := d.session
 		if s.answers++; it.missedBy != s {
-			s.reached, s.unresponsive = d.number+1, false
+			s.reached, s.unresponsive, s.probeDue, s.probePauseMS = d.number+1, false, false, 0
 		}
 	}
 }

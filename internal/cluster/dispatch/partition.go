@@ -80,12 +80,12 @@ func (l *partitionDispatcher) probes(s *session) bool {
 }
 
 // creditOf returns the number of events that the partition may deliver to s. A session that is
-// probed gets one event at a time, and only while the other members are busy.
+// probed gets one event at a time, if a probe is due or the other members are busy.
 func (l *partitionDispatcher) creditOf(s *session) int {
 	switch {
 	case !l.probes(s):
 		return s.credit()
-	case s.unsettled > 0 || slices.ContainsFunc(l.sessions, (*session).idle):
+	case s.unsettled > 0 || !s.probeDue && slices.ContainsFunc(l.sessions, (*session).idle):
 		return 0
 	}
 	return min(s.credit(), 1)
