@@ -103,6 +103,13 @@ func (r *leaseRepair) leasedKeys(ctx context.Context, progress func(uint64)) (ma
 // changed since then, and that the lease does not list, is not the result of a concurrent write.
 func (r *leaseRepair) repair(ctx context.Context, id int64, keys []*mvccpb.KeyValue) error {
 	lease, err := call(ctx, r.cluster, r.leases.LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: id, Keys: true})
+	if isTooLarge(err) {
+		return &client.Error{
+			Reason:  client.ReasonTooLarge,
+			Message: fmt.Sprintf("the list of the %d keys of lease %x is too large to read", len(keys), id),
+			Remedy:  "give the node more memory with --memory, or delete the lease's keys when it has ended",
+		}
+	}
 	if err != nil {
 		return err
 	}
