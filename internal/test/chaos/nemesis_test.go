@@ -253,8 +253,7 @@ func loss(percent int, lasting time.Duration) stroke {
 		}}
 }
 
-// spoil makes links bad for a time. The proof is the counters of nftables: each link that
-// should lose packets did, and a cut link let none through.
+// spoil makes links bad for a time. The proof is the counters of nftables.
 func (c *chaos) spoil(bad map[link]int, lasting time.Duration) (string, error) {
 	if err := c.net.worsen(bad); err != nil {
 		return "", err
@@ -264,21 +263,29 @@ func (c *chaos) spoil(bad map[link]int, lasting time.Duration) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	links := make([]link, 0, len(bad))
-	for l := range bad {
-		links = append(links, l)
-	}
-	slices.SortFunc(links, func(a, b link) int { return (a.from-b.from)*100 + a.to - b.to })
+	return proveLoss(bad, seen)
+}
+
+// proveLoss checks that the fault dropped packets, that each cut link let none through, and that
+// packets passed on the links that were meant to work. A single link may have been idle: two nodes
+// that lead no range have nothing to send to each other.
+func proveLoss(bad map[link]int, seen map[link]counts) (string, error) {
 	var proofs []string
-	for _, l := range links {
+	var dropped, passed int
+	var leaked, open bool
+	for l, percent := range bad {
 		s := seen[l]
-		if bad[l] > 0 && s.dropped == 0 || bad[l] == 100 && s.passed > 0 || bad[l] == 0 && s.passed == 0 {
-			return "", fmt.Errorf("link %v was to lose %d %%: %d packets dropped, %d passed",
-				l, bad[l], s.dropped, s.passed)
-		}
 		proofs = append(proofs, fmt.Sprintf("%v dropped %d passed %d", l, s.dropped, s.passed))
+		dropped, passed = dropped+s.dropped, passed+s.passed
+		leaked = leaked || percent == 100 && s.passed > 0
+		open = open || percent < 100
 	}
-	return "packets by nft: " + strings.Join(proofs, ", "), nil
+	slices.Sort(proofs)
+	proof := "packets by nft: " + strings.Join(proofs, ", ")
+	if dropped == 0 || leaked || open && passed == 0 {
+		return "", fmt.Errorf("the links were to lose these percentages: %v; %s", bad, proof)
+	}
+	return proof, nil
 }
 
 // clockStep changes the wall clock of a node. With takeover it then kills the oracle, so that a
