@@ -72,6 +72,7 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	o.Version = version
 	o.Logger = slog.New(logHandler(lines, c))
 	o.LogDropped = lines.Dropped
+	o.OwnsProcess = true
 	lines.OnDropped(func(lost uint64) {
 		o.Logger.Warn("log lines were dropped because stderr was not read fast enough", "lines", lost)
 	})

@@ -160,7 +160,7 @@ func (v *victims) start(i int) error {
 // leaves.
 func (v *victims) kill(i int) {
 	v.disks[i].gone.Store(true)
-	stopped.Store(v.nodes[i], true)
+	markStopped(v.nodes[i])
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel() // nothing is waited for
 	v.nodes[i].Stop(ctx)

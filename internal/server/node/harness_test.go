@@ -8,6 +8,7 @@ import (
 	"sync"
 	"testing"
 	"time"
+	"weak"
 
 	"go.uber.org/goleak"
 
@@ -17,10 +18,12 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestMain checks that the tests' nodes leave no goroutine behind.
 func TestMain(m *testing.M) {
+	tier.MostlyWaiting()
 	leaktest.Main(m, goleak.IgnoreAnyFunction(
 		"github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
 }
@@ -59,11 +62,16 @@ func start(t *testing.T, o Options) *Node {
 	return n
 }
 
+// stopped holds the nodes that stop must skip. Its pointers are weak, so that the nodes of finished
+// tests do not burden the garbage collector.
 var stopped sync.Map
+
+// markStopped records that the test stops a node by other means than stop.
+func markStopped(n *Node) { stopped.Store(weak.Make(n), true) }
 
 // stop stops a node once.
 func stop(n *Node) {
-	if _, again := stopped.LoadOrStore(n, true); again {
+	if _, again := stopped.LoadOrStore(weak.Make(n), true); again {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)

@@ -203,7 +203,7 @@ func TestStopCancelsOpenSubscriptions(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
 	defer cancel()
 	began := time.Now()
-	stopped.Store(n, true)
+	markStopped(n)
 	n.Stop(ctx)
 	if took := time.Since(began); took > 30*time.Second {
 		t.Errorf("stopping took %v", took)
@@ -272,7 +272,7 @@ func TestAStoppingNodeRefusesConnections(t *testing.T) {
 		t.Fatal(err)
 	}
 	gently, ended := poll.Context(t, time.Minute), make(chan struct{})
-	stopped.Store(n, true)
+	markStopped(n)
 	go func() {
 		n.Stop(gently)
 		close(ended)

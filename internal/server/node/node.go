@@ -71,7 +71,7 @@ func Start(o Options) (*Node, error) {
 	}
 	o.setDefaults()
 	n := &Node{opts: o, started: time.Now(), memory: divideBudget(o.Memory), failure: newFailure(o.Logger)}
-	if o.Development == nil { // a development node may share its process with a program's tests
+	if o.OwnsProcess {
 		n.memory.limitGo()
 	}
 	var pages http.Handler
@@ -165,7 +165,7 @@ func (n *Node) begin(ctx context.Context) error {
 	// The HTTP server for health checks and metrics is the first to start and the last to stop.
 	http := n.ports.HTTP.Listener()
 	n.work.Go(func() { _ = n.admin.HTTPServer().Serve(http) }) // returns when the server is closed
-	if n.opts.Development == nil {
+	if n.opts.OwnsProcess {
 		n.work.Go(func() { n.memory.manageHeap(ctx) })
 	}
 	if n.audit.log != nil {

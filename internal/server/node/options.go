@@ -80,6 +80,10 @@ type Options struct {
 	// has learned the time from the timestamp oracle. The default is time.Now.
 	Now func() time.Time
 
+	// OwnsProcess lets the node set the Go runtime's memory limit and tune its garbage collector.
+	// These settings apply to the whole process, so a node that shares it must leave them alone.
+	OwnsProcess bool
+
 	// Development makes the node a development node. It is nil for an ordinary node.
 	Development *Development
 

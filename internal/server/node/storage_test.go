@@ -104,7 +104,7 @@ func TestStateStoreThatCannotFlushLosesNothing(t *testing.T) {
 	put(t, c, "b", strings.Repeat("2", 1000))
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	stopped.Store(n, true)
+	markStopped(n)
 	n.Stop(ctx)
 
 	o.Storage = nil

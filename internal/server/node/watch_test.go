@@ -240,7 +240,7 @@ func TestClientWatchYieldsEachChangeOnceAcrossRestart(t *testing.T) {
 		}
 		if received++; received == 1 {
 			stopping, cancel := context.WithTimeout(ctx, time.Second) // the stream is blocked
-			stopped.Store(n, true)
+			markStopped(n)
 			n.Stop(stopping)
 			cancel()
 			n = start(t, o)

@@ -5,6 +5,8 @@ package tier
 import (
 	"flag"
 	"os"
+	"runtime"
+	"strconv"
 	"testing"
 )
 
@@ -36,4 +38,11 @@ func NeedProcesses(t testing.TB) {
 	if !Processes() {
 		t.Skip("starts other programs: set ALMANAC_E2E=1")
 	}
+}
+
+// MostlyWaiting lets more of a package's parallel tests run at once than the machine has cores,
+// because they spend their time waiting for timers. Call it in TestMain. The flag -parallel
+// overrides it.
+func MostlyWaiting() {
+	_ = flag.Set("test.parallel", strconv.Itoa(max(8, runtime.GOMAXPROCS(0))))
 }
