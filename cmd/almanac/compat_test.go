@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/server/config"
 	"github.com/almanacdb/almanac/internal/test/compat"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var store = flag.String("store", "",
@@ -31,6 +32,7 @@ const releasedInterface = "../../internal/test/compat/testdata/commands.txt"
 // TestCommandLineAndHTTPStayCompatible checks that the command line and the HTTP API are backward
 // compatible with the last release: commands, flags, exit codes and JSON fields.
 func TestCommandLineAndHTTPStayCompatible(t *testing.T) {
+	tier.Long(t)
 	if runtime.GOOS == "windows" {
 		t.Skip("nodes don't run on Windows")
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // server is an Almanac node. These tests also use one as the source of an import, through its etcd
@@ -188,6 +189,7 @@ func TestImportSkipsOversizedKeys(t *testing.T) {
 
 // The source fails while the import still has pages to read.
 func TestImportReportsCompactedOrLostSource(t *testing.T) {
+	tier.Long(t)
 	r := newImportRun(t)
 	for i := range 60 {
 		r.source.put(fmt.Sprint(i), strings.Repeat("x", 512<<10))

@@ -184,6 +184,7 @@ func FuzzRequests(f *testing.F) {
 		f.Add(bytes)
 	}
 	f.Fuzz(func(t *testing.T, bytes []byte) {
+		t.Parallel()
 		p := lead(t)
 		report := reports(t, p)
 		s := script(bytes)

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // keepHistory changes for how long all versions are kept. No request may be tried twice then.
@@ -136,6 +137,7 @@ func TestOldVersionsAreCounted(t *testing.T) {
 // After a power cut at any point, keys have their written values, deleted keys stay deleted, and
 // the state record counts the remaining old versions correctly.
 func TestGCSurvivesPowerCuts(t *testing.T) {
+	tier.Long(t)
 	keepHistory(t, time.Millisecond)
 	c := newCluster(t, 1, func(o *Options) {
 		o.Collect = Collect{Interval: time.Millisecond, MinBytes: 1, VersionsPerStep: 2, PieceBytes: 200}

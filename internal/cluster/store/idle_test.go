@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // still is a cluster of three nodes without goroutines or load, whose time passes when a test
@@ -177,6 +178,7 @@ func TestMemoryOfIdleRanges(t *testing.T) {
 // TestLogsOfManyRangesShareMemory writes to a thousand ranges while one node's disk is stalled. The
 // node stays within its memory pools, and catches up afterwards.
 func TestLogsOfManyRangesShareMemory(t *testing.T) {
+	tier.Long(t)
 	const ranges, size = 1000, 4 << 10
 	unsaved, recent := admission.NewPool(1<<20), admission.NewPool(1<<20)
 	c := newStill(t, ranges, func(o *Options) {
@@ -249,6 +251,7 @@ func publishEnvelope(t *testing.T, d *base.RangeDescriptor, size int) []byte {
 // Entries that wait for a worker count as unsaved, so a node with stuck workers does not accumulate
 // unlimited entries from leaders.
 func TestEntriesDoNotPileUpBeforeAWorker(t *testing.T) {
+	tier.Long(t)
 	const ranges, size = 60, 1 << 20
 	unsaved := admission.NewPool(4 << 20)
 	c := newStill(t, ranges, func(o *Options) {

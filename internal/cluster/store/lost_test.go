@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // steps is an engine that stops once, before one of its next writes.
@@ -49,6 +50,7 @@ func (b *stepsBatch) Commit(sync bool) error {
 // beyond the range's new end may remain on disk, but the new range that owns those keys never
 // exposes it.
 func TestACrashWhileASnapshotShrinksARange(t *testing.T) {
+	tier.Long(t)
 	for step := int64(1); step <= 6; step++ {
 		t.Run(fmt.Sprintf("before write %d", step), func(t *testing.T) {
 			engines := make(map[base.NodeID]*steps)

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // powerCut copies what is on a node's disks at one of their steps: before or after a write, a sync
@@ -137,6 +138,7 @@ func (m *member) leavesNothing() {
 // A node loses power at any step of a removal. Recovery either finds the replica intact or finishes
 // the removal, and the range that was split off keeps all its keys.
 func TestAPowerCutAtAnyStepOfARemoval(t *testing.T) {
+	tier.Long(t)
 	none, all := func(int) int { return 0 }, func(n int) int { return n }
 	for _, x := range []struct {
 		name    string

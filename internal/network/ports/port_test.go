@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // told is what a port's listener was told last, and how often.
@@ -160,6 +161,7 @@ func TestPortRejectsConnectionsAboveLimit(t *testing.T) {
 }
 
 func TestPortClosesIdleConnection(t *testing.T) {
+	tier.Long(t)
 	addr, l, log := bounded(t, 10)
 	began := time.Now()
 	_ = ended(t, dialTo(t, addr))

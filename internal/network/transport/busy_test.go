@@ -7,10 +7,12 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // A peer whose kernel still responds has the full Options.Stall to accept a frame.
 func TestLinkSurvivesPeerWithZeroWindow(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

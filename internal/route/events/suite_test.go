@@ -23,11 +23,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/mutation"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
 	seedFlag = flag.Uint64("seed", 0, "run the catalogue's suite with this seed alone")
-	seeds    = flag.Int("seeds", 3, "run the catalogue's suite with so many seeds")
+	seeds    = flag.Int("seeds", tier.Size(1, 3), "run the catalogue's suite with so many seeds")
 )
 
 // verb is what a client asks of a name.

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/client/clienttest"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // The in-memory server that applications use in their tests responds like a real node, whichever
@@ -331,6 +332,7 @@ func talkAboutDeadLetters(c *conversation) {
 }
 
 func talkAboutDeadlines(c *conversation) {
+	tier.Long(c.T)
 	c.create(client.TopicOptions{})
 	c.newGroup("made", &almanacv1.GroupPolicy{
 		AckDeadlineMs: new(int64(100)), MaxAttempts: new(uint32(2)), BackoffMs: new(int64(1)),

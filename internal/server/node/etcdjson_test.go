@@ -28,6 +28,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // jsonClient calls etcd's JSON gateway.
@@ -280,6 +281,7 @@ func TestRequestIsNotDecodedWithoutMemory(t *testing.T) {
 
 // The third node has no replica of the keyspace. Later, the other two stop.
 func TestJSONGatewayOnNodeWithoutReplicaAndWithoutQuorum(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	nodes, own := chained(t, func(o *Options) { o.HTTPAPI = true })
 	poll.Until(t, 20*time.Second, "one replica", func(ctx context.Context) error {

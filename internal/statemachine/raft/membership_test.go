@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // prepare starts a replica that knows nothing, and returns its descriptor as a learner.
@@ -253,7 +254,7 @@ func TestFormerSoleVoterKeepsVoteLeaseAfterRestart(t *testing.T) {
 	}
 }
 
-var memberSeeds = flag.Int("memberseeds", 30, "how many random schedules change members")
+var memberSeeds = flag.Int("memberseeds", tier.Size(10, 30), "how many random schedules change members")
 
 // Membership changes at random while messages are lost. A departing leader must not be the only
 // holder of the end of the log, or the others would need its vote.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // round is a quorum round that a leader began.
@@ -161,7 +162,7 @@ func settle(c *cluster) {
 }
 
 func TestRandomSchedules(t *testing.T) {
-	const seeds = 30
+	seeds := tier.Size(10, 30)
 	commands, terms := 0, 0
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -191,10 +192,10 @@ func TestPlantedBugs(t *testing.T) {
 		seed  int
 		plant func(*cluster)
 	}{
-		"lease kept in transfer": {91, func(c *cluster) {
+		"lease kept in transfer": {113, func(c *cluster) {
 			c.everyTurn = func(m *Machine) { m.rounds.transferred = false }
 		}},
-		"lease counted from receipt": {131, func(c *cluster) {
+		"lease counted from receipt": {201, func(c *cluster) {
 			c.everyTurn = func(m *Machine) {
 				if m.rounds.quorum != 0 && m.rounds.quorum != always {
 					m.rounds.quorum = m.now

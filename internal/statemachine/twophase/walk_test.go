@@ -18,10 +18,11 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
-	walks    = flag.Int("walks", 2000, "how many walks TestWalk takes")
+	walks    = flag.Int("walks", tier.Size(500, 2000), "how many walks TestWalk takes")
 	walkSeed = flag.Uint64("walk", 0, "the first walk; with -walks 1 it is shown step by step")
 )
 

@@ -19,11 +19,17 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // basePort is the first port of the clusters that wrote testdata. FreePorts never returns these
 // ports, so nothing is listening when the current nodes dial the stored addresses of their peers.
 const basePort = 8910
+
+func TestMain(m *testing.M) {
+	tier.MostlyWaiting()
+	m.Run()
+}
 
 // TestNodesOpenDataOfEveryRelease starts current nodes on the directories of every release. They
 // must return the same results as that release did, and then accept writes.

@@ -7,6 +7,7 @@ import (
 	"path"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -23,9 +24,12 @@ func document(t *testing.T, name string) string {
 	return string(b)
 }
 
+// loadSource parses the module once for all tests.
+var loadSource = sync.OnceValues(func() (*Tree, error) { return Load(os.DirFS("../../..")) })
+
 func source(t *testing.T) *Tree {
 	t.Helper()
-	tree, err := Load(os.DirFS("../../.."))
+	tree, err := loadSource()
 	if err != nil {
 		t.Fatal(err)
 	}

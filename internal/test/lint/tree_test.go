@@ -1,16 +1,10 @@
 package lint
 
-import (
-	"os"
-	"testing"
-)
+import "testing"
 
 // TestTree applies every rule to the module's source.
 func TestTree(t *testing.T) {
-	tree, err := Load(os.DirFS("../../.."))
-	if err != nil {
-		t.Fatal(err)
-	}
+	tree := source(t)
 	if len(tree.Files) < 20 {
 		t.Fatalf("only %d files found", len(tree.Files))
 	}

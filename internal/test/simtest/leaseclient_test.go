@@ -25,6 +25,7 @@ var (
 // No lease ends early and no key outlives its lease, while nodes crash, ranges split and move, and
 // puts race with the end of their leases.
 func TestKeyLeasesUnderFaults(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for i := range *leaseSeeds {
 		cfg := Config{Seed: *first + 1200 + uint64(i), Faults: 20 * time.Second, Leases: true, Grow: i%4 == 3}

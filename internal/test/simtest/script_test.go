@@ -24,8 +24,9 @@ import (
 )
 
 var (
-	otherSeeds = flag.Int("otherseeds", 1, "with how many seeds besides their own scripts are played")
-	dieEvery   = flag.Int("dieevery", 10,
+	replays = flag.Int("replays", tier.Size(0, 1),
+		"how often each script is played again with its own seed, and with how many other seeds")
+	dieEvery = flag.Int("dieevery", 10,
 		"let the orderer of events die before every n-th command of a script; 1: before each")
 )
 
@@ -44,10 +45,10 @@ func TestScenarios(t *testing.T) {
 			if t.Failed() {
 				return
 			}
-			if again := newScript(0).play(t, path); first != again {
-				t.Errorf("played twice, the traces are %x and %x", first, again)
-			}
-			for i := 1; i <= *otherSeeds && !t.Failed(); i++ {
+			for i := 1; i <= *replays && !t.Failed(); i++ {
+				if again := newScript(0).play(t, path); first != again {
+					t.Errorf("played twice, the traces are %x and %x", first, again)
+				}
 				newScript(uint64(1000*i)).play(t, path)
 			}
 		})

@@ -142,6 +142,7 @@ func TestSeeds(t *testing.T) {
 
 // Two runs with the same seed are bit-for-bit identical.
 func TestDeterministic(t *testing.T) {
+	tier.Long(t)
 	for _, seed := range [...]uint64{501, 503} { // the second has chains
 		cfg := Config{Seed: seed, Faults: 15 * time.Second}
 		a, b := simulate(t, cfg), simulate(t, cfg)

@@ -26,6 +26,7 @@ var (
 // Watches receive every change exactly once while nodes crash, ranges split and move, protocols
 // switch, transactions hold locks, backups pause writes, and old versions are collected.
 func TestWatchesUnderFaults(t *testing.T) {
+	tier.Long(t)
 	var sum Counts
 	for i := range *watchSeeds {
 		cfg := Config{
