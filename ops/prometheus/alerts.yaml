@@ -129,3 +129,12 @@ groups:
         annotations:
           summary: A node's certificate expires within 30 days.
           description: Replace its certificate files, which the node reloads without a restart.
+      - alert: AlmanacBackupOverdue
+        expr: >-
+          0 < max by (job) (almanac_backup_last_success_timestamp_seconds) < time() - 26 * 3600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The last successful backup is more than 26 hours old.
+          description: Check the log of the job that runs `almanac backup create`.

@@ -37,6 +37,19 @@ tests:
           - {labels: '{alertname="AlmanacDiskFull"}', value: 1}
           - {labels: '{alertname="AlmanacMessagesDropped"}', value: 1}
           - {labels: '{alertname="AlmanacCertificateExpiring"}', value: 1}
+  - name: backups that stop fire an alert, and a cluster without backups does not
+    interval: 1m
+    input_series:
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="stopped",instance="a"}', values: 60x1700}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="daily",instance="b"}', values: 60x1440 86460x260}
+      - {series: 'almanac_backup_last_success_timestamp_seconds{job="never",instance="c"}', values: 0x1700}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 25h
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 27h
+        exp_samples:
+          - {labels: '{alertname="AlmanacBackupOverdue",job="stopped"}', value: 1}
   - name: a node is recognized in a job of any name, and other targets are ignored
     interval: 1m
     input_series:

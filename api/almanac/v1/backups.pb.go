@@ -642,7 +642,10 @@ type BackupsEndRequest struct {
 	// The ID of the snapshot, from BackupsBeginResponse.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The nodes that hold parts of the snapshot.
-	NodeIds       []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
+	NodeIds []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
+	// Set this field to BackupsBeginResponse.revision if the snapshot has been stored as a backup. The
+	// cluster then reports the snapshot's time as that of its last backup.
+	SavedRevision uint64 `protobuf:"varint,3,opt,name=saved_revision,json=savedRevision,proto3" json:"saved_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -689,6 +692,13 @@ func (x *BackupsEndRequest) GetNodeIds() []uint64 {
 		return x.NodeIds
 	}
 	return nil
+}
+
+func (x *BackupsEndRequest) GetSavedRevision() uint64 {
+	if x != nil {
+		return x.SavedRevision
+	}
+	return 0
 }
 
 // BackupsEndResponse is empty.
@@ -1176,10 +1186,11 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x14BackupsChunkResponse\x12\x18\n" +
 	"\arecords\x18\x01 \x01(\fR\arecords\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04next\x12\x12\n" +
-	"\x04same\x18\x03 \x01(\bR\x04same\">\n" +
+	"\x04same\x18\x03 \x01(\bR\x04same\"e\n" +
 	"\x11BackupsEndRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
-	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\"\x14\n" +
+	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\x12%\n" +
+	"\x0esaved_revision\x18\x03 \x01(\x04R\rsavedRevision\"\x14\n" +
 	"\x12BackupsEndResponse\"\xe7\x03\n" +
 	"\fBackupTarget\x12-\n" +
 	"\x05owner\x18\x01 \x01(\v2\x17.almanac.v1.BackupOwnerR\x05owner\x12\x12\n" +

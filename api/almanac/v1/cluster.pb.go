@@ -342,7 +342,10 @@ type StatusResponse struct {
 	// The state of the responding node.
 	Node *NodeStatus `protobuf:"bytes,10,opt,name=node,proto3" json:"node,omitempty"`
 	// Human-readable descriptions of the cluster's problems.
-	Problems      []string `protobuf:"bytes,11,rep,name=problems,proto3" json:"problems,omitempty"`
+	Problems []string `protobuf:"bytes,11,rep,name=problems,proto3" json:"problems,omitempty"`
+	// The time of the snapshot in the last successful backup, in milliseconds since 1970. It is 0 if
+	// the cluster has recorded no backup, and unset if the node cannot read the record.
+	LastBackupMs  *int64 `protobuf:"varint,12,opt,name=last_backup_ms,json=lastBackupMs,proto3,oneof" json:"last_backup_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -452,6 +455,13 @@ func (x *StatusResponse) GetProblems() []string {
 		return x.Problems
 	}
 	return nil
+}
+
+func (x *StatusResponse) GetLastBackupMs() int64 {
+	if x != nil && x.LastBackupMs != nil {
+		return *x.LastBackupMs
+	}
+	return 0
 }
 
 // NodeStatus is the state of the responding node.
@@ -4295,7 +4305,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x0f\n" +
-	"\rStatusRequest\"\xa8\x03\n" +
+	"\rStatusRequest\"\xe6\x03\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4311,7 +4321,9 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\brevision\x18\t \x01(\x04R\brevision\x12*\n" +
 	"\x04node\x18\n" +
 	" \x01(\v2\x16.almanac.v1.NodeStatusR\x04node\x12\x1a\n" +
-	"\bproblems\x18\v \x03(\tR\bproblems\"\xf7\x01\n" +
+	"\bproblems\x18\v \x03(\tR\bproblems\x12)\n" +
+	"\x0elast_backup_ms\x18\f \x01(\x03H\x00R\flastBackupMs\x88\x01\x01B\x11\n" +
+	"\x0f_last_backup_ms\"\xf7\x01\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
@@ -4786,6 +4798,7 @@ func file_almanac_v1_cluster_proto_init() {
 	file_almanac_v1_error_proto_init()
 	file_almanac_v1_events_proto_init()
 	file_almanac_v1_groups_proto_init()
+	file_almanac_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
 	file_almanac_v1_cluster_proto_msgTypes[25].OneofWrappers = []any{}
 	file_almanac_v1_cluster_proto_msgTypes[48].OneofWrappers = []any{
 		(*ChangeChainRequest_Reorder)(nil),

@@ -5,6 +5,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"time"
 
@@ -68,6 +69,14 @@ func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
 	r.Num("ranges_without_leader", int64(s.GetRangesWithoutLeader()))
 	r.Str("oracle", oracleState(s.GetOracle())).Node("oracle_node_id", s.GetOracleNodeId()).Named("oracle is on node")
 	r.Revision("revision", s.GetRevision())
+	switch ms := s.GetLastBackupMs(); {
+	case s.LastBackupMs == nil:
+		r.Float("last_backup_ms", math.NaN(), 0).As("last backup", "unknown")
+	case ms == 0:
+		r.Num("last_backup_ms", 0).As("last backup", "none")
+	default:
+		r.Num("last_backup_ms", ms).As("last backup", cli.ClockText(ms, time.Local))
+	}
 	n := s.GetNode()
 	r.Node("node_id", n.GetNodeId()).Named("answered by node").Str("version", n.GetVersion())
 	r.Num("uptime_ms", n.GetUptimeMs()).As("uptime", cli.SpanText(time.Duration(n.GetUptimeMs())*time.Millisecond))

@@ -53,6 +53,8 @@ func (c *cluster) Replicas() []*replica.Visible { return c.replicas }
 func (c *cluster) WatchStats() watch.Stats      { return watch.Stats{} }
 func (c *cluster) Reads() store.Reads           { return c.reads }
 
+func (c *cluster) LastBackup() (base.Timestamp, bool) { return 0, true }
+
 // OpenEvents has two for each range.
 func (c *cluster) OpenEvents(_ base.RangeID, fn func(store.OpenEvent) bool) error {
 	for more, n := true, 0; more && n < 2; n++ {

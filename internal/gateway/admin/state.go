@@ -107,6 +107,9 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	}
 	s.collectBacklogs(ch, m, &sum.dispatch)
 	collectOracle(ch, sum.oracle)
+	if at, known := m.LastBackup(); known {
+		ch.put(backupLastSuccess, float64(at.Millis())/1000)
+	}
 }
 
 func collectWatches(ch sink, m Member) {

@@ -97,6 +97,9 @@ var (
 		"Lines that could not be written to the audit log (`--audit`).")
 	nodeCertificate = read("almanac_node_certificate_end_seconds", gauge, "seconds", nil,
 		"Expiry time of the node's certificate, as a Unix time. 0 if the node does not use TLS.")
+	backupLastSuccess = read("almanac_backup_last_success_timestamp_seconds", gauge, "seconds", nil,
+		"Unix time of the snapshot in the cluster's last successful backup; 0 if there is none. Only the leader of "+
+			"the system range reports it.")
 
 	rangesHeld = read("almanac_ranges_held", gauge, "ranges", nil,
 		"Ranges with a replica on this node.")

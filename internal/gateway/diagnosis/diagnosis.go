@@ -25,6 +25,7 @@ type Inspector struct {
 	Topics    Topics
 	Groups    Groups
 	Timeline  Timeline
+	Backups   Backups
 	Now       func() time.Time
 	// Stopping is a context that is cancelled when the node shuts down. It is used for work that
 	// several callers share, such as the data collection for Inspector.Overview.
@@ -80,6 +81,11 @@ type Timeline interface {
 		ctx context.Context, topic string, only *base.Partition, from events.Mark, l timeline.List,
 		found func([]timeline.Listed, events.Mark) error,
 	) error
+}
+
+// Backups reports the timestamp of the last successful backup, which is 0 if there is none.
+type Backups interface {
+	LastSuccess(ctx context.Context) (base.Timestamp, error)
 }
 
 // NodeStatus describes the process of a node. Unknown values are zero.

@@ -80,6 +80,9 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	} else {
 		state.found = found
 		groups.Go(func() { s.inspectGroups(ctx, state) })
+		if at, err := s.Backups.LastSuccess(ctx); err == nil {
+			resp.LastBackupMs = new(at.Millis())
+		}
 		problems = slices.Concat(problems, found.summarize(resp), placementReply.Problems, s.oldLocks(ctx, found.Nodes))
 	}
 	problems = append(problems, s.nodeProblems(ctx, found)...)

@@ -43,7 +43,7 @@ var auditFields = map[string]auth.AuditFields{
 
 	almanacv1.Backups_Begin_FullMethodName: {"without"},
 	almanacv1.Backups_Chunk_FullMethodName: {"id", "node_id", "range_id", "hurry"},
-	almanacv1.Backups_End_FullMethodName:   {"id", "node_ids"},
+	almanacv1.Backups_End_FullMethodName:   {"id", "node_ids", "saved_revision"},
 	almanacv1.Backups_Load_FullMethodName: {
 		"revision", "open", "resume", "check", "abort", "cluster_id", "targets.name", "targets.id", "targets.restore",
 		"targets.revision", "targets.owner.keyspace", "targets.owner.topic",

@@ -153,12 +153,19 @@ func (s *backupsServer) Chunk(
 }
 
 // End implements almanacv1.BackupsServer.
-func (s *backupsServer) End(_ context.Context, r *almanacv1.BackupsEndRequest) (*almanacv1.BackupsEndResponse, error) {
+func (s *backupsServer) End(
+	ctx context.Context, r *almanacv1.BackupsEndRequest,
+) (*almanacv1.BackupsEndResponse, error) {
 	nodes := make([]base.NodeID, len(r.NodeIds))
 	for i, id := range r.NodeIds {
 		nodes[i] = base.NodeID(id)
 	}
 	s.backups.End(r.Id, nodes)
+	if r.SavedRevision != 0 {
+		if err := s.backups.RecordSuccess(ctx, base.Timestamp(r.SavedRevision)); err != nil {
+			return nil, s.status(err)
+		}
+	}
 	return &almanacv1.BackupsEndResponse{}, nil
 }
 

@@ -201,6 +201,7 @@ func New(o Options) *Server {
 		Topics:    o.Events,
 		Groups:    o.Groups,
 		Timeline:  o.Timeline,
+		Backups:   o.Backups,
 		Now:       time.Now,
 		Stopping:  stopping,
 	}

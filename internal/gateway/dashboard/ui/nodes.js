@@ -4,7 +4,7 @@
 import { call, poll, overview, Failure } from './api.js';
 import { splitPage, listKeyspaces, pager, pageSize } from './pages.js';
 import { meter } from './timeline.js';
-import { $, el, render, int, plural, formatBytes, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
+import { $, el, render, int, plural, now, formatBytes, formatDuration, decodeBytes, toBase64, printable, sentence, topicLink } from './words.js';
 
 // topN is the number of largest ranges, and of placement operators, that the page lists.
 const topN = 10;
@@ -18,8 +18,14 @@ poll(async () => {
   oracleNodeID = s.oracleNodeId;
   render($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${plural(+all, 'node')} ${up === 1 ? 'is' : 'are'} up`);
   render($('#about'), `${plural(s.ranges ?? 0, 'range')}, ${s.rangesBelowTarget ? `of which ${int(s.rangesBelowTarget)} ${+s.rangesBelowTarget === 1 ? 'is' : 'are'} under-replicated` : 'fully replicated'}. `
-    + (versions.length === 1 ? `Version: ${versions[0]}.` : `Mixed versions: ${versions.join(' and ')}.`));
+    + (versions.length === 1 ? `Version: ${versions[0]}.` : `Mixed versions: ${versions.join(' and ')}.`) + describeBackup(s.lastBackupMs));
 });
+
+// describeBackup returns a sentence about the last backup, or nothing if its time is unknown.
+function describeBackup(ms) {
+  if (ms === undefined) return '';
+  return +ms ? ` The last backup was ${formatDuration(now() - ms)} ago.` : ' No backup has been recorded.';
+}
 
 let oracleNodeID; // the node that runs the timestamp oracle
 

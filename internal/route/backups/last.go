@@ -1,0 +1,38 @@
+package backups
+
+import (
+	"context"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+)
+
+// RecordSuccess records that the snapshot with the given timestamp has been stored as a backup. If
+// backups overlap, the later snapshot counts, whichever backup finishes last.
+func (b *Backups) RecordSuccess(ctx context.Context, at base.Timestamp) error {
+	now, err := b.opts.Router.FreshTimestamp(ctx)
+	if err != nil {
+		return err
+	}
+	if at > now { // Such a record would suppress the alert, and no backup could replace it.
+		return fault.New(fault.Invalid, "cannot record a backup of revision %d, which lies in the future", at)
+	}
+	span, value := catalogue.LastBackupSpan(), catalogue.EncodeLastBackup(at)
+	_, _, err = b.opts.Router.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{
+		Compares: []mvcc.Compare{{Span: span, Target: mvcc.TargetValue, Relation: mvcc.Greater, Value: value}},
+		Else:     []mvcc.Op{{Kind: mvcc.OpPut, Span: span, Value: value}},
+	})
+	return err
+}
+
+// LastSuccess returns the highest timestamp that RecordSuccess has recorded, or 0 if there is none.
+func (b *Backups) LastSuccess(ctx context.Context) (base.Timestamp, error) {
+	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{Reads: []wire.Read{{Span: catalogue.LastBackupSpan()}}})
+	if err != nil || len(reply.Results[0].KVs) == 0 {
+		return 0, err
+	}
+	return catalogue.DecodeLastBackup(reply.Results[0].KVs[0].Value)
+}
