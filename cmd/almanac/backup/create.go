@@ -32,7 +32,8 @@ events, stored in a local directory or in S3. To restore one, use "almanac resto
 		Args: cobra.ArbitraryArgs,
 		RunE: cli.Group,
 	}
-	backup.AddCommand(newCreateCommand(a), newListCommand(a), newVerifyCommand(a), newPruneCommand(a))
+	backup.AddCommand(withKeyFlag(newCreateCommand(a)), withKeyFlag(newListCommand(a)),
+		withKeyFlag(newVerifyCommand(a)), withKeyFlag(newPruneCommand(a)), newKeyCommand(a))
 	return backup
 }
 
@@ -51,17 +52,20 @@ milliseconds while the snapshot is taken.
 Backups are incremental. Data that is already in the previous backup at the destination is not
 sent again.
 
+To encrypt the backup, pass --key-file. All backups at a destination must use the same key, or
+none.
+
 Backups are throttled to protect client traffic, so they are slow on busy machines. To back up
 at full speed, pass --no-throttle.
 
 The backup fails if any range (a shard of the data) has lost the majority of its replicas. To
 back up the remaining data, pass --exclude with the name of the affected keyspace or topic.`,
 		Example: `almanac backup create /mnt/backups
-almanac backup create s3://company-backups/almanac
+almanac backup create s3://company-backups/almanac --key-file backup.key
 almanac backup create /mnt/backups --exclude carts`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			to, err := archive.Open(args[0])
+			to, err := openLocation(cmd, a, args[0])
 			if err != nil {
 				return err
 			}
@@ -109,6 +113,10 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 // warn prints warnings about anything that could surprise a user who later restores from this
 // backup location.
 func (s *backupRun) warn() {
+	if s.notRecorded != nil {
+		fmt.Fprintf(s.app.Err, "warning: the backup is complete, but the cluster may not have recorded it, so "+
+			"monitoring may still show the previous backup: %v\n", s.notRecorded)
+	}
 	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
 		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of other "+
 			"clusters (%s). Restoring from this location will require --backup NAME. To avoid that, give each "+
@@ -155,7 +163,9 @@ type backupRun struct {
 	noThrottle bool
 	manifest   archive.Manifest
 	pause      int64 // how long writes were paused for the snapshot, in milliseconds
-	meter      interface {
+	// notRecorded is the reason why the cluster has not recorded the time of the finished backup.
+	notRecorded error
+	meter       interface {
 		Show(n uint64, what string)
 		Clear()
 	}
@@ -183,7 +193,7 @@ func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse,
 
 // saveSnapshot takes a consistent snapshot of the cluster. It then writes the data of each range,
 // and the manifest, to the backup location.
-func (s *backupRun) saveSnapshot(ctx context.Context) error {
+func (s *backupRun) saveSnapshot(ctx context.Context) (err error) {
 	m, err := s.begin(ctx)
 	if err != nil {
 		return err
@@ -194,7 +204,12 @@ func (s *backupRun) saveSnapshot(ctx context.Context) error {
 	}
 	defer func() { // release the snapshot; if this request is lost, each node releases it after a minute
 		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(nodes))}
-		_ = s.client.Backups.End(context.WithoutCancel(ctx), end)
+		if err == nil {
+			end.SavedRevision = m.GetRevision()
+		}
+		if endErr := s.client.Backups.End(context.WithoutCancel(ctx), end); err == nil {
+			s.notRecorded = endErr
+		}
 	}()
 	s.pause = int64(m.GetPauseMs())
 	s.manifest = archive.Manifest{

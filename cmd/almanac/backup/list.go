@@ -24,86 +24,124 @@ URL.`,
 		Example: "almanac backup list /mnt/backups",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			n, err := listBackups(cmd.Context(), a, args[0], func(*archive.Archive, string) error { return nil })
-			if err == nil && n == 0 && !a.JSON() {
+			from, err := openLocation(cmd, a, args[0])
+			if err != nil {
+				return err
+			}
+			entries, err := from.Entries(cmd.Context())
+			if err != nil {
+				return err
+			}
+			if len(entries) == 0 && !a.JSON() {
 				fmt.Fprintf(a.Err, "there is no backup in %s\n", args[0])
 			}
-			return err
+			return printBackups(a, entries)
 		},
 	}
 }
 
 func newVerifyCommand(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var only string
+	cmd := &cobra.Command{
 		Use:   "verify FROM",
 		Short: "Check the backups at a location for missing or corrupt data",
 		Long: `Check the backups at a location for missing or corrupt data. FROM is a directory on this machine
-or an s3:// URL. The command reads all data of every backup. It lists the intact backups, and
-reports an error for each backup that is not intact.`,
-		Example: "almanac backup verify /mnt/backups",
+or an s3:// URL. The command reads all data of every backup, or of the one that --backup selects.
+It lists the intact backups, and reports an error for each backup that is not intact.`,
+		Example: "almanac backup verify /mnt/backups\nalmanac backup verify /mnt/backups --backup latest",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			meter, bytes := cli.NewMeter(a), uint64(0)
-			read := make(map[string]error) // caches the result of reading each chunk, because backups share chunks
-			intact, err := listBackups(cmd.Context(), a, args[0], func(from *archive.Archive, name string) error {
-				defer meter.Clear()
-				m, err := from.Read(cmd.Context(), name)
-				if err != nil {
-					return err
-				}
-				for c := range m.Chunks() {
-					err, known := read[c.Backup+c.Sum]
-					if !known {
-						_, err = from.Get(cmd.Context(), c)
-						read[c.Backup+c.Sum] = err
-						bytes += uint64(c.Bytes)
-						meter.Show(bytes>>20, "MiB read")
-					}
-					if err != nil {
-						return err
-					}
-				}
-				return nil
-			})
-			if err == nil && intact == 0 {
+			if cmd.Flags().Changed("backup") && only == "" {
+				return cli.Usagef("--backup needs the name of a backup, or %q", latest)
+			}
+			from, err := openLocation(cmd, a, args[0])
+			if err != nil {
+				return err
+			}
+			entries, err := selectBackups(cmd.Context(), from, only)
+			if err != nil {
+				return err
+			}
+			if err := verify(cmd.Context(), a, from, entries); err != nil {
+				return err
+			}
+			err = printBackups(a, entries)
+			if len(entries) == 0 {
 				err = fault.New(fault.NotFound, "there is no backup in %s",
 					args[0]).WithRemedy("create one: almanac backup create %s", fault.ShellQuote(args[0]))
 			}
 			return err
 		},
 	}
+	cmd.Flags().StringVar(&only, "backup", "", "check only the backup with this name, or \"latest\"")
+	return cmd
 }
 
-// listBackups prints the backups in a location, and returns how many it printed. It skips each
-// backup for which the callback `check` fails. The returned error describes those failures.
-func listBackups(
-	ctx context.Context, a *cli.App, place string, check func(*archive.Archive, string) error,
-) (int, error) {
-	from, err := archive.Open(place)
-	if err != nil {
-		return 0, err
+// latest selects the newest backup in `backup verify --backup`.
+const latest = "latest"
+
+// selectBackups returns the named backup, or all backups if the name is empty.
+func selectBackups(ctx context.Context, from *archive.Archive, name string) ([]archive.Entry, error) {
+	if name == "" {
+		return from.Entries(ctx)
 	}
-	entries, err := from.Entries(ctx)
-	if err != nil {
-		return 0, err
+	if name == latest {
+		entries, err := from.Entries(ctx)
+		return entries[max(0, len(entries)-1):], err
 	}
+	name = strings.TrimSuffix(name, ".json") // also accept the manifest's file name
+	m, err := from.Read(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return []archive.Entry{archive.Summarize(name, m)}, nil
+}
+
+// verify reads all chunks of the backups, and sets Err in each entry that is not intact.
+func verify(ctx context.Context, a *cli.App, from *archive.Archive, entries []archive.Entry) error {
+	meter, bytes := cli.NewMeter(a), uint64(0)
+	defer meter.Clear()
+	read := make(map[string]error) // the result of reading each chunk, because backups share chunks
+	check := func(name string) error {
+		m, err := from.Read(ctx, name)
+		if err != nil {
+			return err
+		}
+		for c := range m.Chunks() {
+			id := c.Backup + c.Sum + c.File
+			err, known := read[id]
+			if !known {
+				_, err = from.Get(ctx, c)
+				read[id] = err
+				bytes += uint64(c.Bytes)
+				meter.Show(bytes>>20, "MiB read")
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	for i := 0; i < len(entries) && ctx.Err() == nil; i++ {
+		if e := &entries[i]; e.Err == nil {
+			e.Err = check(e.Name)
+		}
+	}
+	return ctx.Err()
+}
+
+// printBackups prints the entries that have no error, and returns the errors of the others.
+func printBackups(a *cli.App, entries []archive.Entry) error {
 	var good []*cli.Record
 	var bad []error
 	for _, e := range entries {
-		err := e.Err
-		if err == nil {
-			err = check(from, e.Name)
-		}
-		if ctx.Err() != nil {
-			return 0, ctx.Err()
-		}
-		if err != nil {
-			bad = append(bad, fmt.Errorf("backup %s: %w", e.Name, err))
+		if e.Err != nil {
+			bad = append(bad, fmt.Errorf("backup %s: %w", e.Name, e.Err))
 			continue
 		}
 		good = append(good, record(e))
 	}
-	return len(good), errors.Join(a.List(good), errors.Join(bad...))
+	return errors.Join(a.List(good), errors.Join(bad...))
 }
 
 func record(e archive.Entry) *cli.Record {

@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
 func newPruneCommand(a *cli.App) *cobra.Command {
@@ -46,7 +45,7 @@ not write.`,
 			if keep.duration < 0 {
 				return cli.Usagef("--keep must not be negative")
 			}
-			from, err := archive.Open(args[0])
+			from, err := openLocation(cmd, a, args[0])
 			if err != nil {
 				return err
 			}

@@ -66,7 +66,11 @@ almanac restore --abort`,
 		Args: r.checkArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !r.abort {
-				return r.run(cmd.Context(), a, args[0])
+				from, err := openLocation(cmd, a, args[0])
+				if err != nil {
+					return err
+				}
+				return r.run(cmd.Context(), a, from)
 			}
 			if err := a.Confirm(r.yes, false, "aborting all unfinished restores"); err != nil {
 				return err
@@ -93,7 +97,7 @@ almanac restore --abort`,
 	cmd.Flags().BoolVar(&r.abort, "abort", false,
 		"discard the data of all unfinished restores. Omit FROM with this flag")
 	cli.YesFlag(cmd, &r.yes)
-	return cmd
+	return withKeyFlag(cmd)
 }
 
 // checkArgs validates the arguments. It rejects --abort if the argument FROM or any other restore
@@ -103,7 +107,9 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	if !r.abort {
 		return cli.CheckArgs(cmd, args)
 	}
-	conflicting := []string{"backup", "keyspace", "topic", "at", "users", "resume", "no-throttle", "hurry", "dry-run"}
+	conflicting := []string{
+		"backup", "keyspace", "topic", "at", "users", "resume", "no-throttle", "hurry", "dry-run", keyFileFlag,
+	}
 	if len(args) > 0 || slices.ContainsFunc(conflicting, cmd.Flags().Changed) {
 		return cli.Usage(
 			errors.New(
@@ -113,12 +119,8 @@ func (r *restoreFlags) checkArgs(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
-// run performs the restore. The argument `location` names the archive that holds the backups.
-func (r *restoreFlags) run(ctx context.Context, a *cli.App, location string) error {
-	from, err := archive.Open(location)
-	if err != nil {
-		return err
-	}
+// run performs the restore.
+func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archive) error {
 	m, err := chooseBackup(ctx, from, r.backup)
 	if err != nil {
 		return err

@@ -1,7 +1,7 @@
 // Package archive stores backups in a local directory or in S3. A backup consists of a manifest,
 // which describes its contents, and compressed chunks of records. Backups are incremental: a
-// manifest can refer to the chunks of earlier backups. The package does not interpret records, and
-// does not communicate with the cluster.
+// manifest can refer to the chunks of earlier backups. With a Key, both kinds of file are encrypted.
+// The package does not interpret records, and does not communicate with the cluster.
 package archive
 
 import (
@@ -106,14 +106,15 @@ type Gap struct {
 	Before uint64 `json:"before"`
 }
 
-// Chunk identifies a file of compressed records. The file's path is built from two fields: Backup
-// names the backup that wrote the file, and Sum is the SHA-256 of the records.
+// Chunk identifies a file of compressed records. Backup names the backup that wrote the file, and
+// Sum is the SHA-256 of the records. The file is named after Sum, unless it is encrypted.
 type Chunk struct {
 	Backup string `json:"backup"`
 	Sum    string `json:"sum"`
+	File   string `json:"file,omitempty"` // the random name of an encrypted file
 	From   []byte `json:"from,omitempty"` // key of the first record; empty for the first chunk of a range
 	Bytes  int    `json:"bytes"`          // uncompressed size of the records
-	Stored int64  `json:"stored"`         // size of the compressed file, in bytes
+	Stored int64  `json:"stored"`         // size of the file, in bytes
 }
 
 const (
@@ -122,12 +123,14 @@ const (
 	chunks    = "chunks/"
 )
 
-func (c *Chunk) path() string { return chunks + c.Backup + "/" + c.Sum + ".zst" }
+func (c *Chunk) path() string { return chunks + c.Backup + "/" + cmp.Or(c.File, c.Sum) + ".zst" }
 
 // Archive is a location that holds backups. It is safe for concurrent use.
 type Archive struct {
 	location string // as the user specified it
 	files    files
+	key      *Key  // nil if the archive is not encrypted
+	root     files // set only with a key: the location itself, of which files is a subfolder
 	encoder  *zstd.Encoder
 	decoder  *zstd.Decoder
 }
@@ -175,9 +178,9 @@ func Name(at time.Time, number uint16) string {
 
 // Get reads a chunk, verifies its checksum, and returns its decompressed records.
 func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
-	packed, err := a.files.read(ctx, c.path())
+	packed, err := a.load(ctx, c.path())
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, missingChunk(c)
+		return nil, a.missingChunk(c)
 	}
 	if err != nil {
 		return nil, err
@@ -185,7 +188,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	records, err := a.decoder.DecodeAll(packed, nil)
 	if sum := sha256.Sum256(records); err != nil || hex.EncodeToString(sum[:]) != c.Sum {
 		return nil, fault.New(fault.Corrupt, "chunk %s of the backup is corrupt: it has changed since it was written",
-			c.path()).
+			a.shown(c.path())).
 			WithRemedy("restore an earlier backup (`almanac backup verify` lists the intact ones); also move the " +
 				"corrupt file elsewhere so that new backups do not reuse it")
 	}
@@ -201,15 +204,23 @@ func (a *Archive) CheckChunks(ctx context.Context, list []*Chunk) error {
 	stored := sizes(files)
 	for _, c := range list {
 		if _, ok := stored[c.path()]; !ok {
-			return missingChunk(c)
+			return a.missingChunk(c)
 		}
 	}
 	return nil
 }
 
-func missingChunk(c *Chunk) error {
-	return fault.New(fault.NotFound, "chunk %s of the backup is missing", c.path()).
+func (a *Archive) missingChunk(c *Chunk) error {
+	return fault.New(fault.NotFound, "chunk %s of the backup is missing", a.shown(c.path())).
 		WithRemedy("restore an earlier backup; `almanac backup verify` lists the intact ones")
+}
+
+// shown returns the path of a file relative to the location, for messages.
+func (a *Archive) shown(name string) string {
+	if a.key != nil {
+		return encryptedFolder + name
+	}
+	return name
 }
 
 // encode returns a manifest as a line of JSON, with its SHA-256 on the next line.
@@ -244,7 +255,7 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 		}
 		name = entries[len(entries)-1].Name
 	}
-	text, err := a.files.read(ctx, manifests+name+".json")
+	text, err := a.load(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound, "there is no backup %q in %s",
 			name, a.location).WithRemedy("see `almanac backup list %s`", fault.ShellQuote(a.location))
@@ -277,9 +288,9 @@ func decode(name string, text []byte) (*Manifest, error) {
 			WithRemedy("use the version that created the backup, or a later one")
 	}
 	for c := range m.Chunks() {
-		// Reject path characters. Both fields become part of a file path, and that path must stay
+		// Reject path characters. These fields become part of a file path, and that path must stay
 		// inside the archive.
-		if strings.ContainsAny(c.Backup+c.Sum, "/\\.") {
+		if strings.ContainsAny(c.Backup+c.Sum+c.File, "/\\.") {
 			return nil, corrupt
 		}
 	}

@@ -19,6 +19,18 @@ type dir struct{ path string }
 
 func (d *dir) at(name string) string { return filepath.Join(d.path, filepath.FromSlash(name)) }
 
+func (d *dir) sub(folder string) files { return &dir{d.at(folder)} }
+
+// blockChunks puts a file in place of the empty chunk folder. Release 2026-12-25 ignores manifests
+// that it cannot read when it creates a backup, and only this stops it from storing unencrypted
+// data. A failure is ignored, because it does not affect the encrypted backups.
+func (d *dir) blockChunks() {
+	_ = syscall.Rmdir(d.at(chunks))
+	if f, err := os.OpenFile(d.at(chunks), os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o600); err == nil {
+		_ = f.Close()
+	}
+}
+
 func (d *dir) write(_ context.Context, name string, data []byte) error {
 	return d.explain(d.replace(name, data))
 }

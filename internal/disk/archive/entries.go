@@ -41,7 +41,7 @@ func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
 			m, err := a.Read(ctx, name)
 			switch fault.KindOf(err) {
 			case 0:
-				entries[i] = summarize(name, m)
+				entries[i] = Summarize(name, m)
 			case fault.Corrupt, fault.Unimplemented:
 				entries[i] = Entry{Name: name, Err: err}
 			case fault.NotFound: // A concurrent prune has deleted it.
@@ -65,7 +65,8 @@ func (a *Archive) Entries(ctx context.Context) ([]Entry, error) {
 	return entries, nil
 }
 
-func summarize(name string, m *Manifest) Entry {
+// Summarize returns the entry of a backup. It removes the ranges from the manifest.
+func Summarize(name string, m *Manifest) Entry {
 	e := Entry{Name: name, Manifest: m, revision: m.Revision}
 	for c := range m.Chunks() {
 		e.Bytes += uint64(c.Bytes)

@@ -83,7 +83,7 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 	kept := make(map[string][]Entry) // the backups that are kept, by cluster ID, newest first
 	for _, e := range slices.Backward(entries) {
 		if e.Err != nil {
-			return nil, unreadable(manifests+e.Name+".json", e.Err)
+			return nil, unreadable(p.shown(manifests+e.Name+".json"), e.Err)
 		}
 		m := e.Manifest
 		// A backup has two creation times: m.Made comes from the client's clock, and m.Revision
@@ -205,7 +205,7 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 				p.candidates = append(p.candidates, f)
 			case f.isOwn():
 				if err := p.markChunks(ctx, f); err != nil {
-					return unreadable(f.name, err)
+					return unreadable(p.shown(f.name), err)
 				}
 			case path.Dir(f.name)+"/" == manifests && path.Ext(f.name) == ".json" && f.bytes <= maxRenamedManifest:
 				// This file may be a manifest that a user has renamed. Such a backup can still be
@@ -221,7 +221,7 @@ func (p *pruning) markNeeded(ctx context.Context) error {
 }
 
 func (p *pruning) markChunks(ctx context.Context, manifest file) error {
-	text, err := p.files.read(ctx, manifest.name)
+	text, err := p.load(ctx, manifest.name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}

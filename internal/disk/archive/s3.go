@@ -25,8 +25,13 @@ import (
 
 // bucket stores the files of an archive in a bucket of Amazon S3 or an S3-compatible object store.
 type bucket struct {
+	*connection
+	prefix string // ends with a slash, unless it is empty
+}
+
+// connection is the state that all prefixes of a bucket share.
+type connection struct {
 	name        string
-	prefix      string // ends with a slash, unless it is empty
 	server      *url.URL
 	credentials *credentials.Credentials
 	transport   *http.Transport
@@ -52,7 +57,7 @@ func openBucket(location string) (*bucket, error) {
 		return nil, fault.Wrap(fault.Invalid, err, "%q is not a valid bucket name",
 			u.Host).WithRemedy("write s3://BUCKET/PREFIX")
 	}
-	b := &bucket{name: u.Host, prefix: strings.Trim(u.Path, "/")}
+	b := &bucket{connection: &connection{name: u.Host}, prefix: strings.Trim(u.Path, "/")}
 	if b.prefix != "" {
 		b.prefix += "/"
 	}
@@ -122,6 +127,8 @@ func providers(machine bool) []credentials.Provider {
 	}
 	return []credentials.Provider{&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}}
 }
+
+func (b *bucket) sub(folder string) files { return &bucket{b.connection, b.prefix + folder} }
 
 func (b *bucket) write(ctx context.Context, name string, data []byte) error {
 	return b.retry(ctx, func(client *minio.Client) error {

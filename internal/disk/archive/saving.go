@@ -39,6 +39,11 @@ const gracePeriod = 7 * 24 * time.Hour
 // incremental to the most recent.
 func (a *Archive) Begin(ctx context.Context, name string, now time.Time) (*Saving, error) {
 	s := &Saving{Archive: a, name: name, began: now, baseRanges: make(map[uint64]Range), known: make(map[string]Chunk)}
+	if a.key != nil {
+		if err := a.markEncrypted(ctx); err != nil {
+			return nil, err
+		}
+	}
 	entries, err := a.Entries(ctx)
 	if err != nil || len(entries) == 0 {
 		return s, err
@@ -122,16 +127,18 @@ func (s *Saving) KnownChunk(r uint64, from []byte) (c Chunk, sum []byte) {
 func (s *Saving) Put(ctx context.Context, r uint64, from, records []byte) (Chunk, error) {
 	sum := sha256.Sum256(records)
 	packed := s.encoder.EncodeAll(records, make([]byte, 0, s.encoder.MaxEncodedSize(len(records))))
-	c := Chunk{
-		Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records), Stored: int64(len(packed)),
+	c := Chunk{Backup: s.name, Sum: hex.EncodeToString(sum[:]), From: from, Bytes: len(records)}
+	if s.key != nil {
+		c.File = randomFileName()
 	}
-	if err := s.files.write(ctx, c.path(), packed); err != nil {
+	var err error
+	if c.Stored, err = s.store(ctx, c.path(), packed); err != nil {
 		return c, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.known[chunkKey(r, from)] = c
-	s.sent += uint64(len(packed))
+	s.sent += uint64(c.Stored)
 	return c, nil
 }
 
@@ -161,7 +168,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 	// a concurrent Prune safe (S8). Prune first deletes backups, and then reads drafts and
 	// manifests to find the chunks in use. Either Prune sees this draft and keeps its chunks, or
 	// Finish sees that the base backup is gone.
-	if err := s.files.write(ctx, drafts+file, text); err != nil {
+	if _, err := s.store(ctx, drafts+file, text); err != nil {
 		return false, err
 	}
 	if s.base != "" {
@@ -176,7 +183,7 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 			return false, nil
 		}
 	}
-	if err := s.files.write(ctx, manifests+file, text); err != nil {
+	if _, err := s.store(ctx, manifests+file, text); err != nil {
 		return false, err
 	}
 	_ = s.files.remove(ctx, drafts+file) // if this fails, Prune removes the draft manifest later

@@ -172,6 +172,7 @@ var libraryImporters = map[string][]string{
 	"github.com/knadh/koanf":            {"internal/server/config"},
 	"charm.land/lipgloss":               {"cmd/almanac"},
 	"github.com/hashicorp/cronexpr":     {"internal/statemachine/recur"},
+	"filippo.io/age":                    {"internal/disk/archive"},
 	"code.dny.dev/ssrf":                 {"internal/gateway/push"},
 	"github.com/standard-webhooks":      {"internal/gateway/push"},
 	"go.opentelemetry.io/otel/sdk":      {"internal/server/tracing"},
