@@ -643,8 +643,8 @@ type BackupsEndRequest struct {
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The nodes that hold parts of the snapshot.
 	NodeIds []uint64 `protobuf:"varint,2,rep,packed,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
-	// Set this field to BackupsBeginResponse.revision if the snapshot has been stored as a backup. The
-	// cluster then reports the snapshot's time as that of its last backup.
+	// Set this field to BackupsBeginResponse.revision if the snapshot has been stored as a complete
+	// backup. The cluster then reports its time as that of its last backup.
 	SavedRevision uint64 `protobuf:"varint,3,opt,name=saved_revision,json=savedRevision,proto3" json:"saved_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -6,8 +6,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// LastBackup returns the timestamp of the cluster's latest successful backup, or 0 if there is none.
-// It reads only the local disk, so it knows the result only on the leader of the system range.
+// LastBackup returns the timestamp of the cluster's latest successful backup, or 0 if there is
+// none. It reads only the local disk, so it knows the result only on the leader of the system
+// range.
 func (s *Store) LastBackup() (at base.Timestamp, known bool) {
 	if v := s.Replica(base.SystemRange); v == nil || !v.Serving {
 		return 0, false

@@ -15,21 +15,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// recover reopens the replicas found in the log store and the state store, and finishes any
-// removals that a crash interrupted.
+// recover reopens the replicas found in the log store and the state store.
 func (s *Store) recover() error {
-	states, err := readStates(s.state)
+	states, err := RecoverStates(s.opts.Log, s.opts.Engine)
 	if err != nil {
-		return err
-	}
-	found := leftovers{s.opts.Log, s.opts.Engine, states}
-	if err := found.finishRemovals(); err != nil {
-		return err
-	}
-	if err := found.addFirstStates(); err != nil {
-		return err
-	}
-	if err := found.checkBothStores(); err != nil {
 		return err
 	}
 	// Reopen in range ID order, so that startup is deterministic in the simulator.
@@ -44,9 +33,25 @@ func (s *Store) recover() error {
 	return nil
 }
 
-// readStates returns the state records of all ranges in the state store.
-func readStates(store *statestore.Store) (map[base.RangeID]*command.State, error) {
-	records, err := store.Records()
+// RecoverStates returns the state of each replica in a node's stores. It first finishes any
+// removals that a crash interrupted.
+func RecoverStates(log *logstore.Store, e engine.Engine) (map[base.RangeID]*command.State, error) {
+	states, err := ReadStates(e)
+	if err != nil {
+		return nil, err
+	}
+	found := leftovers{log, e, states}
+	for _, step := range []func() error{found.finishRemovals, found.addFirstStates, found.checkBothStores} {
+		if err := step(); err != nil {
+			return nil, err
+		}
+	}
+	return states, nil
+}
+
+// ReadStates returns the state records of all ranges in the state store.
+func ReadStates(e engine.Engine) (map[base.RangeID]*command.State, error) {
+	records, err := statestore.New(e).Records()
 	if err != nil {
 		return nil, err
 	}

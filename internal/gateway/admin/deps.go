@@ -20,7 +20,8 @@ type Member interface {
 	// OpenEvents calls fn for each event in range r whose guard condition is waiting to be
 	// evaluated. It stops when fn returns false.
 	OpenEvents(r base.RangeID, fn func(store.OpenEvent) bool) error
-	// LastBackup returns the timestamp of the cluster's last successful backup, if this node knows it.
+	// LastBackup returns the timestamp of the cluster's last successful backup, if this node knows
+	// it.
 	LastBackup() (at base.Timestamp, known bool)
 	// Reads returns statistics about the reads that this node's replicas have served.
 	Reads() store.Reads

@@ -22,6 +22,9 @@ import (
 // cluster is unresponsive.
 const statusTimeout = 2 * time.Second
 
+// salvageHint ends the problems that a loss of quorum causes.
+const salvageHint = "; if most replicas are permanently lost, see almanac backup salvage --help"
+
 // Status returns the state of the cluster and its problems.
 func (s *Inspector) Status(ctx context.Context) *almanacv1.StatusResponse {
 	state := s.inspect(ctx)
@@ -75,7 +78,8 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 		if f.Remedy != "" {
 			text += "; " + f.Remedy
 		}
-		problems = append(append(problems, wire.Problem{Text: text}), lostRanges(lostSystem(s.Node.Status()))...)
+		problems = append(append(problems, wire.Problem{Text: text + salvageHint}),
+			lostRanges(lostSystem(s.Node.Status()))...)
 		found = nil
 	} else {
 		state.found = found
@@ -196,7 +200,7 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 		of              allocator.RangeSample
 		one, many, text string
 	}{
-		{v.Leaderless, "has", "have", "no known leader"},
+		{v.Leaderless, "has", "have", "no known leader" + salvageHint},
 		{v.UnderReplicated, "has", "have", "fewer replicas than the policy requires"},
 		{v.Waiting, "waits", "wait",
 			"for the only nodes that have all the data; run almanac cluster chains to see which nodes, and " +
@@ -244,7 +248,7 @@ func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 			Text: fmt.Sprintf(
 				"%s permanently lost, because at least half of the replicas were in the stores that %s lost; "+
 					"the old data is in the quarantined directories; restore the cluster from a backup, or "+
-					"delete the topic",
+					"delete the topic; to recover the remaining replicas, see almanac backup salvage --help",
 				ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
 	}
 	return problems

@@ -4,34 +4,12 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"maps"
-	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
-
-// addAccess adds the users and roles to a backup, as of the given timestamp. It includes deleted
-// users, so that their certificates stay revoked after a restore. It omits tokens and the secrets
-// that sign login tokens.
-func (s *backupsServer) addAccess(ctx context.Context, at base.Timestamp, to *almanacv1.BackupsBeginResponse) error {
-	snapshot, err := s.backups.Access(ctx, at)
-	if err != nil {
-		return err
-	}
-	for _, users := range [...]map[string]*rbac.User{snapshot.Users, snapshot.DeletedUsers} {
-		for _, name := range slices.Sorted(maps.Keys(users)) {
-			to.Users = append(to.Users, catalogue.UserTable.Encode(users[name]))
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(snapshot.Roles)) {
-		to.Roles = append(to.Roles, catalogue.RoleTable.Encode(snapshot.Roles[name]))
-	}
-	return nil
-}
 
 // restoreAccess creates the users and roles of a backup in one atomic change. If r.Check is set, it
 // only validates the change. An existing user or role is accepted only if it matches the backup, so

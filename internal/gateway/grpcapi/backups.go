@@ -3,16 +3,16 @@ package grpcapi
 import (
 	"bytes"
 	"context"
-	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // backupsServer is the Backups service.
@@ -24,9 +24,6 @@ type backupsServer struct {
 	catalogue Catalogue
 	cluster   base.ClusterID
 }
-
-// chunkBytes is the target average size of a backup chunk.
-const chunkBytes = 1 << 20
 
 // Begin implements almanacv1.BackupsServer.
 func (s *backupsServer) Begin(
@@ -47,79 +44,17 @@ func (s *backupsServer) Begin(
 		return nil, s.status(s.backups.Explain(ctx, f.err))
 	}
 	m := f.snapshot
-	resp := &almanacv1.BackupsBeginResponse{
-		Id: m.Number, Revision: uint64(m.At), PauseMs: uint32(m.Pause.Milliseconds()), ClusterId: s.cluster.String(),
-	}
 	owners, err := s.backups.Catalogue(ctx, m.At)
+	var access *rbac.Snapshot
 	if err == nil {
-		err = s.addAccess(ctx, m.At, resp)
+		access, err = s.backups.Access(ctx, m.At)
 	}
 	if err != nil {
 		s.backups.End(m.Number, m.Nodes())
 		return nil, s.status(err)
 	}
 	s.backups.MarkExtended(ctx, m, owners)
-	for i := range owners {
-		o := &owners[i]
-		if slices.ContainsFunc(without, func(s base.Span) bool { return s.Contains(o.Span()) }) {
-			resp.Omitted = append(resp.Omitted, ownerMessage(o))
-		} else {
-			resp.Owners = append(resp.Owners, ownerMessage(o))
-		}
-	}
-	for _, r := range m.Ranges {
-		if r.Keyspace == base.SystemKeyspace {
-			continue
-		}
-		resp.Ranges = append(resp.Ranges, rangeMessage(&r))
-	}
-	return resp, nil
-}
-
-func rangeMessage(r *backups.Range) *almanacv1.BackupRange {
-	m := &almanacv1.BackupRange{
-		RangeId:    uint64(r.Range),
-		NodeId:     uint64(r.Node),
-		KeyspaceId: uint64(r.Keyspace),
-		TopicId:    uint64(r.Topic),
-		Horizon:    uint64(r.GCThreshold),
-		LastIndex:  r.Applied.Index,
-		LastTerm:   r.Applied.Term,
-	}
-	if p, err := keys.DecodePartition(r.Span.Start); err == nil {
-		m.Partition = uint32(p.Partition)
-	} else {
-		m.Start = keys.UserKey(r.Span.Start)
-	}
-	for _, g := range r.Gaps {
-		m.Gaps = append(m.Gaps, &almanacv1.BackupGap{After: uint64(g.After), Before: uint64(g.Before)})
-	}
-	return m
-}
-
-func ownerMessage(o *backups.Owner) *almanacv1.BackupOwner {
-	if k := o.Keyspace; k != nil {
-		m := &almanacv1.BackupOwner{
-			Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made),
-		}
-		for _, id := range o.Former {
-			m.FormerIds = append(m.FormerIds, uint64(id))
-		}
-		if o.Extended {
-			m.Record = append([]byte{catalogue.Extended}, m.Record...)
-		}
-		return m
-	}
-	m := &almanacv1.BackupOwner{
-		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic),
-	}
-	if o.Extended {
-		m.Record = append([]byte{catalogue.Extended}, m.Record...)
-	}
-	for i := range o.Groups {
-		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
-	}
-	return m
+	return apimsg.BackupSnapshot(s.cluster, m, owners, access, without), nil
 }
 
 func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
@@ -147,7 +82,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 func (s *backupsServer) Chunk(
 	ctx context.Context, r *almanacv1.BackupsChunkRequest,
 ) (*almanacv1.BackupsChunkResponse, error) {
-	req := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: chunkBytes, Known: r.Known, NoThrottle: r.Hurry}
+	req := &wire.BackupRead{Backup: r.Id, From: r.From, Bytes: backups.ChunkBytes, Known: r.Known, NoThrottle: r.Hurry}
 	c, err := s.backups.Read(ctx, base.NodeID(r.NodeId), base.RangeID(r.RangeId), req)
 	return &almanacv1.BackupsChunkResponse{Records: c.Records, Next: c.Next, Same: c.Same}, s.status(err)
 }
@@ -232,7 +167,7 @@ func (s *backupsServer) abort(ctx context.Context) (*almanacv1.BackupsLoadRespon
 	}
 	aborted := &almanacv1.BackupsAborted{}
 	for i := range owners {
-		aborted.Owners = append(aborted.Owners, ownerMessage(&owners[i]))
+		aborted.Owners = append(aborted.Owners, apimsg.BackupOwner(&owners[i]))
 	}
 	return &almanacv1.BackupsLoadResponse{Aborted: aborted}, nil
 }

@@ -236,7 +236,8 @@ func TestStatusReportsProblems(t *testing.T) {
 		t.Errorf("got %v", st)
 	}
 	want := "node 3 is unreachable (no recent heartbeat); 5 of 5 ranges have replicas there\n" +
-		"range 8 has no known leader\nrange 8 has fewer replicas than the policy requires"
+		"range 8 has no known leader; if most replicas are permanently lost, see almanac backup salvage --help\n" +
+		"range 8 has fewer replicas than the policy requires"
 	if got := strings.Join(st.Problems, "\n"); got != want {
 		t.Errorf("problems:\n%s", got)
 	}

@@ -317,6 +317,7 @@ func (r *routes) view() *allocator.View {
 
 // with answers every service's requests by r.
 func with(r *routes, o Options) Options {
+	o.Backups = noBackups{}
 	o.Keys, o.Events, o.Catalogue = r, r, r
 	return o
 }
@@ -507,3 +508,8 @@ func (s *subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 		}
 	}
 }
+
+// noBackups stands for a cluster that has never been backed up.
+type noBackups struct{ Backups }
+
+func (noBackups) LastSuccess(context.Context) (base.Timestamp, error) { return 0, nil }

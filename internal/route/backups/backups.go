@@ -45,6 +45,9 @@ type Backups struct {
 // New returns the backup coordinator of a node.
 func New(o Options) *Backups { return &Backups{opts: o, run: o.Router.Runtime()} }
 
+// ChunkBytes is the target average size of a backup chunk.
+const ChunkBytes = 1 << 20
+
 // Snapshot is a consistent snapshot of the whole cluster. The nodes release it when Backups.End is
 // called, or when it has not been read for a minute.
 type Snapshot struct {

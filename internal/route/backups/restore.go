@@ -46,14 +46,33 @@ func (o *Owner) Span() base.Span {
 	return keys.KeyspaceSpan(o.Keyspace.ID)
 }
 
+// Reader reads spans of the catalogue at one timestamp, and returns a result for each.
+type Reader func(spans ...base.Span) ([]mvcc.RangeResult, error)
+
+func (b *Backups) readerAt(ctx context.Context, at base.Timestamp) Reader {
+	return func(spans ...base.Span) ([]mvcc.RangeResult, error) {
+		request := wire.ReadRequest{At: at}
+		for _, span := range spans {
+			request.Reads = append(request.Reads, wire.Read{Span: span})
+		}
+		reply, err := b.opts.Router.Read(ctx, request)
+		return reply.Results, err
+	}
+}
+
 // Access returns the users, roles and permissions as of the given timestamp.
 func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot, error) {
-	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{{Span: catalogue.AccessSpan()}}})
+	return ReadAccess(b.readerAt(ctx, at))
+}
+
+// ReadAccess returns the users, roles and permissions in a catalogue.
+func ReadAccess(read Reader) (*rbac.Snapshot, error) {
+	results, err := read(catalogue.AccessSpan())
 	if err != nil {
 		return nil, err
 	}
 	all := catalogue.NewMemory()
-	for _, kv := range reply.Results[0].KVs {
+	for _, kv := range results[0].KVs {
 		if err := all.Put(kv.Key, kv.Value); err != nil {
 			return nil, err
 		}
@@ -63,20 +82,23 @@ func (b *Backups) Access(ctx context.Context, at base.Timestamp) (*rbac.Snapshot
 
 // Catalogue returns the keyspaces and topics as of the given timestamp, except for the system
 // keyspace.
-func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) (list []Owner, err error) {
-	reply, err := b.opts.Router.Read(ctx, wire.ReadRequest{At: at, Reads: []wire.Read{
-		{Span: catalogue.KeyspaceOriginsSpan()},
-		{Span: catalogue.KeyspacesSpan()}, {Span: catalogue.TopicsSpan()}, {Span: catalogue.AllGroupsSpan()},
-	}})
+func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) ([]Owner, error) {
+	return ReadCatalogue(b.readerAt(ctx, at))
+}
+
+// ReadCatalogue returns the keyspaces and topics in a catalogue, except for the system keyspace.
+func ReadCatalogue(read Reader) (list []Owner, err error) {
+	results, err := read(catalogue.KeyspaceOriginsSpan(),
+		catalogue.KeyspacesSpan(), catalogue.TopicsSpan(), catalogue.AllGroupsSpan())
 	if err != nil {
 		return nil, err
 	}
-	origins, err := mvcc.DecodeValues(reply.Results[0].KVs, catalogue.OriginTable.Decode)
+	origins, err := mvcc.DecodeValues(results[0].KVs, catalogue.OriginTable.Decode)
 	if err != nil {
 		return nil, err
 	}
 	all, made := catalogue.NewMemory(), make(map[string]base.Timestamp)
-	for _, table := range reply.Results[1:] {
+	for _, table := range results[1:] {
 		for _, kv := range table.KVs {
 			if err := all.Put(kv.Key, kv.Value); err != nil {
 				return nil, err

@@ -147,6 +147,9 @@ func FuzzDecode(f *testing.F) {
 		roundTrip(t, &RoleTable, b)
 		roundTrip(t, &TokenTable, b)
 		roundTrip(t, &OriginTable, b)
+		if at, err := DecodeLastBackup(b); err == nil && string(EncodeLastBackup(at)) != string(b) {
+			t.Errorf("%x does not survive a round trip as the record of the last backup", b)
+		}
 	})
 }
 

@@ -1,0 +1,94 @@
+package apimsg
+
+import (
+	"maps"
+	"slices"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/route/backups"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+)
+
+// BackupSnapshot describes the snapshot of a backup, which omits the owners in the spans `without`.
+//
+// The result includes deleted users, so that their certificates stay revoked after a restore. It
+// omits tokens and the secrets that sign login tokens.
+func BackupSnapshot(
+	cluster base.ClusterID, m *backups.Snapshot, owners []backups.Owner, access *rbac.Snapshot, without []base.Span,
+) *almanacv1.BackupsBeginResponse {
+	resp := &almanacv1.BackupsBeginResponse{
+		Id: m.Number, Revision: uint64(m.At), PauseMs: uint32(m.Pause.Milliseconds()), ClusterId: cluster.String(),
+	}
+	for _, users := range [...]map[string]*rbac.User{access.Users, access.DeletedUsers} {
+		for _, name := range slices.Sorted(maps.Keys(users)) {
+			resp.Users = append(resp.Users, catalogue.UserTable.Encode(users[name]))
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(access.Roles)) {
+		resp.Roles = append(resp.Roles, catalogue.RoleTable.Encode(access.Roles[name]))
+	}
+	for i := range owners {
+		o := &owners[i]
+		if slices.ContainsFunc(without, func(s base.Span) bool { return s.Contains(o.Span()) }) {
+			resp.Omitted = append(resp.Omitted, BackupOwner(o))
+		} else {
+			resp.Owners = append(resp.Owners, BackupOwner(o))
+		}
+	}
+	for _, r := range m.Ranges {
+		if r.Keyspace != base.SystemKeyspace {
+			resp.Ranges = append(resp.Ranges, backupRange(&r))
+		}
+	}
+	return resp
+}
+
+func backupRange(r *backups.Range) *almanacv1.BackupRange {
+	m := &almanacv1.BackupRange{
+		RangeId:    uint64(r.Range),
+		NodeId:     uint64(r.Node),
+		KeyspaceId: uint64(r.Keyspace),
+		TopicId:    uint64(r.Topic),
+		Horizon:    uint64(r.GCThreshold),
+		LastIndex:  r.Applied.Index,
+		LastTerm:   r.Applied.Term,
+	}
+	if p, err := keys.DecodePartition(r.Span.Start); err == nil {
+		m.Partition = uint32(p.Partition)
+	} else {
+		m.Start = keys.UserKey(r.Span.Start)
+	}
+	for _, g := range r.Gaps {
+		m.Gaps = append(m.Gaps, &almanacv1.BackupGap{After: uint64(g.After), Before: uint64(g.Before)})
+	}
+	return m
+}
+
+// BackupOwner describes a keyspace or topic in a backup.
+func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
+	if k := o.Keyspace; k != nil {
+		m := &almanacv1.BackupOwner{
+			Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made),
+		}
+		for _, id := range o.Former {
+			m.FormerIds = append(m.FormerIds, uint64(id))
+		}
+		if o.Extended {
+			m.Record = append([]byte{catalogue.Extended}, m.Record...)
+		}
+		return m
+	}
+	m := &almanacv1.BackupOwner{
+		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic),
+	}
+	if o.Extended {
+		m.Record = append([]byte{catalogue.Extended}, m.Record...)
+	}
+	for i := range o.Groups {
+		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
+	}
+	return m
+}
