@@ -1,7 +1,7 @@
 // Package archive stores backups in a local directory or in S3. A backup consists of a manifest,
 // which describes its contents, and compressed chunks of records. Backups are incremental: a
-// manifest can refer to the chunks of earlier backups. With a Key, both kinds of file are encrypted.
-// The package does not interpret records, and does not communicate with the cluster.
+// manifest can refer to the chunks of earlier backups. With a Key, both kinds of file are
+// encrypted. The package does not interpret records, and does not communicate with the cluster.
 package archive
 
 import (
@@ -59,6 +59,8 @@ type Manifest struct {
 	// Complete is set if the backup excludes nothing. Manifests from older releases have neither
 	// Complete nor Omitted.
 	Complete bool `json:"complete,omitempty"`
+	// Salvage is set if the backup was built from data directories instead of a running cluster.
+	Salvage *Salvage `json:"salvage,omitempty"`
 }
 
 // Owner describes a keyspace or a topic in a backup. Exactly one of Keyspace and Topic is set.
@@ -182,7 +184,7 @@ func (a *Archive) Get(ctx context.Context, c *Chunk) ([]byte, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, a.missingChunk(c)
 	}
-	if err != nil {
+	if err != nil && fault.KindOf(err) != fault.Corrupt { // the checksum below reports corruption
 		return nil, err
 	}
 	records, err := a.decoder.DecodeAll(packed, nil)
@@ -258,17 +260,24 @@ func (a *Archive) Read(ctx context.Context, name string) (*Manifest, error) {
 	text, err := a.load(ctx, manifests+name+".json")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound, "there is no backup %q in %s",
-			name, a.location).WithRemedy("see `almanac backup list %s`", fault.ShellQuote(a.location))
+			name, a.location).WithRemedy("see `almanac backup list %s`", a.Arguments())
 	}
 	if err != nil {
 		return nil, err
 	}
-	return decode(name, text)
+	m, err := decode(name, text)
+	// A user may rename a manifest, but untrusted storage must not pass an old backup off as a new
+	// one.
+	if err == nil && a.key != nil && m.Name != name && ownFile.MatchString(manifests+name+".json") {
+		return nil, fault.New(fault.Corrupt, "the manifest of backup %s has been replaced by that of backup %s",
+			name, m.Name).WithRemedy("restore another backup")
+	}
+	return m, err
 }
 
 func (a *Archive) noBackup() error {
 	return fault.New(fault.NotFound, "there is no backup in %s", a.location).
-		WithRemedy("check the location, or create a backup: almanac backup create %s", fault.ShellQuote(a.location))
+		WithRemedy("check the location, or create a backup: almanac backup create %s", a.Arguments())
 }
 
 func decode(name string, text []byte) (*Manifest, error) {
@@ -299,7 +308,7 @@ func decode(name string, text []byte) (*Manifest, error) {
 
 // OmissionsKnown reports whether the manifest records which keyspaces and topics the backup
 // excludes. Manifests from older releases do not.
-func (m *Manifest) OmissionsKnown() bool { return m.Complete || len(m.Omitted) > 0 }
+func (m *Manifest) OmissionsKnown() bool { return m.Complete || len(m.Omitted) > 0 || m.Salvage != nil }
 
 // Chunks returns the chunks of all ranges.
 func (m *Manifest) Chunks() iter.Seq[*Chunk] {

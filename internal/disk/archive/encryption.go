@@ -17,13 +17,16 @@ import (
 )
 
 const (
-	// encryptedFolder holds the files of an encrypted archive. Release 2026-12-25 prunes only outside
-	// this folder.
+	// encryptedFolder holds the files of an encrypted archive. Release 2026-12-25 prunes only
+	// outside this folder.
 	encryptedFolder = "encrypted/"
-	// marker is a manifest in a format that release 2026-12-25 does not support, so that this release
-	// rejects an encrypted location instead of reporting that it is empty.
+	// marker is a manifest in a format that release 2026-12-25 does not support, so that this
+	// release rejects an encrypted location instead of reporting that it is empty.
 	marker       = manifests + "this-location-is-encrypted.json"
 	markerFormat = 3
+	// keyCheck is an encrypted file without content. It binds the location to its key from the
+	// first backup on, and even if all manifests are corrupt.
+	keyCheck = "key-check"
 	// ageHeader is how every encrypted file begins.
 	ageHeader = "age-encryption.org/"
 )
@@ -89,7 +92,7 @@ func (k *Key) decrypt(data []byte) ([]byte, error) {
 }
 
 // randomFileName returns the name of an encrypted chunk. A name that was derived from the records
-// would let somebody without the key confirm a guess about them.
+// would let the storage provider confirm a guess about them.
 func randomFileName() string {
 	var name [32]byte
 	_, _ = rand.Read(name[:]) // never fails
@@ -112,12 +115,17 @@ func (a *Archive) UseKey(ctx context.Context, key *Key) (unencrypted []string, e
 		return nil, err
 	}
 	inside = slices.DeleteFunc(inside, func(f file) bool { return !f.isOwn() })
-	// A lifecycle rule of the bucket may have deleted the marker.
-	encrypted := len(inside) > 0 || slices.ContainsFunc(outside, func(f file) bool { return f.name == marker })
+	encrypted := slices.ContainsFunc(outside, func(f file) bool { return f.name == marker })
+	if !encrypted && len(inside) > 0 { // A lifecycle rule of the bucket may have deleted the marker.
+		data, err := folder.read(ctx, inside[len(inside)-1].name)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
+		}
+		encrypted = bytes.HasPrefix(data, []byte(ageHeader))
+	}
 	if key == nil {
 		if encrypted {
-			return nil, fault.New(fault.Invalid, "the backups in %s are encrypted", a.location).
-				WithRemedy("pass their key with --key-file FILE")
+			return nil, a.needsKey()
 		}
 		return nil, nil
 	}
@@ -127,7 +135,7 @@ func (a *Archive) UseKey(ctx context.Context, key *Key) (unencrypted []string, e
 		}
 	}
 	if !encrypted {
-		if err := a.checkUnused(ctx, len(unencrypted)); err != nil {
+		if err := a.checkUnused(ctx, unencrypted); err != nil {
 			return nil, err
 		}
 	}
@@ -135,25 +143,32 @@ func (a *Archive) UseKey(ctx context.Context, key *Key) (unencrypted []string, e
 	return unencrypted, a.checkKey(ctx, inside)
 }
 
+func (a *Archive) needsKey() error {
+	return fault.New(fault.Invalid, "the backups in %s are encrypted", a.location).
+		WithRemedy("pass their key with --key-file FILE, or specify a new location for unencrypted backups")
+}
+
 // checkUnused rejects a location that has unencrypted backups, or the chunks of an interrupted one.
-func (a *Archive) checkUnused(ctx context.Context, backups int) error {
-	if backups == 0 {
-		if leftovers, err := a.ownFiles(ctx, chunks); err != nil ||
-			!slices.ContainsFunc(leftovers, func(f file) bool { return strings.HasSuffix(f.name, ".zst") }) {
+func (a *Archive) checkUnused(ctx context.Context, backups []string) error {
+	if len(backups) > 0 {
+		if _, err := a.Read(ctx, backups[0]); fault.KindOf(err) == fault.Invalid { // This is an encryptedFolder.
 			return err
 		}
+	} else if leftovers, err := a.ownFiles(ctx, chunks); err != nil ||
+		!slices.ContainsFunc(leftovers, func(f file) bool { return strings.HasSuffix(f.name, ".zst") }) {
+		return err
 	}
 	return fault.New(fault.Invalid, "%s holds backup data that is not encrypted", a.location).
 		WithRemedy("omit --key-file to use these backups, or specify a new location for encrypted ones")
 }
 
-// checkKey fails if the key decrypts none of the manifests. One success proves the key, because
-// the other manifests may be corrupt.
+// checkKey fails if the key decrypts neither the file keyCheck nor any of the listed manifests. One
+// success proves the key, because the other files may be corrupt.
 func (a *Archive) checkKey(ctx context.Context, list []file) error {
 	var rejected bool
-	for _, f := range slices.Backward(list) {
+	for _, f := range slices.Backward(append(list, file{name: keyCheck})) {
 		data, err := a.files.read(ctx, f.name)
-		if errors.Is(err, fs.ErrNotExist) { // A concurrent prune has deleted it.
+		if errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
 		if err != nil {
@@ -171,8 +186,24 @@ func (a *Archive) checkKey(ctx context.Context, list []file) error {
 	return nil
 }
 
-// markEncrypted makes release 2026-12-25 reject the location.
+// markEncrypted binds the location to the key, and makes release 2026-12-25 reject it.
 func (a *Archive) markEncrypted(ctx context.Context) error {
+	if _, err := a.load(ctx, keyCheck); err != nil {
+		if !errors.Is(err, fs.ErrNotExist) && fault.KindOf(err) != fault.Corrupt {
+			return err
+		}
+		// A concurrent first backup may have bound the location to another key since UseKey.
+		list, err := a.ownFiles(ctx, manifests)
+		if err == nil {
+			err = a.checkKey(ctx, list)
+		}
+		if err == nil {
+			_, err = a.store(ctx, keyCheck, nil)
+		}
+		if err != nil {
+			return err
+		}
+	}
 	if _, err := a.root.read(ctx, marker); errors.Is(err, fs.ErrNotExist) {
 		if err := a.root.write(ctx, marker, encode(&Manifest{Format: markerFormat})); err != nil {
 			return err
@@ -186,6 +217,31 @@ func (a *Archive) markEncrypted(ctx context.Context) error {
 	return nil
 }
 
+// checkUnchanged fails if a concurrent first backup has bound the location to a key that differs
+// from this archive's.
+func (a *Archive) checkUnchanged(ctx context.Context) error {
+	if a.key != nil {
+		return a.checkKey(ctx, nil)
+	}
+	switch _, err := a.files.read(ctx, marker); {
+	case err == nil:
+		return a.needsKey()
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	default:
+		return err
+	}
+}
+
+// Arguments returns the command-line arguments that select this archive, for remedies. A suggested
+// command without the key could store unencrypted data.
+func (a *Archive) Arguments() string {
+	if a.key != nil {
+		return fault.ShellQuote(a.location) + " --key-file FILE"
+	}
+	return fault.ShellQuote(a.location)
+}
+
 // store writes a file, encrypted if the archive has a key, and returns the file's size.
 func (a *Archive) store(ctx context.Context, name string, data []byte) (size int64, err error) {
 	if a.key != nil {
@@ -196,8 +252,7 @@ func (a *Archive) store(ctx context.Context, name string, data []byte) (size int
 	return int64(len(data)), a.files.write(ctx, name, data)
 }
 
-// load reads a file that store wrote. If decryption fails, it returns no data, which the caller's
-// checksum rejects like any other corruption.
+// load reads a file that store wrote. It fails with Corrupt if the file cannot be decrypted.
 func (a *Archive) load(ctx context.Context, name string) ([]byte, error) {
 	data, err := a.files.read(ctx, name)
 	switch {
@@ -205,7 +260,8 @@ func (a *Archive) load(ctx context.Context, name string) ([]byte, error) {
 		return nil, err
 	case a.key != nil:
 		if data, err = a.key.decrypt(data); err != nil {
-			return nil, nil
+			return nil, fault.New(fault.Corrupt, "cannot decrypt %s: it is corrupt, or was encrypted with another key",
+				a.shown(name)).WithRemedy("restore another backup")
 		}
 	case bytes.HasPrefix(data, []byte(ageHeader)):
 		return nil, fault.New(fault.Invalid, "the file %s in %s is encrypted", name, a.location).

@@ -30,8 +30,11 @@ func openWith(t *testing.T, location string, key *Key) (*Archive, error) {
 	return a, err
 }
 
-// saveEncrypted stores a backup with one chunk for each of the given contents, and reuses known chunks.
-func saveEncrypted(t *testing.T, location string, key *Key, at time.Time, contents ...string) (*Archive, *Manifest, uint64) {
+// saveEncrypted stores a backup with one chunk for each of the given contents, and reuses known
+// chunks.
+func saveEncrypted(
+	t *testing.T, location string, key *Key, at time.Time, contents ...string,
+) (*Archive, *Manifest, uint64) {
 	t.Helper()
 	a, err := openWith(t, location, key)
 	must(t, err)
@@ -93,6 +96,9 @@ func TestLocationIsEncryptedWithOneKeyOrNotAtAll(t *testing.T) {
 	_, m, _ := saveEncrypted(t, interrupted, nil, time.Now(), "x")
 	must(t, os.Remove(filepath.Join(interrupted, manifests, m.Name+".json")))
 	_, plain, _ := made(t)
+	emptied := t.TempDir()
+	_, m, _ = saveEncrypted(t, emptied, key, time.Now(), "x")
+	must(t, os.Truncate(filepath.Join(emptied, encryptedFolder, manifests, m.Name+".json"), 0))
 	for _, test := range []struct {
 		location string
 		key      *Key
@@ -101,6 +107,8 @@ func TestLocationIsEncryptedWithOneKeyOrNotAtAll(t *testing.T) {
 		{encrypted, nil, "are encrypted"},
 		{unmarked, nil, "are encrypted"},
 		{encrypted, other, "does not decrypt"},
+		{emptied, other, "does not decrypt"},
+		{filepath.Join(encrypted, encryptedFolder), key, "is encrypted"},
 		{plain, key, "is not encrypted"},
 		{interrupted, key, "is not encrypted"},
 		{filepath.Join(encrypted, encryptedFolder), nil, "is encrypted"},
@@ -139,6 +147,41 @@ func TestEncryptedBackupDetectsTampering(t *testing.T) {
 		if fault.KindOf(chunkErr) != fault.Corrupt || fault.KindOf(manifestErr) != fault.Corrupt {
 			t.Errorf("%s: the chunk yields %v, and the manifest %v", name, chunkErr, manifestErr)
 		}
+	}
+}
+
+func TestEncryptedBackupDetectsAnExchangedManifest(t *testing.T) {
+	dir := t.TempDir()
+	key, _ := newKey(t)
+	_, old, _ := saveEncrypted(t, dir, key, time.Now().Add(-time.Hour), "old")
+	a, latest, _ := saveEncrypted(t, dir, key, time.Now(), "new")
+	folder := filepath.Join(dir, encryptedFolder, manifests)
+	must(t, os.Rename(filepath.Join(folder, old.Name+".json"), filepath.Join(folder, latest.Name+".json")))
+	if _, err := a.Read(t.Context(), latest.Name); fault.KindOf(err) != fault.Corrupt {
+		t.Errorf("got %v", err)
+	}
+	if _, err := a.Read(t.Context(), "other"); !strings.Contains(fault.As(err).Remedy, "--key-file") {
+		t.Errorf("the remedy omits the key: %v", fault.As(err).Remedy)
+	}
+}
+
+// Three first backups start at the same time, with different keys or none. Only one succeeds.
+func TestConcurrentFirstBackupsAgreeOnTheKey(t *testing.T) {
+	dir, now := t.TempDir(), time.Now()
+	key, _ := newKey(t)
+	other, _ := newKey(t)
+	loser, err := openWith(t, dir, other)
+	must(t, err)
+	plain, err := openWith(t, dir, nil)
+	must(t, err)
+	unencrypted, err := plain.Begin(t.Context(), b1, now)
+	must(t, err)
+	saveEncrypted(t, dir, key, now, "x")
+	if _, err := loser.Begin(t.Context(), b1, now); err == nil {
+		t.Error("a backup with another key began")
+	}
+	if done, _ := unencrypted.Finish(t.Context(), &Manifest{}, now); done {
+		t.Error("an unencrypted backup finished")
 	}
 }
 

@@ -111,6 +111,10 @@ func (p *pruning) choose(ctx context.Context, cutoff time.Time) (obsolete []stri
 func (p *pruning) reasonToKeep(ctx context.Context, old Entry, later []Entry) (reason string, err error) {
 	reason = "it is the latest backup of cluster " + old.Manifest.Cluster
 	for _, e := range slices.Backward(later) {
+		if e.Manifest.Salvage != nil {
+			reason = fmt.Sprintf("the later backup %s is salvaged, so it may lack data", e.Name)
+			continue
+		}
 		if o := omittedOwner(e.Manifest, old.Manifest); o != nil {
 			reason = fmt.Sprintf("the later backup %s does not contain %s", e.Name, o)
 			continue

@@ -105,10 +105,11 @@ func chunkKey(r uint64, from []byte) string {
 }
 
 // UnchangedRange returns the base backup's manifest entry for a range, so that the new backup can
-// reuse the entry. It returns true only if the range has had no writes since the base backup.
+// reuse the entry. It returns true only if the range has had no writes since the base backup. That
+// is unknown for a salvaged range, whose Index is 0.
 func (s *Saving) UnchangedRange(cluster string, now Range) (r Range, ok bool) {
 	r, ok = s.baseRanges[now.ID]
-	return r, ok && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
+	return r, ok && now.Index != 0 && s.baseCluster == cluster && r.Index == now.Index && r.Term == now.Term
 }
 
 // KnownChunk looks for a chunk of range r that is already in the archive and starts at the key
@@ -162,6 +163,9 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 			WithRemedy("create a new backup, from a machine with a faster connection to the backup location")
 	}
 	m.Format, m.Name, m.Complete = m.format(), s.name, len(m.Omitted) == 0
+	if m.Salvage != nil && len(m.Salvage.Missing) > 0 {
+		m.Complete = false
+	}
 	text := encode(m)
 	file := m.Name + ".json"
 	// Write the draft manifest before checking that the base backup still exists. This order makes
@@ -182,6 +186,9 @@ func (s *Saving) Finish(ctx context.Context, m *Manifest, now time.Time) (bool, 
 			maps.DeleteFunc(s.known, func(_ string, c Chunk) bool { return c.Backup != s.name })
 			return false, nil
 		}
+	}
+	if err := s.checkUnchanged(ctx); err != nil {
+		return false, err
 	}
 	if _, err := s.store(ctx, manifests+file, text); err != nil {
 		return false, err

@@ -105,6 +105,7 @@ var injectionExceptions = map[string]string{
 	"internal/disk/audit os":                  "the disk layer opens files",
 	"internal/disk/archive os":                "the disk layer opens files",
 	"internal/disk/archive syscall":           "to recognize the error for a full disk",
+	"internal/disk/archive crypto/rand":       "the names of encrypted chunks must be unpredictable",
 	"internal/disk/certs crypto/rand":         "to generate private keys",
 	"internal/disk/journal os":                "the disk layer opens files",
 	"internal/disk/journal crypto/rand":       "clients must not be able to predict the salt of the journal",
