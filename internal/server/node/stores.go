@@ -25,7 +25,7 @@ type stores struct {
 	states engine.Engine
 	log    *logstore.Store // the log store, which keeps its data in the engine `logs`
 
-	self     *bootstrap.Self // loaded from the log store when it is opened
+	self     *bootstrap.Self // loaded from the log store when it is opened, unless it is nil
 	memory   *memory
 	adjust   func(store string, o *engine.Options) // Options.Storage; may be nil
 	logger   *slog.Logger
@@ -66,7 +66,7 @@ func (s *stores) openEngines() (err error) {
 	if s.states, err = engine.OpenPebble(s.dir.State(), o); err != nil {
 		return err
 	}
-	if s.log, err = logstore.Open(s.logs); err == nil {
+	if s.log, err = logstore.Open(s.logs); err == nil && s.self != nil {
 		err = s.self.Load(s.log, s.dir)
 	}
 	return unreadable(s.dir.Log(), err)

@@ -6,6 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // This file deduplicates retries, so that all attempts of a request together have one effect and
@@ -168,4 +169,38 @@ func (t *Txn) FirstWrite() (key []byte) {
 		return key != nil
 	})
 	return key
+}
+
+// VisitWriters calls f with the request ID and the timestamp of each version in a span that was
+// written at or after `since`.
+func VisitWriters(
+	r storage.Reader, span base.Span, since base.Timestamp, f func(base.RequestID, base.Timestamp),
+) (err error) {
+	var it storage.Iterator
+	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
+	if filter, ok := r.(storage.VersionFilter); ok {
+		it, err = filter.NewVersionIter(lower, upper, since, base.MaxTimestamp)
+	} else {
+		it, err = r.NewIter(lower, upper)
+	}
+	if err != nil {
+		return err
+	}
+	defer closeIter(it, &err)
+	for ok := it.First(); ok; ok = it.Next() {
+		k := it.Key()
+		at, err := keys.VersionTimestamp(k[keys.Split(k):])
+		if err != nil {
+			return fault.Wrap(fault.Corrupt, err, "cannot decode the key of an MVCC version")
+		}
+		if at < since {
+			continue
+		}
+		value, err := it.Value()
+		if err != nil {
+			return err
+		}
+		f(writerOf(value), at)
+	}
+	return it.Error()
 }

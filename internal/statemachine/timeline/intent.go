@@ -327,3 +327,31 @@ func firstOf(a, b error) error {
 	}
 	return b
 }
+
+// VisitCommitted calls f for each partition in a span in which one of the requests has committed a
+// transaction. It passes the request and its commit timestamp.
+func VisitCommitted(
+	r storage.Reader, span base.Span, requests []base.RequestID, f func(base.RequestID, base.Timestamp),
+) error {
+	id, err := keys.DecodePartition(span.Start)
+	for ; err == nil && span.ContainsKey(keys.Partition(id)); id.Partition++ {
+		p := newPartition(id)
+		for _, request := range requests {
+			value, ok, err := r.Get(p.requestKey(&Part{Request: request}))
+			if err != nil {
+				return err
+			}
+			if !ok {
+				continue
+			}
+			at, rejection, err := decodeEnded(id, value)
+			if err != nil {
+				return err
+			}
+			if rejection == nil {
+				f(request, at)
+			}
+		}
+	}
+	return err
+}

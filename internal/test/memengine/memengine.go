@@ -288,6 +288,12 @@ func (m *Engine) CrashClone(survive func(n int) int) *Engine {
 	return c
 }
 
+// WithoutFailures removes the callback Options.Fail, and returns the engine.
+func (m *Engine) WithoutFailures() *Engine {
+	m.opts.Fail = nil
+	return m
+}
+
 // NewVersionIter implements storage.VersionFilter. It omits no version.
 func (e *Engine) NewVersionIter(lower, upper []byte, _, _ base.Timestamp) (storage.Iterator, error) {
 	return e.NewIter(lower, upper)

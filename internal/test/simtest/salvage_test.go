@@ -1,0 +1,126 @@
+package simtest
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"slices"
+	"testing"
+	"testing/cryptotest"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/route/backups"
+	"github.com/almanacdb/almanac/internal/server/salvage"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+var salvageSeeds = flag.Int("salvages", tier.Size(2, 12), "how many seeds TestSalvageUnderFaults runs")
+
+// Many times in each run, the test salvages what the disks would hold after a power cut. With a
+// majority of each range, the result has every acknowledged write and no partial transaction. With
+// a single node, the salvage still succeeds.
+func TestSalvageUnderFaults(t *testing.T) {
+	tier.Long(t)
+	var salvages, aborted int
+	for i := range *salvageSeeds {
+		cfg := Config{
+			Seed: *first + 1300 + uint64(i), Faults: 15 * time.Second, Backups: true, Transfers: true,
+			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0,
+			Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2],
+		}
+		t.Run(fmt.Sprintf("seed=%d", cfg.Seed), func(t *testing.T) {
+			cryptotest.SetGlobalRandom(t, cfg.Seed)
+			report(t, cfg, run(cfg, func(w *World) {
+				nemesis := &nemesis{w: w}
+				nemesis.start()
+				defer nemesis.stop()
+				for end := w.mono().Add(cfg.Faults); w.mono() < end && len(w.broken) == 0; {
+					if w.runFor(w.between(0, 400*time.Millisecond)); !w.catalogued {
+						continue
+					}
+					survivors := slices.Clone(w.nodes)
+					if lost := w.anyNode(); w.spares(lost) {
+						survivors = slices.DeleteFunc(survivors, func(n *node) bool { return n == lost })
+					}
+					s, err := w.salvage(survivors...)
+					if err == nil {
+						salvages, aborted = salvages+1, aborted+len(s.Report.Aborted)
+						err = w.checkSalvage(s)
+					}
+					if err != nil {
+						w.violated("the salvage of %v failed: %v", survivors, err)
+					}
+					// A single node may have no replica of the system range.
+					if _, err := w.salvage(w.anyNode()); err != nil && fault.KindOf(err) != fault.NotFound {
+						w.violated("the salvage of a single node failed: %v", err)
+					}
+				}
+			}))
+			if t.Failed() {
+				t.Logf("to replay with the salvages: go test ./internal/test/simtest -run %s -salvages %d -first %d",
+					t.Name(), i+1, *first)
+			}
+		})
+	}
+	t.Logf("%d salvages aborted %d transactions", salvages, aborted)
+	if aborted == 0 {
+		t.Error("no salvage found a prepared transaction")
+	}
+}
+
+func (w *World) salvage(nodes ...*node) (*salvage.Salvage, error) {
+	var sources []*salvage.Source
+	for _, n := range nodes {
+		log, err := logstore.Open(n.log.CrashClone(w.partly).WithoutFailures())
+		if err != nil {
+			return nil, err
+		}
+		sources = append(sources,
+			&salvage.Source{Name: n.String(), Log: log, State: n.state.CrashClone(nil).WithoutFailures()})
+	}
+	return salvage.From(context.Background(), base.ClusterID{1}, sources)
+}
+
+// checkSalvage compares salvaged data with what the clients have done so far.
+func (w *World) checkSalvage(s *salvage.Salvage) error {
+	if r := &s.Report; len(r.Missing)+len(r.Incomplete)+len(r.Skipped) > 0 {
+		return fmt.Errorf("missing: %q, incomplete: %q, skipped: %q", r.Missing, r.Incomplete, r.Skipped)
+	}
+	c := &backupClient{
+		w: w, began: w.mono(), ended: w.mono(), saved: memengine.New(memengine.Options{}),
+		moment: &backups.Snapshot{At: base.Timestamp(s.Snapshot().GetRevision())},
+	}
+	for _, r := range s.Snapshot().GetRanges() {
+		request := &almanacv1.BackupsChunkRequest{RangeId: r.GetRangeId()}
+		for more := true; more; more = request.From != nil {
+			chunk, err := s.Chunk(context.Background(), request)
+			if err != nil {
+				return err
+			}
+			if err := c.save(chunk.GetRecords()); err != nil {
+				return err
+			}
+			request.From = chunk.GetNext()
+		}
+	}
+	w.load.deeds = slices.DeleteFunc(w.load.deeds, func(d *deed) bool { return d.call < c.began.Add(-memory) })
+	// The salvage may include a cancel that is still in flight. By then, its client knows the
+	// outcome.
+	w.after(3*time.Second, c.compare)
+	var balances []int
+	for n := range accounts {
+		found, err := mvcc.Range(c.saved, base.PointSpan(logical(account(n))), mvcc.RangeOptions{At: c.moment.At}, nil)
+		if err != nil {
+			return err
+		}
+		balances = append(balances, balance(versions(found.KVs)))
+	}
+	w.checkSum(c.moment.At, balances)
+	return nil
+}
