@@ -33,7 +33,8 @@ events, stored in a local directory or in S3. To restore one, use "almanac resto
 		RunE: cli.Group,
 	}
 	backup.AddCommand(withKeyFlag(newCreateCommand(a)), withKeyFlag(newListCommand(a)),
-		withKeyFlag(newVerifyCommand(a)), withKeyFlag(newPruneCommand(a)), newKeyCommand(a))
+		withKeyFlag(newVerifyCommand(a)), withKeyFlag(newPruneCommand(a)), withKeyFlag(newSalvageCommand(a)),
+		newKeyCommand(a))
 	return backup
 }
 
@@ -89,7 +90,7 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 	if err != nil {
 		return err
 	}
-	s.app, s.client, s.to, s.meter = a, c, into, cli.NewMeter(a)
+	s.app, s.client, s.source, s.to, s.meter = a, c, c.Backups, into, cli.NewMeter(a)
 	for attempt := 1; ; attempt++ {
 		err = s.saveSnapshot(ctx)
 		s.meter.Clear()
@@ -102,12 +103,16 @@ func (s *backupRun) create(ctx context.Context, a *cli.App, c *client.Client, to
 		return err
 	}
 	s.warn()
+	return a.Changed([]*cli.Record{s.summary()}, "created backup %s: %s, of which %s had to be sent",
+		s.manifest.Name, cli.ByteCount(s.bytes), cli.ByteCount(into.Sent()))
+}
+
+// summary describes the finished backup.
+func (s *backupRun) summary() *cli.Record {
 	r := (&cli.Record{}).Str("backup", s.manifest.Name).Revision("revision", s.manifest.Revision).
 		Num("pause_ms", s.pause)
-	r.Num("bytes", int64(s.bytes)).As("size", cli.ByteCount(s.bytes)).Num("sent_bytes", int64(into.Sent())).
-		As("sent", cli.ByteCount(into.Sent()))
-	return a.Changed([]*cli.Record{r}, "created backup %s: %s, of which %s had to be sent",
-		s.manifest.Name, cli.ByteCount(s.bytes), cli.ByteCount(into.Sent()))
+	return r.Num("bytes", int64(s.bytes)).As("size", cli.ByteCount(s.bytes)).Num("sent_bytes", int64(s.to.Sent())).
+		As("sent", cli.ByteCount(s.to.Sent()))
 }
 
 // warn prints warnings about anything that could surprise a user who later restores from this
@@ -117,16 +122,20 @@ func (s *backupRun) warn() {
 		fmt.Fprintf(s.app.Err, "warning: the backup is complete, but the cluster may not have recorded it, so "+
 			"monitoring may still show the previous backup: %v\n", s.notRecorded)
 	}
+	s.warnOtherClusters()
+	for i := range s.manifest.Omitted {
+		if o := &s.manifest.Omitted[i]; !slices.Contains(s.exclude, o.Keyspace+o.Topic) {
+			fmt.Fprintf(s.app.Err, "warning: the backup omits %s\n", o)
+		}
+	}
+}
+
+func (s *backupRun) warnOtherClusters() {
 	if others := s.to.OtherClusters(s.manifest.Cluster); len(others) > 0 {
 		fmt.Fprintf(s.app.Err, "warning: this backup is of cluster %s, but the location also holds backups of other "+
 			"clusters (%s). Restoring from this location will require --backup NAME. To avoid that, give each "+
 			"cluster its own location\n",
 			s.manifest.Cluster, cli.Printable([]byte(strings.Join(others, ", "))))
-	}
-	for i := range s.manifest.Omitted {
-		if o := &s.manifest.Omitted[i]; !slices.Contains(s.exclude, o.Keyspace+o.Topic) {
-			fmt.Fprintf(s.app.Err, "warning: the backup omits %s\n", o)
-		}
 	}
 }
 
@@ -154,10 +163,17 @@ type snapshotLostError struct{ error }
 
 func (e snapshotLostError) Unwrap() error { return e.error }
 
+// chunkSource serves the records of a snapshot. It is a cluster, or salvaged data directories.
+type chunkSource interface {
+	Chunk(context.Context, *almanacv1.BackupsChunkRequest) (*almanacv1.BackupsChunkResponse, error)
+}
+
 // backupRun is the state of a backup in progress.
 type backupRun struct {
 	app        *cli.App
-	client     *client.Client
+	client     *client.Client // nil during a salvage
+	source     chunkSource
+	salvage    *archive.Salvage
 	to         *archive.Saving
 	exclude    []string
 	noThrottle bool
@@ -191,26 +207,35 @@ func (s *backupRun) begin(ctx context.Context) (*almanacv1.BackupsBeginResponse,
 	return s.client.Backups.Begin(ctx, s.exclude...)
 }
 
-// saveSnapshot takes a consistent snapshot of the cluster. It then writes the data of each range,
-// and the manifest, to the backup location.
+// saveSnapshot takes a consistent snapshot of the cluster, and writes it to the backup location.
 func (s *backupRun) saveSnapshot(ctx context.Context) (err error) {
 	m, err := s.begin(ctx)
 	if err != nil {
 		return err
 	}
-	nodes := make(map[uint64][]int) // maps each node ID to the indexes in m.Ranges of the ranges that the node holds
-	for i, r := range m.GetRanges() {
-		nodes[r.GetNodeId()] = append(nodes[r.GetNodeId()], i)
-	}
 	defer func() { // release the snapshot; if this request is lost, each node releases it after a minute
-		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(nodes))}
-		if err == nil {
+		end := &almanacv1.BackupsEndRequest{Id: m.GetId(), NodeIds: slices.Sorted(maps.Keys(rangesByNode(m)))}
+		if err == nil && len(s.exclude) == 0 {
 			end.SavedRevision = m.GetRevision()
 		}
 		if endErr := s.client.Backups.End(context.WithoutCancel(ctx), end); err == nil {
 			s.notRecorded = endErr
 		}
 	}()
+	return s.saveRanges(ctx, m)
+}
+
+// rangesByNode maps each node ID to the indexes in m.Ranges of the ranges that the node holds.
+func rangesByNode(m *almanacv1.BackupsBeginResponse) map[uint64][]int {
+	nodes := make(map[uint64][]int)
+	for i, r := range m.GetRanges() {
+		nodes[r.GetNodeId()] = append(nodes[r.GetNodeId()], i)
+	}
+	return nodes
+}
+
+// saveRanges writes the data of each range in a snapshot, and then the manifest.
+func (s *backupRun) saveRanges(ctx context.Context, m *almanacv1.BackupsBeginResponse) (err error) {
 	s.pause = int64(m.GetPauseMs())
 	s.manifest = archive.Manifest{
 		Cluster:  m.GetClusterId(),
@@ -219,6 +244,7 @@ func (s *backupRun) saveSnapshot(ctx context.Context) (err error) {
 		Users:    m.GetUsers(),
 		Roles:    m.GetRoles(),
 		Omitted:  s.omissions(m),
+		Salvage:  s.salvage,
 	}
 	for _, o := range m.GetOwners() {
 		s.manifest.Owners = append(s.manifest.Owners, archive.Owner{
@@ -231,7 +257,7 @@ func (s *backupRun) saveSnapshot(ctx context.Context) (err error) {
 		all, shared := errgroup.WithContext(ctx)
 		// Read from all nodes concurrently. A node releases a snapshot that goes unused for a
 		// while, so it cannot be kept waiting for its turn.
-		for _, ranges := range nodes {
+		for _, ranges := range rangesByNode(m) {
 			all.Go(func() error {
 				for _, i := range ranges {
 					if err := s.save(shared, m, i); err != nil {
@@ -278,7 +304,10 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 	for {
 		chunk, sum := s.to.KnownChunk(r.ID, request.From)
 		request.Known = sum
-		got, err := s.client.Backups.Chunk(ctx, request)
+		got, err := s.source.Chunk(ctx, request)
+		if err != nil && s.salvage != nil {
+			return err
+		}
 		if err != nil {
 			return snapshotLostError{
 				fmt.Errorf("node %d did not return the records of range %d: %w", request.NodeId, r.ID, err),

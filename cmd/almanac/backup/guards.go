@@ -151,6 +151,16 @@ func (w *restoreRun) checkGuarded(ctx context.Context, topic *target, id uint64)
 				"it was deleted or excluded; the guards will treat that keyspace as empty", topic.Name)
 		}
 		return err
+	case w.backup.Salvage != nil && slices.Contains(w.backup.Salvage.PartialKeyspaces, k.owner.ID):
+		problem := fmt.Sprintf("topic %q has event guards (delivery conditions) on keyspace %q, of which the salvaged "+
+			"backup lacks a part; the guards may therefore deliver or skip the wrong events",
+			topic.Name, k.owner.Keyspace)
+		if !w.confirmed {
+			return fault.New(fault.Invalid, "%s", problem).
+				WithRemedy("restore the keyspace with --keyspace and write its missing keys; then restore the topic " +
+					"with --topic and --yes")
+		}
+		w.warn("%s", problem)
 	case k.restored != nil && k.restored.Name != k.owner.Keyspace:
 		w.warn(
 			"event guards (delivery conditions) in topic %q will read the restored keyspace %q instead of keyspace %q",

@@ -68,7 +68,7 @@ It lists the intact backups, and reports an error for each backup that is not in
 			err = printBackups(a, entries)
 			if len(entries) == 0 {
 				err = fault.New(fault.NotFound, "there is no backup in %s",
-					args[0]).WithRemedy("create one: almanac backup create %s", fault.ShellQuote(args[0]))
+					args[0]).WithRemedy("create one: almanac backup create %s", from.Arguments())
 			}
 			return err
 		},
@@ -77,7 +77,7 @@ It lists the intact backups, and reports an error for each backup that is not in
 	return cmd
 }
 
-// latest selects the newest backup in `backup verify --backup`.
+// latest selects the newest backup in the flag --backup.
 const latest = "latest"
 
 // selectBackups returns the named backup, or all backups if the name is empty.
@@ -167,5 +167,10 @@ func record(e archive.Entry) *cli.Record {
 	if !m.OmissionsKnown() {
 		text = "unknown"
 	}
-	return r.Column("omitted", text, (&cli.Record{}).Texts("omitted", omitted, "").Flag("complete", m.Complete))
+	r.Column("omitted", text, (&cli.Record{}).Texts("omitted", omitted, "").Flag("complete", m.Complete))
+	if m.Salvage == nil || len(m.Salvage.Missing) == 0 {
+		return r.Flag("salvaged", m.Salvage != nil)
+	}
+	return r.Column("salvaged", fmt.Sprintf("yes; missing spans: %d", len(m.Salvage.Missing)),
+		(&cli.Record{}).Flag("salvaged", true).Texts("missing", m.Salvage.Missing, ""))
 }

@@ -24,12 +24,12 @@ func newKeyCommand(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "key",
 		Short: "Print a new key for encrypted backups",
-		Long: `Print a new key for encrypted backups. Save it in a file, and pass that file with --key-file to
-the backup commands and to "almanac restore".
+		Long: `Print a new key for encrypted backups. Redirect it to a file, and pass that file with --key-file
+to the backup commands and to "almanac restore".
 
-Keep a copy of the key apart from the backups and from the cluster. Nobody can restore an
-encrypted backup without its key.`,
-		Example: "almanac backup key > backup.key",
+Keep a copy of the key apart from the backups and from the cluster. An encrypted backup
+cannot be restored without its key.`,
+		Example: "almanac backup key",
 		Args:    cli.CheckArgs,
 		RunE: func(*cobra.Command, []string) error {
 			key, err := archive.GenerateKey()

@@ -132,6 +132,10 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 	if err != nil {
 		return err
 	}
+	if m.Salvage != nil {
+		fmt.Fprintf(a.Err, "backup %s was salvaged from data directories\n", m.Name)
+		warnSalvaged(a, m.Salvage)
+	}
 	return a.With(ctx, func(c *client.Client) error {
 		w := &restoreRun{
 			app: a, client: c, from: from, backup: m, targets: targets,

@@ -53,9 +53,10 @@ func TestEncryptedBackup(t *testing.T) {
 	c.ok("keyspace", "create", keyspace)
 	c.ok("kv", "put", key, value, "--keyspace", keyspace)
 	c.ok("topic", "create", topic)
-	c.ok("publish", topic, payload, "--in", "24h")
+	c.ok("event", "publish", topic, payload, "--in", "24h")
 	c.ok("backup", "create", dir, "--key-file", keyFile)
-	if out := c.ok("backup", "create", dir, "--key-file", keyFile, "-o", "json"); !strings.Contains(out, `"sent_bytes":0`) {
+	out := c.ok("backup", "create", dir, "--key-file", keyFile, "-o", "json")
+	if !strings.Contains(out, `"sent_bytes":0`) {
 		t.Errorf("the second backup is not incremental: %s", out)
 	}
 	stored, longAgo := filesIn(t, dir), time.Now().Add(-365*24*time.Hour)
@@ -71,7 +72,9 @@ func TestEncryptedBackup(t *testing.T) {
 		}
 	}
 	for _, program := range []string{binary, proctest.BuildRelease(t, release)} {
-		for _, command := range []string{"backup create", "backup list", "backup verify", "backup prune --keep 0s", "restore"} {
+		for _, command := range []string{
+			"backup create", "backup list", "backup verify", "backup prune --keep 0s", "restore",
+		} {
 			args := append(strings.Fields(command), dir, "--endpoints", c.Endpoints())
 			if a := run(t, time.Minute, "", program, args...); a.code == 0 || !maps.Equal(stored, filesIn(t, dir)) {
 				t.Fatalf("%s %s succeeded or changed the location: %+v", program, command, a)
@@ -81,12 +84,14 @@ func TestEncryptedBackup(t *testing.T) {
 	if a := c.cli("backup", "create", t.TempDir(), "--key-file", ""); a.code == 0 {
 		t.Error("an empty --key-file created an unencrypted backup")
 	}
-	if out := c.ok("backup", "verify", dir, "--key-file", keyFile, "--backup", "latest", "-o", "json"); strings.Count(out, `"backup"`) != 1 {
+	out = c.ok("backup", "verify", dir, "--key-file", keyFile, "--backup", "latest", "-o", "json")
+	if strings.Count(out, `"backup"`) != 1 {
 		t.Errorf("verify did not check exactly one backup: %s", out)
 	}
 	c.ok("backup", "prune", dir, "--key-file", keyFile, "--keep", "0s")
 	c.ok("restore", dir, "--key-file", keyFile, "--keyspace", keyspace+"=copy", "--topic", topic+"=copy")
-	if got := c.ok("kv", "get", key, "--keyspace", "copy") + c.ok("event", "list", "copy", "-o", "json"); !strings.Contains(got, value) || !strings.Contains(got, payload) {
+	got := c.ok("kv", "get", key, "--keyspace", "copy") + c.ok("event", "list", "copy", "-o", "json")
+	if !strings.Contains(got, value) || !strings.Contains(got, payload) {
 		t.Errorf("the restored data is %s", got)
 	}
 }
@@ -123,6 +128,7 @@ func TestLastBackupIsReported(t *testing.T) {
 	if a := c.cli("backup", "create", broken); a.code == 0 {
 		t.Fatal("the backup succeeded without a folder for its manifest")
 	}
+	c.ok("backup", "create", t.TempDir(), "--exclude", "default")
 	reports(0)
 	_, out, _ := strings.Cut(c.ok("backup", "create", t.TempDir(), "-o", "json"), `"revision":`)
 	var at base.Timestamp
