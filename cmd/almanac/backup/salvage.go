@@ -119,14 +119,16 @@ func isInside(path, dir string) bool {
 
 func (f *salvageFlags) run(ctx context.Context, a *cli.App, to *archive.Archive) error {
 	fmt.Fprintln(a.Err, "copying the data directories, applying their logs and verifying their data")
-	// These signals would otherwise end the process before it has deleted the copies.
-	for _, s := range []os.Signal{syscall.SIGHUP, syscall.SIGPIPE} {
-		if !signal.Ignored(s) {
-			var stop context.CancelFunc
-			ctx, stop = signal.NotifyContext(ctx, s)
-			defer stop()
-		}
+	// These signals would otherwise end the process before it has deleted the copies. SIGPIPE must
+	// not cancel the salvage, because a broken connection to S3 raises it too.
+	if !signal.Ignored(syscall.SIGHUP) {
+		var stop context.CancelFunc
+		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
+		defer stop()
 	}
+	brokenPipes := make(chan os.Signal, 1)
+	signal.Notify(brokenPipes, syscall.SIGPIPE)
+	defer signal.Stop(brokenPipes)
 	return salvage.Directories(ctx, f.scratch, f.dirs, func(ctx context.Context, found *salvage.Salvage) error {
 		if err := f.report(a, found); err != nil || f.dry {
 			return err
