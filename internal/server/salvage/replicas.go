@@ -86,9 +86,6 @@ func (c *candidates) drop(r *candidate, cause error) error {
 	if fault.KindOf(cause) != fault.Corrupt {
 		return fmt.Errorf("cannot salvage range %d from %s: %w", r.id(), r.source.Name, cause)
 	}
-	if c.dropped == nil {
-		c.dropped = make(map[replicaID]bool)
-	}
 	c.dropped[replicaID{r.source, r.id()}] = true
 	c.replicas = slices.DeleteFunc(c.replicas, func(other *candidate) bool { return other == r })
 	c.report.Skipped = append(c.report.Skipped, fmt.Sprintf("range %d in %s: %v", r.id(), r.source.Name, cause))
@@ -102,9 +99,6 @@ func (c *candidates) mostAdvanced() map[base.RangeID]base.LogMark {
 		if compareMarks(end, ends[id]) > 0 {
 			ends[id] = end
 		}
-	}
-	if known == nil {
-		known = make(map[replicaID]bool)
 	}
 	for _, r := range c.replicas {
 		known[replicaID{r.source, r.id()}] = true

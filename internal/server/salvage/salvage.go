@@ -48,7 +48,7 @@ const readers = 2
 // transactions. It changes the sources.
 func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salvage, error) {
 	s := &Salvage{pieces: make(map[uint64]*piece)}
-	c := &candidates{report: &s.Report}
+	c := &candidates{dropped: make(map[replicaID]bool), report: &s.Report}
 	for _, source := range sources {
 		if err := c.add(source); err != nil {
 			return nil, err
