@@ -320,7 +320,11 @@ func TestCronosWindowCountsAcksOfAnyNode(t *testing.T) {
 		t.Error(d)
 	}
 	stop(nodes[0])
-	_, err := next()
+	// The node hands over its leaderships first, and a new leader delivers the unacked events again.
+	var err error
+	for err == nil {
+		_, err = next()
+	}
 	wantCode(t, "a stream of a stopped node", err, codes.Unavailable)
 }
 
