@@ -78,7 +78,7 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 	}
 	// A user has requested a move, but the range already has all the learners that it needs on
 	// other nodes. Remove one of them, to make room for a learner on the requested node.
-	if h, _ := p.movesTo(d); h != nil && moved && len(learners) == missing {
+	if h, _ := p.movesTo(d); h != nil && moved && missing > 0 && len(learners) == missing {
 		return without(d.Replicas, learners[missing-1]), fmt.Sprintf("a user requested a replica on node %d instead",
 			h.id)
 	}

@@ -198,3 +198,13 @@ func TestFormer(t *testing.T) {
 		t.Error("a former member stays where a new one should begin")
 	}
 }
+
+// A lowered replica count can make a requested move unnecessary. The range then only shrinks.
+func TestMoveOfASurplusReplica(t *testing.T) {
+	v := held(t, 5, 1, 2, 3, 4)
+	v.move(t, catalogue.Move{Range: 10, From: 2, To: 5})
+	v.settle(t, 1, 2, 3, 4, 5)
+	if got := nodesOf(v.Catalogue.Range(10)); !slices.Equal(got, []base.NodeID{1, 3, 4}) {
+		t.Errorf("the range is on the nodes %v", got)
+	}
+}
