@@ -271,7 +271,7 @@ func (o *Outcome) unlock(r *Range) error {
 			return err
 		}
 		*r.Locks -= n
-		r.TxnTable.unlock(o.Attempt, int(n))
+		r.TxnTable.unlock(o.Attempt, span, int(n))
 	}
 	*r.LastTimestamp = max(*r.LastTimestamp, o.Committed)
 	return nil

@@ -293,3 +293,18 @@ func TestSplitDividesLocks(t *testing.T) {
 		t.Errorf("%d locks on the left, %d on the right, %v", r.state.Locks, right.Locks, err)
 	}
 }
+
+// After a merge, one range can hold two parts of an attempt. Each part must stay in the table until
+// its own locks are released.
+func TestTwoPartsOfAnAttemptInOneRange(t *testing.T) {
+	r := newReplica(t)
+	primary := r.apply(command.KindPrewrite, 1, part(first, "a", "b"))
+	r.apply(command.KindPrewrite, 2, part(first, "m"))
+	if parts := r.book.PreparedBefore(base.MaxTimestamp); len(parts) != 2 {
+		t.Fatalf("the table has %+v", parts)
+	}
+	r.apply(command.KindResolve, 0, outcome(first, primary.Timestamp+1, "m"))
+	if !r.book.Holds(first) || r.book.ClosedTimestamp(r.now) >= primary.Timestamp {
+		t.Errorf("the table has forgotten the locks of the first part: %+v", r.book.PreparedBefore(base.MaxTimestamp))
+	}
+}

@@ -1,8 +1,8 @@
 package twophase
 
 import (
+	"bytes"
 	"cmp"
-	"maps"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -16,9 +16,11 @@ import (
 // here, because other ranges might still need to read the outcome from that record.
 //
 // The table is updated as commands are applied. Rebuild reloads it from the state store after a
-// restart, a split or a snapshot. The result of a command never depends on the table.
+// restart, a split, a merge or a snapshot. The result of a command never depends on the table.
 type TxnTable struct {
-	entries map[base.Attempt]*txnEntry
+	// entries has one element for each part of an attempt. A range has several parts of one attempt
+	// only after a merge.
+	entries map[base.Attempt][]*txnEntry
 	lowest  base.Timestamp // cached minimum timestamp of all locks; 0 if it must be recomputed
 	// nextSweep is the time at which the range's first abort record expires, or 0 if there are no
 	// abort records. After that time, the background Sweep command can delete the record.
@@ -31,15 +33,22 @@ type txnEntry struct {
 	record bool // this range stores the attempt's primary record, which decides the outcome
 }
 
-func (b *TxnTable) entry(id base.Attempt) *txnEntry {
-	h := b.entries[id]
-	if h == nil {
-		if b.entries == nil {
-			b.entries = make(map[base.Attempt]*txnEntry)
+// find returns the entry of the part that has the given anchor, or nil.
+func (b *TxnTable) find(id base.Attempt, anchor []byte) *txnEntry {
+	for _, h := range b.entries[id] {
+		if bytes.Equal(h.First, anchor) {
+			return h
 		}
-		h = &txnEntry{Holder: base.Holder{Attempt: id}}
-		b.entries[id] = h
 	}
+	return nil
+}
+
+func (b *TxnTable) add(part *base.Holder) *txnEntry {
+	if b.entries == nil {
+		b.entries = make(map[base.Attempt][]*txnEntry)
+	}
+	h := &txnEntry{Holder: part.Clone()}
+	b.entries[part.Attempt] = append(b.entries[part.Attempt], h)
 	return h
 }
 
@@ -48,20 +57,31 @@ func (b *TxnTable) lock(by *base.Holder, n int) {
 	if b == nil {
 		return
 	}
-	h := b.entry(by.Attempt)
-	if h.locks == 0 {
+	h := b.find(by.Attempt, by.First)
+	if h == nil {
+		h = b.add(by)
+	} else if h.locks == 0 {
 		h.Holder = by.Clone()
+	}
+	if h.locks == 0 {
 		b.lowest = 0
 	}
 	h.locks += n
 }
 
-// unlock records that an attempt has released n locks.
-func (b *TxnTable) unlock(of base.Attempt, n int) {
+// unlock records that an attempt has released n locks in a span, which lies within one part.
+func (b *TxnTable) unlock(of base.Attempt, span base.Span, n int) {
 	if b == nil || n == 0 {
 		return
 	}
-	h := b.entry(of)
+	parts := b.entries[of]
+	i := slices.IndexFunc(parts, func(h *txnEntry) bool {
+		return len(parts) == 1 || span.Overlaps(base.Span{Start: h.First, End: base.PointSpan(h.Last).End})
+	})
+	if i < 0 {
+		return
+	}
+	h := parts[i]
 	if h.locks -= n; h.locks == 0 {
 		h.Key = nil
 	}
@@ -70,8 +90,12 @@ func (b *TxnTable) unlock(of base.Attempt, n int) {
 }
 
 func (b *TxnTable) dropIfUnused(h *txnEntry) {
-	if h.locks == 0 && !h.record {
+	switch parts := b.entries[h.Attempt]; {
+	case h.locks != 0 || h.record:
+	case len(parts) == 1:
 		delete(b.entries, h.Attempt)
+	default:
+		b.entries[h.Attempt] = slices.DeleteFunc(parts, func(other *txnEntry) bool { return other == h })
 	}
 }
 
@@ -85,14 +109,18 @@ func (b *TxnTable) record(of base.Attempt, anchor []byte, rec *Record) {
 		b.nextSweep = of.Expires
 	}
 	needed := rec.Primary && rec.State != Aborted
-	if h := b.entries[of]; needed || h != nil && h.record {
-		h = b.entry(of)
-		if h.record = needed; needed && h.locks == 0 {
-			h.Holder = base.Holder{Attempt: of, Primary: anchor, At: rec.At, First: anchor, Last: rec.Parts[0].Last}
-			h.Holder = h.Clone()
-		}
-		b.dropIfUnused(h)
+	h := b.find(of, anchor)
+	if h == nil && needed {
+		h = b.add(&base.Holder{Attempt: of, First: anchor})
 	}
+	if h == nil {
+		return
+	}
+	if h.record = needed; needed && h.locks == 0 {
+		h.Holder = base.Holder{Attempt: of, Primary: anchor, At: rec.At, First: anchor, Last: rec.Parts[0].Last}
+		h.Holder = h.Clone()
+	}
+	b.dropIfUnused(h)
 }
 
 // Rebuild reloads the table from storage. It reads the key locks, the uncommitted event operations
@@ -116,13 +144,16 @@ func (b *TxnTable) Rebuild(r storage.Reader, span base.Span) error {
 // transaction record still has to be deleted. Their Key is nil.
 func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 	var old []base.Holder
-	for h := range maps.Values(b.entries) {
-		if h.At < than {
-			old = append(old, h.Holder)
+	for _, parts := range b.entries {
+		for _, h := range parts {
+			if h.At < than {
+				old = append(old, h.Holder)
+			}
 		}
 	}
 	slices.SortFunc(old, func(a, b base.Holder) int {
-		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Attempt.Random, b.Attempt.Random))
+		return cmp.Or(cmp.Compare(a.At, b.At), cmp.Compare(a.Attempt.Random, b.Attempt.Random),
+			bytes.Compare(a.First, b.First))
 	})
 	return old
 }
@@ -134,9 +165,11 @@ func (b *TxnTable) PreparedBefore(than base.Timestamp) []base.Holder {
 func (b *TxnTable) ClosedTimestamp(last base.Timestamp) base.Timestamp {
 	if b.lowest == 0 {
 		b.lowest = base.MaxTimestamp
-		for _, h := range b.entries {
-			if h.locks > 0 {
-				b.lowest = min(b.lowest, h.At)
+		for _, parts := range b.entries {
+			for _, h := range parts {
+				if h.locks > 0 {
+					b.lowest = min(b.lowest, h.At)
+				}
 			}
 		}
 	}
@@ -154,8 +187,7 @@ func (b *TxnTable) resetSweep() {
 
 // Holds reports whether an attempt holds locks in the range.
 func (b *TxnTable) Holds(id base.Attempt) bool {
-	h := b.entries[id]
-	return h != nil && h.locks > 0
+	return slices.ContainsFunc(b.entries[id], func(h *txnEntry) bool { return h.locks > 0 })
 }
 
 // Sweeps reports whether the range has an abort record that has expired by the time `clock`. If so,
