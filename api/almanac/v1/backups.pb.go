@@ -315,7 +315,10 @@ type BackupRange struct {
 	Partition uint32 `protobuf:"varint,9,opt,name=partition,proto3" json:"partition,omitempty"`
 	// Intervals of revisions for which the range has no history and rejects reads. A range has such
 	// intervals if it was itself restored from a backup.
-	Gaps          []*BackupGap `protobuf:"bytes,10,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	Gaps []*BackupGap `protobuf:"bytes,10,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	// True if an automatic split created the range, so that it may merge into its left neighbour
+	// automatically.
+	Automatic     bool `protobuf:"varint,11,opt,name=automatic,proto3" json:"automatic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -418,6 +421,13 @@ func (x *BackupRange) GetGaps() []*BackupGap {
 		return x.Gaps
 	}
 	return nil
+}
+
+func (x *BackupRange) GetAutomatic() bool {
+	if x != nil {
+		return x.Automatic
+	}
+	return false
 }
 
 // BackupGap is an interval between two revisions for which a range has no history.
@@ -1158,7 +1168,7 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x06groups\x18\x05 \x03(\fR\x06groups\x12\x12\n" +
 	"\x04made\x18\x06 \x01(\x04R\x04made\x12\x1d\n" +
 	"\n" +
-	"former_ids\x18\a \x03(\x04R\tformerIds\"\xb2\x02\n" +
+	"former_ids\x18\a \x03(\x04R\tformerIds\"\xd0\x02\n" +
 	"\vBackupRange\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1f\n" +
@@ -1172,7 +1182,8 @@ const file_almanac_v1_backups_proto_rawDesc = "" +
 	"\x05start\x18\b \x01(\fR\x05start\x12\x1c\n" +
 	"\tpartition\x18\t \x01(\rR\tpartition\x12)\n" +
 	"\x04gaps\x18\n" +
-	" \x03(\v2\x15.almanac.v1.BackupGapR\x04gaps\"9\n" +
+	" \x03(\v2\x15.almanac.v1.BackupGapR\x04gaps\x12\x1c\n" +
+	"\tautomatic\x18\v \x01(\bR\tautomatic\"9\n" +
 	"\tBackupGap\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x16\n" +
 	"\x06before\x18\x02 \x01(\x04R\x06before\"\x99\x01\n" +

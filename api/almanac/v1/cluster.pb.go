@@ -2062,7 +2062,10 @@ type RangeInfo struct {
 	// Older versions and deleted data are not counted. The value is 0 for a short time after a split.
 	LiveBytes uint64 `protobuf:"varint,17,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
 	// Bytes of superseded key versions. It is 0 for a short time after a split.
-	OldBytes      uint64 `protobuf:"varint,18,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
+	OldBytes uint64 `protobuf:"varint,18,opt,name=old_bytes,json=oldBytes,proto3" json:"old_bytes,omitempty"`
+	// Operations per second that the range's leader serves, rounded. Reads that other replicas serve
+	// are not counted.
+	OpsPerS       uint64 `protobuf:"varint,19,opt,name=ops_per_s,json=opsPerS,proto3" json:"ops_per_s,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2219,6 +2222,13 @@ func (x *RangeInfo) GetLiveBytes() uint64 {
 func (x *RangeInfo) GetOldBytes() uint64 {
 	if x != nil {
 		return x.OldBytes
+	}
+	return 0
+}
+
+func (x *RangeInfo) GetOpsPerS() uint64 {
+	if x != nil {
+		return x.OpsPerS
 	}
 	return 0
 }
@@ -2482,6 +2492,135 @@ func (x *SplitResponse) GetStart() []byte {
 	return nil
 }
 
+// MergeRequest names the boundary to remove.
+type MergeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the keyspace; empty means the default one.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// First key of the right range.
+	Key []byte `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// To keep waiting for a pending merge, set this to MergeResponse.merged_range_id. The call then
+	// starts no new merge, and fails if the pending one was aborted.
+	MergedRangeId uint64 `protobuf:"varint,3,opt,name=merged_range_id,json=mergedRangeId,proto3" json:"merged_range_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MergeRequest) Reset() {
+	*x = MergeRequest{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MergeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MergeRequest) ProtoMessage() {}
+
+func (x *MergeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MergeRequest.ProtoReflect.Descriptor instead.
+func (*MergeRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *MergeRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *MergeRequest) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *MergeRequest) GetMergedRangeId() uint64 {
+	if x != nil {
+		return x.MergedRangeId
+	}
+	return 0
+}
+
+// MergeResponse is the response to MergeRequest.
+type MergeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The left range, which owns the keys of both ranges after the merge.
+	RangeId uint64 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	// The right range, which no longer exists after the merge.
+	MergedRangeId uint64 `protobuf:"varint,2,opt,name=merged_range_id,json=mergedRangeId,proto3" json:"merged_range_id,omitempty"`
+	// Describes the current step if the merge is still in progress. It is empty otherwise.
+	Pending       string `protobuf:"bytes,3,opt,name=pending,proto3" json:"pending,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MergeResponse) Reset() {
+	*x = MergeResponse{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MergeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MergeResponse) ProtoMessage() {}
+
+func (x *MergeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MergeResponse.ProtoReflect.Descriptor instead.
+func (*MergeResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *MergeResponse) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *MergeResponse) GetMergedRangeId() uint64 {
+	if x != nil {
+		return x.MergedRangeId
+	}
+	return 0
+}
+
+func (x *MergeResponse) GetPending() string {
+	if x != nil {
+		return x.Pending
+	}
+	return ""
+}
+
 // MoveRequest specifies which replica to move, and its destination.
 type MoveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2497,7 +2636,7 @@ type MoveRequest struct {
 
 func (x *MoveRequest) Reset() {
 	*x = MoveRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2509,7 +2648,7 @@ func (x *MoveRequest) String() string {
 func (*MoveRequest) ProtoMessage() {}
 
 func (x *MoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2522,7 +2661,7 @@ func (x *MoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveRequest.ProtoReflect.Descriptor instead.
 func (*MoveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MoveRequest) GetRangeId() uint64 {
@@ -2557,7 +2696,7 @@ type MoveResponse struct {
 
 func (x *MoveResponse) Reset() {
 	*x = MoveResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2569,7 +2708,7 @@ func (x *MoveResponse) String() string {
 func (*MoveResponse) ProtoMessage() {}
 
 func (x *MoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2582,7 +2721,7 @@ func (x *MoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveResponse.ProtoReflect.Descriptor instead.
 func (*MoveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MoveResponse) GetOperatorId() uint64 {
@@ -2605,7 +2744,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2617,7 +2756,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2630,7 +2769,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2656,7 +2795,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2668,7 +2807,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2681,7 +2820,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 // OperatorsRequest asks for operators.
@@ -2698,7 +2837,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2710,7 +2849,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2723,7 +2862,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *OperatorsRequest) GetAll() bool {
@@ -2753,7 +2892,7 @@ type OperatorsResponse struct {
 
 func (x *OperatorsResponse) Reset() {
 	*x = OperatorsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2765,7 +2904,7 @@ func (x *OperatorsResponse) String() string {
 func (*OperatorsResponse) ProtoMessage() {}
 
 func (x *OperatorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2778,7 +2917,7 @@ func (x *OperatorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsResponse.ProtoReflect.Descriptor instead.
 func (*OperatorsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *OperatorsResponse) GetOperators() []*Operator {
@@ -2808,6 +2947,7 @@ type Operator struct {
 	//   - "move" moves a replica to another node.
 	//   - "reduce" removes surplus replicas.
 	//   - "transfer" transfers the leadership to another replica.
+	//   - "merge" merges the range into its left neighbour.
 	Kind string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	// Who started the change: "user", or "planner" if the placement service started it automatically.
 	Origin string `protobuf:"bytes,4,opt,name=origin,proto3" json:"origin,omitempty"`
@@ -2831,7 +2971,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2843,7 +2983,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2856,7 +2996,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -2947,7 +3087,7 @@ type LocksRequest struct {
 
 func (x *LocksRequest) Reset() {
 	*x = LocksRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2959,7 +3099,7 @@ func (x *LocksRequest) String() string {
 func (*LocksRequest) ProtoMessage() {}
 
 func (x *LocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2972,7 +3112,7 @@ func (x *LocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocksRequest.ProtoReflect.Descriptor instead.
 func (*LocksRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LocksRequest) GetKeyspace() string {
@@ -3019,7 +3159,7 @@ type LocksResponse struct {
 
 func (x *LocksResponse) Reset() {
 	*x = LocksResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3031,7 +3171,7 @@ func (x *LocksResponse) String() string {
 func (*LocksResponse) ProtoMessage() {}
 
 func (x *LocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3044,7 +3184,7 @@ func (x *LocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocksResponse.ProtoReflect.Descriptor instead.
 func (*LocksResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LocksResponse) GetLocks() []*Lock {
@@ -3104,7 +3244,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3116,7 +3256,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3129,7 +3269,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Lock) GetRangeId() uint64 {
@@ -3206,7 +3346,7 @@ type CancelOperatorRequest struct {
 
 func (x *CancelOperatorRequest) Reset() {
 	*x = CancelOperatorRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3218,7 +3358,7 @@ func (x *CancelOperatorRequest) String() string {
 func (*CancelOperatorRequest) ProtoMessage() {}
 
 func (x *CancelOperatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3231,7 +3371,7 @@ func (x *CancelOperatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperatorRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperatorRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CancelOperatorRequest) GetId() uint64 {
@@ -3250,7 +3390,7 @@ type CancelOperatorResponse struct {
 
 func (x *CancelOperatorResponse) Reset() {
 	*x = CancelOperatorResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3262,7 +3402,7 @@ func (x *CancelOperatorResponse) String() string {
 func (*CancelOperatorResponse) ProtoMessage() {}
 
 func (x *CancelOperatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3275,7 +3415,7 @@ func (x *CancelOperatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperatorResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperatorResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 // ChainsRequest asks for chains. With no filter, all are returned.
@@ -3295,7 +3435,7 @@ type ChainsRequest struct {
 
 func (x *ChainsRequest) Reset() {
 	*x = ChainsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3307,7 +3447,7 @@ func (x *ChainsRequest) String() string {
 func (*ChainsRequest) ProtoMessage() {}
 
 func (x *ChainsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3320,7 +3460,7 @@ func (x *ChainsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainsRequest.ProtoReflect.Descriptor instead.
 func (*ChainsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ChainsRequest) GetRangeId() uint64 {
@@ -3365,7 +3505,7 @@ type ChainsResponse struct {
 
 func (x *ChainsResponse) Reset() {
 	*x = ChainsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3517,7 @@ func (x *ChainsResponse) String() string {
 func (*ChainsResponse) ProtoMessage() {}
 
 func (x *ChainsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3530,7 @@ func (x *ChainsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainsResponse.ProtoReflect.Descriptor instead.
 func (*ChainsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ChainsResponse) GetChains() []*Chain {
@@ -3450,7 +3590,7 @@ type Chain struct {
 
 func (x *Chain) Reset() {
 	*x = Chain{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3462,7 +3602,7 @@ func (x *Chain) String() string {
 func (*Chain) ProtoMessage() {}
 
 func (x *Chain) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3475,7 +3615,7 @@ func (x *Chain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Chain.ProtoReflect.Descriptor instead.
 func (*Chain) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Chain) GetRangeId() uint64 {
@@ -3613,7 +3753,7 @@ type ChainMember struct {
 
 func (x *ChainMember) Reset() {
 	*x = ChainMember{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3625,7 +3765,7 @@ func (x *ChainMember) String() string {
 func (*ChainMember) ProtoMessage() {}
 
 func (x *ChainMember) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3638,7 +3778,7 @@ func (x *ChainMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainMember.ProtoReflect.Descriptor instead.
 func (*ChainMember) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ChainMember) GetNodeId() uint64 {
@@ -3775,7 +3915,7 @@ type ChangeChainRequest struct {
 
 func (x *ChangeChainRequest) Reset() {
 	*x = ChangeChainRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3927,7 @@ func (x *ChangeChainRequest) String() string {
 func (*ChangeChainRequest) ProtoMessage() {}
 
 func (x *ChangeChainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +3940,7 @@ func (x *ChangeChainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeChainRequest.ProtoReflect.Descriptor instead.
 func (*ChangeChainRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ChangeChainRequest) GetRangeId() uint64 {
@@ -3939,7 +4079,7 @@ type ChainOrder struct {
 
 func (x *ChainOrder) Reset() {
 	*x = ChainOrder{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3951,7 +4091,7 @@ func (x *ChainOrder) String() string {
 func (*ChainOrder) ProtoMessage() {}
 
 func (x *ChainOrder) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3964,7 +4104,7 @@ func (x *ChainOrder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainOrder.ProtoReflect.Descriptor instead.
 func (*ChainOrder) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ChainOrder) GetNodeIds() []uint64 {
@@ -3988,7 +4128,7 @@ type ChangeChainResponse struct {
 
 func (x *ChangeChainResponse) Reset() {
 	*x = ChangeChainResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4000,7 +4140,7 @@ func (x *ChangeChainResponse) String() string {
 func (*ChangeChainResponse) ProtoMessage() {}
 
 func (x *ChangeChainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4013,7 +4153,7 @@ func (x *ChangeChainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeChainResponse.ProtoReflect.Descriptor instead.
 func (*ChangeChainResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ChangeChainResponse) GetChain() *Chain {
@@ -4039,7 +4179,7 @@ type SettingsRequest struct {
 
 func (x *SettingsRequest) Reset() {
 	*x = SettingsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4051,7 +4191,7 @@ func (x *SettingsRequest) String() string {
 func (*SettingsRequest) ProtoMessage() {}
 
 func (x *SettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4064,7 +4204,7 @@ func (x *SettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettingsRequest.ProtoReflect.Descriptor instead.
 func (*SettingsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 // SettingsResponse is the response to SettingsRequest.
@@ -4078,7 +4218,7 @@ type SettingsResponse struct {
 
 func (x *SettingsResponse) Reset() {
 	*x = SettingsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4090,7 +4230,7 @@ func (x *SettingsResponse) String() string {
 func (*SettingsResponse) ProtoMessage() {}
 
 func (x *SettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4103,7 +4243,7 @@ func (x *SettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettingsResponse.ProtoReflect.Descriptor instead.
 func (*SettingsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SettingsResponse) GetSettings() []*Setting {
@@ -4130,7 +4270,7 @@ type Setting struct {
 
 func (x *Setting) Reset() {
 	*x = Setting{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4142,7 +4282,7 @@ func (x *Setting) String() string {
 func (*Setting) ProtoMessage() {}
 
 func (x *Setting) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4155,7 +4295,7 @@ func (x *Setting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Setting.ProtoReflect.Descriptor instead.
 func (*Setting) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Setting) GetName() string {
@@ -4199,7 +4339,7 @@ type SetRequest struct {
 
 func (x *SetRequest) Reset() {
 	*x = SetRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4211,7 +4351,7 @@ func (x *SetRequest) String() string {
 func (*SetRequest) ProtoMessage() {}
 
 func (x *SetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4224,7 +4364,7 @@ func (x *SetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRequest.ProtoReflect.Descriptor instead.
 func (*SetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetRequest) GetName() string {
@@ -4252,7 +4392,7 @@ type SetResponse struct {
 
 func (x *SetResponse) Reset() {
 	*x = SetResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4264,7 +4404,7 @@ func (x *SetResponse) String() string {
 func (*SetResponse) ProtoMessage() {}
 
 func (x *SetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4277,7 +4417,7 @@ func (x *SetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResponse.ProtoReflect.Descriptor instead.
 func (*SetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetResponse) GetSetting() *Setting {
@@ -4442,7 +4582,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x04_key\"S\n" +
 	"\x0eRangesResponse\x12-\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x15.almanac.v1.RangeInfoR\x06ranges\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\fR\x04next\"\xf1\x03\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\"\x8d\x04\n" +
 	"\tRangeInfo\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x14\n" +
@@ -4464,7 +4604,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x05state\x18\x10 \x01(\tR\x05state\x12\x1d\n" +
 	"\n" +
 	"live_bytes\x18\x11 \x01(\x04R\tliveBytes\x12\x1b\n" +
-	"\told_bytes\x18\x12 \x01(\x04R\boldBytes\"+\n" +
+	"\told_bytes\x18\x12 \x01(\x04R\boldBytes\x12\x1a\n" +
+	"\tops_per_s\x18\x13 \x01(\x04R\aopsPerS\"+\n" +
 	"\rRoutesRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\x95\x01\n" +
 	"\x0eRoutesResponse\x12+\n" +
@@ -4481,7 +4622,15 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12 \n" +
 	"\fnew_range_id\x18\x02 \x01(\x04R\n" +
 	"newRangeId\x12\x14\n" +
-	"\x05start\x18\x03 \x01(\fR\x05start\"L\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\"d\n" +
+	"\fMergeRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12&\n" +
+	"\x0fmerged_range_id\x18\x03 \x01(\x04R\rmergedRangeId\"l\n" +
+	"\rMergeResponse\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12&\n" +
+	"\x0fmerged_range_id\x18\x02 \x01(\x04R\rmergedRangeId\x12\x18\n" +
+	"\apending\x18\x03 \x01(\tR\apending\"L\n" +
 	"\vMoveRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
@@ -4609,7 +4758,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x18ORACLE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ORACLE_STATE_READY\x10\x01\x12\x18\n" +
 	"\x14ORACLE_STATE_WAITING\x10\x02\x12\x1c\n" +
-	"\x18ORACLE_STATE_UNAVAILABLE\x10\x032\x8d\v\n" +
+	"\x18ORACLE_STATE_UNAVAILABLE\x10\x032\xcb\v\n" +
 	"\aCluster\x129\n" +
 	"\x04Init\x12\x17.almanac.v1.InitRequest\x1a\x18.almanac.v1.InitResponse\x129\n" +
 	"\x04Join\x12\x17.almanac.v1.JoinRequest\x1a\x18.almanac.v1.JoinResponse\x12?\n" +
@@ -4619,6 +4768,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x06Ranges\x12\x19.almanac.v1.RangesRequest\x1a\x1a.almanac.v1.RangesResponse\x12A\n" +
 	"\x06Routes\x12\x19.almanac.v1.RoutesRequest\x1a\x1a.almanac.v1.RoutesResponse0\x01\x12<\n" +
 	"\x05Split\x12\x18.almanac.v1.SplitRequest\x1a\x19.almanac.v1.SplitResponse\x12<\n" +
+	"\x05Merge\x12\x18.almanac.v1.MergeRequest\x1a\x19.almanac.v1.MergeResponse\x12<\n" +
 	"\x05Drain\x12\x18.almanac.v1.DrainRequest\x1a\x19.almanac.v1.DrainResponse\x12B\n" +
 	"\aUndrain\x12\x1a.almanac.v1.UndrainRequest\x1a\x1b.almanac.v1.UndrainResponse\x12?\n" +
 	"\x06Remove\x12\x19.almanac.v1.RemoveRequest\x1a\x1a.almanac.v1.RemoveResponse\x12<\n" +
@@ -4646,7 +4796,7 @@ func file_almanac_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_almanac_v1_cluster_proto_goTypes = []any{
 	(OracleState)(0),               // 0: almanac.v1.OracleState
 	(*InitRequest)(nil),            // 1: almanac.v1.InitRequest
@@ -4681,34 +4831,36 @@ var file_almanac_v1_cluster_proto_goTypes = []any{
 	(*RoutesResponse)(nil),         // 30: almanac.v1.RoutesResponse
 	(*SplitRequest)(nil),           // 31: almanac.v1.SplitRequest
 	(*SplitResponse)(nil),          // 32: almanac.v1.SplitResponse
-	(*MoveRequest)(nil),            // 33: almanac.v1.MoveRequest
-	(*MoveResponse)(nil),           // 34: almanac.v1.MoveResponse
-	(*TransferLeaderRequest)(nil),  // 35: almanac.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 36: almanac.v1.TransferLeaderResponse
-	(*OperatorsRequest)(nil),       // 37: almanac.v1.OperatorsRequest
-	(*OperatorsResponse)(nil),      // 38: almanac.v1.OperatorsResponse
-	(*Operator)(nil),               // 39: almanac.v1.Operator
-	(*LocksRequest)(nil),           // 40: almanac.v1.LocksRequest
-	(*LocksResponse)(nil),          // 41: almanac.v1.LocksResponse
-	(*Lock)(nil),                   // 42: almanac.v1.Lock
-	(*CancelOperatorRequest)(nil),  // 43: almanac.v1.CancelOperatorRequest
-	(*CancelOperatorResponse)(nil), // 44: almanac.v1.CancelOperatorResponse
-	(*ChainsRequest)(nil),          // 45: almanac.v1.ChainsRequest
-	(*ChainsResponse)(nil),         // 46: almanac.v1.ChainsResponse
-	(*Chain)(nil),                  // 47: almanac.v1.Chain
-	(*ChainMember)(nil),            // 48: almanac.v1.ChainMember
-	(*ChangeChainRequest)(nil),     // 49: almanac.v1.ChangeChainRequest
-	(*ChainOrder)(nil),             // 50: almanac.v1.ChainOrder
-	(*ChangeChainResponse)(nil),    // 51: almanac.v1.ChangeChainResponse
-	(*SettingsRequest)(nil),        // 52: almanac.v1.SettingsRequest
-	(*SettingsResponse)(nil),       // 53: almanac.v1.SettingsResponse
-	(*Setting)(nil),                // 54: almanac.v1.Setting
-	(*SetRequest)(nil),             // 55: almanac.v1.SetRequest
-	(*SetResponse)(nil),            // 56: almanac.v1.SetResponse
-	nil,                            // 57: almanac.v1.NodeOverview.NowEntry
-	(*EventCount)(nil),             // 58: almanac.v1.EventCount
-	(GroupState)(0),                // 59: almanac.v1.GroupState
-	(*Route)(nil),                  // 60: almanac.v1.Route
+	(*MergeRequest)(nil),           // 33: almanac.v1.MergeRequest
+	(*MergeResponse)(nil),          // 34: almanac.v1.MergeResponse
+	(*MoveRequest)(nil),            // 35: almanac.v1.MoveRequest
+	(*MoveResponse)(nil),           // 36: almanac.v1.MoveResponse
+	(*TransferLeaderRequest)(nil),  // 37: almanac.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 38: almanac.v1.TransferLeaderResponse
+	(*OperatorsRequest)(nil),       // 39: almanac.v1.OperatorsRequest
+	(*OperatorsResponse)(nil),      // 40: almanac.v1.OperatorsResponse
+	(*Operator)(nil),               // 41: almanac.v1.Operator
+	(*LocksRequest)(nil),           // 42: almanac.v1.LocksRequest
+	(*LocksResponse)(nil),          // 43: almanac.v1.LocksResponse
+	(*Lock)(nil),                   // 44: almanac.v1.Lock
+	(*CancelOperatorRequest)(nil),  // 45: almanac.v1.CancelOperatorRequest
+	(*CancelOperatorResponse)(nil), // 46: almanac.v1.CancelOperatorResponse
+	(*ChainsRequest)(nil),          // 47: almanac.v1.ChainsRequest
+	(*ChainsResponse)(nil),         // 48: almanac.v1.ChainsResponse
+	(*Chain)(nil),                  // 49: almanac.v1.Chain
+	(*ChainMember)(nil),            // 50: almanac.v1.ChainMember
+	(*ChangeChainRequest)(nil),     // 51: almanac.v1.ChangeChainRequest
+	(*ChainOrder)(nil),             // 52: almanac.v1.ChainOrder
+	(*ChangeChainResponse)(nil),    // 53: almanac.v1.ChangeChainResponse
+	(*SettingsRequest)(nil),        // 54: almanac.v1.SettingsRequest
+	(*SettingsResponse)(nil),       // 55: almanac.v1.SettingsResponse
+	(*Setting)(nil),                // 56: almanac.v1.Setting
+	(*SetRequest)(nil),             // 57: almanac.v1.SetRequest
+	(*SetResponse)(nil),            // 58: almanac.v1.SetResponse
+	nil,                            // 59: almanac.v1.NodeOverview.NowEntry
+	(*EventCount)(nil),             // 60: almanac.v1.EventCount
+	(GroupState)(0),                // 61: almanac.v1.GroupState
+	(*Route)(nil),                  // 62: almanac.v1.Route
 }
 var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.StatusResponse.oracle:type_name -> almanac.v1.OracleState
@@ -4719,28 +4871,28 @@ var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	12, // 5: almanac.v1.OverviewResponse.groups:type_name -> almanac.v1.GroupOverview
 	13, // 6: almanac.v1.OverviewResponse.series:type_name -> almanac.v1.Series
 	14, // 7: almanac.v1.OverviewResponse.topics:type_name -> almanac.v1.TopicOverview
-	58, // 8: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
-	58, // 9: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
+	60, // 8: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
+	60, // 9: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
 	17, // 10: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
-	57, // 11: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
-	59, // 12: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
-	58, // 13: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
+	59, // 11: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
+	61, // 12: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
+	60, // 13: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
 	17, // 14: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
 	17, // 15: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
 	17, // 16: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
 	17, // 17: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
 	17, // 18: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
 	28, // 19: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
-	60, // 20: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
+	62, // 20: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
 	17, // 21: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
-	39, // 22: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
-	42, // 23: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
-	47, // 24: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
-	48, // 25: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
-	50, // 26: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
-	47, // 27: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
-	54, // 28: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
-	54, // 29: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
+	41, // 22: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
+	44, // 23: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
+	49, // 24: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
+	50, // 25: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
+	52, // 26: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
+	49, // 27: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
+	56, // 28: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
+	56, // 29: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
 	1,  // 30: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
 	3,  // 31: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
 	5,  // 32: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
@@ -4749,42 +4901,44 @@ var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	26, // 35: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
 	29, // 36: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
 	31, // 37: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
-	18, // 38: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
-	20, // 39: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
-	22, // 40: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
-	24, // 41: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
-	33, // 42: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
-	35, // 43: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
-	37, // 44: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
-	43, // 45: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
-	45, // 46: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
-	49, // 47: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
-	40, // 48: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
-	52, // 49: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
-	55, // 50: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
-	2,  // 51: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
-	4,  // 52: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
-	6,  // 53: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
-	9,  // 54: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
-	16, // 55: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
-	27, // 56: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
-	30, // 57: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
-	32, // 58: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
-	19, // 59: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
-	21, // 60: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
-	23, // 61: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
-	25, // 62: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
-	34, // 63: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
-	36, // 64: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
-	38, // 65: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
-	44, // 66: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
-	46, // 67: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
-	51, // 68: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
-	41, // 69: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
-	53, // 70: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
-	56, // 71: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
-	51, // [51:72] is the sub-list for method output_type
-	30, // [30:51] is the sub-list for method input_type
+	33, // 38: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
+	18, // 39: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
+	20, // 40: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
+	22, // 41: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
+	24, // 42: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
+	35, // 43: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
+	37, // 44: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
+	39, // 45: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
+	45, // 46: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
+	47, // 47: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
+	51, // 48: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
+	42, // 49: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
+	54, // 50: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
+	57, // 51: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
+	2,  // 52: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
+	4,  // 53: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
+	6,  // 54: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
+	9,  // 55: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
+	16, // 56: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
+	27, // 57: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
+	30, // 58: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
+	32, // 59: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
+	34, // 60: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
+	19, // 61: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
+	21, // 62: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
+	23, // 63: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
+	25, // 64: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
+	36, // 65: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
+	38, // 66: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
+	40, // 67: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
+	46, // 68: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
+	48, // 69: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
+	53, // 70: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
+	43, // 71: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
+	55, // 72: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
+	58, // 73: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
+	52, // [52:74] is the sub-list for method output_type
+	30, // [30:52] is the sub-list for method input_type
 	30, // [30:30] is the sub-list for extension type_name
 	30, // [30:30] is the sub-list for extension extendee
 	0,  // [0:30] is the sub-list for field type_name
@@ -4800,7 +4954,7 @@ func file_almanac_v1_cluster_proto_init() {
 	file_almanac_v1_groups_proto_init()
 	file_almanac_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
 	file_almanac_v1_cluster_proto_msgTypes[25].OneofWrappers = []any{}
-	file_almanac_v1_cluster_proto_msgTypes[48].OneofWrappers = []any{
+	file_almanac_v1_cluster_proto_msgTypes[50].OneofWrappers = []any{
 		(*ChangeChainRequest_Reorder)(nil),
 		(*ChangeChainRequest_Add)(nil),
 		(*ChangeChainRequest_Remove)(nil),
@@ -4813,7 +4967,7 @@ func file_almanac_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_cluster_proto_rawDesc), len(file_almanac_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   57,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

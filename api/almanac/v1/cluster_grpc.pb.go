@@ -27,6 +27,7 @@ const (
 	Cluster_Ranges_FullMethodName         = "/almanac.v1.Cluster/Ranges"
 	Cluster_Routes_FullMethodName         = "/almanac.v1.Cluster/Routes"
 	Cluster_Split_FullMethodName          = "/almanac.v1.Cluster/Split"
+	Cluster_Merge_FullMethodName          = "/almanac.v1.Cluster/Merge"
 	Cluster_Drain_FullMethodName          = "/almanac.v1.Cluster/Drain"
 	Cluster_Undrain_FullMethodName        = "/almanac.v1.Cluster/Undrain"
 	Cluster_Remove_FullMethodName         = "/almanac.v1.Cluster/Remove"
@@ -75,6 +76,11 @@ type ClusterClient interface {
 	// returns when the new range serves requests. No data moves, and clients notice only a short
 	// delay.
 	Split(ctx context.Context, in *SplitRequest, opts ...grpc.CallOption) (*SplitResponse, error)
+	// Merge removes the boundary between two Raft ranges of a keyspace. The replicas of the right
+	// range first move to the nodes of the left range. If that takes more than a few seconds, the
+	// response has `pending` set, and the merge continues in the background. Clients notice only a
+	// short delay.
+	Merge(ctx context.Context, in *MergeRequest, opts ...grpc.CallOption) (*MergeResponse, error)
 	// Drain moves a node's replicas to other nodes. With only_leaders, it transfers only the
 	// leadership of the node's ranges. Drain is idempotent and returns immediately; the Nodes call
 	// shows the progress. The node continues to serve requests, and stays drained until Undrain is
@@ -206,6 +212,16 @@ func (c *clusterClient) Split(ctx context.Context, in *SplitRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SplitResponse)
 	err := c.cc.Invoke(ctx, Cluster_Split_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) Merge(ctx context.Context, in *MergeRequest, opts ...grpc.CallOption) (*MergeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MergeResponse)
+	err := c.cc.Invoke(ctx, Cluster_Merge_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -375,6 +391,11 @@ type ClusterServer interface {
 	// returns when the new range serves requests. No data moves, and clients notice only a short
 	// delay.
 	Split(context.Context, *SplitRequest) (*SplitResponse, error)
+	// Merge removes the boundary between two Raft ranges of a keyspace. The replicas of the right
+	// range first move to the nodes of the left range. If that takes more than a few seconds, the
+	// response has `pending` set, and the merge continues in the background. Clients notice only a
+	// short delay.
+	Merge(context.Context, *MergeRequest) (*MergeResponse, error)
 	// Drain moves a node's replicas to other nodes. With only_leaders, it transfers only the
 	// leadership of the node's ranges. Drain is idempotent and returns immediately; the Nodes call
 	// shows the progress. The node continues to serve requests, and stays drained until Undrain is
@@ -446,6 +467,9 @@ func (UnimplementedClusterServer) Routes(*RoutesRequest, grpc.ServerStreamingSer
 }
 func (UnimplementedClusterServer) Split(context.Context, *SplitRequest) (*SplitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Split not implemented")
+}
+func (UnimplementedClusterServer) Merge(context.Context, *MergeRequest) (*MergeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Merge not implemented")
 }
 func (UnimplementedClusterServer) Drain(context.Context, *DrainRequest) (*DrainResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Drain not implemented")
@@ -640,6 +664,24 @@ func _Cluster_Split_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).Split(ctx, req.(*SplitRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_Merge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MergeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Merge(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Merge_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Merge(ctx, req.(*MergeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -912,6 +954,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Split",
 			Handler:    _Cluster_Split_Handler,
+		},
+		{
+			MethodName: "Merge",
+			Handler:    _Cluster_Merge_Handler,
 		},
 		{
 			MethodName: "Drain",

@@ -287,11 +287,13 @@ func (s *backupRun) save(ctx context.Context, m *almanacv1.BackupsBeginResponse,
 		Index:     from.GetLastIndex(),
 		Term:      from.GetLastTerm(),
 		Horizon:   from.GetHorizon(),
+		Automatic: from.GetAutomatic(),
 	}
 	for _, g := range from.GetGaps() {
 		r.Gaps = append(r.Gaps, archive.Gap{After: g.GetAfter(), Before: g.GetBefore()})
 	}
 	if same, ok := s.to.UnchangedRange(m.GetClusterId(), *r); ok {
+		same.Automatic = r.Automatic // the catalogue can change it while the range does not change
 		*r = same
 		for _, c := range r.Chunks {
 			s.count(c.Bytes)

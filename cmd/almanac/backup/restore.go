@@ -213,7 +213,9 @@ func (r *restoreFlags) targets(m *archive.Manifest) (list []target, err error) {
 		}}
 		parts := m.RangesOf(o)
 		for _, part := range parts {
-			r := &almanacv1.BackupRange{Horizon: part.Horizon, Start: part.Start, Partition: part.Partition}
+			r := &almanacv1.BackupRange{
+				Horizon: part.Horizon, Start: part.Start, Partition: part.Partition, Automatic: part.Automatic,
+			}
 			for _, g := range part.Gaps {
 				r.Gaps = append(r.Gaps, &almanacv1.BackupGap{After: g.After, Before: g.Before})
 			}

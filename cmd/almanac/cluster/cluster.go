@@ -5,8 +5,10 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -28,7 +30,7 @@ Each range has replicas on several nodes, and one replica is the range's leader.
 		RunE: cli.Group,
 	}
 	cluster.AddCommand(newStatusCommand(a), newNodesCommand(a), newRangesCommand(a), newChainsCommand(a),
-		newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a),
+		newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a), newMergeCommand(a),
 		newJoinCommand(a), newDrainCommand(a), newUndrainCommand(a), newRemoveCommand(a), newLeaveCommand(a),
 		newMoveCommand(a), newTransferCommand(a), newOperatorsCommand(a), newSettingsCommand(a), newSetCommand(a))
 	return cluster
@@ -122,11 +124,13 @@ The size columns are:
   LIVE  size of the current data, without old versions
   OLD   size of the old versions, which are overwritten or deleted values
 
-The keyspace's history setting determines how long old versions are kept.`,
+The keyspace's history setting determines how long old versions are kept.
+
+The column OPS/S shows the operations per second that the range's leader serves.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if by != "key" && by != "bytes" {
-				return cli.Usagef("--by must be key or bytes, not %q", by)
+			if by != "key" && by != "bytes" && by != "load" {
+				return cli.Usagef("--by must be key, bytes or load, not %q", by)
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				ranges, err := rangesOf(cmd.Context(), c, keyspace, topic, args)
@@ -138,11 +142,15 @@ The keyspace's history setting determines how long old versions are kept.`,
 						return !slices.Contains(g.GetReplicas(), node) && !slices.Contains(g.GetLearners(), node)
 					})
 				}
-				if by == "bytes" {
-					slices.SortStableFunc(ranges, func(a, b *almanacv1.RangeInfo) int {
+				slices.SortStableFunc(ranges, func(a, b *almanacv1.RangeInfo) int {
+					switch by {
+					case "bytes":
 						return cmp.Compare(b.GetBytes(), a.GetBytes())
-					})
-				}
+					case "load":
+						return cmp.Compare(b.GetOpsPerS(), a.GetOpsPerS())
+					}
+					return 0
+				})
 				if limit > 0 {
 					ranges = ranges[:min(limit, len(ranges))]
 				}
@@ -158,6 +166,7 @@ The keyspace's history setting determines how long old versions are kept.`,
 					r.Num("bytes", int64(g.GetBytes())).As("size", cli.ByteCount(g.GetBytes()))
 					r.Num("live_bytes", int64(g.GetLiveBytes())).As("live", cli.ByteCount(g.GetLiveBytes()))
 					r.Num("old_bytes", int64(g.GetOldBytes())).As("old", cli.ByteCount(g.GetOldBytes()))
+					r.Num("ops_per_s", int64(g.GetOpsPerS())).Named("ops/s")
 					next := ""
 					if g.GetNextDueMs() != 0 {
 						next = cli.ClockText(g.GetNextDueMs(), time.Local)
@@ -174,7 +183,8 @@ The keyspace's history setting determines how long old versions are kept.`,
 	cmd.Flags().StringVar(&keyspace, "keyspace", "", "list only ranges of this keyspace")
 	cmd.Flags().StringVar(&topic, "topic", "", "list only ranges of this topic")
 	cmd.Flags().Uint64Var(&node, "node", 0, "list only ranges that have a replica on this node (a node ID)")
-	cmd.Flags().StringVar(&by, "by", "key", "sort order: \"key\" (by start key) or \"bytes\" (largest first)")
+	cmd.Flags().StringVar(&by, "by", "key",
+		"sort order: \"key\" (by start key), \"bytes\" (largest first) or \"load\" (busiest first)")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of ranges to list; 0 means all")
 	return cmd
 }
@@ -232,7 +242,10 @@ To split a range of a keyspace, pass KEY, which becomes the first key of the new
 a range of a topic, pass --topic and --partition. That partition becomes the first partition of
 the new range.
 
-No data is moved, because the new range stays on the same nodes as the original range.`,
+No data is moved, because the new range stays on the same nodes as the original range.
+
+The new boundary stays until you run "almanac cluster merge". If an automatic split has already
+created a boundary at KEY, the command keeps that boundary from being merged automatically.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 1 {
@@ -257,4 +270,61 @@ No data is moved, because the new range stays on the same nodes as the original 
 	cmd.Flags().StringVar(&request.Topic, "topic", "", "topic whose range to split; use with --partition")
 	cmd.Flags().Uint32Var(&request.Partition, "partition", 0, "with --topic: partition at which the new range starts")
 	return cmd
+}
+
+func newMergeCommand(a *cli.App) *cobra.Command {
+	var w cli.WaitFlags
+	cmd := &cobra.Command{
+		Use:     "merge KEY",
+		Example: "almanac cluster merge user/5",
+		Short:   "Merge two adjacent ranges (shards) of a keyspace",
+		Long: `Merge two adjacent ranges (shards) of a keyspace. KEY is the first key of the right range, as
+shown by "almanac cluster ranges". The command waits until the merge is complete.
+
+The replicas of the right range first move to the nodes of the left range. Requests for the right
+range then pause briefly. Both ranges must be replicated by Raft, all their replicas must be
+running, and together they must not exceed the keyspace's split size.`,
+		Args: cli.CheckArgs,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				request := &almanacv1.MergeRequest{Keyspace: a.Keyspace, Key: boundary(cmd.Context(), c, a, args[0])}
+				m, err := c.Cluster.Merge(cmd.Context(), request)
+				if err != nil {
+					return err
+				}
+				remedy := fmt.Sprintf("to follow the progress, run `almanac cluster operators`; to stop the merge, "+
+					"run: almanac cluster operators cancel %d", m.GetMergedRangeId())
+				err = w.Until(cmd.Context(), a, remedy, func(ctx context.Context) (_ string, _ bool, err error) {
+					if request.MergedRangeId != 0 {
+						m, err = c.Cluster.Merge(ctx, request)
+					}
+					request.MergedRangeId = m.GetMergedRangeId()
+					return m.GetPending(), m.GetPending() == "", err
+				})
+				if err != nil {
+					return err
+				}
+				r := &cli.Record{}
+				r.Num("range_id", int64(m.GetRangeId())).Named("range")
+				r.Num("merged_range_id", int64(m.GetMergedRangeId())).Named("merged range")
+				return a.Details(r.Str("pending", m.GetPending()))
+			})
+		},
+	}
+	cli.KeyspaceVar(cmd.Flags(), &a.Keyspace)
+	w.Flags(cmd)
+	return cmd
+}
+
+// boundary returns the key that an argument names. "almanac cluster ranges" shows a binary key with
+// escapes and in quotes, which the shell may have removed. The literal argument takes precedence.
+func boundary(ctx context.Context, c *client.Client, a *cli.App, arg string) []byte {
+	for _, quoted := range []string{arg, `"` + arg + `"`} {
+		if key, err := strconv.Unquote(quoted); err == nil && cli.Printable([]byte(key)) == quoted && key != quoted {
+			if g, err := c.Cluster.RangeOf(ctx, a.Keyspace, []byte(arg)); err == nil && string(g.GetStart()) != arg {
+				return []byte(key)
+			}
+		}
+	}
+	return []byte(arg)
 }

@@ -128,7 +128,7 @@ func newOperatorsCommand(a *cli.App) *cobra.Command {
 		Short:   "List the replica changes in progress, and the reason for each change",
 		Long: `List the replica changes in progress, and their reasons. Each change is called an operator, and
 consists of a sequence of steps on one range (shard). For example, an operator can move a
-replica to another node, or replace a replica whose node has died.`,
+replica to another node, replace a replica whose node has died, or merge two ranges.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -155,10 +155,10 @@ replica to another node, or replace a replica whose node has died.`,
 	cmd.AddCommand(&cobra.Command{
 		Use:     "cancel ID",
 		Example: "almanac cluster operators cancel 7",
-		Short:   "Cancel a replica move that a user requested",
-		Long: `Cancel a replica move that a user requested. ID identifies the move, as shown by
-"almanac cluster operators". If a new replica has already been copied completely, it stays on
-its node.`,
+		Short:   "Cancel a replica move that a user requested, or a merge",
+		Long: `Cancel a replica move that a user requested, or a merge whose replicas are still moving. ID
+identifies the operator, as shown by "almanac cluster operators". If a new replica has already
+been copied completely, it stays on its node.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			id, err := parseID("ID", args[0])

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -50,6 +51,8 @@ type Backups struct {
 	store    Store
 	throttle throttle
 
+	lastAttempt atomic.Int64 // a clock.Mono
+
 	mu       sync.Mutex
 	attempts map[uint64]*backup // by backup attempt ID
 	reading  sync.WaitGroup     // counts the calls that are using a snapshot
@@ -88,6 +91,7 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		done(nil, err)
 		return
 	}
+	b.lastAttempt.Store(int64(b.opts.Clock.Mono()))
 	held := b.ledRanges(m.Exclude)
 	if m.DurationMS == 0 {
 		done(held.Append(nil), nil)
@@ -113,6 +117,9 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			}})
 	}, func(error) { done(held.Append(nil), nil) })
 }
+
+// LastAttempt returns when a backup last asked this node for its ranges, or 0.
+func (b *Backups) LastAttempt() clock.Mono { return clock.Mono(b.lastAttempt.Load()) }
 
 // ledRanges returns the ranges that this node leads, except those within the excluded spans.
 func (b *Backups) ledRanges(exclude []base.Span) *wire.BackupHeld {

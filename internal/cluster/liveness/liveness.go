@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/load"
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -44,6 +45,7 @@ type Reporter struct {
 type reportedReplica struct {
 	allocator.Replica
 	recheck clock.Handle
+	rate    load.Rate
 }
 
 // Report returns the next heartbeat. The first heartbeat lists all replicas. Later heartbeats list
@@ -109,7 +111,14 @@ func (r *Reporter) Report() *wire.Heartbeat {
 			now.WaitedMS = uint64(max(0, r.sent.Sub(v.Place.Since).Milliseconds()))
 			size.Until = 0
 		}
-		r.reported[id] = reportedReplica{now, r.recheck.Add(size.Until, id)}
+		rate := was.rate
+		if again := rate.Update(r.sent, v.Load.Take()); again != 0 {
+			size.Until = min(size.Until, again)
+		}
+		if v.Serving && r.Store.Level() >= command.MergeLevel {
+			now.Load = rate.PerSecond
+		}
+		r.reported[id] = reportedReplica{now, r.recheck.Add(size.Until, id), rate}
 		if !known || was.Replica != now {
 			b.Replicas = append(b.Replicas, now)
 		}

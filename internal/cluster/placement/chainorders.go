@@ -71,32 +71,19 @@ func (t *chains) markLoss(r *request, o *allocator.ChainOrder, until clock.Mono)
 		t.show(r, o.Range, "")
 		return
 	}
-	env, err := command.Encode(command.Header{Kind: command.KindMarkLoss, SpanEpoch: d.SpanEpoch}, &command.MarkLoss{})
-	if err != nil {
-		r.respond(nil, err)
-		return
-	}
 	head := cmp.Or(t.view.Leader(o.Range, t.now), o.Nodes[0])
-	t.opts.Peers.Call(head, wire.MethodPropose, o.Range, env, confirmTimeout, func(body []byte, err error) {
-		var res *command.Result
-		if err == nil {
-			res, err = command.DecodeResult(body)
+	h := command.Header{Kind: command.KindMarkLoss, SpanEpoch: d.SpanEpoch}
+	t.proposeAt(head, o.Range, h, &command.MarkLoss{}, confirmTimeout, func(_ *command.Result, err error) {
+		switch {
+		case err == nil:
+			t.show(r, o.Range, "")
+		case t.now < until:
+			t.after(pollInterval, func() { t.markLoss(r, o, until) })
+		default:
+			r.respond(nil, fault.Wrap(fault.UnknownOutcome, err,
+				"range %d was recovered, but its watches may not have been ended", o.Range).OnRange(o.Range).
+				WithRemedy("see `almanac cluster chains`, and restart the programs that watch the range's keys"))
 		}
-		if err == nil && res.Rejection != nil {
-			err = res.Rejection
-		}
-		t.box.post(func() {
-			switch {
-			case err == nil:
-				t.show(r, o.Range, "")
-			case t.now < until:
-				t.after(pollInterval, func() { t.markLoss(r, o, until) })
-			default:
-				r.respond(nil, fault.Wrap(fault.UnknownOutcome, err,
-					"range %d was recovered, but its watches may not have been ended", o.Range).OnRange(o.Range).
-					WithRemedy("see `almanac cluster chains`, and restart the programs that watch the range's keys"))
-			}
-		})
 	})
 }
 

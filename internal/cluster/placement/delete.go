@@ -106,6 +106,7 @@ func (t *owners) deletion(order catalogue.Deletion) *deletion {
 			k.Name), &wire.PlacementReply{Keyspace: k}, keys.KeyspaceSpan(k.ID)
 		d.records = []base.Span{
 			base.PointSpan(catalogue.KeyspaceKey(k.Name)), base.PointSpan(catalogue.GCThresholdKey(k.ID)),
+			catalogue.AutomaticIn(d.span),
 		}
 	}
 	return d
@@ -298,6 +299,9 @@ func (d *deletion) finish() {
 			for _, x := range ranges {
 				ops = append(ops, remove(base.PointSpan(catalogue.RangeKey(x.Span))),
 					put(catalogue.DroppedKey(x.Range), catalogue.RangeTable.Encode(x)))
+				if merge := catalogue.MergeKey(x.Range); d.view.Catalogue.Merges.Get(merge) != nil {
+					ops = append(ops, remove(base.PointSpan(merge)))
+				}
 			}
 			d.write(ops, func(asOf base.Timestamp, err error) {
 				delete(d.owners.deletions, d.order)

@@ -57,7 +57,9 @@ func (t *planner) plan() {
 	t.owners.resumeDeletions()
 	t.operators.endMoves(pass.Ended())
 	t.sizes.splitLarge(pass.Large())
+	t.sizes.splitHot(pass.Hot())
 	t.histories.raise(pass)
+	t.merges.plan(pass)
 	t.scheduleAt(pass.NextTimeout())
 }
 

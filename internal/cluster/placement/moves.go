@@ -81,6 +81,9 @@ func (t *operators) awaitTransfer(r *request, m catalogue.Move) {
 // cancelMove cancels a replica move or a leadership transfer that a user requested. If the move has
 // already added a replica, a later planning pass decides whether to keep it.
 func (t *operators) cancelMove(r *request, id base.RangeID) error {
+	if m := t.merges.running[id]; m != nil {
+		return t.merges.cancel(r, m)
+	}
 	if t.view.Catalogue.Moves.Get(catalogue.MoveKey(id)) != nil {
 		return t.commit(r, &wire.PlacementReply{}, remove(base.PointSpan(catalogue.MoveKey(id))))
 	}
@@ -183,9 +186,13 @@ func (t *operators) unfinished() (list []wire.Problem) {
 	}
 	for _, o := range t.view.Pass(t.now).Operators() {
 		if t.stuck(o) {
+			change := "change its replicas"
+			if o.Kind == allocator.KindMerge {
+				change = "merge"
+			}
 			list = append(list, wire.Problem{Ranges: []base.RangeID{o.Range},
-				Text: fmt.Sprintf("range %d should change its replicas because %s, and has made no progress for %v",
-					o.Range, o.Reason, stuckTimeout)})
+				Text: fmt.Sprintf("range %d should %s because %s, and has made no progress for %v",
+					o.Range, change, o.Reason, stuckTimeout)})
 		}
 	}
 	return list

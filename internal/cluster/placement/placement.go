@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Options configure placement.
@@ -141,6 +142,32 @@ func (p *Placement) lead() (*term, error) {
 		p.begin(v.Term)
 	}
 	return nil, err
+}
+
+// proposeAt sends a command to the node that leads a range. The callback `done` runs later, on the
+// event loop, and receives a rejection as an error.
+func (p *Placement) proposeAt(
+	leader base.NodeID, r base.RangeID, h command.Header, body any, timeout time.Duration,
+	done func(*command.Result, error),
+) {
+	env, err := command.Encode(h, body)
+	if leader == 0 {
+		err = fault.New(fault.Unavailable, "range %d has no known leader", r).OnRange(r)
+	}
+	if err != nil {
+		p.box.post(func() { done(nil, err) })
+		return
+	}
+	p.opts.Peers.Call(leader, wire.MethodPropose, r, env, timeout, func(body []byte, err error) {
+		var res *command.Result
+		if err == nil {
+			res, err = command.DecodeResult(body)
+		}
+		if err == nil {
+			err = res.Outcome(nil)
+		}
+		p.box.post(func() { done(res, err) })
+	})
 }
 
 // call sends an asynchronous request to a node. The callback `done` runs later, on the event loop.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -50,9 +51,17 @@ func (t *term) follow(done func(error)) {
 			ops = slices.DeleteFunc(ops, func(op mvcc.Op) bool { return bytes.Equal(op.Span.Start, key) })
 			ops = append(ops, put(key, catalogue.RangeTable.Encode(is)))
 		}
-		// The catalogue has no range in this span, so the range's topic was deleted after a split
-		// created the range.
-		if len(t.view.Catalogue.Over(d.Span)) == 0 {
+		for _, was := range old {
+			if !slices.ContainsFunc(now, func(is *base.RangeDescriptor) bool { return is.Range == was.Range }) {
+				ops = append(ops, put(catalogue.DroppedKey(was.Range), catalogue.RangeTable.Encode(was)),
+					remove(base.PointSpan(catalogue.MergeKey(was.Range))),
+					remove(base.PointSpan(catalogue.AutomaticKey(was.Span.Start))))
+			}
+		}
+		// If the catalogue has no range in this span, the range's topic was deleted after a split
+		// created the range. If a newer range owns its first key, that range has absorbed it.
+		if over := t.view.Catalogue.Over(d.Span); len(over) == 0 ||
+			over[0].Range != id && over[0].SpanEpoch > d.SpanEpoch {
 			delete(t.view.Reported, id)
 			ops = []mvcc.Op{put(catalogue.DroppedKey(id), catalogue.RangeTable.Encode(d))}
 		}
@@ -82,7 +91,7 @@ const (
 // serving. If the outcome is unknown, it retries. A retry cannot split the range twice, because the
 // command is valid only for the range's current epochs. Epochs are version numbers, and a
 // successful split changes them.
-func (t *term) split(r *request, req *wire.Split) error {
+func (t *term) split(r *request, req *wire.Split, cause observe.SplitCause) error {
 	owners := t.view.Catalogue.Over(base.PointSpan(req.Key))
 	if len(owners) == 0 {
 		return fault.New(fault.NotFound,
@@ -90,16 +99,23 @@ func (t *term) split(r *request, req *wire.Split) error {
 			WithRemedy("see `almanac cluster ranges`")
 	}
 	d := owners[0]
-	left := t.view.Catalogue.Ranges.Get(catalogue.RangeKey(base.Span{End: req.Key}))
+	automatic := base.PointSpan(catalogue.AutomaticKey(req.Key))
+	marked := t.view.Catalogue.Automatic.Get(automatic.Start) != nil
 	// If range d already starts at the split key, an earlier attempt of this split may have created
 	// it. That is impossible if d is the first range of its topic or keyspace.
-	first := left == nil || left.Keyspace != d.Keyspace || left.Topic != d.Topic
+	left := t.view.Catalogue.LeftOf(d)
 	switch {
 	case d.Keyspace == base.SystemKeyspace:
 		return fault.New(fault.Invalid, "the system range cannot be split").
 			WithRemedy("split the range of another keyspace, or of a topic")
+	case t.view.Catalogue.MergeOf(d.Range) != nil:
+		t.retrySplit(r, fault.New(fault.Busy, "range %d is part of a merge", d.Range).OnRange(d.Range).
+			WithRemedy("retry when `almanac cluster operators` no longer shows the merge"))
+		return nil
 	case !bytes.Equal(d.Span.Start, req.Key):
-	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || first:
+	case marked && left != nil && cause == observe.SplitByCommand: // the user wants to keep this boundary
+		return t.commit(r, &wire.PlacementReply{Halves: [2]base.RangeID{left.Range, d.Range}}, remove(automatic))
+	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || left == nil:
 		return fault.New(fault.Invalid, "cannot split range %d: it already starts at this key",
 			d.Range).OnRange(d.Range).
 			WithRemedy("choose a key inside a range; `almanac cluster ranges` shows where each range starts")
@@ -110,48 +126,38 @@ func (t *term) split(r *request, req *wire.Split) error {
 	c := t.view.Catalogue.Counters
 	right := c.Range
 	c.Range++
-	t.write([]mvcc.Op{putCounters(&c)}, func(_ base.Timestamp, err error) {
+	ops := []mvcc.Op{putCounters(&c)}
+	if cause != observe.SplitByCommand && d.Topic == 0 && t.opts.Store.Level() >= command.MergeLevel {
+		ops = append(ops, putAutomatic(req.Key))
+	} else if marked { // an automatic split at this key has failed
+		ops = append(ops, remove(automatic))
+	}
+	t.write(ops, func(_ base.Timestamp, err error) {
 		if err != nil {
 			r.respond(nil, err)
 			return
 		}
-		t.proposeSplit(r, d, &command.Split{Key: req.Key, Right: right, ConfigEpoch: d.ConfigEpoch})
+		t.proposeSplit(r, d, &command.Split{Key: req.Key, Right: right, ConfigEpoch: d.ConfigEpoch}, cause)
 	})
 	return nil
 }
 
-func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split) {
-	leader := t.view.Leader(d.Range, t.now)
-	if leader == 0 {
-		t.retrySplit(r, fault.New(fault.Unavailable, "range %d has no known leader",
-			d.Range).OnRange(d.Range))
-		return
-	}
-	env, err := command.Encode(command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}, split)
-	if err != nil {
-		r.respond(nil, err)
-		return
-	}
+func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split, cause observe.SplitCause) {
+	h := command.Header{Kind: command.KindSplit, SpanEpoch: d.SpanEpoch}
 	t.splitting[d.Range] = true
-	t.opts.Peers.Call(leader, wire.MethodPropose, d.Range, env, splitTimeout, func(body []byte, err error) {
-		t.box.post(func() { t.handleSplitResult(r, d, body, err) })
+	t.proposeAt(t.view.Leader(d.Range, t.now), d.Range, h, split, splitTimeout, func(res *command.Result, err error) {
+		if err != nil {
+			delete(t.splitting, d.Range)
+			t.retrySplit(r, err)
+			return
+		}
+		t.opts.Observe.RangeSplit(cause)
+		t.recordSplit(r, d, res)
 	})
 }
 
-// handleSplitResult handles the leader's response to a proposed split.
-func (t *term) handleSplitResult(r *request, d *base.RangeDescriptor, body []byte, err error) {
-	var res *command.Result
-	if err == nil {
-		res, err = command.DecodeResult(body)
-	}
-	if err == nil && res.Rejection != nil {
-		err = res.Rejection
-	}
-	if err != nil {
-		delete(t.splitting, d.Range)
-		t.retrySplit(r, err)
-		return
-	}
+// recordSplit writes the result of a split to the catalogue.
+func (t *term) recordSplit(r *request, d *base.RangeDescriptor, res *command.Result) {
 	left, right := *d, *res.Split
 	left.Span.End, left.SpanEpoch = right.Span.Start, right.SpanEpoch
 	t.noteDescriptors(left, right)

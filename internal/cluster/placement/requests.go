@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -98,7 +99,11 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	case req.SetGroup != nil:
 		return t.setGroup(r, req.SetGroup)
 	case req.Split != nil:
-		return t.split(r, req.Split)
+		return t.split(r, req.Split, observe.SplitByCommand)
+	case req.Merge != nil:
+		return t.merges.request(r, req.Merge)
+	case len(req.Automatic) > 0:
+		return t.merges.markAutomatic(r, req.Automatic)
 	case req.Move != nil:
 		return t.operators.orderMove(r, *req.Move)
 	case req.CancelMove != 0:

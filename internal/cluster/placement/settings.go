@@ -1,6 +1,8 @@
 package placement
 
 import (
+	"time"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
@@ -19,10 +21,12 @@ const defaultSnapshotRate = 64 << 20
 // overrides them with the user-defined values in `changed`.
 func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
 	s := allocator.Settings{
-		DownAfter: p.opts.DownAfter,
-		Split:     p.opts.SplitBytes,
-		Arrivals:  defaultArrivals,
-		Snapshots: defaultSnapshotRate,
+		DownAfter:  p.opts.DownAfter,
+		Split:      p.opts.SplitBytes,
+		Arrivals:   defaultArrivals,
+		Snapshots:  defaultSnapshotRate,
+		SplitLoad:  20_000,
+		MergeAfter: 10 * time.Minute,
 		// CronosDB's examples subscribe to partition 0, which must therefore get all events.
 		CronosPartitions: 1,
 	}

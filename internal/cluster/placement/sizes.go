@@ -6,15 +6,18 @@ import (
 	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/load"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 const (
-	// maxSizeSplits is the maximum number of concurrent size-based splits.
+	// maxSizeSplits is the maximum number of concurrent automatic splits.
 	maxSizeSplits = 8
 	// splitKeyTimeout is the timeout for finding the key that splits a range in half.
 	splitKeyTimeout = 10 * time.Second
@@ -29,62 +32,103 @@ type unsplittable struct {
 	reason string
 }
 
-// sizes is the component of the placement service that splits oversized ranges.
+// sizes is the component of the placement service that splits oversized and hot ranges.
 type sizes struct {
 	*term
-	halving      map[base.RangeID]bool // ranges with a size-based split in progress
+	halving      map[base.RangeID]bool // ranges with an automatic split in progress
 	unsplittable map[base.RangeID]unsplittable
+	undivided    map[base.RangeID]undivided
 }
 
 // splitLarge splits ranges that exceed the size limit of their policy. A range that could not be
 // split is retried only after it has grown by a quarter.
 func (t *sizes) splitLarge(ranges []allocator.Large) {
 	for _, d := range ranges {
-		if t.halving[d.Range] || d.Bytes < t.unsplittable[d.Range].bytes*5/4 {
+		if d.Bytes < t.unsplittable[d.Range].bytes*5/4 {
 			continue
 		}
-		if len(t.halving) == maxSizeSplits {
-			return
-		}
-		t.halving[d.Range] = true
-		t.opts.Peers.Call(d.Leader, wire.MethodSplitKey, d.Range, nil, splitKeyTimeout, func(key []byte, err error) {
-			t.box.post(func() { t.halve(d, key, err) })
+		t.halve(d, observe.SplitBySize, wire.MethodSplitKey, splitKeyTimeout, func(err error) {
+			if delete(t.unsplittable, d.Range); fault.KindOf(err) == fault.Invalid {
+				t.unsplittable[d.Range] = unsplittable{d.Bytes, fault.As(err).Text}
+			}
 		})
 	}
 }
 
-// halve splits a range in two. The range's leader has already searched for a split key: `key` is
-// the result, and `err` is set if the search failed.
-func (t *sizes) halve(d allocator.Large, key []byte, err error) {
-	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes)
-	r := &request{deadline: t.now.Add(sizeSplitTimeout), serialized: true}
-	r.do = func(t *term, r *request) {
-		if err := t.split(r, &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}); err != nil {
-			r.respond(nil, err)
-		}
-	}
-	r.done = func(_ []byte, err error) {
-		delete(t.halving, d.Range)
-		delete(t.unsplittable, d.Range)
-		switch {
-		case err == nil:
-			log.Info("split a range because of its size")
-		case fault.KindOf(err) == fault.Invalid:
-			t.unsplittable[d.Range] = unsplittable{d.Bytes, fault.As(err).Text}
-			log.Warn("a range is too large and can't be split", "err", err)
-		default:
-			log.Debug("could not split an oversized range; will retry", "err", err)
-		}
-	}
-	if err != nil {
-		r.respond(nil, err)
-		return
-	}
-	t.submit(r)
+// undivided describes a hot range whose load no split would divide.
+type undivided struct {
+	retryAt clock.Mono
+	reason  string
 }
 
-// problems returns a problem report for each oversized range that will not be split automatically.
+// loadSplitRetryDelay is the time until the next search for a key that divides a range's load.
+const loadSplitRetryDelay = time.Minute
+
+// splitHot splits ranges whose load exceeds the setting `split-load` (R10).
+func (t *sizes) splitHot(ranges []allocator.Large) {
+	maps.DeleteFunc(t.undivided, func(_ base.RangeID, u undivided) bool {
+		return t.now.Sub(u.retryAt) > loadSplitRetryDelay
+	})
+	for _, d := range ranges {
+		// A search takes long, so hot ranges must leave room for oversized ones.
+		if t.now < t.undivided[d.Range].retryAt || len(t.halving) >= maxSizeSplits*3/4 {
+			continue
+		}
+		t.halve(d, observe.SplitByLoad, wire.MethodLoadSplitKey, 3*load.PhaseDuration, func(err error) {
+			if delete(t.undivided, d.Range); fault.KindOf(err) == fault.Invalid {
+				t.undivided[d.Range] = undivided{t.now.Add(loadSplitRetryDelay), fault.As(err).Text}
+			}
+		})
+	}
+}
+
+// halve asks a range's leader for a split key with the method `search`, and splits the range there.
+// It does nothing, and does not call `done`, if the range or the cluster is busy with other splits.
+func (t *sizes) halve(
+	d allocator.Large, cause observe.SplitCause, search wire.Method, timeout time.Duration, done func(error),
+) {
+	if t.halving[d.Range] || len(t.halving) == maxSizeSplits || t.view.Catalogue.MergeOf(d.Range) != nil {
+		return
+	}
+	t.halving[d.Range] = true
+	log := t.opts.Logger.With("range", d.Range, "bytes", d.Bytes, "cause", cause)
+	r := &request{serialized: true, done: func(_ []byte, err error) {
+		delete(t.halving, d.Range)
+		switch done(err); {
+		case err == nil:
+			log.Info("split a range automatically")
+		case fault.KindOf(err) == fault.Invalid:
+			log.Warn("a range should split but cannot", "err", err)
+		default:
+			log.Debug("could not split a range; will retry", "err", err)
+		}
+	}}
+	t.opts.Peers.Call(d.Leader, search, d.Range, nil, timeout, func(key []byte, err error) {
+		t.box.post(func() {
+			if err != nil {
+				r.respond(nil, err)
+				return
+			}
+			r.deadline, r.do = t.now.Add(sizeSplitTimeout), func(t *term, r *request) {
+				if err := t.split(r, &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}, cause); err != nil {
+					r.respond(nil, err)
+				}
+			}
+			t.submit(r)
+		})
+	})
+}
+
+// problems returns a problem report for each oversized or hot range that will not be split
+// automatically.
 func (t *sizes) problems() (list []wire.Problem) {
+	for _, id := range slices.Sorted(maps.Keys(t.undivided)) {
+		if d := t.view.Catalogue.Range(id); d != nil && t.view.HotLoad(d, t.now) > 0 {
+			list = append(list, wire.Problem{Ranges: []base.RangeID{id}, Text: fmt.Sprintf(
+				"range %d serves %d operations per second, but a split would not help: %s",
+				id, t.view.HotLoad(d, t.now), t.undivided[id].reason)})
+		}
+	}
 	for _, id := range slices.Sorted(maps.Keys(t.unsplittable)) {
 		if d := t.view.Catalogue.Range(id); d != nil && t.view.Larger(d, t.view.SplitBytes(d), t.now) > 0 {
 			list = append(list, wire.Problem{

@@ -44,6 +44,7 @@ type term struct {
 	// These are the components of the placement service. Each one has its own state for this term.
 	planner   planner
 	sizes     sizes
+	merges    merges
 	histories histories
 	chains    chains
 	operators operators
@@ -76,7 +77,11 @@ func (p *Placement) begin(number uint64) {
 		permissions: make(map[base.NodeID]permissionsReport),
 	}
 	t.planner.term = t
-	t.sizes = sizes{term: t, halving: make(map[base.RangeID]bool), unsplittable: make(map[base.RangeID]unsplittable)}
+	t.sizes = sizes{
+		term: t, halving: make(map[base.RangeID]bool), unsplittable: make(map[base.RangeID]unsplittable),
+		undivided: make(map[base.RangeID]undivided),
+	}
+	t.merges = merges{term: t, running: make(map[base.RangeID]*merge)}
 	t.histories = histories{term: t, raising: make(map[base.RangeID]bool)}
 	t.chains.term = t
 	t.operators = operators{term: t, ending: make(map[base.RangeID]bool)}

@@ -14,9 +14,9 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// applier applies a replica's committed entries to the state store in log order. A split or a
-// membership change sometimes cannot be applied immediately. The applier then stops at that entry,
-// and tries again in a later iteration of the worker loop.
+// applier applies a replica's committed entries to the state store in log order. A split, a merge
+// or a membership change sometimes cannot be applied immediately. The applier then stops at that
+// entry, and tries again in a later iteration of the worker loop.
 type applier struct {
 	r          *Replica
 	queue      []base.Entry // committed entries that have not been applied yet
@@ -58,7 +58,7 @@ type response struct {
 func needsOwnBatch(e base.Entry) bool {
 	kind := kindOf(e)
 	return e.Type == base.EntryConfiguration || e.Type == base.EntryProtocolSwitch || kind == command.KindSplit ||
-		kind == command.KindLoad
+		kind == command.KindLoad || isMergeCommand(kind)
 }
 
 // run applies queued entries until the queue is empty or an entry has to wait.
@@ -73,7 +73,7 @@ func (a *applier) run(now clock.Mono) {
 			n = len(a.queue)
 		case n == 0:
 			if e := &a.queue[0]; e.Type == base.EntryConfiguration && !a.commitIndexDurable() ||
-				isSplit(*e) && !a.claimSplit(e) {
+				isSplit(*e) && !a.claimSplit(e) || isMergeCommand(kindOf(*e)) && !a.prepareMergeCommand(e) {
 				return // retry this entry in a later iteration of the worker loop
 			}
 			n = 1
@@ -93,7 +93,7 @@ func (a *applier) run(now clock.Mono) {
 // batch applies log entries in one engine batch, and then responds to their proposers. The same
 // batch also writes the range's updated state record (S1).
 func (a *applier) batch(now clock.Mono, entries []base.Entry) {
-	r, loading := a.r, a.r.state.Restoring()
+	r, loading, frozen, mergedAt := a.r, a.r.state.Restoring(), a.r.state.Frozen(), a.r.state.MergedAt
 	batch := r.opts.Engine.NewBatch(true)
 	defer batch.Close()
 	r.leaseTimers.now = now
@@ -105,8 +105,17 @@ func (a *applier) batch(now clock.Mono, entries []base.Entry) {
 		}
 		return
 	}
+	merged := r.state.MergedAt != mergedAt
+	if merged {
+		r.reloadState()
+	}
 	// Publish the new state before responding, so that a client always reads its own write.
 	r.publish()
+	if merged {
+		r.endMerge(now)
+	} else if frozen && !r.state.Frozen() {
+		r.deliverHeld(now)
+	}
 	if a.split.right != 0 {
 		a.endSplit(now)
 	}

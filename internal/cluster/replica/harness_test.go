@@ -217,6 +217,8 @@ type fakeEnv struct {
 	inherited Item
 }
 
+func (e *fakeEnv) StopNeighbour(base.RangeID) bool { return false }
+
 func (e *fakeEnv) ClaimSplit(base.RangeID, *command.Split) (removed, ok bool) {
 	return e.removed, !e.busy
 }
@@ -554,7 +556,7 @@ type files struct {
 	onInstall func()
 }
 
-func (f *files) Install(record []byte) error {
+func (f *files) Install(record []byte, _ ...*command.State) error {
 	if f.fail != nil {
 		return f.fail
 	}

@@ -43,6 +43,8 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 	case l == nil:
 	case r.state.Restoring():
 		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
+	case r.state.Frozen():
+		h.Reject(fault.New(fault.Busy, "range %d is being merged into its neighbour", r.id).OnRange(r.id))
 	case r.holds():
 		h.Reject(fault.New(fault.Busy, "cannot pause range %d for a backup: its writes are already paused for a "+
 			"leadership transfer or another backup",
@@ -129,6 +131,9 @@ func (q *Release) deliver(r *Replica, now clock.Mono) {
 // bypassesHold reports whether a command of kind k may be appended while the range's other writes
 // are paused.
 func (r *Replica) bypassesHold(k command.Kind) bool {
+	if r.state.Frozen() {
+		return r.status.Successor == 0 && k == command.KindAbortMerge
+	}
 	if r.state.Restoring() {
 		return r.status.Successor == 0 && k.Loads()
 	}

@@ -248,15 +248,19 @@ func (q *LeaseAge) deliver(r *Replica, now clock.Mono) {
 	q.Done(age, nil)
 }
 
-// inheritedTimers is an Item that passes the running timers of a range to the range that was split
-// off it. The new replica would otherwise derive them from the oracle's time.
+// inheritedTimers is an Item that passes the running timers of a range to the range that takes over
+// its leases in a split or merge. That replica would otherwise derive them from the oracle's time.
 type inheritedTimers []leaseTimer
 
 // bequeath returns the timers of the leases that a split has just moved out of the range.
-func (k *leaseTimers) bequeath() (list inheritedTimers) {
-	d := &k.r.state.Descriptor
+func (k *leaseTimers) bequeath() inheritedTimers {
+	return k.copyIf(func(key []byte) bool { return !k.r.state.Descriptor.Span.ContainsKey(key) })
+}
+
+// copyIf returns the running timers of the leases whose keys the function selects.
+func (k *leaseTimers) copyIf(selects func(key []byte) bool) (list inheritedTimers) {
 	for _, t := range k.running {
-		if !d.Span.ContainsKey(lease.Key(d.Keyspace, t.id)) {
+		if selects(lease.Key(k.r.state.Descriptor.Keyspace, t.id)) {
 			list = append(list, *t)
 		}
 	}

@@ -155,9 +155,10 @@ func (r *Replica) leaderFor(q Item) *leaderState {
 }
 
 // holds reports whether the range's writes are paused, so that requests that need a log entry must
-// wait. Writes are paused for a leadership transfer, for a backup, and during a restore.
+// wait. Writes are paused for a leadership transfer, for a backup, during a restore, and while the
+// range is frozen.
 func (r *Replica) holds() bool {
-	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Restoring()
+	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Restoring() || r.state.Frozen()
 }
 
 // hold queues a request until this replica can serve it. If another replica becomes leader instead,
@@ -190,6 +191,9 @@ func (r *Replica) notReady(Item) *fault.Error {
 	case r.state.Restoring():
 		return fault.New(fault.Deadline, "range %d is being restored from a backup", r.id).OnRange(r.id).
 			WithRemedy(command.RestoringRemedy)
+	case r.state.Frozen():
+		return fault.New(fault.Deadline, "range %d is waiting for a merge", r.id).OnRange(r.id).
+			WithRemedy("see `almanac cluster operators`")
 	case r.holds():
 		return fault.New(fault.Deadline, "writes to range %d are paused for a backup", r.id).OnRange(r.id)
 	}

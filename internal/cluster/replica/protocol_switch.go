@@ -66,7 +66,7 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 	if r.leaderFor(s) == nil {
 		return
 	}
-	if !s.Seal.Ends(&r.state.Descriptor) {
+	if !s.Seal.Ends(&r.state.Descriptor) || r.state.Frozen() {
 		s.Reject(sealRejected(r.id))
 		return
 	}
@@ -114,7 +114,7 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	if err := s.Decode(e.Data); err != nil {
 		return command.Result{}, err
 	}
-	if !s.Ends(&a.r.state.Descriptor) {
+	if !s.Ends(&a.r.state.Descriptor) || a.r.state.Frozen() {
 		a.r.switching.sealTerm = 0
 		return command.Result{Rejection: sealRejected(a.r.id)}, nil
 	}

@@ -87,6 +87,9 @@ func (r *Replica) serveNewest(now clock.Mono, b *ReadIndex) bool {
 	}
 	switch reads := r.machine.Reads(now, b.since); reads.Way {
 	case replication.ReadHere:
+		if r.state.Frozen() {
+			return false
+		}
 		b.reply.Mark = base.LogMark{Index: reads.Index, Term: r.status.Term}
 		r.completeReadIndex(b)
 	case replication.ReadElsewhere, replication.ReadClean:
@@ -129,6 +132,10 @@ func (q *pendingReads) len() int {
 //
 // The request completes once leadership is confirmed.
 func (l *leaderState) admitRead(now clock.Mono, b *ReadIndex) {
+	if l.r.state.Frozen() { // the left neighbour may already accept writes to these keys
+		l.r.hold(b)
+		return
+	}
 	// Some writes may be retrying because they need a newer timestamp. Queue the read behind them,
 	// because a steady flow of reads would otherwise starve them.
 	//

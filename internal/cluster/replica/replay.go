@@ -16,7 +16,7 @@ import (
 // as the applier. It stops after a seal. It returns the states of the replicas that splits have
 // created. After an error, the caller must discard st.
 //
-// Replay writes no state records, so no node can start on the stores afterwards.
+// Replay does not store the states, so no node can start on the stores afterwards.
 func Replay(
 	e engine.Engine, logs *logstore.Store, st *command.State, entries []base.Entry,
 ) (created []*command.State, err error) {
@@ -54,7 +54,7 @@ func replayEntry(batch engine.Batch, st *command.State, e *base.Entry) (right *b
 		return nil, err
 	case base.EntryProtocolSwitch:
 		var s replication.Seal
-		if err = s.Decode(e.Data); err == nil && s.Ends(&st.Descriptor) {
+		if err = s.Decode(e.Data); err == nil && s.Ends(&st.Descriptor) && !st.Frozen() {
 			st.Next = s.To
 		}
 	default:

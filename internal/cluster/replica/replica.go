@@ -16,6 +16,7 @@ import (
 	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
+	"github.com/almanacdb/almanac/internal/cluster/load"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/cluster/scheduler"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -110,6 +111,10 @@ type Env interface {
 	// campaigns for leadership immediately.
 	// The new replica must receive `inherited` as its first item.
 	EndSplit(right base.RangeID, first *command.State, lead bool, inherited Item)
+	// StopNeighbour stops the replica that is frozen for a merge into range r. The replica of r
+	// later receives a NeighbourStopped item. If the result is false, no such item follows, and the
+	// caller must retry in a later iteration of the worker loop.
+	StopNeighbour(r base.RangeID) bool
 	// Recover starts recovery of a transaction that has held a lock in this range for too long.
 	Recover(*base.Holder)
 	// Decide starts evaluating the guards (conditions on keys) of the range's due events.
@@ -130,8 +135,9 @@ type Env interface {
 // Installer is a received snapshot whose files have been staged and verified.
 type Installer interface {
 	// Install atomically installs the snapshot together with stateRecord, the range's encoded
-	// state. Both become visible and durable.
-	Install(stateRecord []byte) error
+	// state, and with the remnant of a replica that the range absorbs. All become visible and
+	// durable.
+	Install(stateRecord []byte, remnants ...*command.State) error
 	// Abort drops the staged files.
 	Abort()
 }
@@ -202,6 +208,8 @@ type Replica struct {
 	unsaved                unsaved
 
 	switching switchState
+	merging   merging
+	load      load.Meter
 	snap      snapshots
 	trunc     truncation
 	ticks     uint64
@@ -390,7 +398,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 		return
 	}
 	if rd.Snapshot != nil {
-		r.install(t, rd.Snapshot)
+		r.install(now, t, rd.Snapshot)
 		if r.broken {
 			return
 		}
@@ -453,6 +461,7 @@ func (r *Replica) Finish(now clock.Mono) bool {
 	if r.broken {
 		return false
 	}
+	r.releaseNeighbour()
 	r.noteRole(now)
 	more := r.leader != nil && r.leader.work(now)
 	r.readNewest(now)
@@ -501,6 +510,9 @@ func (r *Replica) Stop() {
 	r.dropRecentChanges()
 	r.leaseTimers.drop()
 	r.snap.drop()
+	if s := r.merging.snapshot; s != nil {
+		s.Files.Abort()
+	}
 	r.unsaved.drop()
 	r.machine.Stop()
 }

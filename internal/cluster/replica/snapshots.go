@@ -69,6 +69,9 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 		s.Files.Abort()
 		return
 	}
+	if r.awaitsNeighbour(s) {
+		return
+	}
 	if r.snap.arrived != nil {
 		// The replica has already received a snapshot in the current iteration of the worker loop.
 		// The replication protocol may have accepted that first snapshot, so its files must be
@@ -86,7 +89,7 @@ func (s *SnapshotArrived) deliver(r *Replica, now clock.Mono) {
 // snapshot's files and the state record in one atomic, durable step. It then resets the log. The
 // reset is written in the same batch as the new entries of the worker iteration t, and precedes
 // them.
-func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta) {
+func (r *Replica) install(now clock.Mono, t *scheduler.Iteration, meta *replication.SnapshotMeta) {
 	s := r.snap.arrived
 	if s == nil || s.Message.Snapshot.Mark != meta.Mark {
 		r.fatal(fmt.Errorf("range %d cannot install the snapshot at %v: the replication protocol accepted the "+
@@ -97,20 +100,14 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.snap.arrived = nil
 	st := *s.State
 	st.Replica = r.state.Replica
-	if err := s.Files.Install(command.EncodeState(nil, &st)); err != nil {
+	merged := r.extendedBy(&st)
+	if err := r.ingest(s.Files, &st, merged); err != nil {
 		r.fatal(fmt.Errorf("range %d cannot install a snapshot: %w", r.id, err))
-		return
-	}
-	if err := r.deleteSplitOffData(st.Descriptor.Span); err != nil {
-		r.fatal(fmt.Errorf("range %d cannot delete the data that a split moved to another range: %w", r.id, err))
 		return
 	}
 	r.state = &st
 	r.applier.drop() // the snapshot supersedes all queued entries
-	r.applier.requestLog = r.opts.RequestLog.Above(st.LastTimestamp)
-	r.rebuildTxnTable()
-	r.leaseTimers.load(r)
-	r.dropRecentChanges() // the snapshot has changes that this replica did not apply
+	r.reloadState()
 	t.Batch.Reset(r.opts.Log, meta.Mark)
 	t.MustSync()
 	r.trunc, r.switching = truncation{}, switchState{r: r, durable: st.Next != 0}
@@ -118,7 +115,28 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 	r.appended.failAmbiguous(meta.Mark.Index, r.id)
 	r.appended.rejectOlderTerms(meta.Mark.Term, r.notLeader())
 	r.publish() // publish the new state before any waiting read completes
+	if merged {
+		r.endMerge(now)
+	}
 	r.opts.Observe.SnapshotInstalled(observe.Snapshot{Range: r.id, Index: meta.Mark.Index, To: r.state.Replica})
+}
+
+// ingest stores a snapshot with the state st. If `merged` is set, the snapshot also replaces the
+// stopped neighbour.
+func (r *Replica) ingest(files Installer, st *command.State, merged bool) error {
+	was := r.state.Descriptor.Span
+	var remnants []*command.State
+	if merged {
+		right, err := r.neighbourState()
+		if err != nil {
+			return err
+		}
+		was.End, remnants = right.Descriptor.Span.End, append(remnants, right.Remnant())
+	}
+	if err := files.Install(command.EncodeState(nil, st), remnants...); err != nil {
+		return err
+	}
+	return r.deleteSplitOffData(was, st.Descriptor.Span)
 }
 
 // deleteSplitOffData deletes the keys that this replica no longer owns after installing a snapshot.
@@ -132,8 +150,7 @@ func (r *Replica) install(t *scheduler.Iteration, meta *replication.SnapshotMeta
 // If the node crashes before the next flush, the deleted keys reappear. They waste space but are
 // never read: any range that later owns them on this node starts from a snapshot, and installing a
 // snapshot first deletes the range's whole span.
-func (r *Replica) deleteSplitOffData(span base.Span) error {
-	was := r.state.Descriptor.Span
+func (r *Replica) deleteSplitOffData(was, span base.Span) error {
 	if len(span.End) == 0 || len(was.End) > 0 && bytes.Compare(span.End, was.End) >= 0 {
 		return nil
 	}

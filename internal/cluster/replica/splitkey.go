@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"sort"
 
+	"github.com/almanacdb/almanac/internal/cluster/load"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -93,14 +94,10 @@ func (m *splitKeySearch) searchPartitions() {
 	})
 }
 
-// maxSplitKeyBytes limits the length of a split key, because every node keeps range boundaries in
-// memory.
-const maxSplitKeyBytes = 512
-
 // searchKeys searches for a split key that starts with the given prefix. It appends one byte at a
 // time, which keeps the split key as short as possible.
 func (m *splitKeySearch) searchKeys(key []byte) {
-	for m.distance > m.half/8 && m.err == nil && len(key) < maxSplitKeyBytes {
+	for m.distance > m.half/8 && m.err == nil && len(key) < load.MaxKeyBytes {
 		next := sort.Search(256, func(b int) bool { return m.reaches(append(bytes.Clone(key), byte(b))) })
 		if next == 0 {
 			return // the midpoint lies within one key's data, so appending more bytes cannot help

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"github.com/almanacdb/almanac/internal/cluster/dispatch"
+	"github.com/almanacdb/almanac/internal/cluster/load"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -62,6 +63,9 @@ type Visible struct {
 	// this replica has durably applied the last log entry under the old protocol. It returns to 0
 	// when the switch has completed.
 	Next base.Protocol
+	// FrozenFor is the span epoch at which the left neighbour will absorb this range, or 0.
+	FrozenFor uint64
+	Load      *load.Meter // mutable, like Clean
 }
 
 // Place describes a replica's position and progress in a chain. It is the zero value if the range
@@ -121,6 +125,8 @@ func (r *Replica) publish() {
 		PendingWrites: len(r.appended.list),
 		KeyLeases:     len(r.leaseTimers.byID),
 		Clean:         &r.clean,
+		FrozenFor:     r.state.FrozenFor,
+		Load:          &r.load,
 	}
 	if st := &r.status; st.Role != 0 || st.Fenced {
 		v.Place = Place{
@@ -159,10 +165,10 @@ func (r *Replica) publish() {
 	r.clean.prune(v.Applied.Index)
 	if old != nil {
 		if d := old.Descriptor; d.SpanEpoch != v.Descriptor.SpanEpoch || d.ConfigEpoch != v.Descriptor.ConfigEpoch ||
-			r.state.Next != 0 {
-			// The range has split, has changed its members, or is switching its replication
-			// protocol. The other replicas must act on that too, so send them the commit index
-			// promptly.
+			r.state.Next != 0 || old.FrozenFor != v.FrozenFor {
+			// The range has changed its span or its members, has frozen, or is switching its
+			// replication protocol. The other replicas must act on that too, so send them the
+			// commit index promptly.
 			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index})
 		}
 		r.env.Changed(r.id, old.Serving != v.Serving || old.Next != v.Next || old.Place.Epoch != v.Place.Epoch ||

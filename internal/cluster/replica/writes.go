@@ -29,6 +29,7 @@ type Proposal struct {
 	needsTime         bool // the command needs the current time from the timestamp oracle, but no write timestamp
 	isSplit           bool
 	isPrewrite        bool
+	isOperation       bool // the command counts as load, unlike internal ones and the second phase of a commit
 	retryingTimestamp bool
 	savesBegun        uint64 // how many log writes the replica had started before this proposal arrived
 }
@@ -48,7 +49,7 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	p.needsTimestamp, p.needsTime, p.isSplit, p.savesBegun = h.Kind.NeedsTimestamp(), h.Timed,
 		h.Kind == command.KindSplit,
 		r.savesBegun
-	p.isPrewrite = h.Kind == command.KindPrewrite
+	p.isPrewrite, p.isOperation = h.Kind == command.KindPrewrite, p.From != 0 && !h.Kind.Unlocks() && !h.Kind.Loads()
 	l := r.leaderFor(p)
 	switch {
 	case l == nil:
@@ -151,8 +152,21 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 		l.beginSplit(mark)
 	}
 	l.origins.count(&l.r.state.Descriptor, p.From)
+	if p.isOperation {
+		l.countWrite(p)
+	}
 	l.inFlight.add(mark.Index, p.Envelope)
 	l.r.appended.add(mark, p)
+}
+
+// countWrite adds a client's write to the range's load. Appending changes the replica's published
+// state, so the next heartbeat takes the count.
+func (l *leaderState) countWrite(p *Proposal) {
+	l.r.load.Count()
+	if search := l.r.load.Search(); search != nil {
+		reads, writes, _ := command.Touches(p.Envelope)
+		search.Observe(append(reads, writes...), true)
+	}
 }
 
 // proposeInternal proposes a command that the leader itself has created and that needs no write

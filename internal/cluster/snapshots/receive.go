@@ -46,7 +46,9 @@ func (in *incoming) add(f statestore.File) error {
 
 // Install atomically installs the snapshot's data and the range's state record, and makes both
 // durable.
-func (in *incoming) Install(stateRecord []byte) error { return in.files.Install(stateRecord) }
+func (in *incoming) Install(stateRecord []byte, remnants ...*command.State) error {
+	return in.files.Install(stateRecord, remnants...)
+}
 
 // Abort drops the staged files. If a file is being staged, Abort first waits for that to finish.
 func (in *incoming) Abort() {

@@ -44,6 +44,8 @@ func (h handlers) register() {
 	p.Handle(wire.MethodLocks, h.locks)
 	p.Handle(wire.MethodParts, h.parts)
 	p.Handle(wire.MethodSplitKey, h.splitKey)
+	p.Handle(wire.MethodLoadSplitKey, h.loadSplitKey)
+	p.Handle(wire.MethodConfirmFreeze, h.confirmFreeze)
 	p.Handle(wire.MethodSnapshotRequest, h.snapshotRequest)
 	p.Handle(wire.MethodReservation, h.reservation)
 	p.Handle(wire.MethodSessionOpen, h.openSession)

@@ -1,41 +1,19 @@
 package store
 
 import (
-	"sync"
-	"time"
-
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // protocolSwitcher implements replica.ProtocolSwitcher, which replicas use to change their
 // replication protocol.
-type protocolSwitcher struct {
-	*Store
-	flushing sync.Mutex // held during a flush
-	closed   bool
-}
+type protocolSwitcher struct{ *Store }
 
-// Flush implements replica.ProtocolSwitcher. If the disk is full, it retries every second.
+// Flush implements replica.ProtocolSwitcher.
 func (l *protocolSwitcher) Flush(r base.RangeID) {
-	l.opts.After(0, func() {
-		l.flushing.Lock()
-		defer l.flushing.Unlock()
-		if l.closed {
-			return
-		}
-		switch err := l.opts.Engine.Flush(); {
-		case fault.KindOf(err) == fault.DiskFull:
-			l.opts.After(time.Second, func() { l.Flush(r) })
-		case err != nil:
-			l.opts.Fatal(err)
-		default:
-			l.Respond(r, replica.Flushed{})
-		}
-	})
+	l.flusher.flush(func() { l.Respond(r, replica.Flushed{}) })
 }
 
 func (l *protocolSwitcher) Machine(st *command.State, hs replication.HardState) (replica.Machine, error) {
@@ -66,11 +44,4 @@ func (l *protocolSwitcher) machine(
 		Restarted:     restarted,
 		Started:       l.begun,
 	})
-}
-
-// close waits for any flush in progress and prevents further ones.
-func (l *protocolSwitcher) close() {
-	l.flushing.Lock()
-	defer l.flushing.Unlock()
-	l.closed = true
 }

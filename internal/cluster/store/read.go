@@ -89,7 +89,9 @@ func (s *Store) Serve(
 ) (wire.ReadReply, error) {
 	var info *wire.ReadInfo
 	if v := s.Replica(r); v != nil {
-		path = cmp.Or(path, v.ReadIndexPath(m))
+		if path = cmp.Or(path, v.ReadIndexPath(m)); v.IsLeader {
+			s.countRead(v, m)
+		}
 		if m.Explain {
 			// computed before the read, so that the reported staleness is never too low
 			info = v.Explain(s.opts.Clock.Mono, m, path)

@@ -41,7 +41,9 @@ func RecoverStates(log *logstore.Store, e engine.Engine) (map[base.RangeID]*comm
 		return nil, err
 	}
 	found := leftovers{log, e, states}
-	for _, step := range []func() error{found.finishRemovals, found.addFirstStates, found.checkBothStores} {
+	for _, step := range []func() error{
+		found.finishMerges, found.finishRemovals, found.addFirstStates, found.checkBothStores,
+	} {
 		if err := step(); err != nil {
 			return nil, err
 		}
@@ -84,6 +86,22 @@ type leftovers struct {
 	log    *logstore.Store
 	engine engine.Engine
 	states map[base.RangeID]*command.State
+}
+
+// finishMerges writes a tombstone for each replica that its neighbour has absorbed, and deletes its
+// log. The method finishRemovals then deletes the remnant.
+func (l *leftovers) finishMerges() error {
+	for _, id := range slices.Sorted(maps.Keys(l.states)) {
+		if st := l.states[id]; st.IsRemnant() {
+			b := l.log.NewBatch()
+			b.SetTombstone(logstore.Tombstone{Range: id, Replica: st.Replica})
+			b.DeleteRange(id)
+			if err := b.Commit(true); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // finishRemovals completes the removal of every replica that has a tombstone. It deletes the

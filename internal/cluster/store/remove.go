@@ -47,6 +47,11 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 			"the replica of range %d is still replaying its log after a restart of this node", r).
 			OnRange(r).WithRemedy("retry shortly")
 	}
+	if s.spans.awaitsMerge(rep) {
+		s.spans.release(r)
+		return fault.New(fault.Busy, "the left neighbour of range %d on this node has not applied their merge yet", r).
+			OnRange(r).WithRemedy("retry shortly")
+	}
 	if err := s.opts.Engine.Flush(); err != nil {
 		s.spans.release(r)
 		return err
@@ -66,7 +71,7 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 				end(err)
 				return
 			}
-			s.opts.After(0, func() { end(s.destroy(rep.Visible())) })
+			s.opts.After(0, func() { end(s.destroy(rep.Visible(), rep.Visible().Descriptor)) })
 		})
 	}) {
 		end(fault.New(fault.Stopped, "node %d is shutting down", s.opts.Node))
@@ -94,15 +99,15 @@ func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	return b.Commit(true)
 }
 
-// destroy deletes the log and the state of a stopped replica. A failure stops the node (S6).
-func (s *Store) destroy(v *replica.Visible) error {
-	d := *v.Descriptor
+// destroy deletes the log and the state of a stopped replica, and the keys in the span of d. A
+// failure stops the node (S6).
+func (s *Store) destroy(v *replica.Visible, d *base.RangeDescriptor) error {
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(logstore.Tombstone{Range: d.Range, Replica: v.Replica})
 	b.DeleteRange(d.Range)
 	err := b.Commit(true)
 	if err == nil {
-		err = erase(s.opts.Engine, &d)
+		err = erase(s.opts.Engine, d)
 	}
 	if err == nil {
 		s.opts.Observe.ReplicaRemoved(observe.Replica{

@@ -111,14 +111,22 @@ func (t *spanTable) claimFrom(owner, r base.RangeID, spans ...base.Span) error {
 				return overlap(r, rep.Range())
 			}
 		}
-		for other, claimed := range t.claims {
-			if slices.ContainsFunc(claimed.spans, s.Overlaps) {
-				return overlap(r, other)
-			}
+		if other := t.claimant(s); other != 0 {
+			return overlap(r, other)
 		}
 	}
 	t.claims[r] = claim{spans: spans}
 	return nil
+}
+
+// claimant returns a range that has claimed keys of the span, or 0. The caller must hold mu.
+func (t *spanTable) claimant(s base.Span) base.RangeID {
+	for r, claimed := range t.claims {
+		if slices.ContainsFunc(claimed.spans, s.Overlaps) {
+			return r
+		}
+	}
+	return 0
 }
 
 // begins records that a split has created the range d, which is already claimed, and that its

@@ -197,6 +197,7 @@ type Store struct {
 	quotas       atomic.Pointer[wire.Quotas] // nil until placement has sent a list
 	gc           collector
 	switcher     protocolSwitcher
+	flusher      flusher
 }
 
 // Open recovers every replica that the node holds. The replicas do not run until Start is called.
@@ -221,7 +222,7 @@ func Open(o Options) (*Store, error) {
 		lease:   nodeLease{steady: o.Steady},
 		scans:   semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
 	}
-	s.switcher.Store = s
+	s.switcher.Store, s.flusher.opts = s, &s.opts
 	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
 	s.oracle = oracleclient.New(oracleclient.Options{
 		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes, Fetched: o.Observe.TimestampsFetched,
@@ -299,6 +300,9 @@ func (s *Store) Level() uint32 { return s.features.Level() }
 // Disk returns the monitor of the node's free disk space.
 func (s *Store) Disk() *Disk { return s.disk }
 
+// LastBackupAttempt returns when a backup last tried to pause this node's ranges, or 0.
+func (s *Store) LastBackupAttempt() clock.Mono { return s.backups.LastAttempt() }
+
 // Sessions returns the delivery sessions of this node's gateways.
 func (s *Store) Sessions() *sessions.Sessions { return s.sessions }
 
@@ -310,7 +314,7 @@ func (s *Store) Close() error {
 	}
 	s.liveCounter.close()
 	s.gc.close()
-	s.switcher.close()
+	s.flusher.close()
 	if s.started.Load() {
 		for _, w := range s.workers {
 			w.Close()

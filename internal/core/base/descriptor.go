@@ -259,3 +259,14 @@ type LogMark struct {
 	Index uint64
 	Term  uint64
 }
+
+// OnlyVoters reports whether all replicas are Raft voters, so that no membership change is in
+// progress.
+func (d *RangeDescriptor) OnlyVoters() bool {
+	for _, r := range d.Replicas {
+		if r.Role != RoleVoter {
+			return false
+		}
+	}
+	return true
+}

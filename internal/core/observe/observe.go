@@ -23,6 +23,9 @@ type Listener struct {
 	SnapshotInstalled func(Snapshot)
 	Repaired          func(Repair)
 
+	RangeSplit func(SplitCause)
+	MergeEnded func(merged bool) // the placement service completed or aborted a merge
+
 	ChainChanged      func(Cause) // the placement service reconfigured a chain
 	ChainsUnavailable func(int)   // number of chains that have no reachable serving replica
 
@@ -300,6 +303,16 @@ type OracleEvent struct {
 	By     time.Duration
 }
 
+// SplitCause says why the placement service split a range.
+type SplitCause string
+
+// These are the causes of splits.
+const (
+	SplitByCommand SplitCause = "command"
+	SplitBySize    SplitCause = "size"
+	SplitByLoad    SplitCause = "load"
+)
+
 // Join combines the given listeners into one Listener, which forwards every event to each of them
 // in order. All callbacks of the combined Listener are non-nil, so callers need no nil checks.
 func Join(all ...Listener) *Listener {
@@ -311,6 +324,8 @@ func Join(all ...Listener) *Listener {
 		SnapshotSent:       join(all, func(l *Listener) func(Snapshot) { return l.SnapshotSent }),
 		SnapshotInstalled:  join(all, func(l *Listener) func(Snapshot) { return l.SnapshotInstalled }),
 		Repaired:           join(all, func(l *Listener) func(Repair) { return l.Repaired }),
+		RangeSplit:         join(all, func(l *Listener) func(SplitCause) { return l.RangeSplit }),
+		MergeEnded:         join(all, func(l *Listener) func(bool) { return l.MergeEnded }),
 		ChainChanged:       join(all, func(l *Listener) func(Cause) { return l.ChainChanged }),
 		ChainsUnavailable:  join(all, func(l *Listener) func(int) { return l.ChainsUnavailable }),
 		DiskScarce:         join(all, func(l *Listener) func(Space) { return l.DiskScarce }),

@@ -97,6 +97,7 @@ type Range struct {
 	Horizon   uint64  `json:"horizon,omitempty"`
 	Start     []byte  `json:"start,omitempty"`     // the range's first key; set only for a range of a keyspace
 	Partition uint32  `json:"partition,omitempty"` // the range's first partition, if it belongs to a topic
+	Automatic bool    `json:"automatic,omitempty"` // an automatic split created the range
 	Gaps      []Gap   `json:"gaps,omitempty"`
 	Chunks    []Chunk `json:"chunks"`
 }

@@ -206,14 +206,18 @@ func (i *Installer) Add(f File) error {
 func (i *Installer) Complete() bool { return i.last && !i.done }
 
 // Install atomically and durably ingests the snapshot, together with the state record of the
-// receiving replica (S2). If it fails, the range's data is unchanged. The installer must not be
-// used afterwards.
-func (i *Installer) Install(state []byte) error {
+// receiving replica (S2). If that replica absorbs another, the same ingest stores the remnant of
+// the other. If Install fails, the range's data is unchanged. The installer must not be used
+// afterwards.
+func (i *Installer) Install(state []byte, remnants ...*command.State) error {
 	if !i.Complete() {
 		i.Abort()
 		return fault.New(fault.Internal, "cannot install an incomplete snapshot of range %d", i.r).OnRange(i.r)
 	}
 	span, err := i.stageState(state)
+	for j := 0; j < len(remnants) && err == nil; j++ {
+		err = i.stageRecord(remnants[j].Descriptor.Range, command.EncodeState(nil, remnants[j]))
+	}
 	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
 	if err == nil {
 		err = i.s.e.Ingest(lower, upper, i.staged...)
@@ -237,20 +241,24 @@ func (i *Installer) stageState(state []byte) (span base.Span, err error) {
 			"cannot install a snapshot: the state record belongs to range %d, but the snapshot belongs to range %d",
 			st.Descriptor.Range, i.r).OnRange(i.r)
 	}
+	return st.Descriptor.Span, i.stageRecord(i.r, state)
+}
+
+func (i *Installer) stageRecord(r base.RangeID, state []byte) error {
 	w := i.s.e.NewSST()
-	if err := w.Set(keys.RangeState(i.r), state); err != nil {
-		return span, err
+	if err := w.Set(keys.RangeState(r), state); err != nil {
+		return err
 	}
 	data, err := w.Finish()
 	if err != nil {
-		return span, err
+		return err
 	}
-	name := i.prefix + "-state"
+	name := fmt.Sprintf("%s-state-%d", i.prefix, r)
 	if err := i.s.e.Stage(name, data); err != nil {
-		return span, err
+		return err
 	}
 	i.staged = append(i.staged, name)
-	return st.Descriptor.Span, nil
+	return nil
 }
 
 // Abort removes the staged files. After Install, it does nothing.

@@ -8,6 +8,7 @@
 package statestore
 
 import (
+	"bytes"
 	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -78,6 +79,9 @@ func (s *Store) DurableApplied(r base.RangeID) (mark base.LogMark, ok bool, err 
 
 // DeleteSpan deletes all data of a span.
 func DeleteSpan(v storage.View, span base.Span) error {
+	if len(span.End) > 0 && bytes.Equal(span.Start, span.End) { // the span of a remnant
+		return nil
+	}
 	for _, f := range keys.SpanFamilies {
 		lower, upper := keys.FamilySpan(f, span)
 		if err := v.DeleteRange(lower, upper); err != nil {

@@ -64,6 +64,14 @@ func (s *Server) Listener() observe.Listener {
 	for by := range rejected {
 		rejected[by] = m.counters[eventsRefused].WithLabelValues(observe.Limit(by).String())
 	}
+	splits := make(map[observe.SplitCause]prometheus.Counter)
+	for _, c := range [...]observe.SplitCause{observe.SplitByCommand, observe.SplitBySize, observe.SplitByLoad} {
+		splits[c] = m.counters[rangeSplits].WithLabelValues(string(c))
+	}
+	merges := map[bool]prometheus.Counter{
+		true:  m.counters[rangeMerges].WithLabelValues("merged"),
+		false: m.counters[rangeMerges].WithLabelValues("aborted"),
+	}
 	var causes [observe.Causes]prometheus.Counter
 	for c := range causes {
 		causes[c] = m.counters[chainChanges].WithLabelValues(observe.Cause(c).String())
@@ -136,6 +144,8 @@ func (s *Server) Listener() observe.Listener {
 			freed.Add(float64(e.Bytes))
 			dropped.Add(float64(e.Dropped))
 		},
+		RangeSplit:        func(c observe.SplitCause) { splits[c].Inc() },
+		MergeEnded:        func(merged bool) { merges[merged].Inc() },
 		ChainChanged:      func(c observe.Cause) { causes[c].Inc() },
 		ChainsUnavailable: func(n int) { unavailable.Set(float64(n)) },
 		Repaired:          func(r observe.Repair) { repaired[r.By].Add(float64(r.Bytes)) },

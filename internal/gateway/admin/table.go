@@ -148,6 +148,12 @@ var (
 	chainDirty = read("almanac_chain_dirty_entries", gauge, "log entries", nil,
 		"Log entries that this node's chain replicas have accepted but not yet applied. Before a replica reads a key "+
 			"written by such an entry, it must query the tail of its chain.")
+	rangeSplits = counted("almanac_range_splits_total", counter, "splits", []string{"cause"},
+		"Splits of ranges. Only the leader of the system range counts them. The label `cause` is `command` "+
+			"(requested by a user or a restore), `size` or `load`.")
+	rangeMerges = counted("almanac_range_merges_total", counter, "merges", []string{"result"},
+		"Merges of ranges that have ended. Only the leader of the system range counts them. The label `result` is "+
+			"`merged` or `aborted`.")
 	chainChanges = counted("almanac_chain_changes_total", counter, "changes", []string{"cause"},
 		"Changes to the members or order of replication chains. Only the leader of the system range counts them. The "+
 			"label `cause` is one of: `command` (requested by a user), `silent` (a node is unresponsive or has lost "+

@@ -38,9 +38,17 @@ func BackupSnapshot(
 			resp.Owners = append(resp.Owners, BackupOwner(o))
 		}
 	}
+	automatic := make(map[base.KeyspaceID]map[string]bool)
+	for i := range owners {
+		if k := owners[i].Keyspace; k != nil {
+			automatic[k.ID] = owners[i].Automatic
+		}
+	}
 	for _, r := range m.Ranges {
 		if r.Keyspace != base.SystemKeyspace {
-			resp.Ranges = append(resp.Ranges, backupRange(&r))
+			saved := backupRange(&r)
+			saved.Automatic = automatic[r.Keyspace][string(r.Span.Start)]
+			resp.Ranges = append(resp.Ranges, saved)
 		}
 	}
 	return resp

@@ -51,6 +51,7 @@ var auditFields = map[string]auth.AuditFields{
 
 	almanacv1.Cluster_Init_FullMethodName:           {"expect"},
 	almanacv1.Cluster_Join_FullMethodName:           {"peers"},
+	almanacv1.Cluster_Merge_FullMethodName:          {"keyspace", "key"},
 	almanacv1.Cluster_Split_FullMethodName:          {"keyspace", "key", "topic", "partition"},
 	almanacv1.Cluster_Drain_FullMethodName:          {"node_id", "only_leaders"},
 	almanacv1.Cluster_Undrain_FullMethodName:        {"node_id"},

@@ -202,6 +202,7 @@ var rules = map[string]auth.Rule{
 	almanacv1.Cluster_Init_FullMethodName:           needsAdmin,
 	almanacv1.Cluster_Join_FullMethodName:           needsAdmin,
 	almanacv1.Cluster_Split_FullMethodName:          needsAdmin,
+	almanacv1.Cluster_Merge_FullMethodName:          needsAdmin,
 	almanacv1.Cluster_Drain_FullMethodName:          needsAdmin,
 	almanacv1.Cluster_Undrain_FullMethodName:        needsAdmin,
 	almanacv1.Cluster_Remove_FullMethodName:         needsAdmin,

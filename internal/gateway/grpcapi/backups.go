@@ -179,6 +179,7 @@ func targetOf(m *almanacv1.BackupTarget, from base.Timestamp) (t backups.Target,
 	t.Restore = command.Restore{Name: base.Timestamp(m.Restore), Backup: from, Until: base.Timestamp(m.Revision)}
 	for _, r := range m.Ranges {
 		p := backups.Part{Start: r.Start, From: base.Partition(r.Partition), GCThreshold: base.Timestamp(r.Horizon)}
+		p.Automatic = r.Automatic
 		for _, g := range r.Gaps {
 			p.Gaps = append(p.Gaps, command.Gap{After: base.Timestamp(g.After), Before: base.Timestamp(g.Before)})
 		}

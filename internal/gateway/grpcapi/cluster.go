@@ -205,6 +205,31 @@ func (s *clusterServer) Split(ctx context.Context, r *almanacv1.SplitRequest) (*
 	}, nil
 }
 
+// Merge implements almanacv1.ClusterServer.
+func (s *clusterServer) Merge(ctx context.Context, r *almanacv1.MergeRequest) (*almanacv1.MergeResponse, error) {
+	key, err := s.splitKey(ctx, &almanacv1.SplitRequest{Keyspace: r.Keyspace, Key: r.Key})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	request := &wire.Merge{Key: key, Right: base.RangeID(r.MergedRangeId), OnlyWait: r.MergedRangeId != 0}
+	if !request.OnlyWait {
+		d, err := s.catalogue.RangeAt(ctx, key)
+		if err != nil {
+			return nil, s.status(err)
+		}
+		if bytes.Equal(d.Span.Start, key) {
+			request.Right = d.Range
+		}
+	}
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Merge: request})
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.MergeResponse{
+		RangeId: uint64(reply.Halves[0]), MergedRangeId: uint64(reply.Halves[1]), Pending: reply.Pending,
+	}, nil
+}
+
 // splitKey returns the key at which to split a range. The new range starts at this key. The key
 // includes the keyspace or topic prefix.
 func (s *clusterServer) splitKey(ctx context.Context, r *almanacv1.SplitRequest) ([]byte, error) {
@@ -254,6 +279,7 @@ type leaderReport struct {
 	bytes     uint64
 	live      uint64
 	old       uint64
+	load      uint64
 	nextDueMS int64
 }
 
@@ -329,6 +355,7 @@ func (v *view) addLeaders(r *wire.NodeReport) {
 				bytes:     rep.Bytes,
 				live:      rep.Live,
 				old:       rep.Old,
+				load:      rep.Load,
 				nextDueMS: rep.NextDueMS,
 			}
 		}
@@ -357,6 +384,7 @@ func (v *view) info(d *base.RangeDescriptor) *almanacv1.RangeInfo {
 		Bytes:          o.bytes,
 		LiveBytes:      o.live,
 		OldBytes:       o.old,
+		OpsPerS:        o.load,
 		TargetReplicas: v.target(d),
 		NextDueMs:      o.nextDueMS,
 	}

@@ -26,6 +26,7 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 		"ClockSampleReply":  bodies[ClockSampleReply](),
 		"ReplicaCreate":     bodies[ReplicaCreate](),
 		"Fence":             bodies[Fence](),
+		"ConfirmFreeze":     bodies[ConfirmFreeze](),
 		"ReplicaRemove":     bodies[ReplicaRemove](),
 		"EndRanges":         bodies[EndRanges](),
 		"RangesEnded":       bodies[RangesEnded](),
@@ -74,7 +75,7 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 }
 
 var placementGen = rapid.Custom(func(t *rapid.T) Body {
-	switch rapid.IntRange(adminCreateTopic, adminUsage).Draw(t, "request") {
+	switch rapid.IntRange(adminCreateTopic, adminAutomatic).Draw(t, "request") {
 	case adminCreateTopic:
 		return &PlacementRequest{CreateTopic: new(rapid.Make[CreateTopic]().Draw(t, "topic"))}
 	case adminDeleteTopic:
@@ -87,6 +88,10 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 		return &PlacementRequest{Register: new(rapid.Make[base.NodeDescriptor]().Draw(t, "node"))}
 	case adminSplit:
 		return &PlacementRequest{Split: new(rapid.Make[Split]().Draw(t, "split"))}
+	case adminMerge:
+		return &PlacementRequest{Merge: new(rapid.Make[Merge]().Draw(t, "merge"))}
+	case adminAutomatic:
+		return &PlacementRequest{Automatic: rapid.SliceOfN(rapid.SliceOfN(rapid.Byte(), 1, 4), 1, 3).Draw(t, "keys")}
 	case adminNodeOrder:
 		return &PlacementRequest{
 			NodeOrder: &NodeOrder{
@@ -178,6 +183,11 @@ var records = func() rapid.MakeConfig {
 			e.Flags |= timeline.FlagGuarded
 		}
 		return e
+	}).AsAny()
+	types[reflect.TypeFor[allocator.Replica]()] = rapid.Custom(func(t *rapid.T) allocator.Replica {
+		r := rapid.Make[allocator.Replica]().Draw(t, "replica")
+		r.Next &^= flagLoad // no protocol has such a high number
+		return r
 	}).AsAny()
 	return rapid.MakeConfig{Types: types}
 }()

@@ -3,6 +3,7 @@ package wire
 import (
 	"flag"
 	"reflect"
+	"slices"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
@@ -17,7 +18,8 @@ var rewrite = flag.Bool("rewrite", false, "regenerate testdata/bodies.txt")
 var level4 = []string{
 	"RangeOptions.Changed", "EventRead.Schedules", "EventReadReply.Schedules", "Group.Push", "CreateGroup.Push",
 	"CreateKeyspace.Quota", "AlterKeyspace.Quota", "PlacementRequest.Usage", "PlacementReply.Usage",
-	"HeartbeatReply.Quotas", "Replica.Uncounted", "Keyspace.QuotaBytes",
+	"HeartbeatReply.Quotas", "Replica.Uncounted", "Keyspace.QuotaBytes", "Replica.Load",
+	"PlacementRequest.Merge", "PlacementRequest.Automatic",
 }
 
 // The encoding of messages is the same in all releases that use the same version of the peer
@@ -34,7 +36,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		all := new(PlacementRequest)
 		fuzztest.Fill(all, level4...)
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
-			if one := new(PlacementRequest); field.Name != "Of" && field.Name != "Usage" {
+			if one := new(PlacementRequest); field.Name != "Of" && !slices.Contains(level4, name+"."+field.Name) {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
 				encodings[name+"."+field.Name] = one.Append(nil)
 			}
@@ -57,11 +59,14 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	encodings["CreateGroup.Push"] = (&PlacementRequest{CreateGroup: &CreateGroup{Push: push}}).Append(nil)
 	encodings["Group.Push"] = (&PlacementRequest{SetGroup: &catalogue.Group{Push: push}}).Append(nil)
 	for name, b := range map[string]Body{
-		"PlacementRequest.Usage": &PlacementRequest{Usage: true},
-		"PlacementReply.Usage":   &PlacementReply{Usage: []allocator.Usage{{Keyspace: 2, Live: 3}}},
-		"AlterKeyspace.Quota":    &PlacementRequest{AlterKeyspace: &AlterKeyspace{Quota: new(uint64(2))}},
-		"HeartbeatReply.Quotas":  &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k", true}}}},
-		"Replica.Uncounted":      &Heartbeat{Replicas: []allocator.Replica{{Uncounted: true}}},
+		"PlacementRequest.Usage":     &PlacementRequest{Usage: true},
+		"PlacementRequest.Merge":     &PlacementRequest{Merge: &Merge{Key: []byte("k"), Right: 2, OnlyWait: true}},
+		"PlacementRequest.Automatic": &PlacementRequest{Automatic: [][]byte{[]byte("k")}},
+		"PlacementReply.Usage":       &PlacementReply{Usage: []allocator.Usage{{Keyspace: 2, Live: 3}}},
+		"AlterKeyspace.Quota":        &PlacementRequest{AlterKeyspace: &AlterKeyspace{Quota: new(uint64(2))}},
+		"HeartbeatReply.Quotas":      &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k", true}}}},
+		"Replica.Uncounted":          &Heartbeat{Replicas: []allocator.Replica{{Uncounted: true}}},
+		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {
 		encodings[name] = b.Append(nil)
 	}

@@ -171,11 +171,15 @@ const (
 	flagUncounted // requires feature level command.LimitsLevel
 )
 
+// flagLoad is the highest bit of the byte that flagEnded announces, because the byte of flags is
+// full. It requires feature level command.MergeLevel.
+const flagLoad = 1 << 7
+
 func appendReplica(b []byte, r *allocator.Replica) []byte {
 	flags := byte(0)
 	for i, set := range [...]bool{
 		r.IsLeader, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0,
-		r.Writes != base.Shares{}, r.Next != 0, r.Old|uint64(r.GCThreshold) != 0, r.Uncounted,
+		r.Writes != base.Shares{}, r.Next != 0 || r.Load != 0, r.Old|uint64(r.GCThreshold) != 0, r.Uncounted,
 	} {
 		if set {
 			flags |= 1 << i
@@ -191,7 +195,10 @@ func appendReplica(b []byte, r *allocator.Replica) []byte {
 		b = append(b, r.Writes[:]...)
 	}
 	if flags&flagEnded != 0 {
-		b = append(b, byte(r.Next))
+		b = append(b, byte(r.Next)|codec.Flag(flagLoad, r.Load != 0))
+	}
+	if r.Load != 0 {
+		b = binary.AppendUvarint(b, r.Load)
 	}
 	if flags&flagHistory != 0 {
 		b = codec.AppendNumbers(b, r.Old, uint64(r.GCThreshold))
@@ -225,7 +232,12 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 		}
 	}
 	if flags&flagEnded != 0 {
-		r.Next = base.Protocol(d.Byte())
+		next := d.Byte()
+		if r.Next = base.Protocol(next &^ flagLoad); next&flagLoad != 0 {
+			if r.Load = d.Uvarint(); r.Load == 0 {
+				d.Fail("the optional load of a replica must not be 0 when present")
+			}
+		}
 	}
 	if flags&flagHistory != 0 {
 		if r.Old, r.GCThreshold = d.Uvarint(), base.Timestamp(d.Uvarint()); r.Old|uint64(r.GCThreshold) == 0 {

@@ -26,6 +26,7 @@ type PlacementRequest struct {
 	SetGroup       *catalogue.Group
 	Register       *base.NodeDescriptor
 	Split          *Split
+	Merge          *Merge
 	CreateKeyspace *CreateKeyspace
 	AlterKeyspace  *AlterKeyspace
 	DeleteKeyspace *DeleteKeyspace
@@ -53,6 +54,8 @@ type PlacementRequest struct {
 	// checks whether the cluster's nodes can satisfy these placement constraints; fails with
 	// Invalid if not
 	Fits *Place
+	// Automatic lists the logical keys of restored range boundaries that may merge automatically.
+	Automatic [][]byte
 }
 
 // Reads reports whether the request is read-only.
@@ -66,6 +69,8 @@ func (x *PlacementRequest) Reads() bool {
 // the request.
 func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
 	switch {
+	case x.Merge != nil || len(x.Automatic) > 0:
+		return "merges of ranges", command.MergeLevel
 	case x.CreateKeyspace != nil && x.CreateKeyspace.Quota != nil ||
 		x.AlterKeyspace != nil && x.AlterKeyspace.Quota != nil:
 		return "quotas of keyspaces", command.LimitsLevel
@@ -90,7 +95,7 @@ type PlacementReply struct {
 	Created   bool   // the topic or keyspace did not exist before
 	Pending   string // if some nodes have not applied a catalogue change yet, a description of that change
 	Group     *catalogue.Group
-	Halves    [2]base.RangeID // after a split, the range that was split and the new range
+	Halves    [2]base.RangeID // the left and the right range of a split or merge
 	Node      base.NodeID
 	Nodes     []base.NodeDescriptor
 	Reports   []NodeReport
@@ -298,6 +303,8 @@ const (
 	adminOpenRestored
 	adminFits
 	adminUsage
+	adminMerge
+	adminAutomatic
 )
 
 // Append implements Body. It panics if x is empty.
@@ -328,6 +335,11 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		return codec.AppendNode(append(b, adminRegister), x.Register)
 	case x.Split != nil:
 		return binary.AppendUvarint(codec.AppendBytes(append(b, adminSplit), x.Split.Key), x.Split.SpanEpoch)
+	case x.Merge != nil:
+		return x.Merge.append(append(b, adminMerge))
+	case len(x.Automatic) > 0:
+		return codec.AppendList(append(b, adminAutomatic), x.Automatic,
+			func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
 	case x.NodeOrder != nil:
 		return append(binary.AppendUvarint(append(b, adminNodeOrder), uint64(x.NodeOrder.Node)), byte(x.NodeOrder.Do))
 	case x.CreateKeyspace != nil:
@@ -414,6 +426,13 @@ func (x *PlacementRequest) Decode(b []byte) error {
 		x.ChainOrder = readChainOrder(&d)
 	case adminSplit:
 		x.Split = &Split{Key: d.Bytes(), SpanEpoch: d.Uvarint()}
+	case adminMerge:
+		x.Merge = readMerge(&d)
+	case adminAutomatic:
+		x.Automatic = codec.List(&d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() })
+		if len(x.Automatic) == 0 {
+			d.Fail("the list of automatic boundaries must not be empty")
+		}
 	case adminMove:
 		x.Move = new(catalogue.Move)
 		catalogue.ReadMove(&d, x.Move)

@@ -99,6 +99,9 @@ const (
 	MethodPushStatus Method = 29 // body: PushStatusRequest; reply: PushStatus
 	MethodChanges    Method = 32 // body: ChangesRequest, sent to the leader; reply: Changes
 	MethodKeyLeases  Method = 33 // body: KeyLeasesRequest; reply: KeyLeases
+
+	MethodConfirmFreeze Method = 39 // body: ConfirmFreeze; reply: empty
+	MethodLoadSplitKey  Method = 40 // no body; reply: the logical key that divides the range's load
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.
@@ -109,5 +112,5 @@ func (m Method) Name() string {
 var methodNames = map[Method]string{
 	MethodPropose: "Propose", MethodReadIndex: "ReadIndex", MethodRead: "Read", MethodPlacement: "Placement",
 	MethodEventRead: "EventRead", MethodDeliveryStatuses: "DeliveryStatuses", MethodReservation: "Reservation",
-	MethodKeyLeases: "KeyLeases",
+	MethodKeyLeases: "KeyLeases", MethodConfirmFreeze: "ConfirmFreeze", MethodLoadSplitKey: "LoadSplitKey",
 }

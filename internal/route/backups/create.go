@@ -3,6 +3,7 @@ package backups
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -36,6 +37,9 @@ func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (er
 	if err := b.load(ctx, t, t.span(), 0, &command.Load{Begins: true, Resumes: earlier != nil}); err != nil {
 		return err
 	}
+	if err := b.markAutomatic(ctx, t); err != nil {
+		return err
+	}
 	origins := []catalogue.Origin{t.origin()}
 	if earlier != nil {
 		origins[0].Opened = earlier.Opened // the interrupted restore may already have made some ranges available
@@ -47,6 +51,26 @@ func (b *Backups) CreateTarget(ctx context.Context, t *Target, resumes bool) (er
 		origins = append(origins, catalogue.Origin{Keyspace: k.ID, Name: k.Name})
 	}
 	return b.record(ctx, origins...)
+}
+
+// maxMarkedBoundaries limits the size of a request that marks boundaries as automatic.
+const maxMarkedBoundaries = 1024
+
+// markAutomatic lets the restored boundaries that automatic splits created merge automatically
+// again. In a cluster that cannot merge ranges yet, they stay like all its other boundaries.
+func (b *Backups) markAutomatic(ctx context.Context, t *Target) error {
+	var automatic [][]byte
+	for i, key := range t.splitKeys() {
+		if t.Parts[i+1].Automatic && t.Owner.Topic == nil && b.opts.Store.Level() >= command.MergeLevel {
+			automatic = append(automatic, key)
+		}
+	}
+	for some := range slices.Chunk(automatic, maxMarkedBoundaries) {
+		if _, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{Automatic: some}); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // prepare handles the leftovers of an interrupted restore. If the restore t continues the

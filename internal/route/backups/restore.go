@@ -36,6 +36,8 @@ type Owner struct {
 	// Extended is set if the topic has schedules or push groups, or the keyspace has key leases.
 	// Not every release can restore those.
 	Extended bool
+	// Automatic holds the logical keys of the keyspace's boundaries that automatic splits created.
+	Automatic map[string]bool
 }
 
 // Span returns the span of the keyspace or topic.
@@ -88,7 +90,7 @@ func (b *Backups) Catalogue(ctx context.Context, at base.Timestamp) ([]Owner, er
 
 // ReadCatalogue returns the keyspaces and topics in a catalogue, except for the system keyspace.
 func ReadCatalogue(read Reader) (list []Owner, err error) {
-	results, err := read(catalogue.KeyspaceOriginsSpan(),
+	results, err := read(catalogue.KeyspaceOriginsSpan(), catalogue.AutomaticSpan(),
 		catalogue.KeyspacesSpan(), catalogue.TopicsSpan(), catalogue.AllGroupsSpan())
 	if err != nil {
 		return nil, err
@@ -98,7 +100,7 @@ func ReadCatalogue(read Reader) (list []Owner, err error) {
 		return nil, err
 	}
 	all, made := catalogue.NewMemory(), make(map[string]base.Timestamp)
-	for _, table := range results[1:] {
+	for _, table := range results[2:] {
 		for _, kv := range table.KVs {
 			if err := all.Put(kv.Key, kv.Value); err != nil {
 				return nil, err
@@ -114,10 +116,15 @@ func ReadCatalogue(read Reader) (list []Owner, err error) {
 	for _, id := range slices.Sorted(maps.Keys(successors)) {
 		former[successors[id]] = append(former[successors[id]], id)
 	}
+	automatic := make(map[string]bool) // all keyspaces share it
+	for _, kv := range results[1].KVs {
+		automatic[string(catalogue.BoundaryOf(kv.Key))] = true
+	}
 	for _, k := range all.Keyspaces.All() {
 		if k.ID != base.SystemKeyspace {
 			list = append(list, Owner{
 				Keyspace: k, Made: made[string(catalogue.KeyspaceKey(k.Name))], Former: former[k.ID],
+				Automatic: automatic,
 			})
 		}
 	}
@@ -186,6 +193,7 @@ type Part struct {
 	From        base.Partition // the range's first partition, if the range belongs to a topic
 	GCThreshold base.Timestamp
 	Gaps        command.Gaps
+	Automatic   bool // an automatic split created the range
 }
 
 // missingHistory returns the periods in which at least one backed-up range has no MVCC history.
@@ -326,7 +334,7 @@ func (b *Backups) checkName(ctx context.Context, t *Target, resumes bool) error 
 			problem += ", and was not restored from this " + o.kind() + " of this backup"
 		}
 		return fault.New(fault.AlreadyExists, "%s %q %s", o.kind(), t.Name, problem).WithRemedy("%s", otherName)
-	case o.Topic == nil && c.modified():
+	case o.Topic == nil && c.modified() && !b.unchangedSince(ctx, o, c.origin.Opened):
 		return fault.New(fault.AlreadyExists,
 			"keyspace %q %s: it was restored from this backup, but has been modified since",
 			t.Name, problem).WithRemedy(

@@ -29,11 +29,18 @@ func (r *Router) SplitAt(ctx context.Context, keys [][]byte) error {
 	return nil
 }
 
-// splitAt splits the range that holds key, unless a range already starts at that key.
+// splitAt splits the range that holds key. If an automatic split has already created that boundary,
+// the same request makes it permanent.
 func (r *Router) splitAt(ctx context.Context, key []byte) error {
 	d, err := r.RangeAt(ctx, key)
-	if err != nil || bytes.Equal(d.Span.Start, key) {
+	if err != nil {
 		return err
+	}
+	if bytes.Equal(d.Span.Start, key) {
+		_, automatic, err := Record(ctx, r, &catalogue.AutomaticTable, catalogue.AutomaticKey(key))
+		if !automatic {
+			return err
+		}
 	}
 	// If no range holds the key, the placement service returns an error that explains why.
 	_, err = r.CallPlacement(ctx, &wire.PlacementRequest{Split: &wire.Split{Key: key, SpanEpoch: d.SpanEpoch}})

@@ -114,7 +114,7 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	body, err := r.callSystem(ctx, timeout, wire.MethodPlacement, req.Append(nil), &Request{
 		Writes: !req.Reads(),
 		Idempotent: req.Reads() || req.Register != nil || req.CreateGroup != nil || req.SetGroup != nil ||
-			req.Split != nil ||
+			req.Split != nil || req.Merge != nil || len(req.Automatic) > 0 ||
 			req.AlterKeyspace != nil || req.AlterTopic != nil || req.TopicReady != nil || req.OpenRestored != nil,
 	})
 	if err != nil {

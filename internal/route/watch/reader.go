@@ -198,10 +198,19 @@ func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err err
 		if req.Close {
 			r.closedAt = now
 		}
-		if r.distribute(reply); r.count > 0 {
+		if r.distribute(reply); r.count > 0 && r.absorbed() {
+			r.redistribute()
+		} else if r.count > 0 {
 			r.read()
 		}
 	}
+}
+
+// absorbed reports whether the reader's range has been merged into another. The long polls of two
+// readers of one range would keep ending each other.
+func (r *reader) absorbed() bool {
+	rt, ok := r.hub.opts.Router.CachedRoute(r.span.Start)
+	return ok && rt.Desc.Range != r.id.id
 }
 
 func (r *reader) stall() {
@@ -210,7 +219,7 @@ func (r *reader) stall() {
 	}
 }
 
-// redistribute hands the parts to the readers of the ranges that own their keys after a split.
+// redistribute hands the parts to the readers of the ranges that own their keys now.
 func (r *reader) redistribute() {
 	for _, p := range r.dissolve() {
 		r.hub.place(p)

@@ -1,6 +1,7 @@
 package salvage
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -60,7 +61,9 @@ func (c *candidates) add(source *Source) error {
 	}
 	c.sources = append(c.sources, source)
 	for _, id := range slices.Sorted(maps.Keys(states)) {
-		err = cmp.Or(err, c.addReplica(source, states[id]))
+		if !states[id].IsRemnant() {
+			err = cmp.Or(err, c.addReplica(source, states[id]))
+		}
 	}
 	return err
 }
@@ -118,6 +121,9 @@ func (c *candidates) mostAdvanced() map[base.RangeID]base.LogMark {
 // replica has been dropped, another call continues where this one has stopped.
 func (c *candidates) replayAll(ctx context.Context) error {
 	ends := c.mostAdvanced()
+	slices.SortStableFunc(c.replicas, func(a, b *candidate) int { // a merge depends on the right range
+		return bytes.Compare(b.state.Descriptor.Span.Start, a.state.Descriptor.Span.Start)
+	})
 	for i := 0; i < len(c.replicas); i++ {
 		r := c.replicas[i]
 		if err := c.replay(ctx, r, compareMarks(r.end, ends[r.id()]) >= 0); err != nil {
@@ -135,7 +141,7 @@ const replayBytes = 1 << 20
 
 // replay applies a replica's log. Unless the replica is the most advanced one of its range, replay
 // stops at a split that may never have been committed. Such a split would raise the span epoch of
-// stale data above that of the true data.
+// stale data above that of the true data. The same holds for a merge.
 func (c *candidates) replay(ctx context.Context, r *candidate, mostAdvanced bool) error {
 	for r.state.Next == 0 && r.state.Applied.Index < r.end.Index {
 		if err := ctx.Err(); err != nil {
@@ -144,6 +150,12 @@ func (c *candidates) replay(ctx context.Context, r *candidate, mostAdvanced bool
 		entries, err := r.log().Entries(r.state.Applied.Index+1, r.end.Index+1, replayBytes)
 		if err != nil {
 			return err
+		}
+		if i := slices.IndexFunc(entries[1:], isMerge); i >= 0 { // so that the state before a merge is known
+			entries = entries[:i+1]
+		}
+		if c.doubtfulMerge(r, entries[0], mostAdvanced) {
+			return nil
 		}
 		if !mostAdvanced {
 			if i := slices.IndexFunc(entries, r.doubtfulSplit); i == 0 {
@@ -176,4 +188,22 @@ func (r *candidate) doubtfulSplit(e base.Entry) bool {
 	}
 	c, err := command.Decode(e.Data)
 	return err == nil && !r.source.Log.Has(c.Body.(*command.Split).Right)
+}
+
+func isMerge(e base.Entry) bool {
+	h, err := command.DecodeHeader(e.Data)
+	return e.Type == base.EntryCommand && err == nil && h.Kind == command.KindMerge
+}
+
+// doubtfulMerge reports whether a replica's next entry is a merge that may never have been
+// committed. Even the most advanced log that survives can hold such an entry. The right range has
+// then thawed.
+func (c *candidates) doubtfulMerge(r *candidate, e base.Entry, mostAdvanced bool) bool {
+	if !isMerge(e) || e.Index <= r.commit {
+		return false
+	}
+	right := r.state.Absorbs(e.Data)
+	return right != 0 && (!mostAdvanced || slices.ContainsFunc(c.replicas, func(other *candidate) bool {
+		return other.id() == right && other.source == r.source && other.state.FrozenFor != r.state.Descriptor.SpanEpoch
+	}))
 }

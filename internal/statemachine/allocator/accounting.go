@@ -46,6 +46,8 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		Leases:    NewLeases(LeaseLength, since),
 		Pasts:     make(ChainPasts),
 		Switching: make(map[base.RangeID]ProtocolChange),
+		small:     make(map[base.RangeID]smallPair),
+		swaps:     make(map[base.RangeID]pendingSwap),
 		reports:   make(reports),
 		usage:     usage{make(map[base.RangeID]rangeUsage), make(map[base.KeyspaceID]*keyspaceUsage)},
 		tallies:   make(map[base.NodeID]tally),
@@ -65,6 +67,9 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		}
 		if is == nil || was != nil && was.Protocol != is.Protocol {
 			delete(v.Pasts, was.Range)
+		}
+		if was != nil {
+			delete(v.small, was.Range)
 		}
 	}
 	return v
@@ -157,7 +162,8 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		list[i].Replica = r
 		v.usage.update(r.Range, list)
 		v.nodesChanged = v.nodesChanged || r.IsLeader != was.IsLeader
-		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 || r.Next != 0 {
+		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 ||
+			r.Next != 0 || v.SplitLoad != 0 && r.Load >= v.SplitLoad/4 {
 			v.dirty[r.Range] = true
 		}
 	}
@@ -215,6 +221,7 @@ func (n *Node) applyChange(was, is Replica) {
 		n.active++
 	}
 	n.bytes += is.Bytes - was.Bytes
+	n.load += is.Load - was.Load
 	if was.IsLeader != is.IsLeader || was.Replica != is.Replica || was.SpanEpoch != is.SpanEpoch ||
 		was.ConfigEpoch != is.ConfigEpoch || was.Next != is.Next || was.Active != is.Active {
 		n.needsReview[is.Range] = true

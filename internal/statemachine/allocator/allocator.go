@@ -36,6 +36,10 @@ type View struct {
 	// Switching holds the ranges that are changing their replication protocol.
 	Switching map[base.RangeID]ProtocolChange
 
+	small    map[base.RangeID]smallPair // by the ID of the right range
+	swaps    map[base.RangeID]pendingSwap
+	nextSwap clock.Mono // when the loads will reflect the last swap
+
 	reports      reports
 	usage        usage
 	tallies      map[base.NodeID]tally
@@ -62,7 +66,10 @@ type Node struct {
 	leaders     int                   // number of its replicas that lead their ranges
 	active      int                   // number of its replicas that are active in chains
 	bytes       uint64                // total size of its replicas
+	load        uint64                // operations per second of the ranges that it leads
 	needsReview map[base.RangeID]bool // ranges whose state on the node may differ from the catalogue
+
+	overloadedSince clock.Mono // 0 unless its load is far above the average
 }
 
 // Capacity describes a node's hardware resources. Disk and memory sizes are in bytes.
@@ -109,6 +116,8 @@ type Replica struct {
 	GCThreshold base.Timestamp
 	// Uncounted is set if Live is unknown, as after a split. It needs command.LimitsLevel.
 	Uncounted bool
+	// Load is the operations per second that a leader serves. It needs command.MergeLevel.
+	Load uint64
 
 	// The remaining fields are set only for chain replicas.
 

@@ -36,12 +36,14 @@ const (
 //   - off a node that is being drained or is low on disk space (even for the system range);
 //   - to the node that a user requested;
 //   - to the locality that the range's policy prefers;
-//   - from a node that leads many ranges to a node that leads fewer.
+//   - from a node that leads many ranges to a node that leads fewer;
+//   - from an overloaded node, in exchange for a quiet range.
 //
 // The node that runs the timestamp oracle is slightly favoured, because a leader on that node gets
 // write timestamps without a network round trip.
 func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 	transfers := make(map[base.NodeID][]Transfer)
+	p.swapLeaders(transfers)
 	early := p.now.Sub(p.Since) < transferDelay
 	for _, d := range slices.Concat(p.busy, p.steady) {
 		from := p.hosts[d.leader.node]
@@ -50,7 +52,7 @@ func (p *Pass) Leaders() map[base.NodeID][]Transfer {
 		if wanted := p.wantedLeader(d.Range); wanted != 0 {
 			waits = moved && d.NodeOf(last.To) == wanted
 		}
-		if from == nil || waits {
+		if _, swaps := p.swaps[d.Range]; from == nil || waits || swaps {
 			continue
 		}
 		if r, to := p.successor(d.RangeDescriptor, d.leader.Replica, from); to != nil {

@@ -29,6 +29,7 @@ const (
 	KindMove     = "move"     // move a replica to another node
 	KindReduce   = "reduce"   // remove replicas beyond the desired count
 	KindTransfer = "transfer" // transfer leadership to another replica
+	KindMerge    = "merge"    // merge the range into its left neighbour
 )
 
 // Steps returns the names of the steps of this placement task, in order.
@@ -36,6 +37,8 @@ func (o *Operator) Steps() []string {
 	switch o.Kind {
 	case KindReduce:
 		return []string{"change the members"}
+	case KindMerge:
+		return []string{"move the replicas", "freeze and merge"}
 	case KindTransfer:
 		return []string{"hand over"}
 	}
@@ -45,8 +48,13 @@ func (o *Operator) Steps() []string {
 // Operators returns the running and queued placement tasks, such as replica moves. It includes only
 // ranges that this planning pass has visited.
 func (p *Pass) Operators() (list []Operator) {
+	for _, m := range p.Catalogue.Merges.All() {
+		list = append(list, p.mergeOperator(m))
+	}
 	for _, d := range p.busy {
-		list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
+		if m := p.Catalogue.MergeOf(d.Range); m == nil || m.Right != d.Range {
+			list = append(list, p.raftOperator(d.RangeDescriptor, d.leader.Replica))
+		}
 	}
 	for _, d := range p.chains {
 		if o := p.chainOperator(d.RangeDescriptor); o.Step > 0 {
@@ -149,6 +157,10 @@ func (p *Pass) MayMove(m catalogue.Move) error {
 			"cannot transfer leadership: range %d is a chain, and the leader of a chain is always its head",
 			m.Range).OnRange(m.Range).
 			WithRemedy("make the node the head of the chain instead: almanac cluster chain reorder")
+	}
+	if merge := p.Catalogue.MergeOf(m.Range); merge != nil {
+		return fault.New(fault.Invalid, "range %d is being merged into range %d", merge.Right, merge.Left).
+			OnRange(m.Range).WithRemedy("retry when `almanac cluster operators` no longer shows the merge")
 	}
 	if to == nil {
 		return fault.New(fault.NotFound, "the cluster has no node %d", m.To).WithRemedy("see `almanac cluster nodes`")

@@ -71,6 +71,7 @@ func (v *View) Pass(now clock.Mono) *Pass {
 	for _, m := range v.Catalogue.Moves.All() {
 		p.moves[m.Range] = *m
 	}
+	p.addAlignments()
 	nodes, total := v.Catalogue.Nodes.All(), 0
 	for _, n := range nodes {
 		h := v.host(n, now)

@@ -18,6 +18,8 @@ type Settings struct {
 	NoRebalance bool          // rebalancing of replicas and leaders is disabled
 	Arrivals    int           // maximum number of new replicas for which a node receives snapshots at the same time
 	Snapshots   uint64        // snapshot rate limit in bytes per second, for each node and in each direction
+	SplitLoad   uint64        // ranges of keyspaces split above this many operations per second; 0 means never
+	MergeAfter  time.Duration // how long two ranges must be small and quiet before they merge; 0 means never
 	// CronosPartitions is the number of partitions of the topics that CronosDB's API creates.
 	CronosPartitions int
 }
@@ -61,6 +63,14 @@ var settings = []struct {
 			s.DownAfter = d
 			return err == nil && d >= MinDownAfter
 		}},
+	{"merge-after", "how long two adjacent ranges must be small and quiet before they merge",
+		"0 for never, or a duration of at least 10s",
+		func(s Settings) string { return s.MergeAfter.String() },
+		func(s *Settings, v string) (ok bool) {
+			d, err := time.ParseDuration(v)
+			s.MergeAfter = d
+			return err == nil && (d == 0 || d >= 10*time.Second)
+		}},
 	{"moves-per-node", "how many new replicas a node receives at a time", "a number from 1 to 100",
 		func(s Settings) string { return strconv.Itoa(s.Arrivals) },
 		func(s *Settings, v string) (ok bool) {
@@ -75,6 +85,14 @@ var settings = []struct {
 			n, err := strconv.ParseUint(v, 10, 32)
 			s.Snapshots = n << 20
 			return err == nil && n >= 1 && n <= 10_000
+		}},
+	{"split-load", "load above which ranges of keyspaces split automatically, in operations per second",
+		"0 for never, or a number from 100 to 1000000000",
+		func(s Settings) string { return strconv.FormatUint(s.SplitLoad, 10) },
+		func(s *Settings, v string) (ok bool) {
+			n, err := strconv.ParseUint(v, 10, 64)
+			s.SplitLoad = n
+			return err == nil && (n == 0 || n >= 100 && n <= 1e9)
 		}},
 	{"split-size", "size above which ranges of topics split automatically, in MiB",
 		"0 for never, or a number from 8 to 1024",

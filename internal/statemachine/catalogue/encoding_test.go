@@ -57,8 +57,11 @@ func TestRecordsOnDisk(t *testing.T) {
 		"setting": {SettingTable.Encode(&Setting{Name: "a", Value: "b"}), "01" + "0161" + "0162"},
 		"move": {MoveTable.Encode(&Move{Range: 300, From: 1, To: 2, Position: 3}),
 			"02" + "ac02" + "01" + "02" + "03"},
-		"deletion": {DeletionTable.Encode(&Deletion{Keyspace: 300, Topic: 1}), "01" + "ac02" + "01"},
-		"drain":    {DrainTable.Encode(&Drain{Node: 300, OnlyLeaders: true}), "01" + "ac02" + "01"},
+		"merge": {MergeTable.Encode(&Merge{Left: 300, Right: 2, LeftEpoch: 3, RightEpoch: 4, Requested: true}),
+			"01" + "ac02" + "02" + "03" + "04" + "01"},
+		"automatic boundary": {AutomaticTable.Encode(&Automatic{}), "01"},
+		"deletion":           {DeletionTable.Encode(&Deletion{Keyspace: 300, Topic: 1}), "01" + "ac02" + "01"},
+		"drain":              {DrainTable.Encode(&Drain{Node: 300, OnlyLeaders: true}), "01" + "ac02" + "01"},
 		"node": {NodeTable.Encode(&Node{base.NodeDescriptor{Node: 1, Address: "a:1", Peer: "a:2", HTTP: "a:3",
 			Version:  "v1",
 			Instance: 7, Incarnation: base.Incarnation{Directory: 1, Starts: 2, Process: 200}}, "a=b", 3}),
@@ -129,6 +132,7 @@ func FuzzDecode(f *testing.F) {
 	seed(f, &RoleTable)
 	seed(f, &TokenTable)
 	seed(f, &OriginTable)
+	seed(f, &MergeTable)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		roundTrip(t, &ClusterTable, b)
 		roundTrip(t, &CounterTable, b)
@@ -147,6 +151,8 @@ func FuzzDecode(f *testing.F) {
 		roundTrip(t, &RoleTable, b)
 		roundTrip(t, &TokenTable, b)
 		roundTrip(t, &OriginTable, b)
+		roundTrip(t, &MergeTable, b)
+		roundTrip(t, &AutomaticTable, b)
 		if at, err := DecodeLastBackup(b); err == nil && string(EncodeLastBackup(at)) != string(b) {
 			t.Errorf("%x does not survive a round trip as the record of the last backup", b)
 		}

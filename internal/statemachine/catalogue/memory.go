@@ -24,6 +24,8 @@ type Memory struct {
 	Drains    Rows[Drain]
 	Deletions Rows[Deletion]
 	Moves     Rows[Move]
+	Merges    Rows[Merge]
+	Automatic Rows[Automatic]
 	Settings  Rows[Setting]
 	Rules     rbac.Rules
 	Users     Rows[rbac.User]
@@ -58,6 +60,8 @@ func NewMemory() *Memory {
 		Dropped:   newRows(&RangeTable, DroppedSpan()),
 		Settings:  newRows(&SettingTable, tableSpan(tableSetting)),
 		Moves:     newRows(&MoveTable, tableSpan(tableMove)),
+		Merges:    newRows(&MergeTable, tableSpan(tableMerge)),
+		Automatic: newRows(&AutomaticTable, AutomaticSpan()),
 		Drains:    newRows(&DrainTable, tableSpan(tableDrain)),
 		Deletions: newRows(&DeletionTable, tableSpan(tableDeletion)),
 		Users:     newRows(&UserTable, tableSpan(tableUser)),
@@ -150,9 +154,9 @@ func (m *Memory) Delete(s base.Span) {
 	}
 }
 
-func (m *Memory) tables() [15]rows {
+func (m *Memory) tables() [17]rows {
 	return [...]rows{&m.Ranges, &m.Nodes, &m.Keyspaces, &m.Topics, &m.Groups, &m.Dropped, &m.Drains, &m.Deletions,
-		&m.Moves, &m.Settings, &m.counters,
+		&m.Moves, &m.Merges, &m.Automatic, &m.Settings, &m.counters,
 		&m.rules, &m.Users, &m.Roles, &m.Tokens}
 }
 

@@ -124,6 +124,8 @@ func fence(st *State, c *Command, l *Local) *fault.Error {
 		return f
 	}
 	switch {
+	case st.Frozen() && c.Kind != KindAbortMerge:
+		return fault.New(fault.WrongRange, "range %d is being merged into its neighbour", st.Descriptor.Range)
 	case c.Timed && c.Time == 0:
 		return fault.New(fault.Invalid,
 			"a command of kind %v must carry the leader's current time, but the leader did not set it", c.Kind)
@@ -150,7 +152,7 @@ func fence(st *State, c *Command, l *Local) *fault.Error {
 func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 	if c.SpanEpoch != r.SpanEpoch && (c.SpanEpoch != 0 || !c.Kind.row().internal) {
 		return fault.New(fault.WrongRange,
-			"stale route: a split has moved range %d to span epoch %d, but the command was built for span epoch %d",
+			"stale route: range %d is at span epoch %d, but the command was built for span epoch %d",
 			r.Range, r.SpanEpoch, c.SpanEpoch)
 	}
 	for _, list := range [2][]base.Span{c.Reads, c.Writes} {

@@ -187,6 +187,7 @@ func drawState(t *rapid.T) *State {
 		Live:         rapid.Int64().Draw(t, "live"), LiveEpoch: rapid.Uint64().Draw(t, "live epoch"),
 		Old: rapid.Int64().Draw(t, "old"), OldEpoch: rapid.Uint64().Draw(t, "old epoch"),
 		Locks: rapid.Uint64().Draw(t, "locks"), Closing: rapid.Bool().Draw(t, "closing"),
+		FrozenFor: rapid.Uint64().Draw(t, "frozen for"), MergedAt: rapid.Uint64().Draw(t, "merged at"),
 	}
 }
 

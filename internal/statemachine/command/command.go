@@ -85,7 +85,12 @@ type State struct {
 	// restore. It is nil if there are none.
 	Loading Restore
 	Gaps    *Gaps
-	Unknown []byte // fields written by a newer version, preserved verbatim
+
+	// FrozenFor is the span epoch at which the left neighbour will absorb this range, or 0 if the
+	// range is not frozen. MergedAt is the span epoch at which this range last absorbed its right
+	// neighbour, or 0.
+	FrozenFor, MergedAt uint64
+	Unknown             []byte // fields written by a newer version, preserved verbatim
 }
 
 // Result is the result of applying a command. At most one of the fields Txn, Published, Outcomes,

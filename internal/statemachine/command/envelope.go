@@ -138,7 +138,7 @@ func Touches(env []byte) (reads, writes []base.Span, err error) {
 // `all` is true if the command may affect reads anywhere in the range.
 func Changes(env []byte) (writes []base.Span, all bool) {
 	h, err := DecodeHeader(env)
-	if err != nil || h.Kind == KindSplit || h.Kind == KindEndLeases {
+	if err != nil || h.Kind == KindSplit || h.Kind == KindMerge || h.Kind == KindEndLeases {
 		return nil, true
 	}
 	_, writes, err = Touches(env)

@@ -315,6 +315,12 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 		}
 		return c
+	case KindFreeze:
+		return new(rapid.Make[Freeze]().Draw(t, "freeze"))
+	case KindMerge:
+		return new(rapid.Make[Merge]().Draw(t, "merge"))
+	case KindAbortMerge:
+		return new(rapid.Make[AbortMerge]().Draw(t, "abort"))
 	case KindMarkLoss:
 		return &MarkLoss{}
 	case KindLeases, KindEndLeases:

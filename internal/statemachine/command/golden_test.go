@@ -16,13 +16,17 @@ import (
 var rewrite = flag.Bool("rewrite", false, "regenerate testdata/commands.txt")
 
 // level4 are the fields that feature level 4 added. They have encodings of their own below.
-var level4 = []string{"Write.Trace", "Write.Lease", "Item.IfPending", "Cancel.First"}
+var level4 = []string{
+	"Write.Trace", "Write.Lease", "Item.IfPending", "Cancel.First", "State.FrozenFor", "State.MergedAt",
+}
 
 // Logs and state records keep the form in which they were written.
 func TestCommandEncodingsAreStable(t *testing.T) {
 	st := new(State)
-	fuzztest.Fill(st)
-	encodings := map[string][]byte{"state": EncodeState(nil, st)}
+	fuzztest.Fill(st, level4...)
+	encodings := map[string][]byte{
+		"state": EncodeState(nil, st), "state of a merge": EncodeState(nil, &State{FrozenFor: 2, MergedAt: 3}),
+	}
 	for k := KindNoop; int(k) < len(kinds); k++ {
 		if !k.known() {
 			continue

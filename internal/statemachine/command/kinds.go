@@ -44,6 +44,9 @@ const (
 	KindLeases         Kind = 38
 	KindEndLeases      Kind = 39 // like KindLeases, but may delete any key of the range
 	KindMarkLoss       Kind = 40 // records that a forced recovery may have lost writes
+	KindFreeze         Kind = 41
+	KindMerge          Kind = 42
+	KindAbortMerge     Kind = 43
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -158,6 +161,11 @@ var kinds = [...]kind{
 	KindMarkLoss: withBody(kind{
 		name: "mark of lost writes", needsTimestamp: true, raisesClock: true, level: WatchLevel,
 	}, encodeNothing[MarkLoss], decodeNothing[MarkLoss], applyMarkLoss),
+	KindFreeze: withBody(kind{name: "freeze", level: MergeLevel}, encodeFreeze, decodeFreeze, applyFreeze),
+	KindMerge: withBody(kind{name: "merge", needsTimestamp: true, raisesClock: true, level: MergeLevel},
+		encodeMerge, decodeMerge, applyMerge),
+	KindAbortMerge: withBody(kind{name: "abort of a merge", internal: true, loads: true, level: MergeLevel},
+		encodeAbortMerge, decodeAbortMerge, applyAbortMerge),
 }
 
 // withBody completes k with the functions that encode, decode and apply a command body of type *T.

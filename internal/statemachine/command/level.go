@@ -105,6 +105,9 @@ const TracedCallLevel = 4
 // keyspaces.
 const LimitsLevel = 4
 
+// MergeLevel is the feature level that introduced merges, load reports and splits by load.
+const MergeLevel = 4
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

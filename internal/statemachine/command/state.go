@@ -34,7 +34,9 @@ const (
 	tagClosing       = 17
 	tagLoading       = 18
 	tagGaps          = 19
-	lastTag          = tagGaps
+	tagFrozenFor     = 20
+	tagMergedAt      = 21
+	lastTag          = tagMergedAt
 )
 
 // EncodeState encodes the state of a range and appends it to b.
@@ -65,6 +67,8 @@ func EncodeState(b []byte, st *State) []byte {
 	if st.Gaps != nil {
 		b = appendSized(append(b, tagGaps), func(b []byte) []byte { return codec.AppendList(b, *st.Gaps, AppendGap) })
 	}
+	b = appendField(b, tagFrozenFor, st.FrozenFor)
+	b = appendField(b, tagMergedAt, st.MergedAt)
 	return append(b, st.Unknown...)
 }
 
@@ -151,6 +155,10 @@ func (st *State) setField(tag uint64, value []byte) error {
 		st.Closing = d.Bool()
 	case tagLoading:
 		st.Loading = readRestore(&d)
+	case tagFrozenFor:
+		st.FrozenFor = d.Uvarint()
+	case tagMergedAt:
+		st.MergedAt = d.Uvarint()
 	case tagGaps:
 		if gaps := Gaps(codec.List(&d, 2, ReadGap)); len(gaps) > 0 {
 			st.Gaps = &gaps

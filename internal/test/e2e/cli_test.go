@@ -577,7 +577,7 @@ func shellCluster(s shell) {
 	}
 	ranges := s.wants(s.do(0, "cluster", "ranges"), int(status.num("ranges")),
 		"range_id keyspace topic start end span_epoch config_epoch state protocol replicas learners leader bytes "+
-			"live_bytes old_bytes next_due_ms")
+			"live_bytes old_bytes ops_per_s next_due_ms")
 	if leaders != int64(len(ranges)) || replicas != 3*leaders {
 		s.t.Errorf("%d leaders and %d replicas of %d ranges", leaders, replicas, len(ranges))
 	}

@@ -93,6 +93,7 @@ var injectionExceptions = map[string]string{
 	"internal/network/ports os":               "to recognize the error for an unavailable address",
 	"internal/network/ports syscall":          "to recognize the error for an unavailable address",
 	"internal/network/ports time.Now":         "sockets operate in real time",
+	"internal/cluster/load math/rand/v2":      "a generator with a fixed seed samples keys",
 	"internal/route/router math/rand/v2":      "jitter between attempts",
 	"internal/route/events math/rand/v2":      "to choose a partition for events without a key",
 	"internal/disk/statestore os":             "the disk layer opens files",

@@ -478,6 +478,33 @@ const (
 	// The end of a key lease deletes a key that no longer carries it.
 	EndDeletesOverwritten
 
+	// Merges.
+
+	// R3: placement proposes the merge as soon as one node has confirmed the freeze.
+	MergeWithoutAllNodes
+	// R3: placement thaws the right range without aborting the merge in the left range's log.
+	ThawWithoutAbort
+	// R3: an abort leaves the span epoch of a range that is not frozen, so a late freeze succeeds.
+	LateFreezeAccepted
+	// R3: a node destroys a frozen replica that its left neighbour has yet to absorb.
+	FrozenReplicaRemoved
+	// R3: a snapshot from after a merge leaves the right replica's state record in place.
+	SnapshotKeepsNeighbour
+	// R3: a node deletes the right replica's log before it has flushed the merge.
+	MergeNotFlushed
+	// R3: a node confirms a freeze that a crash could undo.
+	FreezeNotFlushed
+	// R3: a frozen range serves reads.
+	FrozenRangeReads
+	// K10: the merged range claims to know the requests that the right range has applied.
+	MergeKeepsRequestLog
+	// K6: the merged range does not track the transactions of the right range.
+	MergeForgetsLocks
+	// K6: the merged range keeps its buffer of recent changes, which lacks the right range.
+	BufferSurvivesMerge
+	// The merged range has no timers for the key leases of the right range.
+	MergeForgetsLeases
+
 	// Security and API servers.
 
 	// The peer port accepts any certificate of the cluster's CA as a node certificate.

@@ -35,6 +35,8 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{GapReadable, "statemachine/command", "TestLoad"},
 		{OpenedEarly, "statemachine/command", "TestLoad"},
 		{GroupsRun, "route/backups", "TestTargetChecksTimeRecordsAndGroups"},
+		{LateFreezeAccepted, "statemachine/command", "TestAbortMergeRejectsLateCommands"},
+		{MergeKeepsRequestLog, "cluster/store", "TestWriteRetriedAfterMergeIsAppliedOnce"},
 		{SplitServed, "cluster/replica", "TestNothingIsDeliveredDuringSplit"},
 		{MembersEarly, "cluster/replica", "TestMembershipChangeWaitsForDurableCommitIndex"},
 		{MovedForgetsID, "statemachine/timeline", "TestModel"},

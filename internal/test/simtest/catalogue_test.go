@@ -25,7 +25,7 @@ import (
 // mutations leave it out, because it would move leaders there.
 func (n *node) openPlacement() {
 	n.placement = nil
-	if c := &n.w.cfg; c.Small && !n.w.chained() || c.Mutation != nil && !c.Mutation.placed && !c.Grow {
+	if c := &n.w.cfg; c.Small && !n.w.chained() && !c.Merges || c.Mutation != nil && !c.Mutation.placed && !c.Grow {
 		return
 	}
 	n.placement = placement.New(placement.Options{

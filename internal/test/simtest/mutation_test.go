@@ -51,6 +51,10 @@ type Mutation struct {
 	letters bool
 	// switches has the keys change their protocol all the time.
 	switches bool
+	// merges has the ranges of keys split and merge all the time.
+	merges bool
+	// watches adds clients that watch keys, and leases replaces all clients with those of key leases.
+	watches, leases bool
 	// saves adds a client that makes backups, and others whose transactions write several ranges.
 	saves bool
 	// moves adds clients whose transactions write several ranges, and events with guards.
@@ -228,6 +232,35 @@ var mutations = []Mutation{
 	{name: "entries kept that contradict the head's", rule: "C5", where: "chain/step.go",
 		caught: `invariant|did not recover`, bugs: []mutation.Bug{mutation.ChainNotTruncated},
 		script: "chain_joins_with_an_old_suffix"},
+	mergeBug("waits for one node only", `did not recover|broken|invariant|lag behind|belong nowhere`,
+		mutation.MergeWithoutAllNodes),
+	mergeBug("thaws without an abort in the left range", `invariant|R1`, mutation.ThawWithoutAbort),
+	mergeBug("loses a frozen replica that its neighbour needs", `did not recover|lag behind|belong nowhere`,
+		mutation.FrozenReplicaRemoved),
+	mergeBug("by snapshot keeps the right replica's state", `invariant|broken`, mutation.SnapshotKeepsNeighbour),
+	mergeBug("deletes the right log before a flush", `did not recover|broken|invariant|lag behind`,
+		mutation.MergeNotFlushed),
+	mergeBug("does not flush the freeze", `did not recover|lag behind|belong nowhere`, mutation.FreezeNotFlushed),
+	mergeBug("lets a frozen range serve reads", stale+`|K4`, mutation.FrozenRangeReads),
+	mergeBug("forgets the locks of the right range", `lock|did not recover|watch`, mutation.MergeForgetsLocks).
+		with(func(p *Mutation) { p.moves, p.watches = true, true }),
+	mergeBug("keeps the buffer of recent changes", `watch`, mutation.BufferSurvivesMerge).
+		with(func(p *Mutation) { p.watches = true }),
+	mergeBug("forgets the leases of the right range", `lease|did not recover`, mutation.MergeForgetsLeases).
+		with(func(p *Mutation) { p.leases = true }),
+}
+
+// mergeBug returns a mutation of the merge protocol.
+func mergeBug(name, caught string, bug mutation.Bug) Mutation {
+	return Mutation{
+		name: "merge " + name, rule: "R3", where: "merges", caught: caught, bugs: []mutation.Bug{bug}, nodes: 3,
+		placed: true, merges: true,
+	}
+}
+
+func (p Mutation) with(change func(*Mutation)) Mutation {
+	change(&p)
+	return p
 }
 
 // focus is one kind of fault, about one each second, for bugs that only this kind shows.
@@ -308,6 +341,7 @@ func (p *Mutation) hunt(t *testing.T, first, last uint64) (found *Result, seed u
 			cfg := Config{
 				Seed: seed, Faults: *simtime, Nodes: p.nodes, Mutation: p, Grow: p.grow, Switch: p.switches,
 				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
+				Merges: p.merges, Watches: p.watches, Leases: p.leases,
 			}
 			if p.long {
 				cfg.Faults, cfg.KeysOnly = cmp.Or(*simtime, 2*time.Minute), true

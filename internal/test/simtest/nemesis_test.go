@@ -31,6 +31,9 @@ func (m *nemesis) start() {
 	if w.chained() {
 		m.pace *= chainPace
 	}
+	if w.cfg.Merges {
+		m.pace *= 3 // a merge needs all its nodes
+	}
 	if w.cfg.LoseDisks || w.cfg.Grow {
 		m.faults = slices.Repeat([]func(*node){m.loseDisks}, 12)
 	}
@@ -63,6 +66,9 @@ func (m *nemesis) start() {
 		m.moveLater()
 		m.replaceLater()
 		m.alterLater()
+	}
+	if w.cfg.Merges {
+		m.mergeLater()
 	}
 	if w.cfg.Switch {
 		m.switchLater()

@@ -194,6 +194,9 @@ func (w *World) systemNodes() []base.NodeID {
 // nodesOf returns the nodes with a replica of a range.
 func (w *World) nodesOf(r base.RangeID) []base.NodeID {
 	var ids []base.NodeID
+	for _, rep := range w.absorbed[r].Replicas {
+		ids = append(ids, rep.Node)
+	}
 	for i := range w.ranges {
 		if w.ranges[i].Range == r {
 			for _, rep := range w.ranges[i].Replicas {

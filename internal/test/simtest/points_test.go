@@ -23,10 +23,11 @@ var (
 type work string
 
 const (
-	mixed        work = "mixed"     // a bit of everything
-	toRaft       work = "raft"      // keys change to raft
-	toChain      work = "chain"     // and back
-	transferring work = "transfers" // transactions write several ranges
+	mixed         work = "mixed"     // a bit of everything
+	toRaft        work = "raft"      // keys change to raft
+	toChain       work = "chain"     // and back
+	transferring  work = "transfers" // transactions write several ranges
+	mergingRanges work = "merge"     // two ranges merge
 )
 
 // death says when and how a node dies.
@@ -69,6 +70,8 @@ func dieAt(t *testing.T, d death, trace func(string)) (res Result, passed []stri
 		switch d.while {
 		case toRaft, toChain:
 			cfg.Protocol, cfg.KeysOnly, workload = base.ProtocolChain, true, (*World).changeWorkload
+		case mergingRanges:
+			cfg.Protocol, cfg.Merges, cfg.KeysOnly, workload = base.ProtocolRaft, true, true, (*World).mergeWorkload
 		case transferring:
 			// a small cluster has no catalogue, which routers need
 			cfg.Small, cfg.Transfers, workload = false, true, (*World).transferWorkload

@@ -31,7 +31,7 @@ func TestSalvageUnderFaults(t *testing.T) {
 	for i := range *salvageSeeds {
 		cfg := Config{
 			Seed: *first + 1300 + uint64(i), Faults: 15 * time.Second, Backups: true, Transfers: true,
-			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0,
+			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0, Merges: i%4 == 2,
 			Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2],
 		}
 		t.Run(fmt.Sprintf("seed=%d", cfg.Seed), func(t *testing.T) {

@@ -28,7 +28,7 @@ var (
 func configure(seed uint64) Config {
 	return Config{
 		Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves,
-		Switch: *changes, Watches: *watching, Leases: *leasing,
+		Switch: *changes, Watches: *watching, Leases: *leasing, Merges: *merging,
 	}
 }
 
@@ -83,6 +83,9 @@ func replay(cfg Config) string {
 	}
 	if cfg.Switch {
 		s += " -changes"
+	}
+	if cfg.Merges {
+		s += " -merging"
 	}
 	if cfg.Watches {
 		s += " -watching"

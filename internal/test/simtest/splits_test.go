@@ -29,6 +29,13 @@ func (w *World) learn(d *base.RangeDescriptor) bool {
 	if d.Keyspace > base.DefaultKeyspace || d.Topic > topic {
 		return true // it will be deleted, see shopClient
 	}
+	if last, gone := w.absorbed[d.Range]; gone {
+		if d.SpanEpoch > last.SpanEpoch {
+			w.violated("invariant 8: range %d has thawed although its neighbour has absorbed it", d.Range)
+		}
+		return true
+	}
+	w.learnMerges(d)
 	i := slices.IndexFunc(w.ranges, func(known base.RangeDescriptor) bool { return known.Range == d.Range })
 	switch {
 	case i < 0:
@@ -189,7 +196,7 @@ func (o *watcher) alone(n *node, v *replica.Visible) {
 // serves says whether a replica could serve: it leads, has applied all that it knows to be
 // committed, and a majority is still in its term.
 func (o *watcher) serves(v *replica.Visible) bool {
-	if !v.Serving || v.Applied.Index < v.Commit {
+	if !v.Serving || v.Applied.Index < v.Commit || v.FrozenFor != 0 {
 		return false
 	}
 	voters, with := 0, 0

@@ -34,6 +34,8 @@ type Config struct {
 	Protocol base.Protocol
 	// Switch makes the ranges of keys change from chains to raft and back all the time.
 	Switch bool
+	// Merges makes the ranges of keys split and merge all the time.
+	Merges bool
 	// Transfers adds clients whose transactions write several ranges.
 	Transfers bool
 	// Backups adds a client that makes backups all the time and judges each.
@@ -53,16 +55,17 @@ type Config struct {
 
 // World is a simulated cluster with everything around it. It belongs to one goroutine.
 type World struct {
-	cfg    Config
-	rng    *rand.Rand    // for decisions of the simulator
-	now    *clock.Manual // true time; nodes have their own clocks
-	repl   *simnet.Network
-	calls  *simnet.Network
-	lost   map[[2]base.NodeID]bool // pairs of nodes of which the first will soon hear that the connection broke
-	nodes  []*node
-	ranges []base.RangeDescriptor // as the replicas that know most describe them
-	past   base.RangeDescriptor   // the last range that was split, before that
-	splits int                    // asked for
+	cfg      Config
+	rng      *rand.Rand    // for decisions of the simulator
+	now      *clock.Manual // true time; nodes have their own clocks
+	repl     *simnet.Network
+	calls    *simnet.Network
+	lost     map[[2]base.NodeID]bool // pairs of nodes of which the first will soon hear that the connection broke
+	nodes    []*node
+	ranges   []base.RangeDescriptor                // as the replicas that know most describe them
+	past     base.RangeDescriptor                  // the last range that was split, before that
+	splits   int                                   // asked for
+	absorbed map[base.RangeID]base.RangeDescriptor // by their left neighbours
 
 	catalogued bool // the catalogue has its first records
 	replacing  bool // a node joins, and then another one leaves
@@ -114,7 +117,7 @@ type Counts struct {
 	// of a group; events that it was to get again; ids that were taken
 	Resets, Replayed, Duplicates                                          int
 	Leaders, Installs, Applied, Turns, Messages, Truncations, MemoryLooks int
-	Splits, Halved, Moves, Destroyed                                      int
+	Splits, Merges, Halved, Moves, Destroyed                              int
 	Removals                                                              int // during which the node is to die
 	// of the members of ranges, and of the cluster
 	Changes, Removed int
@@ -186,10 +189,13 @@ func newWorld(cfg Config) *World {
 	}
 	cfg.Grow = cfg.Grow || cfg.Seed%6 == 0 && cfg.Nodes == 0 && !cfg.Small && !cfg.LoseDisks && cfg.Mutation == nil
 	cfg.Protocol = protocolOf(&cfg)
+	cfg.KeysOnly = cfg.KeysOnly || cfg.Merges && !cfg.Transfers && !cfg.Backups
 	w := &World{
 		cfg: cfg,
 		rng: rand.New(rand.NewPCG(cfg.Seed, 1)),
 		now: clock.NewManual(startMS),
+
+		absorbed: make(map[base.RangeID]base.RangeDescriptor),
 	}
 	w.trace = trace{hash: fnv.New64a(), to: cfg.Trace}
 	w.rec = lincheck.NewRecorder(func() time.Duration { return time.Duration(w.now.Mono()) })

@@ -74,7 +74,7 @@ const loadRanges = poll(async () => {
   render($('#which'), ids.length ? 'affected by the problem' : byKey ? 'in key order' : 'largest first');
   render($('#ranges tbody'), ...ranges.slice(0, pageSize).map(r => el('tr', { 'data-id': r.rangeId },
     el('td', {}, r.rangeId), el('td', {}, owner(r)), el('td', { class: 'wide mono' }, el('bdi', {}, describeSpan(r))), el('td', { class: r.state === 'up' ? '' : 'fail' }, states[r.state] ?? r.state),
-    el('td', { class: 'n' }, formatBytes(r.bytes)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
+    el('td', { class: 'n' }, formatBytes(r.bytes)), el('td', { class: 'n wide' }, int(r.opsPerS ?? 0)), el('td', { class: 'n' }, +r.leader ? r.leader : '–'), el('td', { class: 'n wide' }, (r.replicas ?? []).join(', ')))));
   rangePager.show(next);
   $('#order').hidden = ids.length > 0 || !byKey && ranges.length < topN;
   render($('#order'), byKey ? 'Show the largest' : 'Show all');

@@ -1,0 +1,78 @@
+package store
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// order applies a command to the range that owns a key.
+func (c *cluster) order(k string, h command.Header, body any) (res command.Result) {
+	c.t.Helper()
+	d := c.owner(k)
+	h.SpanEpoch = d.SpanEpoch
+	env, err := command.Encode(h, body)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	res, err = await(c.t, func(done func(command.Result, error)) {
+		s := c.leader(d.Range).store
+		s.Propose(0, d.Range, env, s.Clock().Mono().Add(patience), done)
+	})
+	if err := res.Outcome(err); err != nil {
+		c.t.Fatalf("%v: %v", h.Kind, err)
+	}
+	return res
+}
+
+// merge merges the range that owns the key "z" into the range that owns "a".
+func (c *cluster) merge() {
+	c.t.Helper()
+	left, right := c.owner("a"), c.owner("z")
+	c.order("z", command.Header{Kind: command.KindFreeze},
+		&command.Freeze{LeftEpoch: left.SpanEpoch, ConfigEpoch: right.ConfigEpoch})
+	confirm := wire.ConfirmFreeze{Left: left.Range, SpanEpoch: left.SpanEpoch, ConfigEpoch: left.ConfigEpoch}
+	for _, m := range c.members {
+		if _, err := await(c.t, func(done func([]byte, error)) {
+			m.peers.Call(m.id, wire.MethodConfirmFreeze, right.Range, confirm.Append(nil), patience, done)
+		}); err != nil {
+			c.t.Fatal(err)
+		}
+	}
+	c.order("a", command.Header{Kind: command.KindMerge}, &command.Merge{Right: right.Range, ConfigEpoch: left.ConfigEpoch})
+	for _, m := range c.members {
+		poll.True(c.t, "the merge", func() bool { return m.store.Replica(right.Range) == nil })
+	}
+}
+
+// A worker remembers the requests that its own replicas have applied. That proves nothing about a
+// request that the right range applied on another worker (K10).
+func TestWriteRetriedAfterMergeIsAppliedOnce(t *testing.T) {
+	c := newCluster(t, 1, func(o *Options) { o.Workers = 2 })
+	c.found()
+	c.split("m", base.DefaultRange+9)
+	// The request must be younger than the left replica's knowledge of requests.
+	began := c.put("a", "1")
+	poll.True(t, "a later request ID", func() bool { return requestAt(c.put("z", "0")).Since() > began })
+	h := command.Header{Kind: command.KindTxn}
+	h.Request = requestAt(c.put("z", "0"))
+	put := mvcc.OneOp(mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan(key("z")), Value: []byte("first")})
+	c.order("z", h, put)
+	c.put("z", "second")
+	c.merge()
+	h.IsRetry = true
+	c.order("z", h, put)
+	m := c.members[0]
+	m.wants("z", "second")
+	m.crash()
+	m.start()
+	m.wants("z", "second")
+}
+
+func requestAt(at base.Timestamp) base.RequestID {
+	return base.RequestID{Client: 7, Number: base.RequestNumberAt(at.Millis())}
+}

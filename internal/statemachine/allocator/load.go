@@ -1,0 +1,136 @@
+package allocator
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+)
+
+// Hot returns the ranges that should split because of their load (R10), among those that this pass
+// has visited.
+func (p *Pass) Hot() (list []Large) {
+	for _, d := range slices.Concat(p.busy, p.steady, p.chains) {
+		if p.hot(d) && !d.Orphaned() {
+			list = append(list, Large{d.RangeDescriptor, d.leader.node, d.leader.Bytes})
+		}
+	}
+	return list
+}
+
+func (v *View) hot(d visitedRange) bool {
+	return v.SplitLoad != 0 && d.leader.Load > v.SplitLoad && d.leader.SpanEpoch == d.SpanEpoch && d.Topic == 0 &&
+		d.Range != base.SystemRange && v.SplitBytes(d.RangeDescriptor) != 0
+}
+
+// HotLoad returns the load of a range that should split because of it, and 0 for any other range.
+func (v *View) HotLoad(d *base.RangeDescriptor, now clock.Mono) uint64 {
+	if s := v.visit(d, now); v.hot(s) {
+		return s.leader.Load
+	}
+	return 0
+}
+
+const (
+	// overloadDelay is how long a node must be overloaded before it swaps a leadership.
+	overloadDelay = 30 * time.Second
+	// maxSwapCandidates is how many of a node's busiest ranges are considered for a swap.
+	maxSwapCandidates = 32
+)
+
+// pendingSwap is half of a swap: a leadership transfer that no node has been asked for yet.
+type pendingSwap struct {
+	to    base.NodeID
+	until clock.Mono
+}
+
+// swapLeaders adds the transfers that exchange busy leaderships of overloaded nodes for quiet ones
+// (R10). A swap keeps the leader counts, so balancing by count does not undo it.
+func (p *Pass) swapLeaders(transfers map[base.NodeID][]Transfer) {
+	p.planSwap()
+	for _, id := range slices.Sorted(maps.Keys(p.swaps)) {
+		s, d := p.swaps[id], p.Catalogue.Range(id)
+		from, to := p.hosts[p.Leader(id, p.now)], p.hosts[s.to]
+		if _, asked := p.Moved[id]; asked || d == nil || from == nil || to == nil || from == to || p.now >= s.until {
+			delete(p.swaps, id)
+		} else if r, ok := d.ReplicaOn(s.to); ok {
+			p.countTransfer(id, from, to)
+			transfers[from.id] = append(transfers[from.id], Transfer{Range: id, To: r.Replica})
+		}
+	}
+}
+
+// planSwap plans at most one swap, because the loads that it compares are outdated afterwards.
+func (p *Pass) planSwap() {
+	alive, total := p.alive(p.now), uint64(0)
+	for _, id := range alive {
+		total += p.Nodes[id].load
+	}
+	for _, id := range alive {
+		n := p.Nodes[id]
+		switch {
+		case p.NoRebalance || p.SplitLoad == 0 || n.load <= p.SplitLoad || 2*n.load*uint64(len(alive)) <= 3*total:
+			n.overloadedSince = 0
+		case n.overloadedSince == 0:
+			n.overloadedSince = p.now
+		case p.now.Sub(n.overloadedSince) >= overloadDelay && p.now >= p.nextSwap:
+			n.overloadedSince = p.now
+			if busy, quiet, ok := p.bestSwap(id); ok {
+				p.nextSwap = p.now.Add(transferInterval)
+				p.swaps[busy.Range] = pendingSwap{quiet.leader.node, p.nextSwap}
+				p.swaps[quiet.Range] = pendingSwap{id, p.nextSwap}
+			}
+		}
+	}
+}
+
+// bestSwap returns a range that the given node leads and one that another node leads. Their swap
+// lowers the higher of the two nodes' loads the most, and by at least a tenth.
+func (p *Pass) bestSwap(node base.NodeID) (busy, quiet visitedRange, ok bool) {
+	var own []visitedRange
+	quietest := make(map[base.NodeID]visitedRange)
+	for _, id := range slices.Sorted(maps.Keys(p.Nodes[node].holds)) {
+		d := p.Catalogue.Range(id)
+		if d == nil {
+			continue
+		}
+		s := p.visit(d, p.now)
+		if s.leader.node == node {
+			own = append(own, s)
+		} else if q, known := quietest[s.leader.node]; (!known || s.leader.Load < q.leader.Load) && p.maySwap(s, node) {
+			quietest[s.leader.node] = s
+		}
+	}
+	slices.SortStableFunc(own, func(a, b visitedRange) int { return cmp.Compare(b.leader.Load, a.leader.Load) })
+	load := p.Nodes[node].load
+	lowest := load*9/10 + 1
+	for _, s := range own[:min(len(own), maxSwapCandidates)] {
+		for _, r := range s.Replicas {
+			q, known := quietest[r.Node]
+			if !known || q.leader.Load >= s.leader.Load || !p.maySwap(s, r.Node) {
+				continue
+			}
+			shift := s.leader.Load - q.leader.Load
+			if higher := max(load-shift, p.Nodes[r.Node].load+shift); higher < lowest {
+				busy, quiet, ok, lowest = s, q, true, higher
+			}
+		}
+	}
+	return busy, quiet, ok
+}
+
+// maySwap reports whether a swap may move the leadership of a range to the given node.
+func (p *Pass) maySwap(d visitedRange, to base.NodeID) bool {
+	from, h := p.hosts[d.leader.node], p.hosts[to]
+	r, _ := d.ReplicaOn(to)
+	_, moved := p.Moved[d.Range]
+	if from == nil || h == nil || !h.mayLead || moved || d.Range == base.SystemRange || r.Role != base.RoleVoter ||
+		p.unsteady(d.RangeDescriptor) || !p.caughtUp(d.leader.Replica, r) {
+		return false
+	}
+	prefers := p.domains(d.RangeDescriptor).LeadersIn
+	return h.at.In(prefers) || !from.at.In(prefers)
+}
