@@ -112,6 +112,7 @@ type cluster struct {
 	nodes     []*localcluster.Process
 	endpoints []string     // client addresses, one for each node
 	http      []string     // HTTP addresses of Almanac nodes, for /readyz and /metrics
+	dataDirs  []string     // of Almanac nodes
 	collector net.Listener // receives traces; nil if tracing is off
 }
 

@@ -28,7 +28,7 @@ func (c *cluster) layOutAlmanac(p programs) error {
 	for _, n := range l.Nodes {
 		c.nodes = append(c.nodes, &n.Process)
 		c.endpoints = append(c.endpoints, n.Address)
-		c.http = append(c.http, n.HTTP)
+		c.http, c.dataDirs = append(c.http, n.HTTP), append(c.dataDirs, n.Dir)
 	}
 	return nil
 }
