@@ -83,7 +83,7 @@ func TestRangesFollowLoad(t *testing.T) {
 		"sequential": func() int64 { return next.Add(1) },
 	} {
 		c.succeed("keyspace", "create", keyspace, "--split-at", "user")
-		s := proctest.Almanac{KV: c.NewClient(client.Options{}).KV.In(keyspace)}
+		s := proctest.Almanac{KV: c.NewClient(client.Options{}).WithKeyspace(keyspace)}
 		workers.Go(func() {
 			for ctx.Err() == nil {
 				_, _, _ = s.Get(ctx, fmt.Sprintf("key/%09d", key()))
