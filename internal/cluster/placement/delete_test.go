@@ -77,10 +77,7 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 					&command.Split{Key: x.key, Right: x.splitOff, ConfigEpoch: epoch}); err != nil {
 					t.Fatal(err)
 				}
-				poll.True(t, "a leader of the range that was split off", func() bool {
-					v := p.opts.Store.Replica(x.splitOff)
-					return v != nil && v.Serving
-				})
+				p.serving(t, x.splitOff)
 				if _, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2}, x.late); err != nil {
 					t.Fatal(err)
 				}

@@ -27,8 +27,8 @@ func TestKeyspaces(t *testing.T) {
 		t.Fatalf("%+v, %v", made, err)
 	}
 	for id := base.RangeID(3); id <= 5; id++ {
-		if v := p.opts.Store.Replica(id); v == nil || !v.Serving || v.Descriptor.Keyspace != 3 {
-			t.Errorf("range %d does not serve", id)
+		if d := p.serving(t, id).Descriptor; d.Keyspace != 3 {
+			t.Errorf("range %d belongs to keyspace %d", id, d.Keyspace)
 		}
 	}
 	if again, err := create(wire.CreateKeyspace{Name: "k", IfNotExists: true}); err != nil ||

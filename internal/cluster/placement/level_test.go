@@ -35,10 +35,7 @@ func TestSupported(t *testing.T) {
 // Chains become available once all nodes support them. From then on, older versions are rejected.
 func TestChainsWaitForNewVersions(t *testing.T) {
 	p := found(t, nowhere{})
-	poll.True(t, "a leader", func() bool {
-		v := p.opts.Store.Replica(base.SystemRange)
-		return v != nil && v.Serving
-	})
+	p.serving(t, base.SystemRange)
 	old := catalogue.Node{
 		NodeDescriptor: base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}, Level: command.ChainLevel - 1,
 	}

@@ -208,9 +208,7 @@ func TestCreateTopic(t *testing.T) {
 	if err != nil || *again.Topic != *made.Topic {
 		t.Errorf("if it does not exist: %+v, %v", again, err)
 	}
-	if v := p.opts.Store.Replica(base.DefaultRange + 1); v == nil || !v.Serving {
-		t.Error("the topic's range does not serve")
-	}
+	p.serving(t, base.DefaultRange+1)
 	if _, err := p.do(&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}); err != nil {
 		t.Fatal(err)
 	}

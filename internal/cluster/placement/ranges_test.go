@@ -1,11 +1,13 @@
 package placement
 
 import (
+	"fmt"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
+	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -44,6 +46,17 @@ func (p *Placement) owner(key []byte) *base.RangeDescriptor {
 		}
 		return &base.RangeDescriptor{}
 	})
+}
+
+// serving waits until a range serves, and returns its state. Placement responds as soon as a new
+// range's leader confirms a read, which can be just before that leader has applied its first entry.
+func (p *Placement) serving(t *testing.T, id base.RangeID) (v *replica.Visible) {
+	t.Helper()
+	poll.True(t, fmt.Sprintf("a leader of range %d", id), func() bool {
+		v = p.opts.Store.Replica(id)
+		return v != nil && v.Serving
+	})
+	return v
 }
 
 func TestSplit(t *testing.T) {
@@ -87,10 +100,10 @@ func TestSplit(t *testing.T) {
 		report()
 	}
 	for id := range base.RangeID(5) {
-		v, d := p.opts.Store.Replica(id+1), in(p, func() *base.RangeDescriptor {
+		v, d := p.serving(t, id+1), in(p, func() *base.RangeDescriptor {
 			return p.term.view.Catalogue.Range(id + 1)
 		})
-		if v == nil || !v.Serving || d == nil || string(d.Span.Start) != string(v.Descriptor.Span.Start) ||
+		if d == nil || string(d.Span.Start) != string(v.Descriptor.Span.Start) ||
 			string(d.Span.End) != string(v.Descriptor.Span.End) ||
 			d.SpanEpoch != v.Descriptor.SpanEpoch {
 			t.Errorf("range %d is recorded as %+v", id+1, d)

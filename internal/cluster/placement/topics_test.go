@@ -179,10 +179,7 @@ func TestSupersededPlacementChangesNothing(t *testing.T) {
 // Until placement has read the catalogue, it neither chooses nodes nor reports that there are none.
 func TestNothingIsChosenBeforeTheCatalogueIsRead(t *testing.T) {
 	p := found(t, nowhere{})
-	poll.True(t, "a leader", func() bool {
-		v := p.opts.Store.Replica(base.SystemRange)
-		return v != nil && v.Serving
-	})
+	p.serving(t, base.SystemRange)
 	var ended []func() (*wire.PlacementReply, error)
 	for _, req := range []*wire.PlacementRequest{
 		{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 1}},
