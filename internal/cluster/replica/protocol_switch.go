@@ -66,7 +66,7 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 	if r.leaderFor(s) == nil {
 		return
 	}
-	if !s.Seal.Ends(&r.state.Descriptor) || r.state.Frozen() {
+	if !seals(&s.Seal, r.state) {
 		s.Reject(sealRejected(r.id))
 		return
 	}
@@ -80,6 +80,12 @@ func (s *Seal) deliver(r *Replica, _ clock.Mono) {
 	}})
 	r.switching.sealTerm = mark.Term
 	r.stopLeading(r.notLeader()) // retries of the rejected requests wait for the switch to finish
+}
+
+// seals reports whether a seal ends the log of a range. It does not end that of a frozen range,
+// because the outcome of the merge must come through the same log.
+func seals(s *replication.Seal, st *command.State) bool {
+	return s.Ends(&st.Descriptor) && !st.Frozen()
 }
 
 func sealRejected(r base.RangeID) *fault.Error {
@@ -114,7 +120,7 @@ func (a *applier) seal(e *base.Entry) (command.Result, error) {
 	if err := s.Decode(e.Data); err != nil {
 		return command.Result{}, err
 	}
-	if !s.Ends(&a.r.state.Descriptor) || a.r.state.Frozen() {
+	if !seals(&s, a.r.state) {
 		a.r.switching.sealTerm = 0
 		return command.Result{Rejection: sealRejected(a.r.id)}, nil
 	}

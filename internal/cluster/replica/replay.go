@@ -54,7 +54,7 @@ func replayEntry(batch engine.Batch, st *command.State, e *base.Entry) (right *b
 		return nil, err
 	case base.EntryProtocolSwitch:
 		var s replication.Seal
-		if err = s.Decode(e.Data); err == nil && s.Ends(&st.Descriptor) && !st.Frozen() {
+		if err = s.Decode(e.Data); err == nil && seals(&s, st) {
 			st.Next = s.To
 		}
 	default:
