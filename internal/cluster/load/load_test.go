@@ -56,6 +56,9 @@ func TestSearch(t *testing.T) {
 	}{
 		{"uniform keys", uniform, ""},
 		{"one key", every(1, key(7)), "start at the same key"},
+		{"a long common prefix", func(i int) ([]base.Span, bool) {
+			return []base.Span{base.PointSpan(fmt.Appendf(nil, "%0*d", 2*MaxKeyBytes, i))}, true
+		}, "common prefix"},
 		{"mostly one key", func(i int) ([]base.Span, bool) {
 			if i%10 == 0 {
 				return uniform(i)

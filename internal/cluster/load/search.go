@@ -100,6 +100,10 @@ func (s *Search) Choose() error {
 			}
 		}
 	}
+	if len(s.samples[n/2]) == MaxKeyBytes {
+		return fault.New(fault.Invalid,
+			"the keys of almost all requests have a common prefix that is too long for a range boundary")
+	}
 	return fault.New(fault.Invalid, "almost all requests start at the same key")
 }
 
