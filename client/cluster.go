@@ -171,9 +171,9 @@ func (k *Cluster) Split(ctx context.Context, request *almanacv1.SplitRequest) (*
 	return response, nil
 }
 
-// Merge removes the range boundary at the key of the request. If the merge takes more than a few
-// seconds because replicas must move, the response has Pending set. To keep waiting, call Merge
-// again with the MergedRangeId of the response.
+// Merge removes the range boundary at the key of the request. If the merge takes more than a
+// second, usually because replicas must move, the response has Pending set. To keep waiting, call
+// Merge again with the MergedRangeId of the response.
 func (k *Cluster) Merge(ctx context.Context, request *almanacv1.MergeRequest) (*almanacv1.MergeResponse, error) {
 	response := new(almanacv1.MergeResponse)
 	if err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Merge_FullMethodName, request, response); err != nil {

@@ -77,7 +77,7 @@ type ClusterClient interface {
 	// delay.
 	Split(ctx context.Context, in *SplitRequest, opts ...grpc.CallOption) (*SplitResponse, error)
 	// Merge removes the boundary between two Raft ranges of a keyspace. The replicas of the right
-	// range first move to the nodes of the left range. If that takes more than a few seconds, the
+	// range first move to the nodes of the left range. If that takes more than a second, the
 	// response has `pending` set, and the merge continues in the background. Clients notice only a
 	// short delay.
 	Merge(ctx context.Context, in *MergeRequest, opts ...grpc.CallOption) (*MergeResponse, error)
@@ -392,7 +392,7 @@ type ClusterServer interface {
 	// delay.
 	Split(context.Context, *SplitRequest) (*SplitResponse, error)
 	// Merge removes the boundary between two Raft ranges of a keyspace. The replicas of the right
-	// range first move to the nodes of the left range. If that takes more than a few seconds, the
+	// range first move to the nodes of the left range. If that takes more than a second, the
 	// response has `pending` set, and the merge continues in the background. Clients notice only a
 	// short delay.
 	Merge(context.Context, *MergeRequest) (*MergeResponse, error)

@@ -22,6 +22,9 @@ import (
 const (
 	// alignTimeout limits how long a merge waits for the right range's replicas to move.
 	alignTimeout = 30 * time.Minute
+	// mergePollTimeout limits how long a request waits for a merge that has started. The caller
+	// then learns the current step, and decides whether to keep waiting.
+	mergePollTimeout = time.Second
 	// backupPriority is how long no automatic merge starts after a backup has tried to pause the
 	// ranges. A frozen range makes that attempt fail, and this lets the next one succeed.
 	backupPriority = 30 * time.Second
@@ -94,7 +97,7 @@ func (t *merges) start(records []catalogue.Merge, done func(error)) {
 }
 
 // request handles a user's request to remove a range boundary. It responds when the merge has
-// ended, or shortly before the request would time out.
+// ended, or has run for mergePollTimeout.
 func (t *merges) request(r *request, req *wire.Merge) error {
 	cat := t.view.Catalogue
 	at := cat.Over(base.PointSpan(req.Key))
@@ -116,7 +119,7 @@ func (t *merges) request(r *request, req *wire.Merge) error {
 	}
 	until := r.arrived.Add(r.waitDeadline(r.arrived).Sub(r.arrived) * 4 / 5)
 	if m := t.running[right.Range]; m != nil {
-		m.await(r, until)
+		m.await(r, min(until, t.now.Add(mergePollTimeout)))
 		return nil
 	}
 	if req.OnlyWait {
@@ -144,7 +147,7 @@ func (t *merges) request(r *request, req *wire.Merge) error {
 				r.respond(nil, err)
 				return
 			}
-			t.running[record.Right].await(r, until)
+			t.running[record.Right].await(r, min(until, t.now.Add(mergePollTimeout)))
 		})
 	case t.now >= until:
 		return fault.New(fault.Busy, "the merge cannot start yet: %s", wait).
