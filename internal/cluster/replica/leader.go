@@ -155,10 +155,12 @@ func (r *Replica) leaderFor(q Item) *leaderState {
 }
 
 // holds reports whether the range's writes are paused, so that requests that need a log entry must
-// wait. Writes are paused for a leadership transfer, for a backup, during a restore, and while the
-// range is frozen.
-func (r *Replica) holds() bool {
-	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Restoring() || r.state.Frozen()
+// wait.
+func (r *Replica) holds() bool { return r.pausedBriefly() || r.state.Restoring() }
+
+// pausedBriefly reports whether writes are paused for a leadership transfer, a backup or a merge.
+func (r *Replica) pausedBriefly() bool {
+	return r.status.Successor != 0 || r.leader != nil && r.leader.hold != nil || r.state.Frozen()
 }
 
 // hold queues a request until this replica can serve it. If another replica becomes leader instead,

@@ -54,7 +54,8 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 func (l *leaderState) leaveJointConfig(now clock.Mono) {
 	d := &l.r.state.Descriptor
 	c := replication.ConfigurationOf(d)
-	if !c.Joint() || l.r.holds() {
+	// A restore must not delay this, because an interrupted restore can last indefinitely.
+	if !c.Joint() || l.r.pausedBriefly() {
 		return
 	}
 	if own, _ := d.ReplicaOn(l.r.opts.Node); !own.Role.IsNewVoter() {

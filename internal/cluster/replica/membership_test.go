@@ -106,6 +106,27 @@ func TestMembershipChangeWaitsForDurableCommitIndex(t *testing.T) {
 	}
 }
 
+// A restore can be interrupted for any length of time. Its ranges must still be able to move their
+// replicas, for a repair or a drain.
+func TestJointConfigurationEndsDuringRestore(t *testing.T) {
+	g := newRig(t, userRange)
+	g.serve()
+	begin, err := command.Encode(command.Header{Kind: command.KindLoad, SpanEpoch: 1}, &command.Load{
+		Begins: true, Restore: command.Restore{Name: 1100, Backup: 1000, Until: 1000}, Span: descriptor(userRange).Span,
+	})
+	g.must(err)
+	g.m.push(base.EntryCommand, g.m.st.Term, begin)
+	g.commit()
+	c, _ := g.change(nil, base.RoleVoter, base.RoleOutgoing)
+	g.turn(c)
+	g.commit()
+	g.tick(100 * time.Millisecond)
+	g.commit()
+	if v := g.r.Visible(); !v.Loading || len(v.Descriptor.Replicas) != 2 {
+		t.Errorf("the range is %+v, and Loading is %t", v.Descriptor, v.Loading)
+	}
+}
+
 // Any leader of a joint configuration leaves it. A leader that is being removed transfers
 // leadership first.
 func TestJointConfigurationEnds(t *testing.T) {
