@@ -116,7 +116,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 			size.Until = min(size.Until, again)
 		}
 		if v.Serving && r.Store.Level() >= command.MergeLevel {
-			now.Load = rate.PerSecond
+			now.Load, now.Restoring = rate.PerSecond, v.Loading
 		}
 		r.reported[id] = reportedReplica{now, r.recheck.Add(size.Until, id), rate}
 		if !known || was.Replica != now {

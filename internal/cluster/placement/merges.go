@@ -160,8 +160,11 @@ func (t *merges) request(r *request, req *wire.Merge) error {
 
 func abortedError(cause error) error {
 	f := fault.As(cause)
-	return fault.New(fault.Conflict, "the merge was aborted: %s", f.Text).
-		WithRemedy("%s", cmp.Or(f.Remedy, "retry the merge"))
+	remedy := "retry the merge"
+	if f.Kind == fault.Invalid || f.Kind == fault.NotFound { // a retry would fail in the same way
+		remedy = "see `almanac cluster ranges`"
+	}
+	return fault.New(fault.Conflict, "the merge was aborted: %s", f.Text).WithRemedy("%s", cmp.Or(f.Remedy, remedy))
 }
 
 // await responds to a request once the merge has ended, or at the time `until`.

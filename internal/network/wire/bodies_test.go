@@ -186,7 +186,7 @@ var records = func() rapid.MakeConfig {
 	}).AsAny()
 	types[reflect.TypeFor[allocator.Replica]()] = rapid.Custom(func(t *rapid.T) allocator.Replica {
 		r := rapid.Make[allocator.Replica]().Draw(t, "replica")
-		r.Next &^= flagLoad // no protocol has such a high number
+		r.Next &^= flagLoad | flagRestoring // no protocol has such a high number
 		return r
 	}).AsAny()
 	return rapid.MakeConfig{Types: types}

@@ -18,7 +18,7 @@ var rewrite = flag.Bool("rewrite", false, "regenerate testdata/bodies.txt")
 var level4 = []string{
 	"RangeOptions.Changed", "EventRead.Schedules", "EventReadReply.Schedules", "Group.Push", "CreateGroup.Push",
 	"CreateKeyspace.Quota", "AlterKeyspace.Quota", "PlacementRequest.Usage", "PlacementReply.Usage",
-	"HeartbeatReply.Quotas", "Replica.Uncounted", "Keyspace.QuotaBytes", "Replica.Load",
+	"HeartbeatReply.Quotas", "Replica.Uncounted", "Keyspace.QuotaBytes", "Replica.Load", "Replica.Restoring",
 	"PlacementRequest.Merge", "PlacementRequest.Automatic",
 }
 
@@ -66,6 +66,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"AlterKeyspace.Quota":        &PlacementRequest{AlterKeyspace: &AlterKeyspace{Quota: new(uint64(2))}},
 		"HeartbeatReply.Quotas":      &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k", true}}}},
 		"Replica.Uncounted":          &Heartbeat{Replicas: []allocator.Replica{{Uncounted: true}}},
+		"Replica.Restoring":          &Heartbeat{Replicas: []allocator.Replica{{Restoring: true}}},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {
 		encodings[name] = b.Append(nil)

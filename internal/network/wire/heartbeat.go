@@ -171,15 +171,19 @@ const (
 	flagUncounted // requires feature level command.LimitsLevel
 )
 
-// flagLoad is the highest bit of the byte that flagEnded announces, because the byte of flags is
-// full. It requires feature level command.MergeLevel.
-const flagLoad = 1 << 7
+// These flags are the highest bits of the byte that flagEnded announces, because the byte of flags
+// is full. They require feature level command.MergeLevel.
+const (
+	flagRestoring = 1 << 6
+	flagLoad      = 1 << 7
+)
 
 func appendReplica(b []byte, r *allocator.Replica) []byte {
 	flags := byte(0)
 	for i, set := range [...]bool{
 		r.IsLeader, r.Active, r.Effective, r.Saved|uint64(r.WaitsFor)|r.WaitedMS|r.EntrySize != 0,
-		r.Writes != base.Shares{}, r.Next != 0 || r.Load != 0, r.Old|uint64(r.GCThreshold) != 0, r.Uncounted,
+		r.Writes != base.Shares{}, r.Next != 0 || r.Load != 0 || r.Restoring,
+		r.Old|uint64(r.GCThreshold) != 0, r.Uncounted,
 	} {
 		if set {
 			flags |= 1 << i
@@ -195,7 +199,7 @@ func appendReplica(b []byte, r *allocator.Replica) []byte {
 		b = append(b, r.Writes[:]...)
 	}
 	if flags&flagEnded != 0 {
-		b = append(b, byte(r.Next)|codec.Flag(flagLoad, r.Load != 0))
+		b = append(b, byte(r.Next)|codec.Flag(flagLoad, r.Load != 0)|codec.Flag(flagRestoring, r.Restoring))
 	}
 	if r.Load != 0 {
 		b = binary.AppendUvarint(b, r.Load)
@@ -233,7 +237,8 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	}
 	if flags&flagEnded != 0 {
 		next := d.Byte()
-		if r.Next = base.Protocol(next &^ flagLoad); next&flagLoad != 0 {
+		r.Next, r.Restoring = base.Protocol(next&^(flagLoad|flagRestoring)), next&flagRestoring != 0
+		if next&flagLoad != 0 {
 			if r.Load = d.Uvarint(); r.Load == 0 {
 				d.Fail("the optional load of a replica must not be 0 when present")
 			}

@@ -118,6 +118,9 @@ type Replica struct {
 	Uncounted bool
 	// Load is the operations per second that a leader serves. It needs command.MergeLevel.
 	Load uint64
+	// Restoring is set while a backup is being restored into the range. It needs
+	// command.MergeLevel.
+	Restoring bool
 
 	// The remaining fields are set only for chain replicas.
 

@@ -136,6 +136,7 @@ func TestMayMergeNamesTheObstacle(t *testing.T) {
 			s.keyspace(func(k *catalogue.Keyspace) { k.Protocol = base.ProtocolChain })
 		},
 		"needs every replica": func(s *simulated) { s.down[3] = true },
+		"being restored":      func(s *simulated) { s.alter(11, func(r *Replica) { r.Restoring = true }) },
 		"65 MiB together":     func(s *simulated) { s.alter(11, func(r *Replica) { r.Live = 65 << 20 }) },
 	} {
 		s := sharded(t, 2)

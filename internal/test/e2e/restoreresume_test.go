@@ -113,6 +113,7 @@ func TestAbortMakesDefaultUsableAndSparesUserData(t *testing.T) {
 	if a := other.cli("cluster", "status"); !strings.Contains(a.out, "restore --abort") {
 		t.Errorf("the status does not name the unfinished restore: %s", a.out)
 	}
+	other.rejects("is being restored", "cluster", "merge", "m")
 	if out := other.ok("restore", "--abort"); strings.Count(out, "being restored") != 2 ||
 		!strings.Contains(out, "default") {
 		t.Errorf("the abort reports:\n%s", out)
