@@ -10,26 +10,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
-// defaultArrivals is the default limit on how many new replicas a node receives at the same time.
-const defaultArrivals = 2
-
-// defaultSnapshotRate is the default limit on a node's snapshot traffic in each direction, in bytes
-// per second.
-const defaultSnapshotRate = 64 << 20
-
-// settings returns the cluster's effective settings. It starts with this process's defaults, and
-// overrides them with the user-defined values in `changed`.
-func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
-	s := allocator.Settings{
-		DownAfter:  p.opts.DownAfter,
-		Split:      p.opts.SplitBytes,
-		Arrivals:   defaultArrivals,
-		Snapshots:  defaultSnapshotRate,
+// DefaultSettings returns the settings of a new cluster. The arguments are the two defaults that
+// depend on a node's configuration.
+func DefaultSettings(downAfter time.Duration, splitBytes uint64) allocator.Settings {
+	return allocator.Settings{
+		DownAfter:  downAfter,
+		Split:      splitBytes,
+		Arrivals:   2,
+		Snapshots:  64 << 20,
 		SplitLoad:  20_000,
 		MergeAfter: 10 * time.Minute,
 		// CronosDB's examples subscribe to partition 0, which must therefore get all events.
 		CronosPartitions: 1,
 	}
+}
+
+// settings returns the cluster's effective settings. It starts with this process's defaults, and
+// overrides them with the user-defined values in `changed`.
+func (p *Placement) settings(changed []*catalogue.Setting) allocator.Settings {
+	s := DefaultSettings(p.opts.DownAfter, p.opts.SplitBytes)
 	for _, x := range changed {
 		if err := s.Set(x.Name, x.Value); err != nil { // the setting may have been written by a newer release
 			p.opts.Logger.Warn("ignoring an unknown or invalid cluster setting", "err", err)

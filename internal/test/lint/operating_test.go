@@ -11,8 +11,9 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/almanacdb/almanac/internal/cluster/placement"
 	"github.com/almanacdb/almanac/internal/server/config"
-	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 var rewrite = flag.Bool("rewrite", false, "regenerate the parts of the documents that are derived from the code")
@@ -106,26 +107,13 @@ func nodeSettings() string {
 }
 
 func clusterSettings(t *testing.T) string {
-	tree := source(t)
-	number := func(dir, name string) int64 {
-		n, err := tree.Constant(dir, name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return n
-	}
 	flags := pflag.NewFlagSet("start", pflag.ContinueOnError)
 	config.Flags(flags)
 	downAfter, err := time.ParseDuration(flags.Lookup("down-after").DefValue)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defaults := allocator.Settings{
-		DownAfter: downAfter, Split: uint64(number("internal/statemachine/catalogue", "DefaultSplitBytes")),
-		CronosPartitions: 1,
-		Arrivals:         int(number("internal/cluster/placement", "defaultArrivals")),
-		Snapshots:        uint64(number("internal/cluster/placement", "defaultSnapshotRate")),
-	}
+	defaults := placement.DefaultSettings(downAfter, catalogue.DefaultSplitBytes)
 	table := "| name | default | meaning |\n|---|---|---|\n"
 	for _, s := range defaults.List(defaults) {
 		table += Row("`"+s.Name+"`", "`"+s.Default+"`", s.Meaning)
