@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -13,6 +14,9 @@ import (
 
 // maxSlowLines is the number of slow requests that a node logs within any second.
 const maxSlowLines = 10
+
+// longPolls are the methods that wait by design.
+var longPolls = []string{almanacv1.Events_Receive_FullMethodName, almanacv1.Cluster_Merge_FullMethodName}
 
 // slowLog limits the rate of the slow request log.
 type slowLog struct {
@@ -38,7 +42,7 @@ func (l *slowLog) admit(now time.Time) (omitted int, ok bool) {
 // logSlow logs and counts a call that took longer than Options.SlowRequest.
 func (s *Server) logSlow(ctx context.Context, c *call, code codes.Code, took time.Duration) {
 	method := c.service + "/" + c.method
-	if c.service == healthService || "/"+method == almanacv1.Events_Receive_FullMethodName { // a long poll
+	if c.service == healthService || slices.Contains(longPolls, "/"+method) {
 		return
 	}
 	s.metrics.counters[slowRequests].WithLabelValues().Inc()
