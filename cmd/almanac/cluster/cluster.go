@@ -248,13 +248,13 @@ The new boundary stays until you run "almanac cluster merge". If an automatic sp
 created a boundary at KEY, the command keeps that boundary from being merged automatically.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if len(args) == 1 {
-				request.Key = []byte(args[0])
-			}
 			if request.Topic == "" || cmd.Flags().Changed("keyspace") {
 				request.Keyspace = a.Keyspace
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
+				if len(args) == 1 {
+					request.Key = boundary(cmd.Context(), c, a, args[0])
+				}
 				s, err := c.Cluster.Split(cmd.Context(), &request)
 				if err != nil {
 					return err
@@ -317,13 +317,17 @@ running, and together they must not exceed the keyspace's split size.`,
 }
 
 // boundary returns the key that an argument names. "almanac cluster ranges" shows a binary key with
-// escapes and in quotes, which the shell may have removed. The literal argument takes precedence.
+// escapes and in quotes, which the shell may have removed. The argument is read in that way only if
+// a range starts at the result, and none starts at the literal argument.
 func boundary(ctx context.Context, c *client.Client, a *cli.App, arg string) []byte {
+	starts := func(key string) bool {
+		g, err := c.Cluster.RangeOf(ctx, a.Keyspace, []byte(key))
+		return err == nil && string(g.GetStart()) == key
+	}
 	for _, quoted := range []string{arg, `"` + arg + `"`} {
-		if key, err := strconv.Unquote(quoted); err == nil && cli.Printable([]byte(key)) == quoted && key != quoted {
-			if g, err := c.Cluster.RangeOf(ctx, a.Keyspace, []byte(arg)); err == nil && string(g.GetStart()) != arg {
-				return []byte(key)
-			}
+		key, err := strconv.Unquote(quoted)
+		if err == nil && cli.Printable([]byte(key)) == quoted && key != quoted && starts(key) && !starts(arg) {
+			return []byte(key)
 		}
 	}
 	return []byte(arg)

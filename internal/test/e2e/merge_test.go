@@ -63,6 +63,7 @@ func TestMergeUnderLoad(t *testing.T) {
 	}
 	c.succeed("keyspace", "create", "binary", "--ranges", "4")
 	for _, shown := range []string{`"\x80"`, `\xc0`} {
+		c.rejects("already starts at this key", "cluster", "split", shown, "--keyspace", "binary")
 		c.succeed("cluster", "merge", shown, "--keyspace", "binary")
 	}
 }
