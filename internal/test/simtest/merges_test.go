@@ -28,10 +28,55 @@ func (w *World) learnMerges(d *base.RangeDescriptor) {
 		w.tracef("range %d has absorbed range %d", d.Range, right.Range)
 		w.count.Merges++
 		w.absorbed[right.Range], w.past = right, right
+		w.missing.noteMerge(d, right.Range)
 		return true
 	})
 	if w.count.Merges > merges {
 		w.ranges[slices.IndexFunc(w.ranges, func(left base.RangeDescriptor) bool { return left.Range == d.Range })] = *d
+	}
+}
+
+// missedMerge is the state of the fault missMerge.
+type missedMerge struct {
+	*nemesis
+	node   *node // that was cut off; nil until a merge has happened
+	merged base.RangeDescriptor
+}
+
+// missMerge cuts off the leader of the right range when another node applies the next merge. That
+// leader still has a lease, and later needs the merged range's log or snapshot. It crashes as soon
+// as it has caught up.
+func (m *nemesis) missMerge(*node) {
+	if m.w.missing == nil {
+		m.w.missing = &missedMerge{nemesis: m}
+	}
+}
+
+func (m *missedMerge) noteMerge(merged *base.RangeDescriptor, right base.RangeID) {
+	if m == nil || m.node != nil || m.stopped {
+		return
+	}
+	w := m.w
+	if m.node, m.merged = w.orderer(right), *merged; m.node == nil {
+		return
+	}
+	w.tracef("nemesis: node %d misses the merge of range %d", m.node.id, right)
+	w.partition([]base.NodeID{m.node.id})
+	m.later(500*time.Millisecond, 4*time.Second, func() {
+		w.tracef("nemesis: partition ends")
+		w.partition(nil)
+	})
+	w.after(6*time.Second, func() {
+		if w.missing == m {
+			w.missing = nil
+		}
+	})
+}
+
+func (m *missedMerge) noteState(n *node, d *base.RangeDescriptor) {
+	if m != nil && m.node == n && !m.stopped && d.Range == m.merged.Range && d.SpanEpoch >= m.merged.SpanEpoch {
+		n.armed, n.armedAt, n.survive = 1+m.w.rng.IntN(4), "", m.w.partly
+		m.w.missing = nil
 	}
 }
 

@@ -234,14 +234,16 @@ var mutations = []Mutation{
 		script: "chain_joins_with_an_old_suffix"},
 	mergeBug("waits for one node only", `did not recover|broken|invariant|lag behind|belong nowhere`,
 		mutation.MergeWithoutAllNodes),
-	mergeBug("thaws without an abort in the left range", `invariant|R1`, mutation.ThawWithoutAbort),
+	mergeBug("thaws without an abort in the left range", `invariant|R1|did not recover`, mutation.ThawWithoutAbort),
 	mergeBug("loses a frozen replica that its neighbour needs", `did not recover|lag behind|belong nowhere`,
-		mutation.FrozenReplicaRemoved),
-	mergeBug("by snapshot keeps the right replica's state", `invariant|broken`, mutation.SnapshotKeepsNeighbour),
+		mutation.FrozenReplicaRemoved).with(func(p *Mutation) { p.focus = missedMerges }),
+	mergeBug("by snapshot keeps the right replica's state", `invariant|broken|overlap`, mutation.SnapshotKeepsNeighbour).
+		with(func(p *Mutation) { p.focus = missedMerges }),
 	mergeBug("deletes the right log before a flush", `did not recover|broken|invariant|lag behind`,
 		mutation.MergeNotFlushed),
 	mergeBug("does not flush the freeze", `did not recover|lag behind|belong nowhere`, mutation.FreezeNotFlushed),
-	mergeBug("lets a frozen range serve reads", stale+`|K4`, mutation.FrozenRangeReads),
+	mergeBug("lets a frozen range serve reads", stale+`|K4`, mutation.FrozenRangeReads).
+		with(func(p *Mutation) { p.focus = missedMerges }),
 	mergeBug("forgets the locks of the right range", `lock|did not recover|watch`, mutation.MergeForgetsLocks).
 		with(func(p *Mutation) { p.moves, p.watches = true, true }),
 	mergeBug("keeps the buffer of recent changes", `watch`, mutation.BufferSurvivesMerge).
@@ -312,6 +314,9 @@ var (
 	}}
 	lateSnapshots = &focus{"late snapshots for backups", func(m *nemesis) []func(*node) {
 		return []func(*node){m.lateSnapshot}
+	}}
+	missedMerges = &focus{"nodes that miss a merge", func(m *nemesis) []func(*node) {
+		return []func(*node){m.missMerge}
 	}}
 	deaths = &focus{"deaths at votes and snapshots", func(m *nemesis) []func(*node) {
 		return []func(*node){m.dieAtVote, m.dieAtSnapshot}

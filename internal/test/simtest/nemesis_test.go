@@ -58,6 +58,9 @@ func (m *nemesis) start() {
 	if w.cfg.Transfers {
 		m.faults = append(m.faults, m.amidDecision, m.amidDecision)
 	}
+	if w.cfg.Merges {
+		m.faults = append(m.faults, slices.Repeat([]func(*node){m.missMerge}, 6)...)
+	}
 	if p := w.cfg.Mutation; p != nil && p.focus != nil {
 		m.pace, m.faults = time.Second, p.focus.faults(m)
 	}

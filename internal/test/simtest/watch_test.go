@@ -69,6 +69,7 @@ func (o *watcher) turned(n *node) {
 			moved = true
 		}
 		learned := o.w.learn(v.Descriptor)
+		o.w.missing.noteState(n, v.Descriptor)
 		o.replica(n, v)
 		n.seen[v.Descriptor.Range].learned = learned
 		if v.Descriptor.Range == base.SystemRange {

@@ -72,6 +72,7 @@ type World struct {
 	leaver     *node
 	removing   bool // the next node dies that is to remove a replica
 	undecided  bool // see amidDecision
+	missing    *missedMerge
 	timers     timerHeap
 	seq        uint64
 	trace      trace
