@@ -132,6 +132,9 @@ func (t *merges) request(r *request, req *wire.Merge) error {
 	if ready, err := t.owners.levelReached(command.MergeLevel, "merges of ranges", r); !ready || !t.complete(r) {
 		return err
 	}
+	if t.blockedByRestore(r, left.Range) || t.blockedByRestore(r, right.Range) {
+		return nil
+	}
 	record := allocator.MergeOf(left, right)
 	record.Requested = true
 	wait, err := t.view.Pass(t.now).MayMerge(left, right)

@@ -2,6 +2,7 @@ package placement
 
 import (
 	"bytes"
+	"cmp"
 	"maps"
 	"slices"
 	"time"
@@ -113,6 +114,9 @@ func (t *term) split(r *request, req *wire.Split, cause observe.SplitCause) erro
 			WithRemedy("retry when `almanac cluster operators` no longer shows the merge"))
 		return nil
 	case !bytes.Equal(d.Span.Start, req.Key):
+		if cause == observe.SplitByCommand && t.blockedByRestore(r, d.Range) {
+			return nil
+		}
 	case marked && left != nil && cause == observe.SplitByCommand: // the user wants to keep this boundary
 		return t.commit(r, &wire.PlacementReply{Halves: [2]base.RangeID{left.Range, d.Range}}, remove(automatic))
 	case req.SpanEpoch == 0 || d.SpanEpoch <= req.SpanEpoch || left == nil:
@@ -140,6 +144,22 @@ func (t *term) split(r *request, req *wire.Split, cause observe.SplitCause) erro
 		t.proposeSplit(r, d, &command.Split{Key: req.Key, Right: right, ConfigEpoch: d.ConfigEpoch}, cause)
 	})
 	return nil
+}
+
+// blockedByRestore reports whether a range is being restored, and if so takes over the request. It
+// rejects the request only after a second, because the report of a restore that has just ended is
+// stale until the next heartbeat.
+func (t *term) blockedByRestore(r *request, id base.RangeID) bool {
+	err := t.view.CheckNotRestoring(id, t.now)
+	if err == nil {
+		return false
+	}
+	if r.sawRestore = cmp.Or(r.sawRestore, t.now); t.now.Sub(r.sawRestore) < time.Second {
+		t.after(resubmitDelay, func() { t.submit(r) })
+	} else {
+		r.respond(nil, err)
+	}
+	return true
 }
 
 func (t *term) proposeSplit(r *request, d *base.RangeDescriptor, split *command.Split, cause observe.SplitCause) {

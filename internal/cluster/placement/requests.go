@@ -19,6 +19,7 @@ import (
 // request from a node's router.
 type request struct {
 	arrived    clock.Mono
+	sawRestore clock.Mono // when the request first found its range being restored
 	deadline   clock.Mono // when the caller stops waiting; 0 for no deadline
 	serialized bool       // the request runs only after all earlier catalogue writes have finished
 	do         func(t *term, r *request)

@@ -8,7 +8,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // A cluster may have a million ranges, so a planning pass cannot visit all of them. Instead, the
@@ -321,4 +323,13 @@ func (v *View) leaderReport(of []report, now clock.Mono) *report {
 // none.
 func (v *View) Leader(id base.RangeID, now clock.Mono) base.NodeID {
 	return v.leaderReport(v.reports.of(id), now).node
+}
+
+// CheckNotRestoring returns an error if a range's leader has reported a restore in progress.
+func (v *View) CheckNotRestoring(id base.RangeID, now clock.Mono) error {
+	if !v.leaderReport(v.reports.of(id), now).Restoring {
+		return nil
+	}
+	return fault.New(fault.Invalid, "range %d is being restored from a backup", id).OnRange(id).
+		WithRemedy(command.RestoringRemedy)
 }

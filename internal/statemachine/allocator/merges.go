@@ -130,9 +130,8 @@ func (p *Pass) mergeObstacle(left, right *base.RangeDescriptor) error {
 				WithRemedy("switch the keyspace to Raft first: almanac keyspace alter %s --protocol raft",
 					fault.ShellQuote(k.Name))
 		}
-		if p.visit(d, p.now).leader.Restoring {
-			return fault.New(fault.Invalid, "range %d is being restored from a backup", d.Range).OnRange(d.Range).
-				WithRemedy("retry when the restore has finished")
+		if err := p.CheckNotRestoring(d.Range, p.now); err != nil {
+			return err
 		}
 		if cause := p.absentReplica(d); cause != "" {
 			return fault.New(fault.Invalid, "a merge needs every replica of range %d, but %s", d.Range, cause).

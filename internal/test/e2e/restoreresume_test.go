@@ -114,10 +114,13 @@ func TestAbortMakesDefaultUsableAndSparesUserData(t *testing.T) {
 		t.Errorf("the status does not name the unfinished restore: %s", a.out)
 	}
 	other.rejects("is being restored", "cluster", "merge", "m")
+	other.rejects("is being restored", "cluster", "split", "b")
 	if out := other.ok("restore", "--abort"); strings.Count(out, "being restored") != 2 ||
 		!strings.Contains(out, "default") {
 		t.Errorf("the abort reports:\n%s", out)
 	}
+	other.ok("cluster", "split", "b")
+	other.ok("cluster", "merge", "b")
 	other.warns("no unfinished restore", "restore", "--abort")
 	other.ok("kv", "put", "z", "2")
 	if out := other.ok("keyspace", "list") + other.ok("topic", "list"); strings.Count(out, "being restored") != 1 {
