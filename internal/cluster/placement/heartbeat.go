@@ -106,6 +106,9 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 			reply.Forget = append(reply.Forget, r)
 		}
 	}
+	if len(reply.Forget) > 0 && t.view.MayHaveStaleReplicas(t.now) {
+		reply.Forget = nil
+	}
 	return reply
 }
 

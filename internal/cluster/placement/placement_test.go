@@ -322,6 +322,9 @@ func TestHeartbeatResponseListsChanges(t *testing.T) {
 		t.Fatal(err)
 	}
 	span := func(s string) base.Span { return base.Span{Start: []byte(s), End: []byte(s + "~")} }
+	removed := []wire.ReplicaRemove{
+		{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1},
+	}
 	reply := in(p, func() *wire.HeartbeatReply {
 		var ops []mvcc.Op
 		for _, d := range []base.RangeDescriptor{
@@ -337,9 +340,7 @@ func TestHeartbeatResponseListsChanges(t *testing.T) {
 		}
 		reply := p.term.applyReport(2, &wire.Heartbeat{Full: true,
 			Replicas: []allocator.Replica{{Range: 4, Replica: 2}, {Range: 6, Replica: 2}},
-			Removed: []wire.ReplicaRemove{
-				{Range: 4, Replica: 7}, {Range: 6, Replica: 1}, {Range: 7, Replica: 1}, {Range: 8, Replica: 1},
-			},
+			Removed:  removed,
 		})
 		p.term.view.Pass(p.now) // which finds what the node lacks
 		reply.Create = p.term.applyReport(2, &wire.Heartbeat{Number: 1}).Create
@@ -351,9 +352,27 @@ func TestHeartbeatResponseListsChanges(t *testing.T) {
 	if !slices.Equal(reply.Remove, []wire.ReplicaRemove{{Range: 6, Replica: 2}}) {
 		t.Errorf("remove %+v", reply.Remove)
 	}
-	// Ranges that exist, that are being dropped, and that will exist may get replicas again.
-	if !slices.Equal(reply.Forget, []wire.ReplicaRemove{{Range: 7, Replica: 1}}) {
-		t.Errorf("forget %+v", reply.Forget)
+	if len(reply.Forget) > 0 {
+		t.Errorf("forget %+v, although node 1 has not reported", reply.Forget)
+	}
+	current := allocator.Replica{Range: 4, Replica: 2, SpanEpoch: 1}
+	for _, x := range []struct {
+		what     string
+		replicas []allocator.Replica
+		forget   []wire.ReplicaRemove
+	}{
+		{"a replica of a range that is gone", []allocator.Replica{current, {Range: 3, Replica: 2}}, nil},
+		{"a replica that has yet to apply a split", []allocator.Replica{{Range: 4, Replica: 2}}, nil},
+		// Ranges that exist, that are being dropped, and that will exist may get replicas again.
+		{"no stale replica", []allocator.Replica{current}, []wire.ReplicaRemove{{Range: 7, Replica: 1}}},
+	} {
+		reply := in(p, func() *wire.HeartbeatReply {
+			p.term.applyReport(1, &wire.Heartbeat{Full: true})
+			return p.term.applyReport(2, &wire.Heartbeat{Full: true, Replicas: x.replicas, Removed: removed})
+		})
+		if !slices.Equal(reply.Forget, x.forget) {
+			t.Errorf("with %s: forget %+v", x.what, reply.Forget)
+		}
 	}
 }
 

@@ -62,9 +62,28 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		// the new configuration. Otherwise the node creates an empty replica.
 		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:
 			r.Create = append(r.Create, *d)
+		case holds && held.SpanEpoch < d.SpanEpoch: // MayHaveStaleReplicas must still find it
 		case !except && own.Replica == held.Replica || !holds:
 			delete(node.needsReview, id)
 		}
 	}
 	return r
+}
+
+// MayHaveStaleReplicas reports whether any node may have a replica of a range that no longer
+// exists, or may still create one by applying an old split. Such a replica campaigns, and only
+// tombstones keep its former peers from joining it and forming a second owner of its keys.
+func (v *View) MayHaveStaleReplicas(now clock.Mono) bool {
+	for _, n := range v.Catalogue.Nodes.All() {
+		if !v.Alive(n.Node, now) {
+			return true
+		}
+		node := v.Nodes[n.Node]
+		for id := range node.needsReview {
+			if d := v.Catalogue.Range(id); node.holds[id] && (d == nil || v.replica(n.Node, id).SpanEpoch < d.SpanEpoch) {
+				return true
+			}
+		}
+	}
+	return false
 }
