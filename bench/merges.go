@@ -108,7 +108,9 @@ func restoreEmptyRanges(ctx context.Context, a *client.Client, name string, rang
 	if err := a.Backups.End(ctx, end); err != nil {
 		return err
 	}
-	target := &almanacv1.BackupTarget{Owner: backup.GetOwners()[0], Name: name, Ranges: []*almanacv1.BackupRange{{}}}
+	target := &almanacv1.BackupTarget{
+		Owner: backup.GetOwners()[0], Name: name, Revision: backup.GetRevision(), Ranges: []*almanacv1.BackupRange{{}},
+	}
 	for i := 1; i < ranges; i++ {
 		target.Ranges = append(target.Ranges, &almanacv1.BackupRange{Start: workload.Key(i), Automatic: true})
 	}
