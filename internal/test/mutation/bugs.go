@@ -484,7 +484,7 @@ const (
 	MergeWithoutAllNodes
 	// R3: placement thaws the right range without aborting the merge in the left range's log.
 	ThawWithoutAbort
-	// R3: an abort leaves the span epoch of a range that is not frozen, so a late freeze succeeds.
+	// R3: a freeze ignores the span epoch, so it succeeds after its merge was aborted.
 	LateFreezeAccepted
 	// R3: a node destroys a frozen replica that its left neighbour has yet to absorb.
 	FrozenReplicaRemoved

@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -78,6 +79,39 @@ func (m *missedMerge) noteState(n *node, d *base.RangeDescriptor) {
 		n.armed, n.armedAt, n.survive = 1+m.w.rng.IntN(4), "", m.w.partly
 		m.w.missing = nil
 	}
+}
+
+// delayMergeCommand makes a Freeze or a Merge arrive seconds late, after placement has given up on
+// it. The node that first receives the command loses power, and the range's next leader gets a copy.
+func (m *nemesis) delayMergeCommand(*node) {
+	w, kind := m.w, [...]command.Kind{command.KindFreeze, command.KindMerge}[m.w.rng.IntN(2)]
+	if len(w.traps) > 0 {
+		return
+	}
+	var late wire.Call
+	w.set(&trap{
+		is: func(msg *wire.Message) bool {
+			if msg.Call == nil || msg.Call.Method != wire.MethodPropose {
+				return false
+			}
+			late = *msg.Call
+			h, err := command.DecodeHeader(late.Body)
+			return err == nil && h.Kind == kind
+		},
+		strike: func(at *node, _ base.NodeID) {
+			if m.stopped {
+				return
+			}
+			late.Body = bytes.Clone(late.Body)
+			m.powerLoss(at)
+			m.later(1500*time.Millisecond, 5*time.Second, func() {
+				if to := w.orderer(late.Range); to != nil {
+					w.tracef("nemesis: a late %v reaches range %d", kind, late.Range)
+					w.ask(to, to.id, late.Method, late.Range, late.Body, func([]byte, error) {})
+				}
+			})
+		},
+	})
 }
 
 // mergeLater keeps splitting and merging the ranges of keys.

@@ -234,7 +234,12 @@ var mutations = []Mutation{
 		script: "chain_joins_with_an_old_suffix"},
 	mergeBug("waits for one node only", `did not recover|broken|invariant|lag behind|belong nowhere`,
 		mutation.MergeWithoutAllNodes),
-	mergeBug("thaws without an abort in the left range", `invariant|R1|did not recover`, mutation.ThawWithoutAbort),
+	mergeBug("thaws without an abort in the left range", `invariant|R1|did not recover`, mutation.ThawWithoutAbort).
+		with(func(p *Mutation) { p.focus = lateMerges }),
+	mergeBug("accepts a late freeze", `did not recover`, mutation.LateFreezeAccepted).
+		with(func(p *Mutation) { p.focus = lateMerges }),
+	mergeBug("claims to know the requests of the right range", `invariant`, mutation.MergeKeepsRequestLog).
+		with(func(p *Mutation) { p.focus = badLinks }),
 	mergeBug("loses a frozen replica that its neighbour needs", `did not recover|lag behind|belong nowhere`,
 		mutation.FrozenReplicaRemoved).with(func(p *Mutation) { p.focus = missedMerges }),
 	mergeBug("by snapshot keeps the right replica's state", `invariant|broken|overlap`, mutation.SnapshotKeepsNeighbour).
@@ -315,6 +320,10 @@ var (
 	lateSnapshots = &focus{"late snapshots for backups", func(m *nemesis) []func(*node) {
 		return []func(*node){m.lateSnapshot}
 	}}
+	lateMerges = &focus{"late commands of merges", func(m *nemesis) []func(*node) {
+		return []func(*node){m.delayMergeCommand}
+	}}
+	badLinks     = &focus{"bad links", func(m *nemesis) []func(*node) { return []func(*node){func(*node) { m.badLinks() }} }}
 	missedMerges = &focus{"nodes that miss a merge", func(m *nemesis) []func(*node) {
 		return []func(*node){m.missMerge}
 	}}
