@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // A cluster may have a million ranges, so a planning pass cannot visit all of them. Instead, the
@@ -331,5 +330,5 @@ func (v *View) CheckNotRestoring(id base.RangeID, now clock.Mono) error {
 		return nil
 	}
 	return fault.New(fault.Invalid, "range %d is being restored from a backup", id).OnRange(id).
-		WithRemedy(command.RestoringRemedy)
+		WithRemedy("retry when the restore has finished; if it failed, see `almanac restore --help`")
 }

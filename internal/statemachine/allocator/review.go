@@ -80,7 +80,8 @@ func (v *View) MayHaveStaleReplicas(now clock.Mono) bool {
 		}
 		node := v.Nodes[n.Node]
 		for id := range node.needsReview {
-			if d := v.Catalogue.Range(id); node.holds[id] && (d == nil || v.replica(n.Node, id).SpanEpoch < d.SpanEpoch) {
+			d := v.Catalogue.Range(id)
+			if node.holds[id] && (d == nil || v.replica(n.Node, id).SpanEpoch < d.SpanEpoch) {
 				return true
 			}
 		}
