@@ -9,7 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
 // TestSizeEstimateIsCachedAndExpires checks that an estimate is reused for a limited time.
@@ -31,7 +31,7 @@ func TestSizeEstimateIsCachedAndExpires(t *testing.T) {
 // TestEmptyRangeHasNoSize checks that a range without keys uses nothing, although its neighbours'
 // data lies in the same block.
 func TestEmptyRangeHasNoSize(t *testing.T) {
-	e, err := engine.OpenPebble("", engine.Options{FS: vfs.NewMem()})
+	e, err := pebbleengine.Open("", pebbleengine.Options{FS: vfs.NewMem()})
 	if err != nil {
 		t.Fatal(err)
 	}

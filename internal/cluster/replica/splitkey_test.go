@@ -8,7 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
@@ -83,7 +83,7 @@ func TestSplitKeyHalvesRange(t *testing.T) {
 
 // Pebble's size estimates are accurate enough to choose a split key.
 func TestSplitKeyWithPebbleEstimates(t *testing.T) {
-	eng, err := engine.OpenPebble(t.TempDir(), engine.Options{})
+	eng, err := pebbleengine.Open(t.TempDir(), pebbleengine.Options{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -195,7 +195,7 @@ func (c *cluster) remove(k string) base.Timestamp {
 // advancing.
 func TestGCBoundsSizeOfOverwrittenKey(t *testing.T) {
 	keepHistory(t, time.Millisecond)
-	disk, err := engine.OpenPebble("db", engine.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
+	disk, err := pebbleengine.Open("db", pebbleengine.Options{FS: vfs.NewMem(), MemtableBytes: 1 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,7 +1,7 @@
 // Package engine defines the interfaces of a node's storage engines, which are ordered key-value
-// stores. It also provides the Pebble-based engine of the state store (S5). Package journal
-// provides the engine of the log store, and package memengine provides an engine for tests. Package
-// enginetest has the conformance suite for implementations of Engine.
+// stores. Package pebbleengine provides the engine of the state store (S5), package journal that of
+// the log store, and package memengine an engine for tests. Package enginetest has the conformance
+// suite for implementations of Engine.
 //
 // An engine treats keys as opaque bytes, with one exception: it uses keys.Split to separate a key's
 // prefix from its version suffix.

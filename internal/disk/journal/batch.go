@@ -6,6 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -74,7 +75,7 @@ func (b *batch) Commit(sync bool) error {
 	defer b.Close()
 	b.j.writeMu.Lock()
 	defer b.j.writeMu.Unlock()
-	return b.j.commit(*b.frame, sync && engine.Syncs)
+	return b.j.commit(*b.frame, sync && pebbleengine.Syncs)
 }
 
 func (b *batch) Close() error {
@@ -93,7 +94,7 @@ func (j *Journal) commit(frame []byte, sync bool) error {
 	}
 	err := j.write(frame, sync)
 	if err != nil {
-		j.failed = engine.MapError(err)
+		j.failed = pebbleengine.MapError(err)
 		if j.opts.Fatal != nil {
 			j.opts.Fatal(j.failed)
 		}

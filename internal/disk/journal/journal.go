@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
 // Journal implements engine.KV for a log store. It appends each commit to the active segment file.
@@ -87,7 +88,7 @@ type Options struct {
 	// the meantime, all writes return that error. Fatal must not call the journal.
 	Fatal func(error)
 	// Listener is notified of disk problems.
-	Listener engine.Listener
+	Listener pebbleengine.Listener
 }
 
 // Open opens the journal in dir, and creates the directory if necessary. It fails with
@@ -101,7 +102,7 @@ func Open(dir string, opts Options) (engine.KV, error) {
 		compactSignal: make(chan struct{}, 1),
 		compactDone:   make(chan struct{}),
 	}
-	j.fs, j.fsCloser = engine.WatchedFS(opts.FS, opts.Listener)
+	j.fs, j.fsCloser = pebbleengine.WatchedFS(opts.FS, opts.Listener)
 	err := j.fs.MkdirAll(dir, 0o750)
 	if err == nil {
 		err = j.open()
@@ -111,7 +112,7 @@ func Open(dir string, opts Options) (engine.KV, error) {
 	}
 	if err != nil {
 		j.closeFiles()
-		return nil, engine.OpenError(dir, err)
+		return nil, pebbleengine.OpenError(dir, err)
 	}
 	go j.compactLoop()
 	j.scheduleCompaction()
@@ -146,7 +147,7 @@ func (j *Journal) segmentOf(at location) *segment { return j.segments[at.segment
 func (p *segment) read(at location) ([]byte, error) {
 	v := make([]byte, at.length)
 	if _, err := p.file.ReadAt(v, int64(at.offset)); err != nil && len(v) > 0 {
-		return nil, engine.MapError(err)
+		return nil, pebbleengine.MapError(err)
 	}
 	return v, nil
 }
@@ -223,7 +224,7 @@ func (j *Journal) closeFiles() error {
 			continue
 		}
 		if e := f.Close(); err == nil {
-			err = engine.MapError(e)
+			err = pebbleengine.MapError(e)
 		}
 	}
 	if j.fsCloser != nil {

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
 // headName is the name of the HEAD file, which records where the journal ends. The file holds the
@@ -149,7 +149,7 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 			err = checkTail(file, n, c)
 		}
 		if err != nil {
-			return 0, 0, engine.CorruptFile(j.path(n), err)
+			return 0, 0, pebbleengine.CorruptFile(j.path(n), err)
 		}
 		if c.size > 0 {
 			return c.first, n, nil
@@ -158,7 +158,7 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		// lack its first frame, provided that the previous segment exists. In any other case, a
 		// missing first frame is corruption.
 		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
-			return 0, 0, engine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "the file's first frame is invalid"))
+			return 0, 0, pebbleengine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "the file's first frame is invalid"))
 		}
 	}
 	return 0, 0, nil
@@ -180,13 +180,13 @@ func (j *Journal) loadSegment(number uint32) error {
 	c, err := readFrames(file, number, func(at int64, writes []byte) error { return j.apply(p, at, writes) })
 	switch {
 	case err != nil:
-		return engine.CorruptFile(path, err)
+		return pebbleengine.CorruptFile(path, err)
 	case c.size == 0:
-		return engine.CorruptFile(path, fault.New(fault.Corrupt, "the file's first frame is invalid"))
+		return pebbleengine.CorruptFile(path, fault.New(fault.Corrupt, "the file's first frame is invalid"))
 	case previous != nil && previous.size != c.previousSize:
 		err = fault.New(fault.Corrupt, "the file's valid commits end at offset %d, but it was synced up to offset %d",
 			previous.size, c.previousSize)
-		return engine.CorruptFile(j.path(previous.number), err)
+		return pebbleengine.CorruptFile(j.path(previous.number), err)
 	}
 	p.size = c.size
 	return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/test/memengine"
@@ -33,7 +34,7 @@ func memDisk(m *memengine.Engine) *disk {
 }
 
 func pebbleDisk(t *testing.T, fs *vfs.MemFS) *disk {
-	e, err := engine.OpenPebble("state", engine.Options{FS: fs, FlushAge: 1 << 40})
+	e, err := pebbleengine.Open("state", pebbleengine.Options{FS: fs, FlushAge: 1 << 40})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -541,8 +542,8 @@ func BenchmarkSmallSnapshot(b *testing.B) {
 // flushes.
 func installSmall(t testing.TB, n int, more func() bool) int64 {
 	var flushes atomic.Int64
-	e, err := engine.OpenPebble(t.TempDir(),
-		engine.Options{FlushAge: time.Hour, Listener: engine.Listener{Flushed: func() { flushes.Add(1) }}})
+	e, err := pebbleengine.Open(t.TempDir(),
+		pebbleengine.Options{FlushAge: time.Hour, Listener: pebbleengine.Listener{Flushed: func() { flushes.Add(1) }}})
 	must := func(err error) {
 		if err != nil {
 			t.Fatal(err)

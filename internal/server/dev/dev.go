@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/network/ports"
 	"github.com/almanacdb/almanac/internal/server/node"
 )
@@ -74,11 +74,11 @@ func Start(ctx context.Context, o Options) (*Node, error) {
 	if err != nil {
 		return nil, fault.Wrap(fault.Internal, err, "cannot create a temporary directory").WithRemedy("check TMPDIR")
 	}
-	n, files, half := &Node{Clock: newClock()}, engine.NewMemoryFS(), cmp.Or(o.Memory, DefaultMemory)/2
+	n, files, half := &Node{Clock: newClock()}, pebbleengine.NewMemoryFS(), cmp.Or(o.Memory, DefaultMemory)/2
 	n.Node, err = node.Start(node.Options{
 		DataDir: dir, Listen: cmp.Or(o.Listen, anyPort), Peer: anyPort, HTTP: cmp.Or(o.HTTP, anyPort), HTTPAPI: true,
 		Memory: half, Version: o.Version, Logger: o.Logger, MetricsGroups: 100, TimerResolution: time.Millisecond,
-		Storage: func(_ string, o *engine.Options) { o.FS = files.FS },
+		Storage: func(_ string, o *pebbleengine.Options) { o.FS = files.FS },
 		Development: &node.Development{
 			Start: o.At, StoreLimit: half, StoreBytes: func() int64 { return files.Size(dir) }, Register: n.register,
 		},

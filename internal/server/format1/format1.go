@@ -26,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/journal"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -76,16 +77,16 @@ type storePair struct {
 }
 
 func openPair(d *datadir.Dir, full func()) (p storePair, err error) {
-	l := engine.Listener{DiskFull: full}
+	l := pebbleengine.Listener{DiskFull: full}
 	if d.Outdated() {
-		p.log, err = engine.OpenPebble(d.OldLog(), engine.Options{WAL: true, Listener: l})
+		p.log, err = pebbleengine.Open(d.OldLog(), pebbleengine.Options{WAL: true, Listener: l})
 	} else {
 		p.log, err = journal.Open(d.Log(), journal.Options{Listener: l})
 	}
 	if err != nil {
 		return p, err
 	}
-	if p.state, err = engine.OpenPebble(d.State(), engine.Options{Listener: l}); err != nil {
+	if p.state, err = pebbleengine.Open(d.State(), pebbleengine.Options{Listener: l}); err != nil {
 		return p, errors.Join(err, p.log.Close())
 	}
 	return p, nil

@@ -13,8 +13,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
@@ -46,7 +46,7 @@ func written(t *testing.T, entries ...[]byte) *datadir.Dir {
 	descriptor = append(descriptor, 1, 1, 1, 2, 0, 1, 1, 1, 1)
 	state := append(codec.AppendBytes([]byte{1, 1}, descriptor), 2, 1, 1, 3, 1, 10, 4, 1, 5)
 
-	log, err := engine.OpenPebble(d.OldLog(), engine.Options{WAL: true})
+	log, err := pebbleengine.Open(d.OldLog(), pebbleengine.Options{WAL: true})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -25,7 +25,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -107,7 +107,7 @@ var fileKinds = []fileKind{
 // disk is what a node's stores are on, until it is gone.
 type disk struct{ gone atomic.Bool }
 
-func (d *disk) storage(_ string, o *engine.Options) {
+func (d *disk) storage(_ string, o *pebbleengine.Options) {
 	o.FS = faultfs.Wrap(vfs.Default, func(op errorfs.Op) error {
 		if d.gone.Load() && op.Kind != errorfs.OpFileClose && op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
 			return syscall.EIO

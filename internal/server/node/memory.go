@@ -7,7 +7,7 @@ import (
 	"runtime/metrics"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/gateway/admin"
 	"github.com/almanacdb/almanac/internal/network/admission"
 )
@@ -105,7 +105,7 @@ func divideBudget(m int64) *memory {
 // limitGo sets the Go runtime's soft memory limit to its part of the budget.
 func (m *memory) limitGo() {
 	limit := m.budget / 8 * 7
-	if engine.OffHeap { // with cgo, the cache and the memtables are outside the Go heap
+	if pebbleengine.OffHeap { // with cgo, the cache and the memtables are outside the Go heap
 		limit -= m.cache + m.allMemtables()
 	}
 	debug.SetMemoryLimit(limit)

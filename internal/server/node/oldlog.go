@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/journal"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
 // upgradeLog converts the log store of an earlier release to the current format.
@@ -61,7 +62,7 @@ func (s *stores) convertLog() error {
 	if err := os.RemoveAll(fresh); err != nil {
 		return fault.Wrap(fault.Internal, err, "cannot remove the files left by an interrupted conversion")
 	}
-	from, err := engine.OpenPebble(old, engine.Options{WAL: true, Listener: s.options("log").Listener})
+	from, err := pebbleengine.Open(old, pebbleengine.Options{WAL: true, Listener: s.options("log").Listener})
 	if err != nil {
 		return err
 	}

@@ -9,8 +9,8 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/journal"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
 // downgrade gives a stopped node's directory the log store of format 8.
@@ -20,7 +20,7 @@ func downgrade(t *testing.T, dir string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	to, err := engine.OpenPebble(filepath.Join(dir, "log"), engine.Options{WAL: true})
+	to, err := pebbleengine.Open(filepath.Join(dir, "log"), pebbleengine.Options{WAL: true})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/network/ports"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
@@ -92,7 +92,7 @@ type Options struct {
 
 	// Storage is an optional hook that adjusts a store's options before the store is opened. The
 	// argument `store` is "log" or "state". Tests use the hook to inject disk failures.
-	Storage func(store string, o *engine.Options)
+	Storage func(store string, o *pebbleengine.Options)
 }
 
 const (

@@ -18,15 +18,15 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 // failing makes writes and syncs of one store fail once broken is set, but not those of its
 // manifest: Pebble cannot try them again, and a flush may be about to make one.
-func failing(store string, broken *atomic.Bool, kinds ...errorfs.OpKind) func(string, *engine.Options) {
-	return func(s string, o *engine.Options) {
+func failing(store string, broken *atomic.Bool, kinds ...errorfs.OpKind) func(string, *pebbleengine.Options) {
+	return func(s string, o *pebbleengine.Options) {
 		if s != store {
 			return
 		}

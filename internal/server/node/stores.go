@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/journal"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 )
 
@@ -20,14 +21,14 @@ import (
 // store is usable without the other. The methods in repair.go handle corruption.
 type stores struct {
 	dir    *datadir.Dir
-	cache  *engine.Cache // block cache of the state store
+	cache  *pebbleengine.Cache // block cache of the state store
 	logs   engine.KV
 	states engine.Engine
 	log    *logstore.Store // the log store, which keeps its data in the engine `logs`
 
 	self     *bootstrap.Self // loaded from the log store when it is opened, unless it is nil
 	memory   *memory
-	adjust   func(store string, o *engine.Options) // Options.Storage; may be nil
+	adjust   func(store string, o *pebbleengine.Options) // Options.Storage; may be nil
 	logger   *slog.Logger
 	listener *observe.Listener
 	fail     func(error) // reports a fatal error
@@ -60,10 +61,10 @@ func (s *stores) openEngines() (err error) {
 	if s.logs, err = journal.Open(s.dir.Log(), s.journalOptions()); err != nil {
 		return err
 	}
-	s.cache = engine.NewCache(s.memory.cache)
+	s.cache = pebbleengine.NewCache(s.memory.cache)
 	o := s.options("state")
 	o.Cache, o.MemtableBytes, o.Memtables = s.cache, s.memory.memtables.bytes, s.memory.memtables.count
-	if s.states, err = engine.OpenPebble(s.dir.State(), o); err != nil {
+	if s.states, err = pebbleengine.Open(s.dir.State(), o); err != nil {
 		return err
 	}
 	if s.log, err = logstore.Open(s.logs); err == nil && s.self != nil {
@@ -73,9 +74,9 @@ func (s *stores) openEngines() (err error) {
 }
 
 // options returns the engine options that both stores share. store is "log" or "state".
-func (s *stores) options(store string) engine.Options {
-	o := engine.Options{Logger: s.logger, Fatal: s.fail}
-	o.Listener = engine.Listener{
+func (s *stores) options(store string) pebbleengine.Options {
+	o := pebbleengine.Options{Logger: s.logger, Fatal: s.fail}
+	o.Listener = pebbleengine.Listener{
 		WriteStall: func(now bool, reason string) {
 			s.listener.WriteStall(observe.Stall{Store: store, Stalled: now, Reason: reason})
 		},

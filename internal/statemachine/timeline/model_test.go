@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/property"
@@ -444,7 +445,7 @@ func TestModel(t *testing.T) {
 // This runs the model test on Pebble, which has its own implementation of iterators and batches.
 // Each run uses a new topic in a store that still holds the data of earlier runs.
 func TestModelOnPebble(t *testing.T) {
-	e, err := engine.OpenPebble("", engine.Options{FS: vfs.NewMem()})
+	e, err := pebbleengine.Open("", pebbleengine.Options{FS: vfs.NewMem()})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -58,12 +58,13 @@ var siblingImports = map[string][]string{
 	"statemachine/allocator": {"catalogue", "replication"},
 	"statemachine/catalogue": {"timeline", "rbac"},
 
-	"disk/journal":    {"engine"},
-	"disk/logstore":   {"engine"},
-	"disk/statestore": {"engine"},
-	"disk/datadir":    {"engine"},
-	"disk/certs":      {"datadir"},
-	"disk/archive":    {"datadir"},
+	"disk/pebbleengine": {"engine"},
+	"disk/journal":      {"engine", "pebbleengine"},
+	"disk/logstore":     {"engine"},
+	"disk/statestore":   {"engine"},
+	"disk/datadir":      {"engine"},
+	"disk/certs":        {"datadir"},
+	"disk/archive":      {"datadir"},
 
 	"network/transport": {"wire"},
 	"network/tlsconn":   {"transport"},
@@ -165,7 +166,7 @@ func isUnder(dir, root string) bool { return dir == root || strings.HasPrefix(di
 // product uses the library only through those packages. An empty list restricts it to tests.
 var libraryImporters = map[string][]string{
 	"go.etcd.io/raft/v3":            {"internal/statemachine/raft"},
-	"github.com/cockroachdb/pebble": {"internal/disk/engine", "internal/disk/journal"},
+	"github.com/cockroachdb/pebble": {"internal/disk/pebbleengine", "internal/disk/journal"},
 	"go.etcd.io/etcd": {
 		"internal/gateway/etcd", "internal/harness/workload", "cmd/almanac/etcdimport",
 	},

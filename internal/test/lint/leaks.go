@@ -5,7 +5,7 @@ import "slices"
 // leaksAllowed lists the packages whose tests need not check for leaked goroutines, each with its
 // reason.
 var leaksAllowed = map[string]string{
-	"internal/disk/engine":          "crash tests abandon an open Pebble store",
+	"internal/disk/pebbleengine":    "crash tests abandon an open Pebble store",
 	"internal/harness/localcluster": "runs processes",
 }
 

@@ -148,7 +148,7 @@ func TestPlanted(t *testing.T) {
 		{"own file", Injection, sourceFiles{"internal/cluster/store/a.go": `import _ "os"`}, "uses os directly"},
 		{"own randomness", Injection, sourceFiles{"internal/cluster/scheduler/a.go": `import _ "math/rand/v2"`},
 			"uses math/rand/v2 directly"},
-		{"the disk layer", Injection, sourceFiles{"internal/disk/engine/a.go": `import _ "os"`}, ""},
+		{"the disk layer", Injection, sourceFiles{"internal/disk/pebbleengine/a.go": `import _ "os"`}, ""},
 		{"a gateway", Injection, sourceFiles{"internal/gateway/admin/a.go": `import _ "net"`}, ""},
 
 		{"panic", Exits, sourceFiles{"internal/server/node/a.go": "func f() { panic(1) }"}, "panics"},

@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"bytes"
@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -80,7 +81,7 @@ type pebbleBatch struct {
 }
 
 // NewBatch implements Engine.
-func (p *Pebble) NewBatch(indexed bool) Batch {
+func (p *Pebble) NewBatch(indexed bool) engine.Batch {
 	b := &pebbleBatch{p: p, indexed: indexed, ids: p.ids.begin()}
 	if p.memFilter != nil {
 		b.filter = p.memFilter.begin()
@@ -95,7 +96,7 @@ func (p *Pebble) NewBatch(indexed bool) Batch {
 
 func (b *pebbleBatch) Set(key, value []byte) error {
 	if b.b == nil {
-		return ErrBatchDone
+		return engine.ErrBatchDone
 	}
 	if q := b.p.sequences.of(key, b.last); q != nil {
 		q.bytes.Add(int64(len(key) + len(value)))
@@ -110,7 +111,7 @@ func (b *pebbleBatch) Set(key, value []byte) error {
 
 func (b *pebbleBatch) Delete(key []byte) error {
 	if b.b == nil {
-		return ErrBatchDone
+		return engine.ErrBatchDone
 	}
 	if b.p.memFilter != nil {
 		b.filter.add(key)
@@ -120,7 +121,7 @@ func (b *pebbleBatch) Delete(key []byte) error {
 
 func (b *pebbleBatch) DeleteRange(lower, upper []byte) error {
 	if b.b == nil {
-		return ErrBatchDone
+		return engine.ErrBatchDone
 	}
 	if bytes.Compare(lower, upper) >= 0 {
 		return nil
@@ -133,7 +134,7 @@ func (b *pebbleBatch) DeleteRange(lower, upper []byte) error {
 
 func (b *pebbleBatch) readable() error {
 	if b.b == nil {
-		return ErrBatchDone
+		return engine.ErrBatchDone
 	}
 	if !b.indexed {
 		return fault.New(fault.Internal, "cannot read from a batch that is not indexed")
@@ -234,7 +235,7 @@ func (b *pebbleBatch) Empty() bool { return b.b == nil || b.b.Empty() }
 
 func (b *pebbleBatch) Commit(sync bool) error {
 	if b.b == nil {
-		return ErrBatchDone
+		return engine.ErrBatchDone
 	}
 	defer b.Close()
 	if err := b.dropSpares(); err != nil {

@@ -1,4 +1,7 @@
-package engine
+// Package pebbleengine implements engine.Engine on disk, with the Pebble LSM tree. It is the engine
+// of the state store (S5). Only the packages that open stores import it, so the tests of all others
+// link neither Pebble nor C code.
+package pebbleengine
 
 import (
 	"cmp"
@@ -16,6 +19,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -55,11 +59,11 @@ type Pebble struct {
 	failure  error
 }
 
-var _ Engine = (*Pebble)(nil)
+var _ engine.Engine = (*Pebble)(nil)
 
-// OpenPebble opens the engine in dir, creates the directory if necessary, and removes staged files.
+// Open opens the engine in dir, creates the directory if necessary, and removes staged files.
 // It fails with fault.Corrupt if a file is corrupt.
-func OpenPebble(dir string, opts Options) (Engine, error) {
+func Open(dir string, opts Options) (engine.Engine, error) {
 	p := &Pebble{
 		opts: opts, backgroundErr: make(chan error, 1), failed: make(chan struct{}), closing: make(chan struct{}),
 		sequences: newSequences(),
@@ -234,11 +238,11 @@ func (p *Pebble) NewIter(lower, upper []byte) (storage.Iterator, error) {
 
 // Scan implements Engine.
 func (p *Pebble) Scan(lower, upper []byte, visit func(key, value []byte) error) error {
-	return Scan(p, lower, upper, visit)
+	return engine.Scan(p, lower, upper, visit)
 }
 
 // NewSnapshot implements Engine.
-func (p *Pebble) NewSnapshot() Snapshot {
+func (p *Pebble) NewSnapshot() engine.Snapshot {
 	if err := p.acquire(); err != nil {
 		return closedSnapshot{}
 	}

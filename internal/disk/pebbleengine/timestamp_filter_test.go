@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"fmt"
@@ -10,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -18,7 +19,7 @@ import (
 // version cache, as in a node.
 func TestTimestampFilterSkipsOnlyOtherVersions(t *testing.T) {
 	const last = 6000
-	e := WithVersionCache(mustOpenPebble(t, Options{FS: vfs.NewMem()}), 1<<20)
+	e := engine.WithVersionCache(mustOpen(t, Options{FS: vfs.NewMem()}), 1<<20)
 	random := rand.New(rand.NewPCG(1, 2))
 	name := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%04d", i)) }
 	var written [][]byte

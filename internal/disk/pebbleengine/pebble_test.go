@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"bytes"
@@ -20,14 +20,16 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-func mustOpenPebble(t testing.TB, o Options) Engine {
+func mustOpen(t testing.TB, o Options) engine.Engine {
 	t.Helper()
-	e, err := OpenPebble("db", o)
+	e, err := Open("db", o)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,7 +133,7 @@ func writeFile(t *testing.T, fs vfs.FS, name string, b []byte) {
 // return the right value, and some must fail.
 func TestCorruptSSTableIsDetected(t *testing.T) {
 	fs := vfs.NewMem()
-	e := mustOpenPebble(t, Options{FS: fs})
+	e := mustOpen(t, Options{FS: fs})
 	want := map[string]string{}
 	b := e.NewBatch(false)
 	for i := range 200 {
@@ -155,7 +157,7 @@ func TestCorruptSSTableIsDetected(t *testing.T) {
 		bad[at] ^= 0x40
 		writeFile(t, fs, tables[0], bad)
 		var told atomic.Int32
-		e, err := OpenPebble("db", Options{FS: fs, Listener: Listener{Corruption: func(err error) {
+		e, err := Open("db", Options{FS: fs, Listener: Listener{Corruption: func(err error) {
 			if fault.KindOf(err) != fault.Corrupt || !strings.Contains(err.Error(), tables[0]) {
 				t.Errorf("byte %d: the listener hears %v", at, err)
 			}
@@ -195,7 +197,7 @@ func TestCorruptSSTableIsDetected(t *testing.T) {
 // Corruption in data that is never read is detected when a compaction rewrites the file.
 func TestCompactionDetectsCorruption(t *testing.T) {
 	fs := vfs.NewMem()
-	write := func(e Engine) {
+	write := func(e engine.Engine) {
 		b := e.NewBatch(false)
 		for i := range 500 {
 			b.Set(fmt.Appendf(nil, "k%03d", i), bytes.Repeat([]byte{byte(i)}, 200))
@@ -205,7 +207,7 @@ func TestCompactionDetectsCorruption(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	e := mustOpenPebble(t, Options{FS: fs})
+	e := mustOpen(t, Options{FS: fs})
 	write(e)
 	e.Close()
 	table := fileNames(t, fs, "db", ".sst")[0]
@@ -213,7 +215,7 @@ func TestCompactionDetectsCorruption(t *testing.T) {
 	bad[1000] ^= 0x40 // in the first block of keys
 	writeFile(t, fs, table, bad)
 	told := make(chan error, 100)
-	e = mustOpenPebble(t, Options{FS: fs, Listener: Listener{Corruption: func(err error) {
+	e = mustOpen(t, Options{FS: fs, Listener: Listener{Corruption: func(err error) {
 		select {
 		case told <- err:
 		default:
@@ -234,7 +236,7 @@ func TestCompactionDetectsCorruption(t *testing.T) {
 // torn write.
 func TestCorruptWALIsDetected(t *testing.T) {
 	fs := vfs.NewCrashableMem()
-	e := mustOpenPebble(t, Options{WAL: true, FS: fs})
+	e := mustOpen(t, Options{WAL: true, FS: fs})
 	for i := range 50 {
 		mustSet(t, e, true, fmt.Sprintf("k%03d", i), strings.Repeat("v", 3000))
 	}
@@ -248,7 +250,7 @@ func TestCorruptWALIsDetected(t *testing.T) {
 		bad := bytes.Clone(good)
 		bad[at] ^= 0x40
 		writeFile(t, clone, log, bad)
-		e, err := OpenPebble("db", Options{WAL: true, FS: clone})
+		e, err := Open("db", Options{WAL: true, FS: clone})
 		if err == nil {
 			e.Close()
 			t.Fatalf("byte %d of %d: opened", at, used)
@@ -258,7 +260,7 @@ func TestCorruptWALIsDetected(t *testing.T) {
 		}
 	}
 	writeFile(t, clone, log, good)
-	mustOpenPebble(t, Options{WAL: true, FS: clone}).Close()
+	mustOpen(t, Options{WAL: true, FS: clone}).Close()
 }
 
 // TestTornWALKeepsSyncedWrites simulates power losses in which any part of the unsynced data may
@@ -267,7 +269,7 @@ func TestTornWALKeepsSyncedWrites(t *testing.T) {
 	for seed := range uint64(40) {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		fs := vfs.NewCrashableMem()
-		e := mustOpenPebble(t, Options{WAL: true, FS: fs})
+		e := mustOpen(t, Options{WAL: true, FS: fs})
 		value := strings.Repeat("v", 1+rng.IntN(9000))
 		synced, all := rng.IntN(20), 40
 		for i := range all {
@@ -275,7 +277,7 @@ func TestTornWALKeepsSyncedWrites(t *testing.T) {
 		}
 		clone := fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 50, RNG: rng})
 		e.Close()
-		e = mustOpenPebble(t, Options{WAL: true, FS: clone})
+		e = mustOpen(t, Options{WAL: true, FS: clone})
 		n := 0
 		for i := range all {
 			v, ok, err := e.Get(fmt.Appendf(nil, "k%02d", i))
@@ -311,7 +313,7 @@ func TestLogFailureIsFatal(t *testing.T) {
 				}
 				return nil
 			})
-			e := mustOpenPebble(t, Options{WAL: true, FS: fs, Fatal: func(error) { fatal.Add(1) }})
+			e := mustOpen(t, Options{WAL: true, FS: fs, Fatal: func(error) { fatal.Add(1) }})
 			mustSet(t, e, true, "a", "1")
 			broken.Store(true)
 			for range 2 {
@@ -355,7 +357,7 @@ func TestFailureOfARecycledLogIsFatal(t *testing.T) {
 		}
 		return nil
 	})
-	e := mustOpenPebble(t, Options{WAL: true, FS: fs, Fatal: func(error) { fatal.Add(1) }})
+	e := mustOpen(t, Options{WAL: true, FS: fs, Fatal: func(error) { fatal.Add(1) }})
 	for range 100 {
 		mustSet(t, e, true, "a", "1")
 		if err := e.Flush(); err != nil {
@@ -389,7 +391,7 @@ func TestDiskFullFlush(t *testing.T) {
 		}
 		return nil
 	})
-	e := mustOpenPebble(t, Options{FS: fs, Listener: Listener{DiskFull: func() { heard.Store(true) }},
+	e := mustOpen(t, Options{FS: fs, Listener: Listener{DiskFull: func() { heard.Store(true) }},
 		Fatal: func(err error) { t.Errorf("fatal: %v", err) }})
 	mustSet(t, e, false, "a", "1")
 	full.Store(true)
@@ -423,7 +425,7 @@ func TestFailedFlushIsRetriedAfterDelay(t *testing.T) {
 		return nil
 	})
 	flushed := make(chan struct{}, 10)
-	e := mustOpenPebble(t, Options{FS: fs, Listener: Listener{Flushed: func() { flushed <- struct{}{} }}})
+	e := mustOpen(t, Options{FS: fs, Listener: Listener{Flushed: func() { flushed <- struct{}{} }}})
 	full.Store(true)
 	began := time.Now()
 	mustSet(t, e, false, "a", "1")
@@ -447,7 +449,7 @@ func TestFailedFlushIsRetriedAfterDelay(t *testing.T) {
 
 func TestFlushByAge(t *testing.T) {
 	flushed := make(chan struct{}, 10)
-	e := mustOpenPebble(t, Options{FS: vfs.NewMem(), FlushAge: time.Millisecond,
+	e := mustOpen(t, Options{FS: vfs.NewMem(), FlushAge: time.Millisecond,
 		Listener: Listener{Flushed: func() { flushed <- struct{}{} }}})
 	for _, k := range []string{"a", "b"} {
 		mustSet(t, e, false, k, "1")
@@ -465,8 +467,8 @@ func TestFlushByAge(t *testing.T) {
 
 // Deleted data occupies disk space until its span is compacted.
 func TestCompactFreesDiskSpace(t *testing.T) {
-	e := mustOpenPebble(t, Options{FS: vfs.NewMem()})
-	write := func(f func(b Batch, key []byte) error) {
+	e := mustOpen(t, Options{FS: vfs.NewMem()})
+	write := func(f func(b engine.Batch, key []byte) error) {
 		t.Helper()
 		b := e.NewBatch(false)
 		for i := range 1000 {
@@ -479,14 +481,14 @@ func TestCompactFreesDiskSpace(t *testing.T) {
 		}
 	}
 	random := rand.New(rand.NewPCG(1, 1))
-	write(func(b Batch, key []byte) error {
+	write(func(b engine.Batch, key []byte) error {
 		value := make([]byte, 1000)
 		for i := range value {
 			value[i] = byte(random.Uint32())
 		}
 		return b.Set(key, value)
 	})
-	write(func(b Batch, key []byte) error {
+	write(func(b engine.Batch, key []byte) error {
 		if string(key) == "k500" {
 			return nil
 		}
@@ -505,7 +507,7 @@ func TestCompactFreesDiskSpace(t *testing.T) {
 
 func TestOpeningRemovesStagedFiles(t *testing.T) {
 	fs := vfs.NewMem()
-	e := mustOpenPebble(t, Options{FS: fs})
+	e := mustOpen(t, Options{FS: fs})
 	w := e.NewSST()
 	w.Set([]byte("a"), []byte("1"))
 	f, err := w.Finish()
@@ -521,7 +523,7 @@ func TestOpeningRemovesStagedFiles(t *testing.T) {
 		}
 	}
 	e.Close()
-	e = mustOpenPebble(t, Options{FS: fs})
+	e = mustOpen(t, Options{FS: fs})
 	defer e.Close()
 	if left := fileNames(t, fs, "db/staging", ""); len(left) != 0 {
 		t.Fatalf("left: %v", left)
@@ -533,9 +535,9 @@ func TestOpeningRemovesStagedFiles(t *testing.T) {
 
 func BenchmarkBatch(b *testing.B) {
 	for _, name := range []string{"mem", "pebble"} {
-		var e Engine = NewInMemory()
+		var e engine.Engine = memengine.New(memengine.Options{})
 		if name == "pebble" {
-			e = mustOpenPebble(b, Options{FS: vfs.NewMem(), CacheBytes: 64 << 20})
+			e = mustOpen(b, Options{FS: vfs.NewMem(), CacheBytes: 64 << 20})
 		}
 		logical := func(i int) []byte { return keys.User(2, fmt.Appendf(nil, "user%06d", i)) }
 		batch := e.NewBatch(false)
@@ -581,7 +583,7 @@ func TestPebbleOnRealFileSystem(t *testing.T) {
 	defer cache.Unref()
 	for range 2 { // the second time on what the first left
 		for _, wal := range []bool{true, false} {
-			e, err := OpenPebble(path.Join(dir, fmt.Sprint(wal)), Options{WAL: wal, Cache: cache})
+			e, err := Open(path.Join(dir, fmt.Sprint(wal)), Options{WAL: wal, Cache: cache})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -608,7 +610,7 @@ func TestPebbleOnRealFileSystem(t *testing.T) {
 			if err := e.Close(); err != nil {
 				t.Fatal(err)
 			}
-			e, err = OpenPebble(path.Join(dir, fmt.Sprint(wal)), Options{WAL: wal, Cache: cache})
+			e, err = Open(path.Join(dir, fmt.Sprint(wal)), Options{WAL: wal, Cache: cache})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"bytes"
@@ -12,6 +12,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
 func timeline(p base.Partition) []byte {
@@ -67,7 +68,7 @@ func TestSequencesLimitSSTables(t *testing.T) {
 // instead of rewriting them, and all events stay readable. Without separate SSTables, each event
 // would be written about two more times.
 func TestSequencesAreHardlyRewritten(t *testing.T) {
-	e := mustOpenPebble(t, Options{MemtableBytes: 16 << 20, FlushAge: time.Hour, FS: vfs.NewMem()})
+	e := mustOpen(t, Options{MemtableBytes: 16 << 20, FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()
 	const partitions, batches, events = 16, 180, 8
 	payload, random := make([]byte, 6<<10), rand.NewChaCha8([32]byte{})
@@ -148,10 +149,10 @@ func TestSequencesAreHardlyRewritten(t *testing.T) {
 
 // The disk space of deleted events is reclaimed, except in the newest SSTables.
 func TestDeletedSequencesFreeTheirFiles(t *testing.T) {
-	e := mustOpenPebble(t, Options{FlushAge: time.Hour, FS: vfs.NewMem()})
+	e := mustOpen(t, Options{FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()
 	const flushes = 3 * l0FileThreshold
-	commit := func(change func(b Batch) error) {
+	commit := func(change func(b engine.Batch) error) {
 		t.Helper()
 		b := e.NewBatch(false)
 		if err := change(b); err != nil {
@@ -166,9 +167,9 @@ func TestDeletedSequencesFreeTheirFiles(t *testing.T) {
 	}
 	at := func(n uint64) []byte { return keys.AppendPosition(timeline(1), base.Position{DueMS: int64(n), Seq: n}) }
 	for n := range uint64(flushes) {
-		commit(func(b Batch) error { return b.Set(at(n), make([]byte, 1000)) })
+		commit(func(b engine.Batch) error { return b.Set(at(n), make([]byte, 1000)) })
 	}
-	commit(func(b Batch) error { return b.DeleteRange(at(0), at(flushes-1)) })
+	commit(func(b engine.Batch) error { return b.DeleteRange(at(0), at(flushes-1)) })
 	files := func() (n int64) {
 		m := e.(*Pebble).db.Metrics()
 		return m.Total().TablesCount

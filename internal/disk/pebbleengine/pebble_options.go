@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"cmp"
@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
 // Cache is a block cache. The engines of a node share one.
@@ -150,7 +151,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		L0StopWritesThreshold:       40,
 		LBaseMaxBytes:               64 << 20,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, 2 },
-		MaxOpenFiles:                openTables(),
+		MaxOpenFiles:                engine.OpenTables(),
 	}
 	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector}
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }

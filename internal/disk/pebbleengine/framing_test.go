@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"bytes"
@@ -20,7 +20,7 @@ import (
 func image(t *testing.T, n, size int) string {
 	t.Helper()
 	dir := t.TempDir()
-	e, err := OpenPebble(dir, Options{WAL: true, FlushAge: time.Hour})
+	e, err := Open(dir, Options{WAL: true, FlushAge: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,7 +57,7 @@ func newest(t *testing.T, dir, pattern string) string {
 
 // opens returns how many of n keys a store holds, or the error of opening it.
 func opens(dir string, n int) (int, error) {
-	e, err := OpenPebble(dir, Options{WAL: true})
+	e, err := Open(dir, Options{WAL: true})
 	if err != nil {
 		return 0, err
 	}
@@ -193,7 +193,7 @@ func TestCorruptOptionsFileIsReported(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			e, err := OpenPebble(dir, Options{WAL: true})
+			e, err := Open(dir, Options{WAL: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -211,7 +211,7 @@ func TestCorruptOptionsFileIsReported(t *testing.T) {
 			if err := os.WriteFile(list[0], spoil(b), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			e, err = OpenPebble(dir, Options{WAL: true})
+			e, err = Open(dir, Options{WAL: true})
 			if err == nil {
 				e.Close()
 			}

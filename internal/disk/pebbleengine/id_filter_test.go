@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"fmt"
@@ -8,6 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -15,7 +16,7 @@ func idKey(writer, i int) []byte { return fmt.Appendf(firstID[:1:1], "%d/%07d", 
 
 // openWithIDFilter opens an engine whose filter is full at the given number of IDs.
 func openWithIDFilter(t *testing.T, fs vfs.FS, capacity int) *Pebble {
-	e, err := OpenPebble("db", Options{FS: fs})
+	e, err := Open("db", Options{FS: fs})
 	must(t, err)
 	t.Cleanup(func() { must(t, e.Close()) })
 	p := e.(*Pebble)
@@ -44,7 +45,7 @@ func filtered(p *Pebble, from int) (n int) {
 	return n
 }
 
-func mustFind(t *testing.T, b Batch, key []byte) {
+func mustFind(t *testing.T, b engine.Batch, key []byte) {
 	t.Helper()
 	if _, ok, err := b.Get(key); !ok || err != nil {
 		t.Errorf("ID %q was not found: %v", key, err)
@@ -90,8 +91,8 @@ func TestOverfullIDFilterIsBypassed(t *testing.T) {
 func TestIDFilterLearnsIngestedIDs(t *testing.T) {
 	p := openWithIDFilter(t, vfs.NewMem(), 4096)
 	setIDs(t, p, 0, 1)
-	must(t, p.StageSST("empty", func(SSTWriter) error { return nil }))
-	must(t, p.StageSST("ids", func(w SSTWriter) error {
+	must(t, p.StageSST("empty", func(engine.SSTWriter) error { return nil }))
+	must(t, p.StageSST("ids", func(w engine.SSTWriter) error {
 		must(t, w.Set([]byte{firstID[0] - 1}, nil))
 		for i := range 1000 {
 			must(t, w.Set(idKey(0, i), nil))

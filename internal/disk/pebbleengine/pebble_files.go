@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"cmp"
@@ -11,20 +11,6 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
-
-const (
-	unlimitedFiles = 1 << 20 // the value to use if the process has no limit on open files
-	maxOpenTables  = 1024    // SSTables that an engine keeps open, if the process's limit allows
-	otherOpenFiles = 50      // allowance for logs, manifests and files that are being written
-)
-
-// openTables returns how many SSTables an engine keeps open.
-func openTables() int { return min(maxOpenTables, maxOpenFiles()/4) }
-
-// SpareFiles returns how many file descriptors are left for the rest of the process while the given
-// number of engines are open. The process must not use more, because a flush fails if it cannot
-// open its output file.
-func SpareFiles(engines int) int { return maxOpenFiles() - engines*(openTables()+otherOpenFiles) }
 
 // flushRetryDelay is the delay before a failed flush or compaction is retried. Without it, Pebble
 // would retry immediately, about a thousand times a second.

@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"github.com/cockroachdb/pebble/v2"

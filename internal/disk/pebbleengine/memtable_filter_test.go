@@ -1,4 +1,4 @@
-package engine
+package pebbleengine
 
 import (
 	"bytes"
@@ -22,7 +22,7 @@ func TestBatchReadsNewestVersionDuringFlushes(t *testing.T) {
 }
 
 func readAmidFlushes(t *testing.T, r *rand.Rand) {
-	e, err := OpenPebble("db", Options{FS: vfs.NewMem(), FlushAge: time.Hour, MemtableBytes: 64 << 10})
+	e, err := Open("db", Options{FS: vfs.NewMem(), FlushAge: time.Hour, MemtableBytes: 64 << 10})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,12 +1,12 @@
-package engine_test
+package pebbleengine_test
 
 import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/engine/enginetest"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
 
@@ -28,7 +28,7 @@ func mem(m *memengine.Engine) *enginetest.Subject {
 }
 
 func pebble(t testing.TB, fs *vfs.MemFS, wal bool) *enginetest.Subject {
-	e, err := engine.OpenPebble("db", engine.Options{WAL: wal, FS: fs, FlushAge: 1 << 40})
+	e, err := pebbleengine.Open("db", pebbleengine.Options{WAL: wal, FS: fs, FlushAge: 1 << 40})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,8 +39,4 @@ func pebble(t testing.TB, fs *vfs.MemFS, wal bool) *enginetest.Subject {
 		}
 		return pebble(t, clone, wal)
 	}}
-}
-
-func init() {
-	engine.NewInMemory = func() engine.Engine { return memengine.New(memengine.Options{}) }
 }

@@ -1,6 +1,6 @@
 //go:build !cgo
 
-package engine
+package pebbleengine
 
 // OffHeap reports whether Pebble allocates block caches and memtables with cgo, outside the Go
 // heap. If so, they do not count towards the Go runtime's memory limit.

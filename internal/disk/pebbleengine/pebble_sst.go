@@ -1,7 +1,6 @@
-package engine
+package pebbleengine
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -13,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 )
 
 // memObject is an SSTable that is being written to memory.
@@ -36,13 +36,13 @@ func (o *fileObject) Finish() error { return o.f.Sync() }
 func (o *fileObject) Abort()        {}
 
 type pebbleSSTWriter struct {
-	order SSTOrder
+	order engine.SSTOrder
 	obj   *memObject // nil if the file is written to disk
 	w     *sstable.Writer
 }
 
 // NewSST implements Engine.
-func (p *Pebble) NewSST() SSTWriter {
+func (p *Pebble) NewSST() engine.SSTWriter {
 	obj := &memObject{}
 	return &pebbleSSTWriter{obj: obj, w: p.newTable(obj)}
 }
@@ -88,7 +88,7 @@ func (p *Pebble) Stage(name string, sst []byte) error {
 }
 
 // StageSST implements Engine.
-func (p *Pebble) StageSST(name string, write func(SSTWriter) error) error {
+func (p *Pebble) StageSST(name string, write func(engine.SSTWriter) error) error {
 	return p.stage(name, func(o *fileObject) error {
 		w := &pebbleSSTWriter{w: p.newTable(o)}
 		err := write(w)
@@ -159,32 +159,4 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 		p.fs.Remove(path) // Pebble has already removed the file, unless the file was empty
 	}
 	return p.err()
-}
-
-// SSTOrder enforces the ordering rules of SSTWriter, so that all implementations reject the same
-// input. The zero value is ready to use.
-type SSTOrder struct {
-	lastKey, lastUpper []byte
-	hasKey             bool
-}
-
-// Set checks and records the next key. It fails if the key is not greater than the previous one.
-func (o *SSTOrder) Set(key []byte) error {
-	if o.hasKey && bytes.Compare(key, o.lastKey) <= 0 {
-		return fault.New(fault.Internal, "SSTable keys are out of order: %x must be greater than the previous key %x",
-			key, o.lastKey)
-	}
-	o.hasKey = true
-	o.lastKey = append(o.lastKey[:0], key...)
-	return nil
-}
-
-// DeleteRange checks and records a deletion of the keys in [lower, upper). It fails if that span is
-// empty, or starts before the previous deletion ends.
-func (o *SSTOrder) DeleteRange(lower, upper []byte) error {
-	if bytes.Compare(lower, upper) >= 0 || bytes.Compare(lower, o.lastUpper) < 0 {
-		return fault.New(fault.Internal, "SSTable range deletion [%x, %x) is empty or out of order", lower, upper)
-	}
-	o.lastUpper = append(o.lastUpper[:0], upper...)
-	return nil
 }

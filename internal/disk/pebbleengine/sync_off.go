@@ -1,6 +1,6 @@
 //go:build nosync
 
-package engine
+package pebbleengine
 
 // Syncs is false in builds with the nosync tag, which skip the fsync of synced commits. Such builds
 // exist only to verify that the power-loss tests detect a missing fsync.
