@@ -158,7 +158,8 @@ func (j *Journal) extent(numbers []uint32, durable durableEnd) (first, last uint
 		// lack its first frame, provided that the previous segment exists. In any other case, a
 		// missing first frame is corruption.
 		if i < len(numbers)-1 || n > 1 && !slices.Contains(numbers, n-1) {
-			return 0, 0, pebbleengine.CorruptFile(j.path(n), fault.New(fault.Corrupt, "the file's first frame is invalid"))
+			return 0, 0, pebbleengine.CorruptFile(j.path(n),
+				fault.New(fault.Corrupt, "the file's first frame is invalid"))
 		}
 	}
 	return 0, 0, nil
