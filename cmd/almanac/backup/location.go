@@ -11,7 +11,7 @@ import (
 
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/disk/archive"
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 const (
@@ -76,7 +76,7 @@ func readKey(name string) (*archive.Key, error) {
 	case strings.Contains(strings.ToUpper(name), "AGE-SECRET-KEY-"): // Keep the key out of logs.
 		return nil, errors.New("this flag takes the name of a file, not the key itself")
 	}
-	path, err := config.InputPath(name)
+	path, err := userinput.Path(name)
 	if err != nil {
 		return nil, err
 	}

@@ -19,8 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/server/config"
 	"github.com/almanacdb/almanac/internal/server/salvage"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // salvageFlags are the flags of `almanac backup salvage`.
@@ -76,7 +76,7 @@ func (f *salvageFlags) checkPaths(location string) (err error) {
 	if f.scratch == "" {
 		f.scratch = os.TempDir()
 	}
-	if f.scratch, err = config.InputPath(f.scratch); err != nil {
+	if f.scratch, err = userinput.Path(f.scratch); err != nil {
 		return err
 	}
 	outputs := []string{f.scratch}
@@ -87,7 +87,7 @@ func (f *salvageFlags) checkPaths(location string) (err error) {
 		if strings.TrimSpace(dir) == "" {
 			return cli.Usagef("--data-dir is empty")
 		}
-		if f.dirs[i], err = config.InputPath(dir); err != nil {
+		if f.dirs[i], err = userinput.Path(dir); err != nil {
 			return err
 		}
 		for _, output := range outputs {

@@ -17,7 +17,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/printable"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // App holds the state that all commands share: the standard streams, the global flags, and the
@@ -48,7 +48,7 @@ func (a *App) Flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
 	flags.StringSliceVar(&a.Endpoints, "endpoints", defaultEndpoints(),
 		"comma-separated node addresses, each as host:port. The port defaults to 7400 (env ALMANAC_ENDPOINTS)")
-	flags.StringVar(&a.Certs, "certs", config.Getenv("ALMANAC_CERTS"),
+	flags.StringVar(&a.Certs, "certs", userinput.Getenv("ALMANAC_CERTS"),
 		"directory of the TLS certificate files ca.crt, tls.crt and tls.key (env ALMANAC_CERTS)")
 	flags.StringVarP(&a.output, "output", "o", "text", "output format: text or json")
 	SpanVar(flags, &a.Timeout, "request-timeout", 30*time.Second,
@@ -72,7 +72,7 @@ func (a *App) Flags(root *cobra.Command) {
 }
 
 func defaultEndpoints() []string {
-	if list := config.Getenv("ALMANAC_ENDPOINTS"); list != "" {
+	if list := userinput.Getenv("ALMANAC_ENDPOINTS"); list != "" {
 		return strings.Split(list, ",")
 	}
 	return []string{client.DefaultEndpoint}

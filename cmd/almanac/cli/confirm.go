@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // YesFlag adds the flag --yes, which skips the confirmation prompt.
@@ -69,7 +69,7 @@ func (a *App) Content(arg, file, what string) (b []byte, err error) {
 	case file == "-", file == "" && arg == "-":
 		b, err = io.ReadAll(a.In)
 	case file != "":
-		if file, err = config.InputPath(file); err != nil {
+		if file, err = userinput.Path(file); err != nil {
 			return nil, Usage(fmt.Errorf("reading the %s: %w", what, err), "")
 		}
 		b, err = os.ReadFile(file)

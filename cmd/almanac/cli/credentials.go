@@ -10,7 +10,7 @@ import (
 	"github.com/charmbracelet/x/term"
 	"github.com/spf13/cobra"
 
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // credentials holds what the client authenticates with: either a token, or a user name and
@@ -24,7 +24,7 @@ type credentials struct {
 
 func (p *credentials) flags(root *cobra.Command) {
 	flags := root.PersistentFlags()
-	flags.StringVar(&p.tokenFile, "token-file", config.Getenv("ALMANAC_TOKEN_FILE"),
+	flags.StringVar(&p.tokenFile, "token-file", userinput.Getenv("ALMANAC_TOKEN_FILE"),
 		"authenticate with the token in this file (env ALMANAC_TOKEN_FILE)")
 	flags.StringVar(&p.user, "user", "",
 		"user to authenticate as. The password is read from --password-file, or else from a prompt")
@@ -52,7 +52,7 @@ func (a *App) loadCredentials(cmd *cobra.Command) (err error) {
 	case p.passwordFile != "":
 		return Usage(errors.New("--password-file requires --user"), "add --user NAME")
 	case p.tokenFile != "":
-		path, err := config.InputPath(p.tokenFile)
+		path, err := userinput.Path(p.tokenFile)
 		if err != nil {
 			return Usage(fmt.Errorf("--token-file: %w", err), "")
 		}

@@ -4,12 +4,12 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // KeyspaceVar adds the flag that chooses a keyspace for reading and writing keys.
 func KeyspaceVar(flags *pflag.FlagSet, name *string) {
-	flags.StringVar(name, "keyspace", config.Getenv("ALMANAC_KEYSPACE"),
+	flags.StringVar(name, "keyspace", userinput.Getenv("ALMANAC_KEYSPACE"),
 		"keyspace (namespace of keys) to use. If not set, the keyspace named \"default\" is used (env "+
 			"ALMANAC_KEYSPACE)")
 }

@@ -3,7 +3,7 @@ package cli
 import (
 	"fmt"
 
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // ByteCount formats a size with a binary unit, such as "1.5 MiB".
@@ -24,7 +24,7 @@ type ByteSize uint64
 
 // Set implements pflag.Value.
 func (n *ByteSize) Set(s string) error {
-	v, err := config.ParseBytes(s)
+	v, err := userinput.ParseBytes(s)
 	if err == nil {
 		*n = ByteSize(v)
 	}

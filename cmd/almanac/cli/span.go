@@ -6,11 +6,11 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
-// SpanText formats a duration in a readable form, such as "1d12h". config.ParseSpan can parse the
-// result.
+// SpanText formats a duration in a readable form, such as "1d12h". userinput.ParseSpan can parse
+// the result.
 func SpanText(d time.Duration) string {
 	switch {
 	case d < time.Second:
@@ -43,7 +43,7 @@ func SpanVar(flags *pflag.FlagSet, d *time.Duration, name string, value time.Dur
 }
 
 // Set implements pflag.Value.
-func (d *span) Set(s string) error { return (*config.Span)(d).Set(s) }
+func (d *span) Set(s string) error { return (*userinput.Span)(d).Set(s) }
 
 // String implements pflag.Value.
 func (d *span) String() string { return SpanText(time.Duration(*d)) }

@@ -14,7 +14,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // NewKeyspaceCommand returns the `almanac keyspace` command.
@@ -55,7 +55,7 @@ func (h *history) Set(s string) error {
 	case "forever":
 		*h = 0
 	default:
-		d, err := config.ParseSpan(s)
+		d, err := userinput.ParseSpan(s)
 		if err != nil || d < time.Millisecond {
 			return errors.New("must be auto, forever, or a duration such as 36h or 30d")
 		}

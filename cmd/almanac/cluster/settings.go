@@ -10,7 +10,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 func newSettingsCommand(a *cli.App) *cobra.Command {
@@ -54,11 +54,11 @@ func settingText(name, value string) string {
 	if _, err := strconv.ParseFloat(value, 64); err == nil {
 		return value
 	}
-	size, err := config.ParseBytes(value)
+	size, err := userinput.ParseBytes(value)
 	if err == nil && slices.Contains(sizeSettings, name) && (size == 0 || size >= 1<<20) {
 		return strconv.FormatInt((size+1<<20-1)>>20, 10)
 	}
-	if span, err := config.ParseSpan(value); err == nil {
+	if span, err := userinput.ParseSpan(value); err == nil {
 		return span.String()
 	}
 	return strings.ToLower(value)

@@ -22,7 +22,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
-	"github.com/almanacdb/almanac/internal/server/config"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // eventFile reads events from a JSON Lines file, skipping blank lines.
@@ -38,7 +38,7 @@ func openEvents(name string, stdin io.Reader) (*eventFile, io.Closer, error) {
 		f, err := readEvents(stdin)
 		return f, io.NopCloser(nil), err
 	}
-	name, err := config.InputPath(name)
+	name, err := userinput.Path(name)
 	if err != nil {
 		return nil, nil, cli.Usage(fmt.Errorf("--file: %w", err), "")
 	}
@@ -232,7 +232,7 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 			return e, err
 		}
 	case l.In != nil:
-		if e.Delay, err = config.ParseSpan(*l.In); err != nil || e.Delay < 0 {
+		if e.Delay, err = userinput.ParseSpan(*l.In); err != nil || e.Delay < 0 {
 			return e, fmt.Errorf("field \"in\" must be a non-negative duration such as 90m, not %q", *l.In)
 		}
 	}

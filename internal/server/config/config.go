@@ -24,6 +24,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/push"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/server/node"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // Config has the settings of a node.
@@ -101,9 +102,9 @@ func Flags(f *pflag.FlagSet) {
 	f.String("log-format", "text", "format of the log on stderr: text or json")
 }
 
-// span registers a flag whose value is a duration in one of the formats of ParseSpan.
+// span registers a flag whose value is a duration in one of the formats of userinput.ParseSpan.
 func span(f *pflag.FlagSet, name string, value time.Duration, usage string) {
-	f.Var((*Span)(&value), name, usage)
+	f.Var((*userinput.Span)(&value), name, usage)
 }
 
 // Load reads and validates the settings. f must have been set up by Flags and parsed.
@@ -114,7 +115,7 @@ func Load(f *pflag.FlagSet) (*Config, error) { return loadOn(os.DirFS("/"), f) }
 func loadOn(root fs.FS, f *pflag.FlagSet) (*Config, error) {
 	k := koanf.New(".")
 	path, _ := f.GetString("config")
-	if path = cmp.Or(strings.TrimSpace(path), Getenv("ALMANAC_CONFIG")); path != "" {
+	if path = cmp.Or(strings.TrimSpace(path), userinput.Getenv("ALMANAC_CONFIG")); path != "" {
 		values, err := readFile(path, f)
 		if err != nil {
 			return nil, prefixed(err, "configuration file "+path)
@@ -147,25 +148,10 @@ func prefixed(err error, source string) error {
 	return fault.Wrap(f.Kind, err, "%s", source).WithRemedy("%s", f.Remedy)
 }
 
-// Getenv returns the value of an environment variable without surrounding whitespace or quotes.
-// Environment files often add these by accident: Windows line endings leave a carriage return, and
-// Docker does not strip quotes.
-func Getenv(name string) string { return trimEnvValue(os.Getenv(name)) }
-
-func trimEnvValue(value string) string {
-	value = strings.TrimSpace(value)
-	for _, quote := range []string{`"`, "'"} {
-		if inner, ok := strings.CutPrefix(value, quote); ok && strings.HasSuffix(inner, quote) {
-			return strings.TrimSpace(strings.TrimSuffix(inner, quote))
-		}
-	}
-	return value
-}
-
 // fromEnv converts a variable name such as ALMANAC_DATA_DIR to the setting name data-dir. An empty
 // variable is treated as unset.
 func fromEnv(key, value string) (string, any) {
-	if value = trimEnvValue(value); value == "" {
+	if value = userinput.TrimEnvValue(value); value == "" {
 		return "", nil
 	}
 	return strings.ReplaceAll(strings.ToLower(strings.TrimPrefix(key, envPrefix)), "_", "-"), value
@@ -189,7 +175,7 @@ func setting[T any](s *settings, name string, parse func(string) (T, error), rem
 }
 
 func (s *settings) bytes(name string) int64 {
-	v, err := ParseBytes(s.text(name))
+	v, err := userinput.ParseBytes(s.text(name))
 	if err != nil && s.err == nil {
 		s.err = prefixed(err, "--"+name)
 	}
@@ -217,7 +203,7 @@ func (s *settings) path(name string) string {
 }
 
 func (s *settings) duration(name string) time.Duration {
-	return setting(s, name, ParseSpan, "use a duration such as 500ms, 24h or 1d")
+	return setting(s, name, userinput.ParseSpan, "use a duration such as 500ms, 24h or 1d")
 }
 
 func (s *settings) probability(name string) float64 {

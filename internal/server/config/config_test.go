@@ -14,6 +14,7 @@ import (
 	"golang.org/x/text/encoding/unicode"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // load reads settings from the text of a file, the environment and flags.
@@ -179,7 +180,7 @@ func TestParseBytes(t *testing.T) {
 		"512m": 512 << 20, "2g": 2 << 30, "1.5gb": 3 << 29, "64k": 64 << 10, "17b": 17, // Docker
 		"1gib": 1 << 30, "1GIB": 1 << 30, "1kB": 1000,
 	} {
-		if got, err := ParseBytes(s); err != nil || got != want {
+		if got, err := userinput.ParseBytes(s); err != nil || got != want {
 			t.Errorf("%q is %d, %v; not %d", s, got, err, want)
 		}
 	}
@@ -187,7 +188,7 @@ func TestParseBytes(t *testing.T) {
 		"", "GiB", "-1", "-1GiB", "1iB", "1Gii", "1X", "1,5G", "m", "lots", "1 2", "NaN", "NaNGiB", "Inf", "InfB",
 		"1e400", "4194305TiB", "1GiBB", "0.5",
 	} {
-		if got, err := ParseBytes(s); fault.KindOf(err) != fault.Invalid {
+		if got, err := userinput.ParseBytes(s); fault.KindOf(err) != fault.Invalid {
 			t.Errorf("%q is %d, %v", s, got, err)
 		}
 	}

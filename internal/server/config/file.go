@@ -16,25 +16,15 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 // pathSettings are the settings whose values are paths.
 var pathSettings = []string{"data-dir", "certs", "audit"}
 
-// InputPath returns the path to open for an input file that the user specified. It accepts any path
-// that exists. datadir.LocalPath is stricter, because it must keep files from being created in the
-// wrong place. Reading a file has no such risk.
-func InputPath(path string) (string, error) {
-	if _, err := os.Stat(path); err == nil {
-		return path, nil
-	}
-	return datadir.LocalPath(path)
-}
-
 // readFile returns the settings in a YAML file, each as a string or a list of strings.
 func readFile(path string, flags *pflag.FlagSet) (map[string]any, error) {
-	path, err := InputPath(path)
+	path, err := userinput.Path(path)
 	if err != nil {
 		return nil, err
 	}

@@ -95,7 +95,7 @@ var siblingImports = map[string][]string{
 
 	"server/format1": {"bootstrap"},
 	"server/node":    {"bootstrap", "format1", "logging", "tracing"},
-	"server/config":  {"node"},
+	"server/config":  {"node", "userinput"},
 	"server/salvage": {"node"},
 	"server/dev":     {"node"},
 }
