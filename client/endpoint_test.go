@@ -170,6 +170,7 @@ func TestHTTPPortIsRecognised(t *testing.T) {
 
 // The client calls Options.Trying once while it cannot reach any node, and never if it can.
 func TestTryingIsCalledOnce(t *testing.T) {
+	t.Parallel()
 	var told [][]string
 	c := dialing(t, closedPort())
 	c.opts.ConnectFor, c.opts.RetryFor = 3*quietFor, time.Minute

@@ -90,6 +90,7 @@ func TestReadsGoToAllReaders(t *testing.T) {
 
 // A read that was sent to a frozen node is served by another one, even if retries are disabled.
 func TestHedgedReadSurvivesFrozenChainReplica(t *testing.T) {
+	t.Parallel()
 	c, first, _, freeze := pair(t)
 	first.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1"}, {NodeId: 2, Address: "b:1"}}
 	first.RouteList = []*almanacv1.Route{{RangeId: 3, Keyspace: "default", Leader: 1, Readers: []uint64{1, 2}}}

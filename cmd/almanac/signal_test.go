@@ -10,6 +10,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // stubborn is the environment variable that makes the test binary a command that ignores the
@@ -26,6 +28,11 @@ func TestMain(m *testing.M) {
 			return 0
 		}))
 	}
+	// The shells of the tests connect to an in-memory server, whatever its address.
+	if err := os.Setenv("ALMANAC_ENDPOINTS", "a:1"); err != nil {
+		panic(err)
+	}
+	tier.MostlyWaiting()
 	os.Exit(m.Run())
 }
 

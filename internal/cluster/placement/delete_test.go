@@ -96,6 +96,7 @@ func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
 // The placement leader changes after a topic's ranges are sealed but before the topic is removed
 // from the catalogue. The new leader completes the deletion.
 func TestDeletionResumesAfterLeaderChange(t *testing.T) {
+	t.Parallel()
 	p := lead(t)
 	report := reports(t, p)
 	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4}}); err != nil {

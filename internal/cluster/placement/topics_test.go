@@ -37,6 +37,7 @@ func stuck(t *testing.T, p *Placement, timeout time.Duration) (ended func() (*wi
 
 // Other catalogue changes proceed while the replicas of a new topic are unresponsive.
 func TestLeaderlessTopicDoesNotBlockOtherChanges(t *testing.T) {
+	t.Parallel()
 	p := lead(t)
 	ended := stuck(t, p, time.Second)
 	for what, req := range map[string]*wire.PlacementRequest{

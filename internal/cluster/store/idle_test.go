@@ -158,6 +158,7 @@ func BenchmarkIdleRanges(b *testing.B) {
 
 // TestMemoryOfIdleRanges compares the heap with few and with many idle ranges.
 func TestMemoryOfIdleRanges(t *testing.T) {
+	tier.Long(t)
 	const few, many, most = 100, 1100, 25 << 10
 	heap := func(ranges int) (bytes int) {
 		c := newStill(t, ranges, nil)

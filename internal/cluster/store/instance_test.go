@@ -25,6 +25,7 @@ func (m *member) loseDisks() {
 // forgotten their votes and acknowledgements. Each range removes the lost replica and creates a new
 // one on the node.
 func TestALostReplicaIsReplaced(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 3, nil)
 	c.found()
 	c.put("a", "1")

@@ -30,6 +30,7 @@ func (c *cluster) changeMembers(r base.RangeID, to func([]base.ReplicaDescriptor
 // An empty node gets a replica that replaces another one. Afterwards the range depends only on its
 // current nodes.
 func TestAReplicaMoves(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 4, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1, 2, 3, 4))
 	c.create(descriptor(base.DefaultRange, base.DefaultKeyspace, 1, 2, 3))

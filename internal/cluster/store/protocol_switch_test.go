@@ -89,6 +89,7 @@ func TestARangeChangesItsProtocol(t *testing.T) {
 // A node may lose power at any step of a protocol switch. After the restart it remembers what it
 // had reported, and completes the switch.
 func TestAChangeOfProtocolSurvivesPowerCuts(t *testing.T) {
+	t.Parallel()
 	for _, to := range []base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
 		t.Run(to.String(), func(t *testing.T) {
 			c := newChain(t)
@@ -145,6 +146,7 @@ func (d *fullDisk) Flush() error {
 
 // A protocol switch waits for disk space, and the node keeps running.
 func TestAChangeOfProtocolWaitsForSpace(t *testing.T) {
+	t.Parallel()
 	c, disk := newChain(t), &fullDisk{}
 	m, opts := c.members[2], c.opts
 	c.opts = func(o *Options) {

@@ -14,6 +14,7 @@ import (
 // A scan for another node waits for a slot like a local one, and that node receives the error
 // before its call times out.
 func TestScansOfOtherNodesWait(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 1, func(o *Options) { o.Limits.Scans = 1 })
 	c.found()
 	c.put("a", "1")

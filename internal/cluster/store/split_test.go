@@ -35,6 +35,7 @@ func (c *cluster) split(k string, right base.RangeID) {
 }
 
 func TestSplit(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 3, nil)
 	c.found()
 	last := c.put("a", "1")
@@ -82,6 +83,7 @@ func TestSplit(t *testing.T) {
 // A follower whose snapshot includes a split never applies the split itself. Its replica of the new
 // range starts from a separate snapshot.
 func TestASplitWithinASnapshot(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 3, func(o *Options) { o.KeepEntries = 8 })
 	c.found()
 	c.put("a", "1")
@@ -162,6 +164,7 @@ func TestARemovalAfterASplitSparesTheNewRange(t *testing.T) {
 // The new range cannot elect a leader without the vote of the replica that has no state, so any
 // other replica sends it a snapshot.
 func TestASplitWithinASnapshotAndNoLeader(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 3, func(o *Options) { o.KeepEntries = 8 })
 	c.found()
 	c.put("z", "1")

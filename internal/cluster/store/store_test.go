@@ -145,6 +145,7 @@ func TestTimestampsRiseAndAreNeverGivenTwice(t *testing.T) {
 }
 
 func TestRestartRecovers(t *testing.T) {
+	t.Parallel()
 	for _, how := range []string{"close", "crash", "crash after a flush"} {
 		t.Run(how, func(t *testing.T) {
 			c := newCluster(t, 3, nil)
@@ -189,6 +190,7 @@ func TestRestartRecovers(t *testing.T) {
 
 // One node at a time loses power while writes continue. No acknowledged write is lost.
 func TestRollingCrashesLoseNoAcknowledgedWrite(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 3, nil)
 	c.found()
 	for i := range 6 {
@@ -462,6 +464,7 @@ func TestDefiniteAndUnknownOutcomes(t *testing.T) {
 
 // A leader that is partitioned after appending a write cannot know its outcome.
 func TestAppendedAndNotCommittedIsUnknown(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 2, nil)
 	c.create(descriptor(base.SystemRange, base.SystemKeyspace, 1))
 	c.create(descriptor(base.DefaultRange, base.DefaultKeyspace, 1, 2))

@@ -85,6 +85,7 @@ func journalBytes(t failer, fs vfs.FS) (total int64) {
 // losses that preserve any part of the unsynced data. After a power loss, the journal must hold a
 // prefix of the commits that includes all synced ones.
 func TestJournalModel(t *testing.T) {
+	t.Parallel()
 	property.Check(t, func(rt *rapid.T) {
 		o := Options{SegmentBytes: int64(rapid.SampledFrom([]int{1, 200, 4000, 1 << 20}).Draw(rt, "part"))}
 		fs := vfs.NewCrashableMem()

@@ -135,6 +135,7 @@ func TestJournalSyncsBeforeRemovingObsoleteFiles(t *testing.T) {
 }
 
 func TestJournalReportsSlowSyncOfRecycledFile(t *testing.T) {
+	t.Parallel()
 	mem := vfs.NewMem()
 	putFile(t, mem, spareName, make([]byte, 4000))
 	var stall atomic.Bool

@@ -11,6 +11,7 @@ import (
 )
 
 func TestConformance(t *testing.T) {
+	t.Parallel()
 	t.Run("mem", func(t *testing.T) {
 		enginetest.Run(t, func(_ testing.TB, wal bool) *enginetest.Subject {
 			return mem(memengine.New(memengine.Options{WAL: wal}))

@@ -384,6 +384,7 @@ func TestFailureOfARecycledLogIsFatal(t *testing.T) {
 
 // TestDiskFullFlush checks that a flush reports a full disk, and that Pebble retries the flush.
 func TestDiskFullFlush(t *testing.T) {
+	t.Parallel()
 	var full, heard atomic.Bool
 	fs := faultfs.Wrap(vfs.NewMem(), func(op errorfs.Op) error {
 		if full.Load() && op.Kind == errorfs.OpFileWrite && strings.HasSuffix(op.Path, ".sst") {
@@ -415,6 +416,7 @@ func TestDiskFullFlush(t *testing.T) {
 // While the disk stays full, the flush is retried once per second. It succeeds as soon as there is
 // free space.
 func TestFailedFlushIsRetriedAfterDelay(t *testing.T) {
+	t.Parallel()
 	var full atomic.Bool
 	var tries atomic.Int32
 	fs := faultfs.Wrap(vfs.NewMem(), func(op errorfs.Op) error {

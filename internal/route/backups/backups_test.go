@@ -82,6 +82,7 @@ func copied(t *testing.T, b *backups.Backups, m *backups.Snapshot) engine.Engine
 
 // A caller with a short deadline receives the cause of the failure before the deadline expires.
 func TestBeginReportsCauseBeforeDeadline(t *testing.T) {
+	t.Parallel()
 	c := routertest.New(t, "m")
 	defer c.Delay(func(call *wire.Call) bool { return call.Method == wire.MethodBackupHold })()
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -95,6 +96,7 @@ func TestBeginReportsCauseBeforeDeadline(t *testing.T) {
 // A snapshot contains only complete transactions and all previously acknowledged writes, and is
 // causally consistent, although two nodes serve it while clients write.
 func TestSnapshotIsConsistentDuringWrites(t *testing.T) {
+	t.Parallel()
 	c := routertest.New(t, "d", "h", "p")
 	accounts := []string{"a", "e", "k", "z"}
 	ctx, stop := context.WithCancel(t.Context())
@@ -262,6 +264,7 @@ func TestUnchangedRecordsAreNotSent(t *testing.T) {
 
 // A snapshot cannot be read after End.
 func TestReadFailsAfterEnd(t *testing.T) {
+	t.Parallel()
 	c := routertest.New(t)
 	b := c.Backups()
 	m, err := begin(t.Context(), b)

@@ -10,6 +10,7 @@ import (
 
 // A leader of the last release cannot decode a session with a window.
 func TestCheckWindowsWaitsForFeatureLevel(t *testing.T) {
+	t.Parallel()
 	g, _, _ := newGateway(t)
 	g.store.Learn(store.Cluster{Level: command.SessionWindowLevel - 1})
 	if err := g.CheckWindows(t.Context()); fault.KindOf(err) != fault.Unimplemented {

@@ -96,6 +96,7 @@ func TestReservationReportsStaleReads(t *testing.T) {
 // If the lock wait queue of a range is full, further writes are retried until the transaction
 // finishes, or fail with an error that states the length of the queue.
 func TestWritesRetryWhenLockWaitQueueIsFull(t *testing.T) {
+	t.Parallel()
 	c := routertest.New(t, "m")
 	var by base.RequestAttempt
 	if !c.Routers[0].AssignRequestID(&by.Request) {

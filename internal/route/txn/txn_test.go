@@ -179,6 +179,7 @@ func TestCommitIsIdempotent(t *testing.T) {
 // When a coordinator crashes, requests that wait for its locks continue within seconds, and no
 // transaction is partially applied.
 func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
+	t.Parallel()
 	for name, implicit := range map[string]bool{"prepared everywhere": true, "not decided": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -227,6 +228,7 @@ func TestRecoveryAfterCoordinatorCrash(t *testing.T) {
 // A live coordinator keeps its locks while a range is slow to prepare its part. A large part gets a
 // longer timeout.
 func TestRecoveryDoesNotAbortLiveCoordinator(t *testing.T) {
+	t.Parallel()
 	c := routertest.New(t, "d", "h")
 	_, _ = read(t, c, 1, 0, "a", "z")
 	slow := c.Ranges[2].Range
@@ -262,6 +264,7 @@ func TestRecoveryDoesNotAbortLiveCoordinator(t *testing.T) {
 // transaction and deleted its record, and the sender has crashed. Recovery must still deliver the
 // outcome to the range that was split off.
 func TestRecoveryResolvesPartSplitDuringCommit(t *testing.T) {
+	t.Parallel()
 	c := routertest.New(t, "m")
 	at, _ := read(t, c, 0, 0, "a")
 	id := base.Attempt{Expires: base.TimestampAt(at.Millis() + 3_600_000), Random: 7}

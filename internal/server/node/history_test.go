@@ -83,6 +83,7 @@ func TestCompactKeyspace(t *testing.T) {
 // By default, a keyspace discards overwritten versions after a day. It keeps all history that its
 // policy guarantees, and the keyspace of etcd clients keeps everything.
 func TestHistoryPolicy(t *testing.T) {
+	t.Parallel()
 	c := connect(t, start(t, testOptions(t.TempDir())))
 	ctx := poll.Context(t, 20*time.Second)
 	kept := map[string]int64{"auto": -1, "hour": 3_600_000, "forever": 0}

@@ -66,6 +66,7 @@ func recreateKeyspace(t *testing.T, c *client.Client, name string) {
 
 // Whatever a transaction does next, it must not combine the old keyspace with the new one.
 func TestUpdateConflictsWithRecreatedKeyspace(t *testing.T) {
+	t.Parallel()
 	_, c := startForTransactions(t)
 	ctx, key := poll.Context(t, time.Minute), []byte("balance")
 	for name, next := range map[string]func(*client.Tx) error{
@@ -111,6 +112,7 @@ func TestUpdateConflictsWithRecreatedKeyspace(t *testing.T) {
 
 // Any other error would tell the client that a committed transaction has written nothing.
 func TestCommitRetryAfterDeletionHasUnknownOutcome(t *testing.T) {
+	t.Parallel()
 	n, c := startForTransactions(t)
 	ctx := poll.Context(t, time.Minute)
 	conn, err := grpc.NewClient(n.Address(), grpc.WithTransportCredentials(insecure.NewCredentials()))

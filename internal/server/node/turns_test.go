@@ -12,11 +12,13 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/reservation"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // A transaction that reads 2,000 keys commits soon, even though 32 writers change those keys
 // continuously.
 func TestLargeTransactionDoesNotStarve(t *testing.T) {
+	tier.Long(t)
 	n := start(t, testOptions(t.TempDir()))
 	defer stop(n)
 	c := connect(t, n)

@@ -35,6 +35,7 @@ var (
 // script must be bit-for-bit identical. A different seed changes the timing, but must not change
 // the output.
 func TestScenarios(t *testing.T) {
+	tier.Long(t)
 	paths, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(paths) == 0 {
 		t.Fatalf("no scripts: %v", err)

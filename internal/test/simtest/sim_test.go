@@ -16,7 +16,7 @@ import (
 
 var (
 	oneSeed = flag.Uint64("seed", 0, "run this seed alone, with -v print its trace")
-	seeds   = flag.Int("seeds", tier.Size(4, 12), "how many seeds to run")
+	seeds   = flag.Int("seeds", tier.Size(2, 12), "how many seeds to run")
 	first   = flag.Uint64("first", 1, "the first seed")
 	grow    = flag.Bool("grow", false, "all clusters grow, not only every sixth")
 	simtime = flag.Duration("simtime", 0, "virtual time under faults, by seed")
