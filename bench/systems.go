@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -46,7 +47,21 @@ func (c *cluster) formAlmanac(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	return c.awaitAlmanac(ctx)
+	if err := c.awaitAlmanac(ctx); err != nil {
+		return err
+	}
+	// Within seconds, placement moves the first range's leader to the node of the timestamp oracle,
+	// which saves each write a round trip. A load that starts earlier would measure the outcome of
+	// the first elections.
+	return until(ctx, func(ctx context.Context) error {
+		ranges, err := a.Cluster.Ranges(ctx, "", "")
+		for _, r := range ranges {
+			if r.GetLeader() != ranges[0].GetLeader() {
+				return errors.New("placement has not moved the leader of the keyspace default to the oracle's node")
+			}
+		}
+		return err
+	})
 }
 
 // awaitAlmanac waits until the cluster is healthy and accepts writes.

@@ -60,7 +60,7 @@ func (p *plan) leases() {
 	ph = phase{name: "locks"}
 	for _, locks := range []int{1, 16} {
 		peer, ours := ph.add(lockMeasure(etcd, locks)), ph.add(lockMeasure(almanac, locks))
-		p.row("lease", fmt.Sprintf("lock and unlock, 16 clients, locks: %d", locks), perSecond, ours.as("rate"),
+		p.row("lock", fmt.Sprintf("lock and unlock, 16 clients, locks: %d", locks), perSecond, ours.as("rate"),
 			peer.as("rate"), ratioAtLeast(1))
 	}
 	p.phases = append(p.phases, ph)
