@@ -138,6 +138,7 @@ func change(t *testing.T, dir string, how func(*archive.Manifest)) {
 // If the object store rejects a backup or has no space for it, the command fails with the store's
 // error.
 func TestBackupReportsObjectStoreErrors(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	c := start(t, 1)

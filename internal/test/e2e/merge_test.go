@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // succeed runs a command that must succeed, and returns its output.
@@ -71,6 +72,7 @@ func TestMergeUnderLoad(t *testing.T) {
 // Only a range whose load can be divided splits. It merges again when the load ends, also after a
 // restore, and a boundary that a user has created stays.
 func TestRangesFollowLoad(t *testing.T) {
+	tier.Long(t)
 	c := start(t, 1)
 	c.succeed("cluster", "set", "split-load", "100")
 	ctx, stop := context.WithCancel(t.Context())

@@ -74,6 +74,7 @@ func TestPointInTimeRestore(t *testing.T) {
 // The default keyspace exists in every cluster. A restore must still bring back its policy, and its
 // history even if that is longer than the new cluster would retain.
 func TestRestoreKeepsPolicyOfDefaultKeyspace(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -101,6 +102,7 @@ func TestRestoreKeepsPolicyOfDefaultKeyspace(t *testing.T) {
 }
 
 func TestRestoreKeepsLimitsAndIgnoresTheQuota(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -174,6 +176,7 @@ func TestRestoreOfManyRanges(t *testing.T) {
 // A backup of three nodes can be restored into a single node. The restore reports what it changes
 // to fit, and can also report that in advance.
 func TestRestoreIntoASmallerCluster(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, dir := start(t, 3), filepath.Join(t.TempDir(), "backups")
 	c.ok("keyspace", "alter", "default", "--replicas", "3")
@@ -327,6 +330,7 @@ func TestRestoreOfBadBackups(t *testing.T) {
 // A keyspace or topic can be restored whatever its name is. The backup location is accepted in the
 // forms in which users commonly write it.
 func TestRestoreOfOddNames(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	home := t.TempDir()
 	t.Setenv("HOME", home)
@@ -398,6 +402,7 @@ func TestInterruptedRestore(t *testing.T) {
 // Repeating the command then reports which flag to add, and that flag completes the restore. The
 // same holds if it is unknown whether the restore had finished.
 func TestRestoreResumesAfterLateInterruption(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	store := fakes3.New(t)
 	place := "s3://" + fakes3.Bucket + "/late"

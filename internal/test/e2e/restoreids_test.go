@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // rejects runs a command that must fail with a message that contains want.
@@ -68,6 +69,7 @@ func (c *cluster) wantReminder(topic string) {
 }
 
 func TestRestoreLetsNewGroupsReuseIDsOfDeletedOnes(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("topic", "create", "jobs", "--partitions", "2")
@@ -81,6 +83,7 @@ func TestRestoreLetsNewGroupsReuseIDsOfDeletedOnes(t *testing.T) {
 }
 
 func TestRestoredCopyOfTopicHasItsOwnLagMetric(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("topic", "create", "jobs", "--partitions", "1")
@@ -132,6 +135,7 @@ func TestRestoredGuardsWaitForTheirKeyspace(t *testing.T) {
 }
 
 func TestGuardsFollowKeyspaceThatWasDeletedAndRestored(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")
@@ -155,6 +159,7 @@ func TestGuardsFollowKeyspaceThatWasDeletedAndRestored(t *testing.T) {
 }
 
 func TestGuardsFollowRecreatedKeyspaceThatWasDeletedAndRestored(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")
@@ -170,6 +175,7 @@ func TestGuardsFollowRecreatedKeyspaceThatWasDeletedAndRestored(t *testing.T) {
 }
 
 func TestRestoreRejectsGuardsOnEmptyKeyspace(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")
@@ -189,6 +195,7 @@ func TestRestoreRejectsGuardsOnEmptyKeyspace(t *testing.T) {
 }
 
 func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")
@@ -210,6 +217,7 @@ func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
 }
 
 func TestGuardsKeepWaitingAfterRestoreIsAborted(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/disk/archive"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // corrupt overwrites files, so that a restore fails only when it loads them. It returns the
@@ -66,6 +67,7 @@ func TestResumeAcceptsOnlyTheSameUnchangedData(t *testing.T) {
 }
 
 func TestResumeDiscardsInterruptedRestoreOfOtherData(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders", "--split-at", "m")
@@ -163,6 +165,7 @@ func TestRestoreWarnsBeforeErasingHistory(t *testing.T) {
 }
 
 func TestSmallNodeRestoresItsOwnBackup(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := layOut(t, 1, "--memory", "128MiB")
 	c.Form()
@@ -187,6 +190,7 @@ func TestSmallNodeRestoresItsOwnBackup(t *testing.T) {
 }
 
 func TestRestoreNeedsNameAmongBackupsOfSeveralClusters(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("kv", "put", "a", "1")
