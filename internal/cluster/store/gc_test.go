@@ -53,7 +53,6 @@ func (c *cluster) compactRange(d base.RangeDescriptor, at base.Timestamp) {
 // K8: once the GC threshold has passed old versions, every replica deletes them, even if the range
 // gets no more writes.
 func TestGCDeletesOldVersionsOnEveryReplica(t *testing.T) {
-	t.Parallel()
 	keepHistory(t, 300*time.Millisecond)
 	c := newCluster(t, 3, func(o *Options) {
 		o.Collect = Collect{Interval: time.Millisecond, MinBytes: 1, VersionsPerStep: 7, PieceBytes: 200}
