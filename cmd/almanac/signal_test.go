@@ -10,8 +10,6 @@ import (
 	"syscall"
 	"testing"
 	"time"
-
-	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // stubborn is the environment variable that makes the test binary a command that ignores the
@@ -28,11 +26,6 @@ func TestMain(m *testing.M) {
 			return 0
 		}))
 	}
-	// The shells of the tests connect to an in-memory server, whatever its address.
-	if err := os.Setenv("ALMANAC_ENDPOINTS", "a:1"); err != nil {
-		panic(err)
-	}
-	tier.MostlyWaiting()
 	os.Exit(m.Run())
 }
 
