@@ -186,7 +186,9 @@ var records = func() rapid.MakeConfig {
 	}).AsAny()
 	types[reflect.TypeFor[allocator.Replica]()] = rapid.Custom(func(t *rapid.T) allocator.Replica {
 		r := rapid.Make[allocator.Replica]().Draw(t, "replica")
-		r.Next &^= flagLoad | flagRestoring // no protocol has such a high number
+		r.Next = rapid.SampledFrom([]base.Protocol{0, base.ProtocolRaft, base.ProtocolChain, base.NoProtocol}).
+			Draw(t, "next")
+		r.Restoring = r.Restoring && r.Next != base.NoProtocol
 		return r
 	}).AsAny()
 	return rapid.MakeConfig{Types: types}

@@ -172,7 +172,8 @@ const (
 )
 
 // These flags are the highest bits of the byte that flagEnded announces, because the byte of flags
-// is full. They require feature level command.MergeLevel.
+// is full. They require feature level command.MergeLevel. base.NoProtocol includes the bit of
+// flagRestoring, so a replica whose log has ended cannot report a restore.
 const (
 	flagRestoring = 1 << 6
 	flagLoad      = 1 << 7
@@ -237,7 +238,9 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	}
 	if flags&flagEnded != 0 {
 		next := d.Byte()
-		r.Next, r.Restoring = base.Protocol(next&^(flagLoad|flagRestoring)), next&flagRestoring != 0
+		if r.Next = base.Protocol(next &^ flagLoad); r.Next != base.NoProtocol {
+			r.Next, r.Restoring = r.Next&^flagRestoring, next&flagRestoring != 0
+		}
 		if next&flagLoad != 0 {
 			if r.Load = d.Uvarint(); r.Load == 0 {
 				d.Fail("the optional load of a replica must not be 0 when present")

@@ -34,3 +34,15 @@ func TestHeartbeatWithoutChangesIsSmall(t *testing.T) {
 	}
 	t.Logf("it has %d more for each replica that has changed", len(appendReplica(nil, &r)))
 }
+
+// Placement would mistake any other value for a protocol that the range is switching to.
+func TestHeartbeatReportsAnEndedLog(t *testing.T) {
+	for _, load := range []uint64{0, 5} {
+		sent := allocator.Replica{Next: base.NoProtocol, Load: load}
+		var got Heartbeat
+		err := got.Decode((&Heartbeat{Replicas: []allocator.Replica{sent}}).Append(nil))
+		if err != nil || got.Replicas[0] != sent {
+			t.Errorf("sent %+v, decoded %+v: %v", sent, got.Replicas, err)
+		}
+	}
+}
