@@ -49,3 +49,41 @@ func TestSerializableTxnReadsWithoutQuorum(t *testing.T) {
 		}
 	})
 }
+
+// After a compaction, a serializable read waits for a slow leader, so that its revision can start a
+// watch. Without a quorum, it returns the old revision promptly.
+func TestSerializableReadWaitsOnlyForALeaderThatExists(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		w.well()
+		get := []mvcc.Op{{Kind: mvcc.OpRange, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a")))}}
+		readAfter := func(m *member, outage func()) (threshold, at base.Timestamp, took time.Duration) {
+			threshold, err := m.router.Compact(t.Context(), base.DefaultKeyspace, 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			outage()
+			start := time.Now()
+			if _, at, err = m.router.Range(t.Context(), get, 0, true); err != nil {
+				t.Fatal(err)
+			}
+			return threshold, at, time.Since(start)
+		}
+		for _, n := range w.nodes {
+			threshold, at, _ := readAfter(w.at(n.id), func() {
+				w.freeze(n.id)
+				time.AfterFunc(400*time.Millisecond, func() { w.thaw(n.id) })
+			})
+			if at < threshold {
+				t.Errorf("node %d returned the revision %d after a compaction at %d", n.id, at, threshold)
+			}
+			<-time.After(time.Second)
+		}
+		_, _, took := readAfter(w.at(1), func() {
+			w.freeze(1)
+			<-time.After(10 * time.Second)
+		})
+		if took > 300*time.Millisecond {
+			t.Errorf("without a quorum, the read took %v", took)
+		}
+	})
+}

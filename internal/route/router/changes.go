@@ -69,8 +69,19 @@ func (t *changesTask) Send(*Request) {
 // Done implements Task.
 func (t *changesTask) Done(err error) { t.done(t.reply, err) }
 
-// closeRangeTimeout is short, because a read that needs no quorum waits for closeRange.
-const closeRangeTimeout = 250 * time.Millisecond
+// closeTimeout returns how long a read that needs no quorum waits for closeRange. A slow leader is
+// worth waiting for, because clients cannot watch from an old revision. The wait is short if a
+// local replica knows no leader of the range or of the oracle, because a quorum is probably lost.
+func (r *Router) closeTimeout(key []byte) time.Duration {
+	leaderless := func(id base.RangeID) bool {
+		v := r.store.Replica(id)
+		return v != nil && v.Leader == 0
+	}
+	if route, ok := r.CachedRoute(key); ok && leaderless(route.Desc.Range) || leaderless(base.SystemRange) {
+		return 250 * time.Millisecond
+	}
+	return 3 * time.Second
+}
 
 // closeRange raises the closed timestamp (K6) of the range that holds a span, on this node's
 // replica if there is one. It returns a fresh timestamp, or 0 if the range did not respond in time.
@@ -78,7 +89,7 @@ func (r *Router) closeRange(ctx context.Context, span base.Span) base.Timestamp 
 	if r.store.Level() < command.WatchLevel {
 		return 0
 	}
-	ctx, cancel := within(ctx, closeRangeTimeout)
+	ctx, cancel := within(ctx, r.closeTimeout(span.Start))
 	defer cancel()
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {

@@ -539,11 +539,10 @@ func TestSerializableReadReturnsAWatchableRevision(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The range has 250 ms to respond, which a loaded machine may exceed.
-	poll.True(t, "a revision above the threshold", func() bool {
-		_, at, err := r.Routers[0].Range(t.Context(), []mvcc.Op{{Kind: mvcc.OpRange, Span: allKeys}}, 0, true)
-		return err == nil && at >= threshold
-	})
+	_, at, err := r.Routers[0].Range(t.Context(), []mvcc.Op{{Kind: mvcc.OpRange, Span: allKeys}}, 0, true)
+	if err != nil || at < threshold {
+		t.Errorf("after a compaction at %d, the read returned the revision %d: %v", threshold, at, err)
+	}
 	if closed := r.Store(0).Replica(r.Ranges[0].Range).ClosedTimestamp; closed < threshold {
 		t.Errorf("the range is closed at %d, so the next read must close it again", closed)
 	}
