@@ -147,3 +147,29 @@ func TestVoidedAckDoesNotAffectLaterAck(t *testing.T) {
 		})
 	}
 }
+
+// An attempt ends in every span that contains its partition, and other attempts stay open.
+func TestEndingFindsOnlyItsOwnIntentsInTheSpan(t *testing.T) {
+	topic, own := testPartition.Topic, testPartition.Partition
+	previous := keys.Partition(base.PartitionID{Topic: topic, Partition: own - 1})
+	for name, tc := range map[string]struct {
+		span base.Span
+		want int
+	}{
+		"the partition's key":    {base.PointSpan(keys.Partition(testPartition)), 1},
+		"the partition":          {keys.PartitionSpan(topic, own, own+1), 1},
+		"several partitions":     {keys.PartitionSpan(topic, own-1, own+1), 1},
+		"no upper bound":         {base.Span{Start: previous}, 1},
+		"the previous partition": {keys.PartitionSpan(topic, own-1, own), 0},
+		"an empty span":          {keys.PartitionSpan(topic, own, own), 0},
+	} {
+		v := newView(t)
+		for attempt := range uint64(3) {
+			want(t, prepare(t, v, attempt+1, attempt+1, Item{Publish: &NewEvent{DueMS: 9000}}), 0)
+		}
+		e := Ending{View: v, Clock: at(2000), Policy: &keyIndexed, Attempt: base.Attempt{Random: 2}, Committed: at(1001)}
+		if ended, _, err := e.In(tc.span); err != nil || len(ended) != tc.want {
+			t.Errorf("%s: %d intents ended, want %d: %v", name, len(ended), tc.want, err)
+		}
+	}
+}

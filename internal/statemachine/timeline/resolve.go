@@ -40,11 +40,10 @@ type Ended struct {
 func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 	var found []*partition
 	var intents []intent
-	err = visitIntents(e.View, span, func(p *partition, in *intent) (bool, error) {
-		if in.by.Attempt == e.Attempt && (e.Committed == 0 || in.by.At <= e.Committed) {
+	err = e.visitOwn(span, func(p *partition, in *intent) {
+		if e.Committed == 0 || in.by.At <= e.Committed {
 			found, intents = append(found, p), append(intents, *in)
 		}
-		return true, nil
 	})
 	for i := 0; i < len(found) && err == nil; i++ {
 		done := Ended{Partition: found[i].id}
@@ -52,6 +51,27 @@ func (e *Ending) In(span base.Span) (ended []Ended, records uint64, err error) {
 		ended, records = append(ended, done), records+intents[i].records()
 	}
 	return ended, records, fatal(err)
+}
+
+// visitOwn calls f for each intent of the attempt in a span. Most spans are a single partition, and
+// need only a point read. A scan decodes the intents of all concurrent transactions.
+func (e *Ending) visitOwn(span base.Span, f func(*partition, *intent)) error {
+	id, err := keys.DecodePartition(span.Start)
+	if err == nil && span.ContainsKey(span.Start) &&
+		keys.PartitionSpan(id.Topic, id.Partition, id.Partition+1).Contains(span) {
+		p := newPartition(id)
+		in, ok, err := p.readIntent(e.View, e.Attempt)
+		if ok {
+			f(p, &in)
+		}
+		return err
+	}
+	return visitIntents(e.View, span, func(p *partition, in *intent) (bool, error) {
+		if in.by.Attempt == e.Attempt {
+			f(p, in)
+		}
+		return true, nil
+	})
 }
 
 func (e *Ending) end(p *partition, in *intent, done *Ended) error {
