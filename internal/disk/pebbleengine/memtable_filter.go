@@ -100,12 +100,10 @@ func (s *memtableFilter) begin() batchFilter {
 	return batchFilter{s, s.rotations.Load(), s.epoch.Load()}
 }
 
-// isFiltered reports whether the memtable filter tracks a key. The filter tracks only MVCC versions
-// and message IDs, because commands often look up such keys and find nothing. Tracking other key
-// families would only raise the false positive rate.
-func isFiltered(key []byte) bool {
-	return len(key) > 0 && (keys.Family(key[0]) == keys.FamilyVersion || keys.Family(key[0]) == keys.FamilyMessageID)
-}
+// isFiltered reports whether the memtable filter tracks a key. The filter tracks only MVCC
+// versions, because commands often look up such keys and find nothing. Message IDs have the
+// idFilter, and other key families would only raise the false positive rate.
+func isFiltered(key []byte) bool { return len(key) > 0 && keys.Family(key[0]) == keys.FamilyVersion }
 
 // add records that the batch writes or deletes key.
 func (b batchFilter) add(key []byte) {
