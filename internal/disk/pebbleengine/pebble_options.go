@@ -82,6 +82,13 @@ const (
 	// overlapping L0 file increases read amplification.
 	l0CompactionThreshold = 8
 
+	// l0SecondCompaction is the number of overlapping L0 files at which Pebble starts a second
+	// compaction. While the first one runs, the second can usually only merge L0 files with each
+	// other, and the next compaction rewrites its output again. So it is a last resort before
+	// writes stop at l0StopWrites.
+	l0SecondCompaction = 24
+	l0StopWrites       = 40
+
 	// l0FileThreshold is the number of L0 files at which Pebble moves files to a lower level, even
 	// if they do not overlap.
 	//
@@ -148,7 +155,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		MemTableSize:                uint64(min(memtable, maxMemtable)),
 		MemTableStopWritesThreshold: cmp.Or(o.Memtables, 4),
 		L0CompactionThreshold:       l0CompactionThreshold,
-		L0StopWritesThreshold:       40,
+		L0StopWritesThreshold:       l0StopWrites,
 		LBaseMaxBytes:               64 << 20,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, 2 },
 		MaxOpenFiles:                engine.OpenTables(),
@@ -156,6 +163,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector}
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	po.Experimental.EnableColumnarBlocks = func() bool { return true }
+	po.Experimental.L0CompactionConcurrency = l0SecondCompaction
 	po.Experimental.SpanPolicyFunc = p.sequences.policy
 	po.TargetFileSizes[0], po.TargetFileSizes[1] = l0FileBytes, baseFileBytes
 	po.L0CompactionFileThreshold = l0FileThreshold
