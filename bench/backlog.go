@@ -148,7 +148,8 @@ func (b *bench) consumeFresh(ctx context.Context, c *cluster) (float64, error) {
 // determine how far ahead the instant has to be.
 func (b *bench) burst(ctx context.Context, q queue, f figures, slowest time.Duration) error {
 	count := int64(f["backlog"]) / 3
-	allowed := time.Second + time.Duration(float64(count)/f["scheduled"]*float64(time.Second))
+	// Scheduling is slower now than its average so far, because the backlog is at its largest.
+	allowed := time.Second + time.Duration(2*float64(count)/f["scheduled"]*float64(time.Second))
 	instant := time.Now().Add(allowed + 2*slowest + time.Second)
 	t, err := fill(ctx, q.schedule(func(int64) time.Time { return instant }), count, allowed)
 	if err != nil {

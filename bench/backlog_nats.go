@@ -53,10 +53,9 @@ func (q *natsQueue) schedule(due func(int64) time.Time) func(int) workload.Reque
 }
 
 func (q *natsQueue) consume(ctx context.Context, count int64, deadline time.Time) (int64, error) {
-	const prefetch = 10_000 // as for Almanac's subscribers
 	config := jetstream.ConsumerConfig{
 		Durable: "group", FilterSubject: q.target(), AckPolicy: jetstream.AckExplicitPolicy,
-		MaxAckPending: deliverMembers * prefetch,
+		MaxAckPending: deliverMembers * natsPrefetch,
 	}
 	// The members count their acks, so that no query for the progress competes with the burst.
 	// Only the last ack waits for a confirmation.
@@ -74,7 +73,7 @@ func (q *natsQueue) consume(ctx context.Context, count int64, deadline time.Time
 			if ack() == nil {
 				acked.Add(1)
 			}
-		}, jetstream.PullMaxMessages(prefetch))
+		}, jetstream.PullMaxMessages(natsPrefetch))
 		if err != nil {
 			return 0, err
 		}

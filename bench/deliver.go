@@ -83,6 +83,9 @@ func (c *cluster) deliverAlmanac(ctx context.Context, l workload.Load) (int64, t
 	return t.Ops, t.Elapsed, err
 }
 
+// natsPrefetch is how many messages a NATS consumer requests ahead. It is the same for Almanac.
+const natsPrefetch = 10_000
+
 // deliverNATS is the NATS equivalent of deliverAlmanac. Instead of sending batches, each publisher
 // keeps up to l.Batch messages in flight.
 func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time.Duration, error) {
@@ -92,7 +95,7 @@ func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time
 	}
 	defer s.close()
 	config := jetstream.ConsumerConfig{
-		Durable: "group", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: deliverMembers * 10_000,
+		Durable: "group", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: deliverMembers * natsPrefetch,
 	}
 	var group jetstream.Consumer
 	for _, js := range s.js[l.Clients:] {
@@ -101,7 +104,7 @@ func (c *cluster) deliverNATS(ctx context.Context, l workload.Load) (int64, time
 		}
 		// Ack errors can be ignored here, because the final loop below waits until every message is
 		// acked.
-		reading, err := group.Consume(func(m jetstream.Msg) { _ = m.Ack() })
+		reading, err := group.Consume(func(m jetstream.Msg) { _ = m.Ack() }, jetstream.PullMaxMessages(natsPrefetch))
 		if err != nil {
 			return 0, 0, err
 		}
