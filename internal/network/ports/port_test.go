@@ -183,7 +183,7 @@ func TestConnectionsLeaveFilesForTheStores(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer p.Close()
-	if sum, spare := p.Client.limit+p.Peer.limit+p.HTTP.limit, engine.SpareFiles(2); sum > spare ||
+	if sum, spare := p.Client.limit+p.Peer.limit+p.HTTP.limit, engine.SpareFiles(); sum > spare ||
 		p.Client.limit < spare/2 {
 		t.Errorf("%d of %d files are for connections, %d of them for clients", sum, spare, p.Client.limit)
 	}

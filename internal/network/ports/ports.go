@@ -43,7 +43,7 @@ const (
 
 // Open binds all three ports. If one of them fails, it releases the others.
 func Open(o Options) (*Ports, error) {
-	requested, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles(2)
+	requested, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles()
 	clients, peers, web := divideFiles(spare, requested)
 	remedy := "raise --max-connections"
 	if clients < requested {
