@@ -101,7 +101,8 @@ func (k Keys) Request(client int) Request {
 }
 
 // Fill writes every key once, so that reads find data. Each request writes `batch` keys. For a Scan
-// workload, Fill writes nothing if all keys already exist.
+// workload, Fill writes nothing if all keys already exist. It retries requests that an overloaded
+// server rejects, and stops at any other error.
 func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 	if k.Op == Scan {
 		if n, err := k.Stores[0].Scan(ctx, Key(0), Key(k.Number)); err != nil || n == k.Number {
@@ -109,20 +110,30 @@ func (k Keys) Fill(ctx context.Context, clients, batch int, w io.Writer) error {
 		}
 	}
 	fmt.Fprintf(w, "writing %d keys\n", k.Number)
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
 	var next atomic.Int64
-	t, err := Load{Clients: clients, Batch: batch, Count: int64(k.Number), Request: func(i int) Request {
+	// The load fails only if ctx ends, and the cause of that is returned below.
+	_, _ = Load{Clients: clients, Batch: batch, Count: int64(k.Number), Request: func(i int) Request {
 		return func(ctx context.Context, random *rand.Rand, n int) (int, error) {
 			keys, end := make([][]byte, n), int(next.Add(int64(n)))
 			for j := range keys {
 				keys[j] = Key(end - n + j)
 			}
-			return n, k.Stores[i%len(k.Stores)].Put(ctx, keys, k.Values.Value(random.Int64()))
+			for {
+				err := k.Stores[i%len(k.Stores)].Put(ctx, keys, k.Values.Value(random.Int64()))
+				if isBusyRejection(err) && ctx.Err() == nil {
+					pause(ctx, 10*time.Millisecond)
+					continue
+				}
+				if err != nil {
+					stop(err)
+				}
+				return n, err
+			}
 		}
 	}}.Run(ctx, w)
-	if err == nil {
-		err = t.FirstError
-	}
-	return err
+	return context.Cause(ctx)
 }
 
 // Key returns the workload's key number i.

@@ -23,7 +23,7 @@ import (
 )
 
 // Request is a function that sends one request with n operations. It returns the number of
-// operations that the server completed.
+// operations that the server completed. If it returns n and an error, all operations have failed.
 type Request func(ctx context.Context, random *rand.Rand, n int) (ops int, err error)
 
 // Load specifies the requests to send. A run ends after Count operations or after Duration,
@@ -144,6 +144,9 @@ func (r *run) client(ctx context.Context, i int) {
 		did, err := send(ctx, random, n)
 		if err != nil && ctx.Err() != nil {
 			break
+		}
+		if err != nil && did == n {
+			did = 0
 		}
 		if now := time.Now(); r.inMeasuredPeriod(now.Sub(r.start)) {
 			r.ops.Add(int64(did))

@@ -193,3 +193,44 @@ func TestLoadExcludesWarmup(t *testing.T) {
 		}
 	})
 }
+
+// A failed request must not raise the reported throughput.
+func TestLoadDoesNotCountFailedRequests(t *testing.T) {
+	tally, err := Load{Clients: 2, Batch: 2, Count: 6, Request: func(int) Request {
+		return func(_ context.Context, _ *rand.Rand, n int) (int, error) { return n, errors.New("failed") }
+	}}.Run(t.Context(), io.Discard)
+	if err != nil || tally.Ops != 0 || tally.Errors != 6 {
+		t.Errorf("%d operations and %d errors, want 0 and 6: %v", tally.Ops, tally.Errors, err)
+	}
+}
+
+// scriptedStore responds to puts with the given errors, and then accepts all further puts.
+type scriptedStore struct {
+	Store
+	errs    []error
+	written int
+}
+
+func (s *scriptedStore) Put(_ context.Context, keys [][]byte, _ []byte) (err error) {
+	if len(s.errs) > 0 {
+		err, s.errs = s.errs[0], s.errs[1:]
+	}
+	if err == nil {
+		s.written += len(keys)
+	}
+	return err
+}
+
+func TestFillRetriesRejectionsAndStopsAtErrors(t *testing.T) {
+	down := errors.New("the node is down")
+	for _, tc := range []struct {
+		response, want error
+		written        int
+	}{{rpctypes.ErrTooManyRequests, nil, 100}, {down, down, 10}} {
+		store := &scriptedStore{errs: []error{nil, tc.response}}
+		err := Keys{Stores: []Store{store}, Number: 100, Values: NewFiller(1, 8)}.Fill(t.Context(), 1, 10, io.Discard)
+		if !errors.Is(err, tc.want) || store.written != tc.written {
+			t.Errorf("after %q, Fill wrote %d keys and returned %v", tc.response, store.written, err)
+		}
+	}
+}
