@@ -383,6 +383,15 @@ func (s *Store) Replica(r base.RangeID) *replica.Visible {
 	return nil
 }
 
+// ReplicaOf returns the published state of the local replica that holds key, or nil if there is
+// none.
+func (s *Store) ReplicaOf(key []byte) *replica.Visible {
+	if list := s.spans.in(base.PointSpan(key)); len(list) > 0 {
+		return list[0].Visible()
+	}
+	return nil
+}
+
 // Replicas returns the published state of all replicas on this node, sorted by range ID.
 func (s *Store) Replicas() []*replica.Visible {
 	var list []*replica.Visible

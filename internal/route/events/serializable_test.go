@@ -87,3 +87,21 @@ func TestSerializableReadWaitsOnlyForALeaderThatExists(t *testing.T) {
 		}
 	})
 }
+
+// A restarted node has no cached routes, and cannot read the catalogue without a quorum.
+func TestSerializableReadNeedsNoCachedRoute(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		w.well()
+		w.freeze(1)
+		<-time.After(10 * time.Second)
+		m, span := w.at(1), keys.KeyspaceSpan(base.DefaultKeyspace)
+		m.router.Forget(span)
+		if _, ok := m.router.CachedRoute(span.Start); ok {
+			t.Fatal("the route is still cached")
+		}
+		get := []mvcc.Op{{Kind: mvcc.OpRange, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a")))}}
+		if _, _, err := m.router.Range(t.Context(), get, 0, true); err != nil {
+			t.Error(err)
+		}
+	})
+}

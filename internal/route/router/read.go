@@ -74,6 +74,9 @@ func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 
 // read is like Read, but assumes that the oracle has already issued the requested timestamp.
 func (r *Router) read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply, error) {
+	if req.Local {
+		r.rememberLocal(req.Reads[0].Span.Start)
+	}
 	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
 	reply, err := newReadTask(req).await(ctx, r)

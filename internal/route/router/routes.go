@@ -173,6 +173,17 @@ func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 // Remember adds a range descriptor to the route cache.
 func (r *Router) Remember(d base.RangeDescriptor) { r.routes.put(d, 0, d.Span.Start) }
 
+// rememberLocal caches the route to the local replica that holds key, unless a route is cached. A
+// local read then needs no lookup in the catalogue, which would fail without a quorum.
+func (r *Router) rememberLocal(key []byte) {
+	if _, ok := r.CachedRoute(key); ok {
+		return
+	}
+	if v := r.store.ReplicaOf(key); v != nil {
+		r.Remember(*v.Descriptor)
+	}
+}
+
 // Forget drops the cached route of every range that lies within the span s.
 func (r *Router) Forget(s base.Span) { r.routes.dropSpan(s) }
 
