@@ -194,3 +194,15 @@ func TestConnectionsLeaveFilesForTheStores(t *testing.T) {
 		}
 	}
 }
+
+// The limits 150, 256 and 1024 leave -25, 28 and 412 spare files.
+func TestTooFewFilesAreRefused(t *testing.T) {
+	for _, tc := range []struct {
+		spare     int
+		joins, ok bool
+	}{{-25, false, false}, {28, false, true}, {28, true, false}, {412, true, true}} {
+		if err := checkFiles(tc.spare, tc.joins); (err == nil) != tc.ok {
+			t.Errorf("%+v: %v", tc, err)
+		}
+	}
+}

@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/network/tlsconn"
@@ -44,6 +45,9 @@ const (
 // Open binds all three ports. If one of them fails, it releases the others.
 func Open(o Options) (*Ports, error) {
 	requested, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles()
+	if err := checkFiles(spare, o.Joins); err != nil {
+		return nil, err
+	}
 	clients, peers, web := divideFiles(spare, requested)
 	remedy := "raise --max-connections"
 	if clients < requested {
@@ -94,6 +98,16 @@ func Open(o Options) (*Ports, error) {
 
 // EnableTLS makes all ports encrypt new connections. Call it before creating their listeners.
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
+
+// checkFiles refuses a limit on open files that leaves a port without connections. A member of a
+// cluster must be able to accept the connections of at least four other nodes.
+func checkFiles(spare int, joins bool) error {
+	if _, peers, _ := divideFiles(spare, 0); peers < 1 || joins && peers < 4*3 {
+		return fault.New(fault.Invalid, "the limit of open files is too low for the node's connections").
+			WithRemedy("raise it to at least 1024 with ulimit -n or LimitNOFILE; 20000 or more is best")
+	}
+	return nil
+}
 
 // divideFiles divides the available file descriptors among the three ports, and returns their
 // connection limits. The argument `spare` is the number of descriptors that the stores do not need.

@@ -126,7 +126,7 @@ func (n *Node) open() (err error) {
 	if limit := n.ports.Client.Limit(); limit < o.Limits.Connections {
 		o.Logger.Warn("the open file limit allows fewer client connections than --max-connections; "+
 			"raise it with ulimit -n or LimitNOFILE",
-			"connections", limit, "asked", o.Limits.Connections)
+			"connections", limit, "asked", o.Limits.Connections, "peer_connections", n.ports.Peer.Limit())
 	}
 	// The order matters here. n.self needs the addresses of the open ports. It must exist before
 	// the stores are opened, because they load the node's identity into it.
