@@ -43,6 +43,11 @@ func handshakeTCP(conn net.Conn, _ string, ours handshake) (io.ReadWriteCloser, 
 		return nil, handshake{}, err
 	}
 	theirs, err := readHandshake(conn)
+	if err == nil && theirs.version == 0 { // the first byte of an HTTP/2 frame
+		err = fault.New(fault.Unavailable,
+			"the peer has reached its limit of peer connections, or the address is not a peer port").
+			WithRemedy("check the peer's log and its limit of open files, and the address")
+	}
 	return conn, theirs, err
 }
 

@@ -82,6 +82,21 @@ func TestHandshakeRejectsOtherProtocolVersion(t *testing.T) {
 	}
 }
 
+// A port at its connection limit responds with HTTP/2 frames, which name no other cluster.
+func TestHandshakeExplainsAFullPeerPort(t *testing.T) {
+	ours, theirs := net.Pipe()
+	defer ours.Close()
+	go func() {
+		defer theirs.Close()
+		_, _ = theirs.Read(make([]byte, maxHandshake))
+		_, _ = theirs.Write(append([]byte{0, 0, 0, 4}, make([]byte, handshakeHead-4)...))
+	}()
+	_, _, err := handshakeTCP(ours, "", handshake{version: protocolVersion})
+	if err == nil || !strings.Contains(err.Error(), "limit of peer connections") {
+		t.Errorf("got %v", err)
+	}
+}
+
 // held is a connection whose Write returns late.
 type held struct {
 	net.Conn
