@@ -48,3 +48,11 @@ func TestBenchAcceptsHiddenFlags(t *testing.T) {
 		}
 	}
 }
+
+func TestBenchFailsIfNoOperationSucceeds(t *testing.T) {
+	// Each request exceeds the server's size limit.
+	r := newShell(t).run("bench", "kv", "--count", "40", "--batch", "40", "--clients", "1", "--size", "1000000")
+	if r.code == 0 || !strings.Contains(r.out, "errors") || !strings.Contains(r.err, "no operation succeeded") {
+		t.Errorf("%+v", r)
+	}
+}

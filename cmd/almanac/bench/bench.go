@@ -3,7 +3,9 @@
 package bench
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"sync/atomic"
@@ -37,6 +39,7 @@ type benchFlags struct {
 	dueIn           time.Duration
 	conflicts       atomic.Int64 // number of transaction conflicts; see workload.Keys
 	seed            uint64
+	failure         error // why the result is invalid; the command fails after it has printed the result
 
 	countSet    bool // --count was given
 	keyed       bool // events get ordering keys, because --keys or --ordered was given
@@ -52,7 +55,8 @@ requests.
 In the results, throughput is measured in operations, and latency is measured per request.
 Failed operations are counted in two fields:
   refused  operations that an overloaded server kept rejecting until the client stopped retrying
-  errors   operations that failed for any other reason`
+  errors   operations that failed for any other reason
+The benchmark fails if no operation succeeds, or if a timed event arrives early or not at all.`
 
 // workHelp maps the name of each benchmark subcommand to its help text.
 var workHelp = map[string]string{
@@ -119,7 +123,7 @@ func newWorkCommand(
 			if err != nil {
 				return err
 			}
-			return a.Details(r)
+			return cmp.Or(a.Details(r), f.failure)
 		},
 	}
 	f.register(cmd.Flags(), work)
@@ -291,6 +295,9 @@ func (f *benchFlags) load(count int64, request func(client int) workload.Request
 
 // record returns the output fields that all benchmarks share.
 func (f *benchFlags) record(work string, t workload.Tally) *cli.Record {
+	if t.Ops == 0 && t.Errors+t.Rejected > 0 {
+		f.failure = errors.New("no operation succeeded")
+	}
 	r := (&cli.Record{}).Str("work", work)
 	if work != "timer" {
 		r.Str("op", f.op).Named("operation")

@@ -143,6 +143,9 @@ func benchTimer(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	if err != nil {
 		return nil, err
 	}
+	if fired.Early+fired.Missing > 0 {
+		f.failure = fmt.Errorf("%d events arrived early, and %d did not arrive", fired.Early, fired.Missing)
+	}
 	return f.record("timer", fired.Tally).Num("early", fired.Early).Num("missing", fired.Missing), nil
 }
 
