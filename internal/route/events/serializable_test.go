@@ -1,6 +1,7 @@
 package events_test
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -102,6 +103,26 @@ func TestSerializableReadNeedsNoCachedRoute(t *testing.T) {
 		get := []mvcc.Op{{Kind: mvcc.OpRange, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a")))}}
 		if _, _, err := m.router.Range(t.Context(), get, 0, true); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+// A node needs some time to notice that it has lost its leader. Until then, a serializable read
+// must leave its caller enough time to receive the response.
+func TestSerializableReadRespectsAShortDeadline(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		if _, err := m.router.Compact(t.Context(), base.DefaultKeyspace, 0); err != nil {
+			t.Fatal(err)
+		}
+		w.freeze(1)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		get := []mvcc.Op{{Kind: mvcc.OpRange, Span: base.PointSpan(keys.User(base.DefaultKeyspace, []byte("a")))}}
+		start := time.Now()
+		if _, _, err := m.router.Range(ctx, get, 0, true); err != nil || time.Since(start) > 600*time.Millisecond {
+			t.Errorf("the read took %v: %v", time.Since(start), err)
 		}
 	})
 }

@@ -89,7 +89,11 @@ func (r *Router) closeRange(ctx context.Context, span base.Span) base.Timestamp 
 	if r.store.Level() < command.WatchLevel {
 		return 0
 	}
-	ctx, cancel := within(ctx, r.closeTimeout(span.Start))
+	timeout := r.closeTimeout(span.Start)
+	if at, ok := ctx.Deadline(); ok { // the read must still reach a caller that has a short deadline
+		timeout = min(timeout, time.Until(at)/2)
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
