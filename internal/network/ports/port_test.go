@@ -195,14 +195,12 @@ func TestConnectionsLeaveFilesForTheStores(t *testing.T) {
 	}
 }
 
-// The limits 150, 256 and 1024 leave -25, 28 and 412 spare files.
-func TestTooFewFilesAreRefused(t *testing.T) {
-	for _, tc := range []struct {
-		spare     int
-		joins, ok bool
-	}{{-25, false, false}, {28, false, true}, {28, true, false}, {412, true, true}} {
-		if err := checkFiles(tc.spare, tc.joins); (err == nil) != tc.ok {
-			t.Errorf("%+v: %v", tc, err)
-		}
+// A limit of 256 open files leaves 28 spare ones, and a limit of 150 leaves -25.
+func TestFewFilesStillAdmitPeers(t *testing.T) {
+	if clients, peers, _ := divideFiles(28, 10_000); clients < 1 || peers < 12 {
+		t.Errorf("28 files allow %d client connections and %d peer connections", clients, peers)
+	}
+	if clients, _, _ := divideFiles(-25, 10_000); clients >= 1 {
+		t.Errorf("no files allow %d client connections", clients)
 	}
 }

@@ -40,15 +40,19 @@ const (
 	defaultConnections = 10_000 // the default for the client port
 	peerConnections    = 1_000
 	httpConnections    = 1_000
+	// minPeerConnections admits four other nodes. Even a single node needs them, because nodes can
+	// join it at any time.
+	minPeerConnections = 4 * 3
 )
 
 // Open binds all three ports. If one of them fails, it releases the others.
 func Open(o Options) (*Ports, error) {
 	requested, spare := cmp.Or(o.Connections, defaultConnections), engine.SpareFiles()
-	if err := checkFiles(spare, o.Joins); err != nil {
-		return nil, err
-	}
 	clients, peers, web := divideFiles(spare, requested)
+	if clients < 1 {
+		return nil, fault.New(fault.Invalid, "the limit of open files is too low for the node's connections").
+			WithRemedy("raise it to at least 1024 with ulimit -n or LimitNOFILE; 20000 or more is best")
+	}
 	remedy := "raise --max-connections"
 	if clients < requested {
 		remedy = "raise the node's limit of open files"
@@ -99,21 +103,11 @@ func Open(o Options) (*Ports, error) {
 // EnableTLS makes all ports encrypt new connections. Call it before creating their listeners.
 func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.tls = s, s, s }
 
-// checkFiles refuses a limit on open files that leaves a port without connections. A member of a
-// cluster must be able to accept the connections of at least four other nodes.
-func checkFiles(spare int, joins bool) error {
-	if _, peers, _ := divideFiles(spare, 0); peers < 1 || joins && peers < 4*3 {
-		return fault.New(fault.Invalid, "the limit of open files is too low for the node's connections").
-			WithRemedy("raise it to at least 1024 with ulimit -n or LimitNOFILE; 20000 or more is best")
-	}
-	return nil
-}
-
 // divideFiles divides the available file descriptors among the three ports, and returns their
 // connection limits. The argument `spare` is the number of descriptors that the stores do not need.
 // The function keeps a tenth of them for outgoing connections to other nodes.
 func divideFiles(spare, requested int) (clients, peers, web int) {
-	peers, web = min(peerConnections, spare/10), min(httpConnections, spare/10)
+	peers, web = min(peerConnections, max(minPeerConnections, spare/10)), min(httpConnections, spare/10)
 	return min(requested, spare-spare/10-peers-web), peers, web
 }
 
