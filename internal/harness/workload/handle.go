@@ -37,7 +37,7 @@ func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Write
 	}
 	l.Request = func(i int) Request {
 		c, s := e.Publishers[i%len(e.Publishers)], r.members[i].Subscription
-		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
+		transact := func(ctx context.Context, n int) (int, error) {
 			ctx, cancel := context.WithTimeout(ctx, gracePeriod)
 			defer cancel()
 			batch, err := s.NextBatch(ctx, n)
@@ -53,6 +53,7 @@ func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Write
 			}
 			return len(batch), nil
 		}
+		return untilComplete(transact)
 	}
 	t, err := l.Run(ctx, w)
 	return t, r.leave(ctx, err)
@@ -72,4 +73,17 @@ func handle(tx *client.Tx, s *client.Subscription, topic string, batch []*client
 		return err
 	}
 	return tx.Ack(s, batch...)
+}
+
+// untilComplete returns a request that repeats step until it has completed all operations. A step
+// can complete fewer, because a subscription returns only the events that have already arrived.
+func untilComplete(step func(ctx context.Context, n int) (int, error)) Request {
+	return func(ctx context.Context, _ *rand.Rand, n int) (done int, err error) {
+		for done < n && err == nil {
+			var did int
+			did, err = step(ctx, n-done)
+			done += did
+		}
+		return done, err
+	}
 }

@@ -234,3 +234,12 @@ func TestFillRetriesRejectionsAndStopsAtErrors(t *testing.T) {
 		}
 	}
 }
+
+func TestShortBatchesReachTheCount(t *testing.T) {
+	tally, err := Load{Clients: 2, Batch: 100, Count: 250, Request: func(int) Request {
+		return untilComplete(func(_ context.Context, n int) (int, error) { return min(n, 30), nil })
+	}}.Run(t.Context(), io.Discard)
+	if err != nil || tally.Ops != 250 {
+		t.Errorf("%d of 250 operations completed: %v", tally.Ops, err)
+	}
+}
