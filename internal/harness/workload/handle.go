@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -49,7 +50,8 @@ func (e *Events) Handle(ctx context.Context, keyspace string, l Load, w io.Write
 				onAttempt()
 				return handle(tx.WithKeyspace(keyspace), s, e.Topic, batch)
 			}); err != nil {
-				return 0, err
+				// Events that the client kept would use up its prefetch, and stall it.
+				return 0, errors.Join(err, s.Nack(client.NackOptions{Delay: time.Millisecond}, batch...))
 			}
 			return len(batch), nil
 		}
