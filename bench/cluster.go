@@ -108,7 +108,8 @@ func (p programs) versions(ctx context.Context) ([]string, error) {
 type cluster struct {
 	system    system
 	dir       string
-	args      []string // additional flags for Almanac nodes
+	args      []string              // additional flags for Almanac nodes
+	local     *localcluster.Cluster // nil for other systems than Almanac
 	nodes     []*localcluster.Process
 	endpoints []string     // client addresses, one for each node
 	http      []string     // HTTP addresses of Almanac nodes, for /readyz and /metrics

@@ -81,7 +81,7 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 		"number of kills of each leader (failover), or of replica outages (chain-failover)")
 	flags.Int64Var(&s.pending, "pending", 1_000_000, "number of events in the pending workload")
 	flags.Int64Var(&s.backlog, "backlog", 3_000_000,
-		"number of events in the backlog workload; a third as many then fall due at the same instant")
+		"number of events in a backlog; in the backlog workload, a third as many then fall due at the same instant")
 	flags.DurationVar(&s.backlogTime, "backlog-time", 10*time.Minute,
 		"time limit for scheduling the backlog, and for consuming the burst; a slow system gets fewer events")
 	flags.Int64Var(&s.schedules, "schedules", 100_000,

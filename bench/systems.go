@@ -26,12 +26,18 @@ func (c *cluster) layOutAlmanac(p programs) error {
 	if err != nil {
 		return err
 	}
+	c.local = l
 	for _, n := range l.Nodes {
-		c.nodes = append(c.nodes, &n.Process)
-		c.endpoints = append(c.endpoints, n.Address)
-		c.http, c.dataDirs = append(c.http, n.HTTP), append(c.dataDirs, n.Dir)
+		c.adopt(n)
 	}
 	return nil
+}
+
+// adopt adds an Almanac node to the nodes that c measures and stops.
+func (c *cluster) adopt(n *localcluster.Node) {
+	c.nodes = append(c.nodes, &n.Process)
+	c.endpoints = append(c.endpoints, n.Address)
+	c.http, c.dataDirs = append(c.http, n.HTTP), append(c.dataDirs, n.Dir)
 }
 
 // formAlmanac initializes a cluster from the running nodes and waits until it is ready.

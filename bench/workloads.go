@@ -19,6 +19,7 @@ func newPlan() *plan {
 	p.cronos()
 	p.events()
 	p.backlog()
+	p.backlogCosts()
 	p.lateness()
 	p.pendingEvents()
 	p.schedules()
