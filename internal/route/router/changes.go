@@ -72,15 +72,20 @@ func (t *changesTask) Done(err error) { t.done(t.reply, err) }
 // closeTimeout returns how long a read that needs no quorum waits for closeRange. A slow leader is
 // worth waiting for, because clients cannot watch from an old revision. The wait is short if a
 // local replica knows no leader of the range or of the oracle, because a quorum is probably lost.
-func (r *Router) closeTimeout(key []byte) time.Duration {
+// It leaves half of the caller's remaining time for the read itself.
+func (r *Router) closeTimeout(ctx context.Context, key []byte) time.Duration {
 	leaderless := func(id base.RangeID) bool {
 		v := r.store.Replica(id)
 		return v != nil && v.Leader == 0
 	}
+	timeout := 3 * time.Second
 	if route, ok := r.CachedRoute(key); ok && leaderless(route.Desc.Range) || leaderless(base.SystemRange) {
-		return 250 * time.Millisecond
+		timeout = 250 * time.Millisecond
 	}
-	return 3 * time.Second
+	if at, ok := ctx.Deadline(); ok {
+		return min(timeout, time.Until(at)/2)
+	}
+	return timeout
 }
 
 // closeRange raises the closed timestamp (K6) of the range that holds a span, on this node's
@@ -89,11 +94,7 @@ func (r *Router) closeRange(ctx context.Context, span base.Span) base.Timestamp 
 	if r.store.Level() < command.WatchLevel {
 		return 0
 	}
-	timeout := r.closeTimeout(span.Start)
-	if at, ok := ctx.Deadline(); ok { // the read must still reach a caller that has a short deadline
-		timeout = min(timeout, time.Until(at)/2)
-	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, r.closeTimeout(ctx, span.Start))
 	defer cancel()
 	fresh, err := r.FreshTimestamp(ctx)
 	if err != nil {
