@@ -111,7 +111,24 @@ func (l Load) Run(ctx context.Context, w io.Writer) (Tally, error) {
 	if total.FirstError != nil {
 		fmt.Fprintf(w, "first error: %v\n", total.FirstError)
 	}
+	if n := r.unsent(); n > 0 && ctx.Err() == nil {
+		fmt.Fprintf(w, "%d operations were due but never sent, because all clients were waiting for responses\n", n)
+	}
 	return total, ctx.Err()
+}
+
+// unsent returns how many operations of an open loop were still waiting for a client when the run
+// ended. They appear in no latency, so the results understate the overload. A few requests are
+// always due just before the end, so unsent returns 0 for less than 1 % of the schedule.
+func (r *run) unsent() int64 {
+	planned := int64(r.Rate * (r.Warmup + r.Duration).Seconds())
+	if r.Count > 0 {
+		planned = min(planned, r.Count)
+	}
+	if n := planned - r.scheduled.Load()*int64(r.Batch); r.Duration > 0 && n > planned/100 {
+		return n
+	}
+	return 0
 }
 
 // run is the state of a benchmark run. All benchmark clients share it.

@@ -6,6 +6,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -241,5 +242,29 @@ func TestShortBatchesReachTheCount(t *testing.T) {
 	}}.Run(t.Context(), io.Discard)
 	if err != nil || tally.Ops != 250 {
 		t.Errorf("%d of 250 operations completed: %v", tally.Ops, err)
+	}
+}
+
+func TestOpenLoopReportsUnsentOperations(t *testing.T) {
+	for latency, want := range map[time.Duration]string{
+		time.Millisecond:       "",
+		100 * time.Millisecond: "45 operations were due but never sent",
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var out strings.Builder
+			l := Load{Clients: 1, Batch: 1, Rate: 100, Duration: 500 * time.Millisecond}
+			l.Request = func(int) Request {
+				return func(context.Context, *rand.Rand, int) (int, error) {
+					time.Sleep(latency)
+					return 1, nil
+				}
+			}
+			if _, err := l.Run(t.Context(), &out); err != nil {
+				t.Fatal(err)
+			}
+			if got, _, _ := strings.Cut(out.String(), ","); got != want {
+				t.Errorf("with a latency of %v, the load printed %q, want %q", latency, got, want)
+			}
+		})
 	}
 }
