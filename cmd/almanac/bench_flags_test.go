@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
 // ownFlagsInHelp returns the names of the flags that a help page lists, other than the global ones.
@@ -54,5 +56,25 @@ func TestBenchFailsIfNoOperationSucceeds(t *testing.T) {
 	r := newShell(t).run("bench", "kv", "--count", "40", "--batch", "40", "--clients", "1", "--size", "1000000")
 	if r.code == 0 || !strings.Contains(r.out, "errors") || !strings.Contains(r.err, "no operation succeeded") {
 		t.Errorf("%+v", r)
+	}
+}
+
+func TestBenchPrintsItsResultIfANodeIsGone(t *testing.T) {
+	s := newShell(t)
+	s.server.Faults.Publish = func(*almanacv1.NewEvent) *almanacv1.Published {
+		s.server.NodeList = []*almanacv1.Node{{NodeId: 1, Alive: true, Address: "gone:1"}}
+		return nil
+	}
+	r := s.run("bench", "timer", "--pending", "1", "-o", "json")
+	if r.code == 0 || !strings.Contains(r.out, `"pending":1`) || !strings.Contains(r.err, "cannot read the memory use") {
+		t.Errorf("%+v", r)
+	}
+}
+
+func TestBenchDoesNotThrottleItsPreparation(t *testing.T) {
+	// At this rate, publishing the events would outlast the test's time limit.
+	out := newShell(t).ok("bench", "event", "--op", "get", "--count", "5", "--rate", "0.001", "-o", "json")
+	if !strings.Contains(out, `"ops":5`) {
+		t.Error(out)
 	}
 }

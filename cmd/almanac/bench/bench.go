@@ -70,7 +70,8 @@ that is read counts as one operation. For the values of --consistency, see
   transfer  reads and writes two keys that are far apart, and so may be in different shards
   hot       reads and writes one key that all transactions share, which causes conflicts
   consume   acks a batch of events; for each acked event, writes a key and publishes a new event`,
-	"event": `The benchmark creates its own topic, and deletes it afterwards.`,
+	"event": `The benchmark creates its own topic, and deletes it afterwards. With --op get, it first publishes
+the events, and then receives them as fast as possible, regardless of --rate.`,
 	"timer": `The benchmark publishes events with future due times, and then receives them. Each reported
 latency is the delay between an event's due time and its delivery.
 

@@ -88,6 +88,7 @@ func benchEvent(ctx context.Context, a *cli.App, f *benchFlags) (*cli.Record, er
 	case "put":
 		t, err = l.Run(ctx, a.Err)
 	case "get":
+		l.Rate = 0 // publishing only prepares this benchmark
 		if !f.countSet {
 			l.Count, l.Duration = 100_000, 0
 		}
@@ -162,11 +163,11 @@ func (b *eventBench) publishPending(ctx context.Context) (*cli.Record, error) {
 	if err != nil {
 		return nil, err
 	}
-	after, err := b.memory(ctx)
-	if err != nil {
-		return nil, err
-	}
 	fmt.Fprintf(b.a.Err, "topic %s still holds the pending events; delete it when you no longer need them\n", b.Topic)
+	after, err := b.memory(ctx)
+	if err != nil { // the result of a long run is still worth printing
+		b.f.failure = fmt.Errorf("cannot read the memory use of every node: %w", err)
+	}
 	r := b.f.record("timer", t).Str("topic", b.Topic).Num("pending", t.Ops)
 	r.List("rss_before_bytes", before)
 	return r.List("rss_bytes", after), nil
