@@ -1,9 +1,12 @@
 package badinput
 
 import (
+	"context"
+	"os/exec"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
@@ -162,6 +165,22 @@ func TestInvalidStartIsRejected(t *testing.T) {
 		})
 	}
 	unharmed(t, n, s)
+}
+
+func TestTooFewOpenFilesAreRejected(t *testing.T) {
+	t.Parallel()
+	path, err := binary()
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	out, err := exec.CommandContext(ctx, "sh", "-c", `ulimit -n 150 && exec "$@"`, "sh", path, "start",
+		"--data-dir", t.TempDir(), "--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--http", "127.0.0.1:0",
+	).CombinedOutput()
+	if err == nil || !strings.Contains(string(out), "ulimit -n") {
+		t.Errorf("%v: %s", err, out)
+	}
 }
 
 func TestInvalidClusterChangesAreRejected(t *testing.T) {
