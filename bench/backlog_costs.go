@@ -30,6 +30,7 @@ func (p *plan) backlogCosts() {
 	}{
 		{"scheduled", "schedule events with IDs over 24 h", perSecond},
 		{"get beside", "get an event by its ID while the backlog grows, p50", seconds},
+		{"settled", "time from the first event until compactions have caught up", seconds},
 		{"get", "get an event by its ID afterwards", perSecond},
 		{"list", "list 100 events from a random due time", perSecond},
 		{"drain", "move all replicas of a node to a new node", seconds},
@@ -48,7 +49,8 @@ func measureBacklogCosts(ctx context.Context, b *bench, c *cluster) (figures, er
 	}
 	defer done()
 	events.IDs = true
-	a, from := events.Subscriber, time.Now().Add(time.Hour)
+	a, start := events.Subscriber, time.Now()
+	from := start.Add(time.Hour)
 	scattered := events.Publish(workload.ScatteredTimes(from, backlogOver))
 	first, err := fill(ctx, scattered, b.backlog*9/10, b.backlogTime)
 	if err != nil {
@@ -79,7 +81,10 @@ func measureBacklogCosts(ctx context.Context, b *bench, c *cluster) (figures, er
 	if err := errors.Join(err, <-filled); err != nil {
 		return nil, err
 	}
-	f := figures{"scheduled": first.PerSecond(), "get beside": beside["p50"]}
+	if err := c.awaitIdle(ctx); err != nil {
+		return nil, err
+	}
+	f := figures{"scheduled": first.PerSecond(), "get beside": beside["p50"], "settled": time.Since(start).Seconds()}
 	for _, read := range []struct {
 		figure  string
 		request workload.Request
@@ -107,6 +112,17 @@ func measureBacklogCosts(ctx context.Context, b *bench, c *cluster) (figures, er
 
 func readers(r workload.Request) workload.Load {
 	return workload.Load{Clients: backlogReaders, Batch: 1, Seed: 1, Request: func(int) workload.Request { return r }}
+}
+
+// awaitIdle waits until the nodes use less than a tenth of a core each.
+func (c *cluster) awaitIdle(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
+	defer cancel()
+	for {
+		if f, err := c.measureIdle(ctx, time.Second); err != nil || f["cpu"] < 0.1 {
+			return err
+		}
+	}
 }
 
 // largestState returns the size of the largest state store on disk, in bytes.
