@@ -99,7 +99,7 @@ func (b *pebbleBatch) Set(key, value []byte) error {
 		return engine.ErrBatchDone
 	}
 	if q := b.p.sequences.of(key, b.last); q != nil {
-		q.record(key, len(key)+len(value))
+		q.bytes.Add(int64(len(key) + len(value)))
 		b.last = q
 	}
 	if b.p.memFilter != nil {

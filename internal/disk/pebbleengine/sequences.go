@@ -1,7 +1,6 @@
 package pebbleengine
 
 import (
-	"encoding/binary"
 	"slices"
 	"sort"
 	"strings"
@@ -34,26 +33,11 @@ type sequences struct {
 // increasing order).
 type sequence struct {
 	prefix string
-	bytes  atomic.Int64 // appended since the last flush; see record
-	// last is the start of the most recently written key, after the prefix. For an event, that is
-	// its due time.
-	last atomic.Uint64
+	bytes  atomic.Int64 // written since the last flush
 	// bytesPerFlush estimates the write rate, and is updated at each flush. A higher rate replaces
 	// the estimate immediately. A lower rate is averaged with the estimate, so the estimate decays
 	// gradually.
 	bytesPerFlush int64
-}
-
-// record counts a write of n bytes. A key that sorts before the previous one counts against the
-// sequence, so that keys in random order add up to nothing. Their files overlap the older ones in
-// any case, and separate files would only make L0 reach its limit sooner.
-func (q *sequence) record(key []byte, n int) {
-	var start [8]byte
-	copy(start[:], key[len(q.prefix):])
-	if at := binary.BigEndian.Uint64(start[:]); at < q.last.Swap(at) {
-		n = -n
-	}
-	q.bytes.Add(int64(n))
 }
 
 // busyBytes is how many bytes a key sequence must receive per flush to get its own SSTables. A
@@ -62,7 +46,7 @@ const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }
 
-// of returns the sequence that contains key, or nil if there is none. The caller can pass
+// This method returns the sequence that contains key, or nil if there is none. The caller can pass
 // the result of an earlier call as `last`. That saves a map lookup if key is in the same sequence.
 func (s *sequences) of(key []byte, last *sequence) *sequence {
 	if last != nil && len(key) > len(last.prefix) && string(key[:len(last.prefix)]) == last.prefix {
@@ -89,7 +73,7 @@ func (s *sequences) onFlush() {
 	defer s.mu.Unlock()
 	s.busy = nil
 	for prefix, q := range s.all {
-		now := max(0, q.bytes.Swap(0))
+		now := q.bytes.Swap(0)
 		q.bytesPerFlush = max(now, (q.bytesPerFlush+now)/2)
 		switch {
 		case q.bytesPerFlush >= busyBytes:

@@ -2,7 +2,6 @@ package pebbleengine
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"runtime"
@@ -62,33 +61,6 @@ func TestSequencesLimitSSTables(t *testing.T) {
 	}
 	if len(s.all) != 0 {
 		t.Errorf("%d sequences are remembered although nothing is written", len(s.all))
-	}
-}
-
-// Events with scattered due times overlap older files in any case, so they get no files of their
-// own. Events that are only slightly out of order still do.
-func TestScatteredEventsAreNoSequence(t *testing.T) {
-	e := mustOpen(t, Options{MemtableBytes: 16 << 20, FlushAge: time.Hour, FS: vfs.NewMem()})
-	defer e.Close()
-	random, payload := rand.New(rand.NewPCG(1, 2)), make([]byte, 256)
-	b := e.NewBatch(false)
-	for n := range int64(8 * busyBytes / len(payload)) {
-		late := n - 100*(n%10/9) // every tenth event is out of order
-		for p, due := range []int64{n, n / 100, late, random.Int64N(24 * 3600_000)} {
-			key := keys.AppendPosition(timeline(base.Partition(p)), base.Position{DueMS: 1<<40 + due, Seq: uint64(n)})
-			if err := b.Set(key, payload); err != nil {
-				t.Fatal(err)
-			}
-		}
-	}
-	if err := errors.Join(b.Commit(false), e.Flush()); err != nil {
-		t.Fatal(err)
-	}
-	for p, want := range []bool{true, true, true, false} {
-		start := timeline(base.Partition(p))
-		if own := bytes.HasPrefix(e.(*Pebble).sequences.fileLimit(start), start[:len(start)-1]); own != want {
-			t.Errorf("partition %d has its own files: %t, want %t", p, own, want)
-		}
 	}
 }
 
