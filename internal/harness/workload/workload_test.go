@@ -254,8 +254,8 @@ func TestOpenLoopReportsUnsentOperations(t *testing.T) {
 			var out strings.Builder
 			l := Load{Clients: 1, Batch: 1, Rate: 100, Duration: 500 * time.Millisecond}
 			l.Request = func(int) Request {
-				return func(context.Context, *rand.Rand, int) (int, error) {
-					time.Sleep(latency)
+				return func(ctx context.Context, _ *rand.Rand, _ int) (int, error) {
+					pause(ctx, latency)
 					return 1, nil
 				}
 			}
