@@ -46,7 +46,7 @@ const busyBytes = 512 << 10
 
 func newSequences() *sequences { return &sequences{all: make(map[string]*sequence)} }
 
-// This method returns the sequence that contains key, or nil if there is none. The caller can pass
+// of returns the sequence that contains key, or nil if there is none. The caller can pass
 // the result of an earlier call as `last`. That saves a map lookup if key is in the same sequence.
 func (s *sequences) of(key []byte, last *sequence) *sequence {
 	if last != nil && len(key) > len(last.prefix) && string(key[:len(last.prefix)]) == last.prefix {
