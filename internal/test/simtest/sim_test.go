@@ -45,6 +45,7 @@ func chosen() base.Protocol {
 // With -seed or -search, TestMain runs nothing else.
 func TestMain(m *testing.M) {
 	flag.Parse()
+	tier.MostlyComputing()
 	// runs are shorter than the minutes of real clusters
 	command.RequestWindow, command.HistoryKept = 5*time.Second, 6*time.Second
 	if flag.Lookup("test.run").Value.String() == "" {

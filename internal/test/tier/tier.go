@@ -6,6 +6,7 @@ import (
 	"flag"
 	"os"
 	"runtime"
+	"runtime/debug"
 	"strconv"
 	"testing"
 )
@@ -45,4 +46,11 @@ func NeedProcesses(t testing.TB) {
 // overrides it.
 func MostlyWaiting() {
 	_ = flag.Set("test.parallel", strconv.Itoa(max(8, runtime.GOMAXPROCS(0))))
+}
+
+// MostlyComputing makes garbage collection less frequent, which saves a simulation about a third of
+// its CPU time. Call it in TestMain of a package whose tests allocate much and keep little.
+func MostlyComputing() {
+	debug.SetGCPercent(1000)
+	debug.SetMemoryLimit(1 << 30)
 }
