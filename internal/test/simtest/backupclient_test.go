@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -30,6 +31,8 @@ type backupClient struct {
 	ended  clock.Mono // when the answer came
 	moment *backups.Snapshot
 	saved  *memengine.Engine
+	// salvaged is set if the backup comes from a salvage, which also applies uncommitted log entries.
+	salvaged bool
 }
 
 func (c *backupClient) idle() bool     { return c.stopped }
@@ -190,18 +193,25 @@ func (c *backupClient) compare() {
 	all := slices.Concat(c.writes(), w.load.deeds)
 	needs, because := c.began, "the backup began"
 	var missing []*deed
+	firstCalls := make(map[string]clock.Mono)
 	for _, d := range all {
 		there, known, err := d.in(c)
+		call := d.call
+		if c.salvaged {
+			// A salvage may contain an attempt that the cluster discarded before a retry succeeded.
+			call = cmp.Or(firstCalls[d.what], call)
+			firstCalls[d.what] = call
+		}
 		switch {
 		case err != nil:
 			w.violated("S7: the backup at %v cannot be read: %v", at, err)
 		case !known:
 		case !there:
 			missing = append(missing, d)
-		case d.call > c.ended:
+		case call > c.ended:
 			w.violated("S7: the backup at %v ended before %s began, and has it", at, d.what)
-		case d.call > needs:
-			needs, because = d.call, d.what+" began, which is there"
+		case call > needs:
+			needs, because = call, d.what+" began, which is there"
 		}
 	}
 	for _, d := range missing {

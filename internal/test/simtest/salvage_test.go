@@ -93,7 +93,7 @@ func (w *World) checkSalvage(s *salvage.Salvage) error {
 		return fmt.Errorf("missing: %q, incomplete: %q, skipped: %q", r.Missing, r.Incomplete, r.Skipped)
 	}
 	c := &backupClient{
-		w: w, began: w.mono(), ended: w.mono(), saved: memengine.New(memengine.Options{}),
+		w: w, began: w.mono(), ended: w.mono(), saved: memengine.New(memengine.Options{}), salvaged: true,
 		moment: &backups.Snapshot{At: base.Timestamp(s.Snapshot().GetRevision())},
 	}
 	for _, r := range s.Snapshot().GetRanges() {
