@@ -54,7 +54,7 @@ func FuzzSettlement(f *testing.F) {
 
 func FuzzQueryValues(f *testing.F) {
 	for _, v := range []string{
-		"3d", "1h30m", "-1s", "2026-11-29T09:00:00 01:00", "1796000000", "bounded=1.5s", "at=77",
+		"3d", "1h30m", "-1s", "2026-11-29T09:00:00 01:00", "1796000000", "bounded=1.5s", "bounded=-1s", "at=77",
 	} {
 		f.Add(v)
 	}

@@ -97,7 +97,9 @@ func parseConsistency(q *almanacv1.GetRequest, v string) (err error) {
 	case "bounded":
 		q.Consistency = almanacv1.Consistency_CONSISTENCY_BOUNDED
 		var age time.Duration
-		age, err = time.ParseDuration(operand)
+		if age, err = time.ParseDuration(operand); age < 0 {
+			err = strconv.ErrRange
+		}
 		q.MaxStalenessMs = age.Milliseconds()
 	case "versions":
 		q.Consistency = almanacv1.Consistency_CONSISTENCY_VERSIONS
