@@ -233,8 +233,10 @@ scrape_configs: [{job_name: database, static_configs: [{targets: [%q, %q, %q]}]}
 `, rules, c.Nodes[0].HTTP, c.Nodes[1].HTTP, c.Nodes[2].HTTP), "--web.listen-address="+address, "--storage.tsdb.path=data")
 	query := "http://" + address + "/api/v1/query?query="
 	awaitPage(t, 30*time.Second, query+"count(count_over_time(almanac_node_up[1m])>5)", `"3"]`)
-	// This includes the alerts whose duration has not passed yet.
-	if page := awaitPage(t, 10*time.Second, query+"count_over_time(ALERTS[1m])", "success"); strings.Contains(page, "Almanac") {
+	// This includes the alerts whose duration has not passed yet. A scrape may coincide with a
+	// leadership transfer, so a missing leader counts only if its alert fires below.
+	const pending = `count_over_time(ALERTS{alertname!="AlmanacRangeWithoutLeader"}[1m])`
+	if page := awaitPage(t, 10*time.Second, query+pending, "success"); strings.Contains(page, "Almanac") {
 		t.Errorf("a healthy cluster has alerts: %s", page)
 	}
 	c.Kill(c.Nodes[2], "to fire an alert")
