@@ -81,7 +81,8 @@ func (f *found) enough(t *testing.T) {
 		name := v.Type().Field(i).Name
 		ownTest := []string{
 			"Alone", "Switches", "Transferred", "Conflicts", "Backups", "BackupsLost", "Restores", "Dropped", "Altered",
-			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions",
+			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions", "Merges", "Watched", "Fragments", "Progress",
+			"WatchesCompacted", "Leases", "Attached", "AttachedApart",
 		}
 		rare := slices.Contains(ownTest, name) || name == "HungDisks" ||
 			name == "Moves" && *under == base.ProtocolChain.String()
