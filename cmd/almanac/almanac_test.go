@@ -32,7 +32,6 @@ type shell struct {
 }
 
 func newShell(t *testing.T) *shell {
-	t.Setenv("ALMANAC_ENDPOINTS", "a:1")
 	s := clienttest.Start()
 	t.Cleanup(s.Stop)
 	return &shell{t: t, server: s}
@@ -484,6 +483,7 @@ func TestErrorInText(t *testing.T) {
 
 // TestBench checks that all bench commands report the same fields, with plausible numbers.
 func TestBench(t *testing.T) {
+	t.Parallel()
 	s := newShell(t)
 	s.server.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1", Alive: true}}
 	s.server.RangeList = []*almanacv1.RangeInfo{{RangeId: 2, Keyspace: "default", Leader: 1}}

@@ -39,6 +39,7 @@ func TestBenchHelpShowsOnlyOwnFlags(t *testing.T) {
 // Every benchmark runs with the flags that its help hides, and has the default batch size that its
 // help states.
 func TestBenchAcceptsHiddenFlags(t *testing.T) {
+	t.Parallel()
 	s := newShell(t)
 	const shared = " --count 20 --keys 10 --clients 2 --api almanac --ids --groups 1 --members 1 --nack-percent 0" +
 		" --hold 0 --ordered=false --duration 10s --over 50ms --pending 0 --due-in 1h -o json"

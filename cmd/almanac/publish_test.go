@@ -50,6 +50,7 @@ func TestPublishUnderACancelledID(t *testing.T) {
 // An import that the topic's rate limit slows down publishes every event exactly once, even if it
 // is run twice.
 func TestPublishWaitsForTheTopicsLimit(t *testing.T) {
+	t.Parallel()
 	s := newShell(t)
 	s.ok("topic", "create", "t", "--partitions", "1", "--rate-events", "40")
 	var file strings.Builder

@@ -10,6 +10,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // stubborn is the environment variable that makes the test binary a command that ignores the
@@ -26,6 +28,9 @@ func TestMain(m *testing.M) {
 			return 0
 		}))
 	}
+	// This is the address of newShell's server. Parallel tests may not set it themselves.
+	_ = os.Setenv("ALMANAC_ENDPOINTS", "a:1")
+	tier.MostlyWaiting()
 	os.Exit(m.Run())
 }
 

@@ -43,6 +43,7 @@ func TestSubscribeExecPassesPayloadAndMetadata(t *testing.T) {
 }
 
 func TestSubscribeExecNacksFailures(t *testing.T) {
+	t.Parallel()
 	s := execShell(t, "good", "bad", "killed", "missing", "later")
 	r := s.subscribe("--count", "4", "--give-up", "--exec",
 		`case $(cat) in bad) echo first >&2; echo cannot parse >&2; exit 3;; killed) kill -9 $$;; missing) exit 127;; esac`)
@@ -120,6 +121,7 @@ func (w *stallingWriter) Write(p []byte) (int, error) {
 }
 
 func TestSubscribeExecForwardsAllOutputToSlowReader(t *testing.T) {
+	t.Parallel()
 	s, out := execShell(t, "a"), &stallingWriter{}
 	args := []string{"event", "subscribe", "t", "--group", "g", "--count", "1", "--exec", "head -c 50000 /dev/zero"}
 	if code := run(t.Context(), s.app("", out, io.Discard), args); code != cli.ExitDone || out.written != 50000 {
@@ -128,9 +130,9 @@ func TestSubscribeExecForwardsAllOutputToSlowReader(t *testing.T) {
 }
 
 func TestSubscribeExecLetsBackgroundProcessWrite(t *testing.T) {
+	t.Parallel()
 	s, dir := execShell(t, "a"), t.TempDir()
-	t.Setenv("DIR", dir)
-	command := `(until [ -e "$DIR/acked" ]; do sleep 0.05; done; echo late && touch "$DIR/alive") &`
+	command := "DIR='" + dir + "'; " + `(until [ -e "$DIR/acked" ]; do sleep 0.05; done; echo late && touch "$DIR/alive") &`
 	args := []string{"event", "subscribe", "t", "--group", "g", "--count", "1", "--exec", command}
 	if code := run(t.Context(), s.app("", io.Discard, io.Discard), args); code != cli.ExitDone {
 		t.Errorf("exit code %d", code)

@@ -23,6 +23,7 @@ func changes(number uint64) *wire.PlacementRequest {
 
 // A permission change is acknowledged once every node enforces it.
 func TestPermissionChangeIsEnforcedWhenAcknowledged(t *testing.T) {
+	t.Parallel()
 	p := lead(t)
 	answer := p.doFor(20*time.Second, changes(1))
 	written := func() bool { return in(p, func() bool { return p.term.view.Catalogue.Users.Len() == 1 }) }

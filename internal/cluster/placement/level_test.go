@@ -34,6 +34,7 @@ func TestSupported(t *testing.T) {
 
 // Chains become available once all nodes support them. From then on, older versions are rejected.
 func TestChainsWaitForNewVersions(t *testing.T) {
+	t.Parallel()
 	p := found(t, nowhere{})
 	p.serving(t, base.SystemRange)
 	old := catalogue.Node{

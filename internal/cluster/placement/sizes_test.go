@@ -17,6 +17,7 @@ import (
 // An oversized range is split until each part is small enough or holds only one partition. An
 // oversized partition is reported as a problem.
 func TestRangesSplitBySize(t *testing.T) {
+	t.Parallel()
 	p := lead(t)
 	in(p, func() bool {
 		p.term.view.Split = 40_000

@@ -57,6 +57,7 @@ func TestLeaderlessTopicDoesNotBlockOtherChanges(t *testing.T) {
 // A topic exists once its record is written. Ranges without a leader are reported as pending, not
 // as an error.
 func TestCreateTopicSucceedsWithLeaderlessRanges(t *testing.T) {
+	t.Parallel()
 	p := lead(t)
 	reply, err := stuck(t, p, 300*time.Millisecond)()
 	if err != nil || !reply.Created || reply.Topic.Name != "stuck" ||

@@ -45,7 +45,7 @@ func NeedProcesses(t testing.TB) {
 // because they spend their time waiting for timers. Call it in TestMain. The flag -parallel
 // overrides it.
 func MostlyWaiting() {
-	_ = flag.Set("test.parallel", strconv.Itoa(max(8, runtime.GOMAXPROCS(0))))
+	_ = flag.Set("test.parallel", strconv.Itoa(max(16, runtime.GOMAXPROCS(0))))
 }
 
 // MostlyComputing makes garbage collection less frequent, which saves a simulation about a third of

@@ -1,0 +1,12 @@
+package recur
+
+import (
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+func TestMain(m *testing.M) {
+	tier.MostlyComputing()
+	m.Run()
+}
