@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -144,7 +145,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 	b.SetInitial(log, command.EncodeState(nil, st))
 	b.Reset(log, command.FirstMark)
 	b.SetHardState(log, hs)
-	if err := b.Commit(true); err != nil {
+	if err := s.commitLog(b); err != nil {
 		return err
 	}
 	if err := s.add(st, hs, false); err != nil {
@@ -189,4 +190,14 @@ func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescripto
 		}
 	}
 	return nil
+}
+
+// commitLog commits a batch of the log store durably. A failure stops the node, because a later
+// fsync could succeed although earlier writes are lost (S6).
+func (s *Store) commitLog(b *logstore.Batch) error {
+	err := b.Commit(true)
+	if err != nil && fault.KindOf(err) != fault.Stopped {
+		s.opts.Fatal(err)
+	}
+	return err
 }

@@ -96,7 +96,7 @@ func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	if s.spans.get(r) == nil && s.opts.Log.Has(r) {
 		b.DeleteRange(r)
 	}
-	return b.Commit(true)
+	return s.commitLog(b)
 }
 
 // destroy deletes the log and the state of a stopped replica, and the keys in the span of d. A
@@ -180,5 +180,5 @@ func (s *Store) Forget(list []wire.ReplicaRemove, asOf base.Timestamp) error {
 	}
 	b := s.opts.Log.NewBatch()
 	b.ForgetTombstones(forget, max(asOf, forgotten))
-	return b.Commit(true)
+	return s.commitLog(b)
 }

@@ -2,6 +2,7 @@ package store
 
 import (
 	"encoding/binary"
+	"errors"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -82,5 +84,34 @@ func TestAReplicaIsErasedAfterItsLastSave(t *testing.T) {
 	defer it.Close()
 	for ok := it.First(); ok; ok = it.Next() {
 		t.Errorf("left in the log store: %x", it.Key())
+	}
+}
+
+// Requests of placement write to the log store outside the workers. A failed fsync stops the node
+// there too (S6).
+func TestFailedLogSyncOutsideWorkersStopsTheNode(t *testing.T) {
+	const absent = 77
+	for name, request := range map[string]func(*Store) error{
+		"remove": func(s *Store) error { return s.RemoveReplica(absent, 1) },
+		"forget": func(s *Store) error { return s.Forget([]wire.ReplicaRemove{{Range: absent, Replica: 1}}, 100) },
+		"create": func(s *Store) error { return s.CreateReplica(descriptor(absent, base.DefaultKeyspace, 1), 1) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			var failing, stopped atomic.Bool
+			logs, err := logstore.Open(memengine.New(memengine.Options{WAL: true, Fail: func(op memengine.Op) error {
+				if op == memengine.OpSync && failing.Load() {
+					return errors.New("the disk failed")
+				}
+				return nil
+			}}))
+			if err != nil {
+				t.Fatal(err)
+			}
+			c := newCluster(t, 1, func(o *Options) { o.Log, o.Fatal = logs, func(error) { stopped.Store(true) } })
+			failing.Store(true)
+			if err := request(c.members[0].store); err == nil || !stopped.Load() {
+				t.Errorf("the request returned %v, and the node was stopped: %v", err, stopped.Load())
+			}
+		})
 	}
 }
