@@ -95,12 +95,18 @@ func (u usage) update(id base.RangeID, reports []report) {
 	}
 	k := r.keyspace
 	if *r.sum() += best.Live - r.live; !r.counted {
-		if k.uncounted--; k.uncounted == 0 {
-			k.settled, k.recounted, k.replaced, k.round = k.settled+k.recounted, 0, 0, k.round+1
-		}
+		k.uncounted--
 	}
 	r.live, r.counted = best.Live, true
 	u.ranges[id] = r
+}
+
+// endRound ends the current round if all ranges have been counted. It must not run between the
+// records of one split, because the sum lacks a half then.
+func (k *keyspaceUsage) endRound() {
+	if k != nil && k.uncounted == 0 {
+		k.settled, k.recounted, k.replaced, k.round = k.settled+k.recounted, 0, 0, k.round+1
+	}
 }
 
 // Live returns the live bytes of a keyspace. `known` is false until every range has been counted
@@ -110,6 +116,7 @@ func (v *View) Live(id base.KeyspaceID) (bytes uint64, known bool) {
 	if k == nil {
 		return 0, false
 	}
+	k.endRound()
 	return k.settled + max(k.recounted, k.replaced), k.round > 0
 }
 

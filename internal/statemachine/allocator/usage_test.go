@@ -42,3 +42,25 @@ func TestLiveBytesSurviveASplit(t *testing.T) {
 		step("one half is emptied", Replica{Range: order[0], SpanEpoch: 2}, 60)
 	}
 }
+
+// The report of a half can arrive before the catalogue has the records of the split.
+func TestLiveBytesSurviveASplitWhoseHalfIsCountedEarly(t *testing.T) {
+	const keyspace = base.DefaultKeyspace
+	v := NewView(0, 1)
+	store := func(id base.RangeID, span base.Span, epoch uint64) {
+		d := catalogue.NewRange(id, span, keyspace, 0, []base.NodeID{1})
+		d.SpanEpoch = epoch
+		if err := v.Catalogue.Put(catalogue.RangeKey(span), catalogue.RangeTable.Encode(&d)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	whole, middle := keys.KeyspaceSpan(keyspace), keys.User(keyspace, []byte("m"))
+	store(2, whole, 1)
+	v.Report(1, false, []Replica{{Range: 2, SpanEpoch: 1, Live: 100}}, nil)
+	v.Report(1, false, []Replica{{Range: 2, SpanEpoch: 2, Live: 40}}, nil)
+	store(2, base.Span{Start: whole.Start, End: middle}, 2)
+	store(3, base.Span{Start: middle, End: whole.End}, 2)
+	if live, known := v.Live(keyspace); live != 100 || !known {
+		t.Errorf("%d live bytes, known: %v; want 100", live, known)
+	}
+}
