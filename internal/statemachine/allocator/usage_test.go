@@ -12,13 +12,6 @@ func TestLiveBytesSurviveASplit(t *testing.T) {
 	const keyspace = base.DefaultKeyspace
 	for _, order := range [][2]base.RangeID{{2, 3}, {3, 2}} {
 		v := NewView(0, 1)
-		store := func(id base.RangeID, span base.Span, epoch uint64) {
-			d := catalogue.NewRange(id, span, keyspace, 0, []base.NodeID{1})
-			d.SpanEpoch = epoch
-			if err := v.Catalogue.Put(catalogue.RangeKey(span), catalogue.RangeTable.Encode(&d)); err != nil {
-				t.Fatal(err)
-			}
-		}
 		step := func(what string, r Replica, want uint64) {
 			t.Helper()
 			v.Report(1, false, []Replica{r}, nil)
@@ -27,14 +20,14 @@ func TestLiveBytesSurviveASplit(t *testing.T) {
 			}
 		}
 		whole, middle := keys.KeyspaceSpan(keyspace), keys.User(keyspace, []byte("m"))
-		if store(2, whole, 1); func() bool { _, known := v.Live(keyspace); return known }() {
+		if storeRange(t, v, 2, whole, 1); func() bool { _, known := v.Live(keyspace); return known }() {
 			t.Error("the size is known before any report")
 		}
 		step("the parent", Replica{Range: 2, SpanEpoch: 1, Live: 100}, 100)
 		step("the split is not in the catalogue yet", Replica{Range: 2, SpanEpoch: 2, Uncounted: true}, 100)
 		spans := map[base.RangeID]base.Span{2: {Start: whole.Start, End: middle}, 3: {Start: middle, End: whole.End}}
-		store(order[0], spans[order[0]], 2)
-		store(order[1], spans[order[1]], 2)
+		storeRange(t, v, order[0], spans[order[0]], 2)
+		storeRange(t, v, order[1], spans[order[1]], 2)
 		step("no half is counted", Replica{Range: 3, SpanEpoch: 2, Uncounted: true}, 100)
 		step("one half is counted", Replica{Range: order[0], SpanEpoch: 2, Live: 40}, 100)
 		step("that half outgrows the parent", Replica{Range: order[0], SpanEpoch: 2, Live: 120}, 120)
@@ -47,20 +40,23 @@ func TestLiveBytesSurviveASplit(t *testing.T) {
 func TestLiveBytesSurviveASplitWhoseHalfIsCountedEarly(t *testing.T) {
 	const keyspace = base.DefaultKeyspace
 	v := NewView(0, 1)
-	store := func(id base.RangeID, span base.Span, epoch uint64) {
-		d := catalogue.NewRange(id, span, keyspace, 0, []base.NodeID{1})
-		d.SpanEpoch = epoch
-		if err := v.Catalogue.Put(catalogue.RangeKey(span), catalogue.RangeTable.Encode(&d)); err != nil {
-			t.Fatal(err)
-		}
-	}
 	whole, middle := keys.KeyspaceSpan(keyspace), keys.User(keyspace, []byte("m"))
-	store(2, whole, 1)
+	storeRange(t, v, 2, whole, 1)
 	v.Report(1, false, []Replica{{Range: 2, SpanEpoch: 1, Live: 100}}, nil)
 	v.Report(1, false, []Replica{{Range: 2, SpanEpoch: 2, Live: 40}}, nil)
-	store(2, base.Span{Start: whole.Start, End: middle}, 2)
-	store(3, base.Span{Start: middle, End: whole.End}, 2)
+	storeRange(t, v, 2, base.Span{Start: whole.Start, End: middle}, 2)
+	storeRange(t, v, 3, base.Span{Start: middle, End: whole.End}, 2)
 	if live, known := v.Live(keyspace); live != 100 || !known {
 		t.Errorf("%d live bytes, known: %v; want 100", live, known)
+	}
+}
+
+// storeRange writes the record of a range of the default keyspace to the catalogue.
+func storeRange(t *testing.T, v *View, id base.RangeID, span base.Span, epoch uint64) {
+	t.Helper()
+	d := catalogue.NewRange(id, span, base.DefaultKeyspace, 0, []base.NodeID{1})
+	d.SpanEpoch = epoch
+	if err := v.Catalogue.Put(catalogue.RangeKey(span), catalogue.RangeTable.Encode(&d)); err != nil {
+		t.Fatal(err)
 	}
 }
