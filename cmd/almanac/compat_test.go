@@ -36,6 +36,7 @@ func TestCommandLineAndHTTPStayCompatible(t *testing.T) {
 	if runtime.GOOS == "windows" {
 		t.Skip("nodes don't run on Windows")
 	}
+	t.Setenv("ALMANAC_ENDPOINTS", "") // the help would show it as the default of --endpoints
 	program := compat.Program(func(ctx context.Context, args ...string) (string, string, int) {
 		var out, errOut bytes.Buffer
 		a := &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open}
