@@ -286,18 +286,41 @@ func TestCronosStartOffsetSkipsOnlyDueEvents(t *testing.T) {
 	c.wantDelivery(c.subscribe(r), "first")
 }
 
+// withoutRepeats omits the deliveries that repeat an earlier attempt. A new leader delivers unacked
+// events again, and a cluster may move a leadership at any time.
+func withoutRepeats(next func() (*cronosdb.Delivery, error)) func() (*cronosdb.Delivery, error) {
+	attempts := make(map[string]int32)
+	return func() (*cronosdb.Delivery, error) {
+		d, err := next()
+		for err == nil && d.Attempt == attempts[d.Event.MessageId] {
+			d, err = next()
+		}
+		if err == nil {
+			attempts[d.Event.MessageId] = d.Attempt
+		}
+		return d, err
+	}
+}
+
 func TestCronosWindowCountsAcksOfAnyNode(t *testing.T) {
 	t.Parallel()
 	nodes, own := chained(t)
 	c, other := newCronosClient(t, nodes[0]), newCronosClient(t, nodes[1])
 	offsets := c.publishAll("a", "b", "c", "d")
-	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", MaxBufferSize: 2})
+	next := withoutRepeats(c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", MaxBufferSize: 2}))
 	a, b := c.wantDelivery(next, "a"), c.wantDelivery(next, "b")
 	wantInFlight := func() {
 		t.Helper()
-		g, err := almanacv1.NewGroupsClient(own.Conn()).Describe(c.ctx, &almanacv1.GroupsDescribeRequest{Topic: "t", Group: "g"})
-		if c.check(err); g.Partitions[0].InFlight != 2 {
-			t.Fatal(g)
+		var inFlight int64
+		poll.True(t, "a full window", func() bool { // a new leader fills it again
+			g, err := almanacv1.NewGroupsClient(own.Conn()).Describe(c.ctx,
+				&almanacv1.GroupsDescribeRequest{Topic: "t", Group: "g"})
+			c.check(err)
+			inFlight = int64(g.Partitions[0].InFlight)
+			return inFlight >= 2
+		})
+		if inFlight > 2 {
+			t.Fatalf("%d events are in flight", inFlight)
 		}
 	}
 	wantInFlight()
