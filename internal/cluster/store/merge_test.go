@@ -1,6 +1,7 @@
 package store
 
 import (
+	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -71,6 +72,20 @@ func TestWriteRetriedAfterMergeIsAppliedOnce(t *testing.T) {
 	m.crash()
 	m.start()
 	m.wants("z", "second")
+}
+
+// The merged range must start the timers of the right range's key leases, or they never expire.
+func TestMergeKeepsLeaseTimersOfRightRange(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1, nil)
+	c.found()
+	c.split("m", base.DefaultRange+9)
+	grant := lease.Op{Kind: lease.Grant, Lease: lease.Key(base.DefaultKeyspace, 'z'<<56), TTL: 3600}
+	c.order("z", command.Header{Kind: command.KindLeases}, &lease.Batch{Ops: []lease.Op{grant}})
+	c.merge()
+	if n := c.members[0].store.Replica(base.DefaultRange).KeyLeases; n != 1 {
+		t.Errorf("the merged range has %d lease timers, want 1", n)
+	}
 }
 
 func requestAt(at base.Timestamp) base.RequestID {

@@ -37,6 +37,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{GroupsRun, "route/backups", "TestTargetChecksTimeRecordsAndGroups"},
 		{LateFreezeAccepted, "statemachine/command", "TestAbortMergeRejectsLateCommands"},
 		{MergeKeepsRequestLog, "cluster/store", "TestWriteRetriedAfterMergeIsAppliedOnce"},
+		{MergeForgetsLeases, "cluster/store", "TestMergeKeepsLeaseTimersOfRightRange"},
 		{SplitServed, "cluster/replica", "TestNothingIsDeliveredDuringSplit"},
 		{MembersEarly, "cluster/replica", "TestMembershipChangeWaitsForDurableCommitIndex"},
 		{MovedForgetsID, "statemachine/timeline", "TestModel"},

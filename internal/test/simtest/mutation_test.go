@@ -53,8 +53,8 @@ type Mutation struct {
 	switches bool
 	// merges has the ranges of keys split and merge all the time.
 	merges bool
-	// watches adds clients that watch keys, and leases replaces all clients with those of key leases.
-	watches, leases bool
+	// watches adds clients that watch keys.
+	watches bool
 	// saves adds a client that makes backups, and others whose transactions write several ranges.
 	saves bool
 	// moves adds clients whose transactions write several ranges, and events with guards.
@@ -253,8 +253,6 @@ var mutations = []Mutation{
 		with(func(p *Mutation) { p.moves, p.watches = true, true }),
 	mergeBug("keeps the buffer of recent changes", `watch`, mutation.BufferSurvivesMerge).
 		with(func(p *Mutation) { p.watches = true }),
-	mergeBug("forgets the leases of the right range", `lease|did not recover`, mutation.MergeForgetsLeases).
-		with(func(p *Mutation) { p.leases = true }),
 }
 
 // mergeBug returns a mutation of the merge protocol.
@@ -355,7 +353,7 @@ func (p *Mutation) hunt(t *testing.T, first, last uint64) (found *Result, seed u
 			cfg := Config{
 				Seed: seed, Faults: *simtime, Nodes: p.nodes, Mutation: p, Grow: p.grow, Switch: p.switches,
 				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
-				Merges: p.merges, Watches: p.watches, Leases: p.leases,
+				Merges: p.merges, Watches: p.watches,
 			}
 			if p.long {
 				cfg.Faults, cfg.KeysOnly = cmp.Or(*simtime, 2*time.Minute), true
