@@ -3,6 +3,7 @@ package pebbleengine
 import (
 	"bytes"
 	"fmt"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"math/rand/v2"
 	"testing"
 	"time"
@@ -16,7 +17,7 @@ import (
 // A batch reads the newest version of a key, including its own writes, whether that version is in a
 // memtable, is being flushed or is in an SSTable.
 func TestBatchReadsNewestVersionDuringFlushes(t *testing.T) {
-	for seed := range uint64(30) {
+	for seed := range uint64(tier.Size(6, 30)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { readAmidFlushes(t, rand.New(rand.NewPCG(seed, 0))) })
 	}
 }

@@ -3,6 +3,7 @@ package pebbleengine
 import (
 	"bytes"
 	"fmt"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"math/rand/v2"
 	"runtime"
 	"testing"
@@ -68,6 +69,7 @@ func TestSequencesLimitSSTables(t *testing.T) {
 // instead of rewriting them, and all events stay readable. Without separate SSTables, each event
 // would be written about two more times.
 func TestSequencesAreHardlyRewritten(t *testing.T) {
+	tier.Long(t)
 	e := mustOpen(t, Options{MemtableBytes: 16 << 20, FlushAge: time.Hour, FS: vfs.NewMem()})
 	defer e.Close()
 	const partitions, batches, events = 16, 180, 8

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"slices"
 	"strings"
 	"testing"
@@ -114,6 +115,7 @@ func TestRangesReportUserKeysAsBounds(t *testing.T) {
 // Ranges are paginated, because a large cluster has more than fit into one response, and their
 // boundary keys may be long.
 func TestRangesArePaginated(t *testing.T) {
+	tier.Long(t)
 	for _, digits := range []int{6, 4000} {
 		t.Run(fmt.Sprintf("keys of %d bytes", digits), func(t *testing.T) { rangesByPage(t, digits) })
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"log/slog"
 	"math/rand/v2"
 	"net"
@@ -50,7 +51,7 @@ import (
 
 var (
 	flowSeed  = flag.Uint64("flowseed", 0, "run this seed of the flow suite alone")
-	flowSeeds = flag.Uint64("flowseeds", 20, "run this many seeds of the flow suite")
+	flowSeeds = flag.Uint64("flowseeds", uint64(tier.Size(6, 20)), "run this many seeds of the flow suite")
 )
 
 const (

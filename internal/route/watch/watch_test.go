@@ -3,6 +3,7 @@ package watch_test
 import (
 	"context"
 	"fmt"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"runtime"
 	"slices"
 	"strings"
@@ -351,6 +352,7 @@ func TestUnreachableRangeDoesNotKeepTheOverdrafts(t *testing.T) {
 
 // The revision takes more memory than its limit, which applies to its encoding.
 func TestRevisionOfManySmallChangesIsNotOversized(t *testing.T) {
+	tier.Long(t)
 	r := newRig(t, watch.Options{})
 	const batches, batch = 11, 8000
 	for i := range batches {

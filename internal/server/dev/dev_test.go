@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"github.com/almanacdb/almanac/internal/test/tier"
 	"io"
 	"net/http"
 	"os"
@@ -95,6 +96,7 @@ func TestAdvanceReportsWhereItRanOutOfStops(t *testing.T) {
 }
 
 func TestFullStoresRejectWrites(t *testing.T) {
+	tier.Long(t)
 	_, c, ctx := start(t, Options{Memory: 256 << 20})
 	value := make([]byte, 1<<20)
 	_, _ = rand.Read(value)
