@@ -72,30 +72,37 @@ func TestReplay(t *testing.T) {
 	}
 }
 
-// falls is a topic in which an event falls due with each look.
+// falls is a topic in which two events fall due at each poll after the first.
 type falls struct {
 	table
-	looks []events.Mark
+	start chan struct{} // if not nil, the later polls wait until it is closed
 }
 
 func (f *falls) Follow(
-	_ context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error,
+	ctx context.Context, _ string, from events.Mark, r events.Replay, found func([]timeline.Listed, events.Mark) error,
 ) (events.Mark, error) {
-	f.looks = append(f.looks, from)
+	round := int(max(from.Place.DueMS, 0)/10 + 1)
+	if round > 1 && f.start != nil {
+		select {
+		case <-f.start:
+		case <-ctx.Done():
+			return from, ctx.Err()
+		}
+	}
 	var due []timeline.Listed
-	for i := range min(2, max(r.Count, 2*len(f.looks)-2)) {
+	for i := range min(2, max(r.Count, 2*round-2)) {
 		due = append(due, timeline.Listed{
-			State: timeline.Due, Event: timeline.Event{Position: base.Position{DueMS: int64(10*len(f.looks) + i)}},
+			State: timeline.Due, Event: timeline.Event{Position: base.Position{DueMS: int64(10*round + i)}},
 		})
 	}
-	next := events.Mark{Topic: 4, Place: timeline.Place{DueMS: int64(10*len(f.looks) + 9)}}
+	next := events.Mark{Topic: 4, Place: timeline.Place{DueMS: int64(10*round + 9)}}
 	return next, found(due, next)
 }
 
 // A client that follows a topic first receives a resume token. Each event then arrives in its own
 // message, with a token that resumes after that event.
 func TestFollow(t *testing.T) {
-	f := &falls{}
+	f := &falls{start: make(chan struct{})}
 	s := New(with(&routes{}, Options{Node: node{}, Timeline: f}))
 	client := almanacv1.NewEventsClient(dial(t, s))
 	stream, err := client.Replay(testContext(t), &almanacv1.EventsReplayRequest{Topic: "t", Follow: true})
@@ -111,6 +118,9 @@ func TestFollow(t *testing.T) {
 		if err != nil || next.Place.DueMS != want.next || len(piece.Events) > 1 ||
 			(len(piece.Events) == 1) != (want.due > 0) || want.due > 0 && piece.Events[0].Position.DueMs != want.due {
 			t.Fatalf("got %v, which goes on at %+v, %v; want %+v", piece, next, err, want)
+		}
+		if want.due == 0 {
+			close(f.start)
 		}
 	}
 	s.Stop() // ends it at once
