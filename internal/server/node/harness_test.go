@@ -3,8 +3,11 @@ package node
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
+	"runtime"
 	"slices"
+	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -18,12 +21,13 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
-	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestMain checks that the tests' nodes leave no goroutine behind.
 func TestMain(m *testing.M) {
-	tier.MostlyWaiting()
+	// Most tests wait, but each runs up to three nodes. If as many tests overlapped as
+	// tier.MostlyWaiting allows, their nodes would miss heartbeats on a busy machine.
+	_ = flag.Set("test.parallel", strconv.Itoa(max(8, runtime.GOMAXPROCS(0))))
 	leaktest.Main(m, goleak.IgnoreAnyFunction(
 		"github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
 }

@@ -328,12 +328,15 @@ func TestQuotaHoldsThroughASplitAndANewPlacementLeader(t *testing.T) {
 	if rpctypes.Error(err) != rpctypes.ErrNoSpace {
 		t.Errorf("etcd's API returns %v", err)
 	}
-	k, err := c.Keyspaces.Describe(ctx, "q")
-	status, _ := c.Cluster.Status(ctx)
-	if err != nil || k.QuotaBytes != 1500 || k.LiveBytes < 2000 || k.LiveBytes > 2100 ||
-		!strings.Contains(fmt.Sprint(status.GetProblems()), `keyspace "q" uses 13`) {
-		t.Errorf("got %v, %v, and the problems %q", k, err, status.GetProblems())
-	}
+	poll.Until(t, 20*time.Second, "the usage to be reported", func(ctx context.Context) error {
+		k, err := c.Keyspaces.Describe(ctx, "q")
+		status, _ := c.Cluster.Status(ctx)
+		if err != nil || k.QuotaBytes != 1500 || k.LiveBytes < 2000 || k.LiveBytes > 2100 ||
+			!strings.Contains(fmt.Sprint(status.GetProblems()), `keyspace "q" uses 13`) {
+			return fmt.Errorf("got %v, %v, and the problems %q", k, err, status.GetProblems())
+		}
+		return nil
+	})
 
 	stop(nodes[slices.IndexFunc(nodes, func(n *Node) bool { return memberOf(n).store.Replica(base.SystemRange).IsLeader })])
 	staysFull("a change of the placement leader")

@@ -341,12 +341,18 @@ func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
 	ctx := poll.Context(t, time.Minute)
 	for i := range 30 {
 		kv := pb.NewKVClient(awaitWatches(t, nodes[i%3]))
-		now, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("a")})
-		wantCode(t, "a read", err, codes.OK)
-		_, err = kv.Compact(ctx, &pb.CompactionRequest{Revision: now.GetHeader().GetRevision()})
-		wantCode(t, "a compaction", err, codes.OK)
+		var now *pb.RangeResponse
+		poll.Until(t, 20*time.Second, "a compaction", func(ctx context.Context) (err error) {
+			if now, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("a")}); err == nil {
+				_, err = kv.Compact(ctx, &pb.CompactionRequest{Revision: now.Header.Revision})
+			}
+			return err
+		})
+		began := time.Now()
 		local, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("a"), Serializable: true})
-		if err != nil || local.Header.Revision < now.Header.Revision {
+		// During an election, the read returns the old revision after it has waited (K9).
+		waited := time.Since(began) >= 250*time.Millisecond
+		if err != nil || local.Header.Revision < now.Header.Revision && !waited {
 			t.Fatalf("after a compaction at %d: %v, %v", now.Header.Revision, local, err)
 		}
 	}
