@@ -370,13 +370,15 @@ func TestDecodeRejectsTruncatedOrPaddedCommands(t *testing.T) {
 		k := drawKind(t)
 		h, body := drawHeader(t, k), drawBody(t, k)
 		env := mustEncode(t, h, body)
-		whole := len(env)
-		if p, ok := body.(*timeline.Publish); ok { // it may end with the events; the requests behind them are optional
-			for i := range p.Batches {
-				p.Batches[i].Parts = nil
+		switch b := body.(type) { // these commands are also complete without their optional last field
+		case *timeline.Publish:
+			for i := range b.Batches {
+				b.Batches[i].Parts = nil
 			}
-			whole = len(mustEncode(t, h, p))
+		case *timeline.Cancel:
+			b.First = 0
 		}
+		whole := len(mustEncode(t, h, body))
 		cut := rapid.IntRange(0, len(env)-1).Draw(t, "cut")
 		if _, err := Decode(env[:cut:cut]); fault.KindOf(err) != fault.Corrupt && cut != whole {
 			t.Fatalf("cut at %d of %d: got %v", cut, len(env), err)
