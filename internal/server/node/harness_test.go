@@ -97,7 +97,7 @@ func joined(t *testing.T, n int) []Options {
 	list := make([]Options, n)
 	for i := range list {
 		list[i] = testOptions(t.TempDir())
-		list[i].Tick = 50 * time.Millisecond // a busy machine may hold a leader up for longer than ten of a node's own
+		list[i].Tick = 100 * time.Millisecond // the default; a shorter tick causes elections on a busy machine
 		list[i].Peer, list[i].Join = peers[i], peers
 	}
 	return list

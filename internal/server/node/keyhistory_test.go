@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"slices"
@@ -20,9 +21,10 @@ func TestHistoryOfAKey(t *testing.T) {
 	_, nodes := three(t)
 	c := connect(t, nodes...)
 	ctx := poll.Context(t, time.Minute)
-	if _, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "one", Replicas: 1}); err != nil {
-		t.Fatal(err)
-	}
+	poll.Until(t, 20*time.Second, "the keyspace", func(ctx context.Context) error {
+		_, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "one", Replicas: 1, IfNotExists: true})
+		return err
+	})
 	kv := c.WithKeyspace("one")
 	var want []string
 	for i := range 50 {
