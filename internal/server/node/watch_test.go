@@ -253,6 +253,7 @@ func TestClientWatchYieldsEachChangeOnceAcrossRestart(t *testing.T) {
 func TestWatchStreamsLeaveRoomForOtherStreams(t *testing.T) {
 	t.Parallel()
 	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
+	awaitWatches(t, n)
 	put(t, connect(t, n), "a", "1")
 	// open starts watches on a new connection until the node rejects one.
 	open := func() (c *client.Client, watches int) {
