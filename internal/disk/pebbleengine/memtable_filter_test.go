@@ -3,7 +3,6 @@ package pebbleengine
 import (
 	"bytes"
 	"fmt"
-	"github.com/almanacdb/almanac/internal/test/tier"
 	"math/rand/v2"
 	"testing"
 	"time"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // A batch reads the newest version of a key, including its own writes, whether that version is in a

@@ -3,7 +3,6 @@ package pebbleengine
 import (
 	"bytes"
 	"fmt"
-	"github.com/almanacdb/almanac/internal/test/tier"
 	"math/rand/v2"
 	"runtime"
 	"testing"
@@ -14,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func timeline(p base.Partition) []byte {

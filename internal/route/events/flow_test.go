@@ -4,7 +4,6 @@ import (
 	"context"
 	"flag"
 	"fmt"
-	"github.com/almanacdb/almanac/internal/test/tier"
 	"log/slog"
 	"math/rand/v2"
 	"net"
@@ -41,6 +40,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 	"github.com/almanacdb/almanac/internal/test/mutation"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // The flow suite runs what hands out events from end to end in one process: dispatchers,

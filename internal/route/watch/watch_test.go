@@ -3,7 +3,6 @@ package watch_test
 import (
 	"context"
 	"fmt"
-	"github.com/almanacdb/almanac/internal/test/tier"
 	"runtime"
 	"slices"
 	"strings"
@@ -22,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/routertest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func key(name string) []byte { return keys.User(base.DefaultKeyspace, []byte(name)) }

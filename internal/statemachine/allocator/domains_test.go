@@ -2,7 +2,6 @@ package allocator
 
 import (
 	"fmt"
-	"github.com/almanacdb/almanac/internal/test/tier"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -12,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // joinAt adds a node that says where it is.
