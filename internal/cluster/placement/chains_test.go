@@ -2,6 +2,7 @@ package placement
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -19,134 +20,136 @@ import (
 // A chain whose replicas have all restarted resumes with all of them. A replica that blocks its
 // neighbour is sent a fence request, and is evicted once its node's lease has expired.
 func TestChains(t *testing.T) {
-	t.Parallel()
-	w := &swallow{}
-	p := leadOver(t, w)
-	for _, peer := range []string{"b:1", "c:1"} {
-		if _, err := p.do(&wire.PlacementRequest{
-			Register: &base.NodeDescriptor{Peer: peer, Address: peer + "0", Instance: 7},
-		}); err != nil {
-			t.Fatal(err)
-		}
-	}
-	changes := make(chan observe.Cause, 100)
-	in(p, func() bool {
-		p.opts.Observe = observe.Join(observe.Listener{ChainChanged: func(c observe.Cause) { changes <- c }})
-		return true
-	})
-	const id = 3
-	reports := make(map[base.NodeID]allocator.Replica)
-	hear := func() (leases int) {
-		for n := base.NodeID(1); n <= 3; n++ {
-			h := &wire.Heartbeat{Full: true}
-			if r, ok := reports[n]; ok {
-				r.Range = id
-				h.Replicas = []allocator.Replica{r}
+	synctest.Test(t, func(t *testing.T) {
+		w := &swallow{}
+		p := leadOver(t, w)
+		for _, peer := range []string{"b:1", "c:1"} {
+			if _, err := p.do(&wire.PlacementRequest{
+				Register: &base.NodeDescriptor{Peer: peer, Address: peer + "0", Instance: 7},
+			}); err != nil {
+				t.Fatal(err)
 			}
-			answer := make(chan *wire.HeartbeatReply, 1)
-			r := &request{done: func(b []byte, err error) {
-				reply := &wire.HeartbeatReply{}
-				if err != nil || reply.Decode(b) != nil {
-					t.Error(err)
+		}
+		changes := make(chan observe.Cause, 100)
+		in(p, func() bool {
+			p.opts.Observe = observe.Join(observe.Listener{ChainChanged: func(c observe.Cause) { changes <- c }})
+			return true
+		})
+		const id = 3
+		reports := make(map[base.NodeID]allocator.Replica)
+		hear := func() (leases int) {
+			for n := base.NodeID(1); n <= 3; n++ {
+				h := &wire.Heartbeat{Full: true}
+				if r, ok := reports[n]; ok {
+					r.Range = id
+					h.Replicas = []allocator.Replica{r}
 				}
-				answer <- reply
-			}}
-			node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: n, Instance: 7}, Level: command.Level}
-			p.box.post(func() { p.term.chains.lease(r, node, p.term.applyReport(n, h)) })
-			if reply := <-answer; reply.Lease {
-				leases++
+				answer := make(chan *wire.HeartbeatReply, 1)
+				r := &request{done: func(b []byte, err error) {
+					reply := &wire.HeartbeatReply{}
+					if err != nil || reply.Decode(b) != nil {
+						t.Error(err)
+					}
+					answer <- reply
+				}}
+				node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: n, Instance: 7}, Level: command.Level}
+				p.box.post(func() { p.term.chains.lease(r, node, p.term.applyReport(n, h)) })
+				if reply := <-answer; reply.Lease {
+					leases++
+				}
 			}
+			return leases
 		}
-		return leases
-	}
-	record := func() base.RangeDescriptor {
-		return in(p, func() base.RangeDescriptor {
-			if d := p.term.view.Catalogue.Range(id); d != nil {
-				return *d
-			}
-			return base.RangeDescriptor{}
+		record := func() base.RangeDescriptor {
+			return in(p, func() base.RangeDescriptor {
+				if d := p.term.view.Catalogue.Range(id); d != nil {
+					return *d
+				}
+				return base.RangeDescriptor{}
+			})
+		}
+		hear()
+		created := p.doFor(20*time.Second, &wire.PlacementRequest{
+			CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 3},
 		})
-	}
-	hear()
-	created := p.doFor(20*time.Second, &wire.PlacementRequest{
-		CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: base.ProtocolChain, Replicas: 3},
-	})
-	poll.True(t, "a record", func() bool { return record().ConfigEpoch == base.FirstEpoch })
-	chain := record().Replicas
-	for _, r := range chain {
-		reports[r.Node] = allocator.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch} // they have restarted
-	}
-	poll.True(t, "a record in which they take part again", func() bool {
-		return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1
-	})
-	if d := record(); d.Term != base.FirstEpoch+1 || d.Replicas[2].Role != base.RoleServing {
-		t.Errorf("%+v", d)
-	}
-	poll.True(t, "the record at its nodes", func() bool {
-		n := 0
-		for _, c := range w.calls(wire.MethodReplicaCreate) {
-			var m wire.ReplicaCreate
-			if err := m.Decode(c.call.Body); err == nil && m.Descriptor.ConfigEpoch == base.FirstEpoch+1 {
-				n++
+		poll.True(t, "a record", func() bool { return record().ConfigEpoch == base.FirstEpoch })
+		chain := record().Replicas
+		for _, r := range chain {
+			reports[r.Node] = allocator.Replica{Replica: r.Replica, ConfigEpoch: base.FirstEpoch} // they have restarted
+		}
+		poll.True(t, "a record in which they take part again", func() bool {
+			return hear() == 0 && record().ConfigEpoch == base.FirstEpoch+1
+		})
+		if d := record(); d.Term != base.FirstEpoch+1 || d.Replicas[2].Role != base.RoleServing {
+			t.Errorf("%+v", d)
+		}
+		poll.True(t, "the record at its nodes", func() bool {
+			n := 0
+			for _, c := range w.calls(wire.MethodReplicaCreate) {
+				var m wire.ReplicaCreate
+				if err := m.Decode(c.call.Body); err == nil && m.Descriptor.ConfigEpoch == base.FirstEpoch+1 {
+					n++
+				}
+			}
+			return n == 2 // and its own, which needs no message
+		})
+		for _, r := range chain {
+			reports[r.Node] = allocator.Replica{
+				Replica: r.Replica, ConfigEpoch: base.FirstEpoch + 1, Active: true, Effective: true,
 			}
 		}
-		return n == 2 // and its own, which needs no message
-	})
-	for _, r := range chain {
-		reports[r.Node] = allocator.Replica{
-			Replica: r.Replica, ConfigEpoch: base.FirstEpoch + 1, Active: true, Effective: true,
+		if n := hear(); n != 3 {
+			t.Errorf("%d nodes get leases", n)
 		}
-	}
-	if n := hear(); n != 3 {
-		t.Errorf("%d nodes get leases", n)
-	}
-	order := []base.NodeID{chain[1].Node, chain[0].Node, chain[2].Node}
-	poll.True(t, "another order", func() bool {
-		hear()
-		reply, err := p.do(&wire.PlacementRequest{
-			ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order},
+		order := []base.NodeID{chain[1].Node, chain[0].Node, chain[2].Node}
+		poll.True(t, "another order", func() bool {
+			hear()
+			reply, err := p.do(&wire.PlacementRequest{
+				ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order},
+			})
+			return err == nil && reply.Chains[0].Epoch == base.FirstEpoch+2 &&
+				reply.Chains[0].Members[0].Node == order[0]
 		})
-		return err == nil && reply.Chains[0].Epoch == base.FirstEpoch+2 && reply.Chains[0].Members[0].Node == order[0]
-	})
-	if _, err := p.do(&wire.PlacementRequest{
-		ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order[:2]},
-	}); fault.KindOf(err) != fault.Invalid {
-		t.Errorf("an order without the tail: %v", err)
-	}
-	for n, r := range reports {
-		r.ConfigEpoch++
-		reports[n] = r
-	}
-	last := chain[len(chain)-1]
-	if last.Node == 1 {
-		last = chain[len(chain)-2]
-	}
-	for _, r := range chain {
-		if r.Node != last.Node {
-			blames := reports[r.Node]
-			blames.WaitsFor, blames.WaitedMS = last.Replica, 2000
-			reports[r.Node] = blames
+		if _, err := p.do(&wire.PlacementRequest{
+			ChainOrder: &allocator.ChainOrder{Range: id, Do: allocator.ReorderChain, Nodes: order[:2]},
+		}); fault.KindOf(err) != fault.Invalid {
+			t.Errorf("an order without the tail: %v", err)
 		}
-	}
-	poll.True(t, "a question to the one that holds up others", func() bool {
-		hear()
-		asked := w.calls(wire.MethodFence)
-		return len(asked) > 0 && asked[0].to == last.Node
-	})
-	poll.True(t, "a record without it, although it reports and does not answer", func() bool {
-		hear()
-		d := record()
-		return d.ConfigEpoch == base.FirstEpoch+3 && d.Replicas[2].Replica == last.Replica &&
-			d.Replicas[2].Role == base.RoleOut
-	})
-	if _, err := created(); err != nil {
-		t.Error(err)
-	}
-	for _, want := range []observe.Cause{observe.Restarted, observe.Command, observe.Failing} {
-		if got := <-changes; got != want {
-			t.Errorf("a change because of %v counts as %v", want, got)
+		for n, r := range reports {
+			r.ConfigEpoch++
+			reports[n] = r
 		}
-	}
+		last := chain[len(chain)-1]
+		if last.Node == 1 {
+			last = chain[len(chain)-2]
+		}
+		for _, r := range chain {
+			if r.Node != last.Node {
+				blames := reports[r.Node]
+				blames.WaitsFor, blames.WaitedMS = last.Replica, 2000
+				reports[r.Node] = blames
+			}
+		}
+		poll.True(t, "a question to the one that holds up others", func() bool {
+			hear()
+			asked := w.calls(wire.MethodFence)
+			return len(asked) > 0 && asked[0].to == last.Node
+		})
+		poll.True(t, "a record without it, although it reports and does not answer", func() bool {
+			hear()
+			d := record()
+			return d.ConfigEpoch == base.FirstEpoch+3 && d.Replicas[2].Replica == last.Replica &&
+				d.Replicas[2].Role == base.RoleOut
+		})
+		if _, err := created(); err != nil {
+			t.Error(err)
+		}
+		for _, want := range []observe.Cause{observe.Restarted, observe.Command, observe.Failing} {
+			if got := <-changes; got != want {
+				t.Errorf("a change because of %v counts as %v", want, got)
+			}
+		}
+	})
 }
 
 // While a range's next record is being written, no other change of the range starts. Otherwise its

@@ -2,6 +2,7 @@ package placement
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -38,57 +39,58 @@ func (p *Placement) propose(t *testing.T, r base.RangeID, h command.Header, body
 // A topic or keyspace is deleted before placement has learned of a split of one of its ranges. Once
 // the deletion returns, no range acknowledges writes.
 func TestNothingIsAcknowledgedAfterADeletion(t *testing.T) {
-	t.Parallel()
 	for _, protocol := range []base.Protocol{base.ProtocolRaft, base.ProtocolChain} {
 		t.Run(protocol.String(), func(t *testing.T) {
-			t.Parallel()
-			p := lead(t)
-			poll.True(t, "the level at which there are chains", func() bool {
-				return p.opts.Store.Replica(base.SystemRange).Level >= command.ChainLevel
+			synctest.Test(t, func(t *testing.T) {
+				p := lead(t)
+				poll.True(t, "the level at which there are chains", func() bool {
+					return p.opts.Store.Replica(base.SystemRange).Level >= command.ChainLevel
+				})
+				for _, req := range []*wire.PlacementRequest{
+					{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4, Protocol: protocol}},
+					{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: protocol}},
+				} {
+					if reply, err := p.do(req); err != nil || reply.Pending != "" {
+						t.Fatalf("%+v, %v", reply, err)
+					}
+				}
+				at := base.PartitionID{Topic: 1, Partition: 2}
+				key := keys.User(4, []byte("m"))
+				publish := &timeline.Publish{
+					Batches: []timeline.Batch{{Partition: at, Events: []timeline.NewEvent{{Payload: []byte("late")}}}},
+				}
+				write := &mvcc.Txn{Then: []mvcc.Op{put(key, []byte("late"))}}
+				for _, x := range []struct {
+					owns, splitOff base.RangeID
+					key            []byte
+					kind           command.Kind
+					late           any
+					deletion       *wire.PlacementRequest
+				}{
+					{3, 101, keys.Partition(at), command.KindPublish, publish,
+						&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}},
+					{4, 102, key, command.KindTxn, write,
+						&wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}}},
+				} {
+					epoch := p.opts.Store.Replica(x.owns).Descriptor.ConfigEpoch
+					if _, err := p.propose(t, x.owns, command.Header{Kind: command.KindSplit, SpanEpoch: 1},
+						&command.Split{Key: x.key, Right: x.splitOff, ConfigEpoch: epoch}); err != nil {
+						t.Fatal(err)
+					}
+					p.serving(t, x.splitOff)
+					header := command.Header{Kind: x.kind, SpanEpoch: 2}
+					if _, err := p.propose(t, x.splitOff, header, x.late); err != nil {
+						t.Fatal(err)
+					}
+					if reply, err := p.do(x.deletion); err != nil || reply.Pending != "" {
+						t.Errorf("%+v, %v", reply, err)
+					}
+					if res, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2},
+						x.late); err == nil {
+						t.Errorf("after the deletion, range %d acknowledges a %v: %+v", x.splitOff, x.kind, res)
+					}
+				}
 			})
-			for _, req := range []*wire.PlacementRequest{
-				{CreateTopic: &wire.CreateTopic{Name: "t", Partitions: 4, Protocol: protocol}},
-				{CreateKeyspace: &wire.CreateKeyspace{Name: "k", Protocol: protocol}},
-			} {
-				if reply, err := p.do(req); err != nil || reply.Pending != "" {
-					t.Fatalf("%+v, %v", reply, err)
-				}
-			}
-			at := base.PartitionID{Topic: 1, Partition: 2}
-			key := keys.User(4, []byte("m"))
-			publish := &timeline.Publish{
-				Batches: []timeline.Batch{{Partition: at, Events: []timeline.NewEvent{{Payload: []byte("late")}}}},
-			}
-			write := &mvcc.Txn{Then: []mvcc.Op{put(key, []byte("late"))}}
-			for _, x := range []struct {
-				owns, splitOff base.RangeID
-				key            []byte
-				kind           command.Kind
-				late           any
-				deletion       *wire.PlacementRequest
-			}{
-				{3, 101, keys.Partition(at), command.KindPublish, publish,
-					&wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "t"}}},
-				{4, 102, key, command.KindTxn, write,
-					&wire.PlacementRequest{DeleteKeyspace: &wire.DeleteKeyspace{Name: "k"}}},
-			} {
-				epoch := p.opts.Store.Replica(x.owns).Descriptor.ConfigEpoch
-				if _, err := p.propose(t, x.owns, command.Header{Kind: command.KindSplit, SpanEpoch: 1},
-					&command.Split{Key: x.key, Right: x.splitOff, ConfigEpoch: epoch}); err != nil {
-					t.Fatal(err)
-				}
-				p.serving(t, x.splitOff)
-				if _, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2}, x.late); err != nil {
-					t.Fatal(err)
-				}
-				if reply, err := p.do(x.deletion); err != nil || reply.Pending != "" {
-					t.Errorf("%+v, %v", reply, err)
-				}
-				if res, err := p.propose(t, x.splitOff, command.Header{Kind: x.kind, SpanEpoch: 2},
-					x.late); err == nil {
-					t.Errorf("after the deletion, range %d acknowledges a %v: %+v", x.splitOff, x.kind, res)
-				}
-			}
 		})
 	}
 }

@@ -3,6 +3,7 @@ package placement
 import (
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -184,40 +185,43 @@ func FuzzRequests(f *testing.F) {
 		f.Add(bytes)
 	}
 	f.Fuzz(func(t *testing.T, bytes []byte) {
-		t.Parallel()
-		p := lead(t)
-		report := reports(t, p)
-		s := script(bytes)
-		if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t",
-			Partitions: 4}}); err != nil {
-			t.Fatal(err)
+		synctest.Test(t, func(t *testing.T) { sendRequests(t, bytes) })
+	})
+}
+
+// sendRequests sends the requests that a script selects, and checks that each gets a response.
+func sendRequests(t *testing.T, s script) {
+	p := lead(t)
+	report := reports(t, p)
+	if _, err := p.do(&wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "t",
+		Partitions: 4}}); err != nil {
+		t.Fatal(err)
+	}
+	report()
+	var asked []*wire.PlacementRequest
+	var answers []func() (*wire.PlacementReply, error)
+	for len(s) > 0 && len(asked) < 200 {
+		req := requests[s.n(len(requests))](&s)
+		if s.n(3) == 0 {
+			req = &wire.PlacementRequest{Split: &wire.Split{Key: s.key(), SpanEpoch: uint64(s.n(4))}}
+		}
+		if n := len(asked); n > 0 && s.n(3) == 0 {
+			req = asked[s.n(n)] // once more, and late
+		}
+		asked = append(asked, req)
+		answers = append(answers, p.doFor(300*time.Millisecond, req))
+		if s.n(4) == 0 {
+			_, _ = answers[len(answers)-1]()
+			answers = answers[:len(answers)-1]
 		}
 		report()
-		var asked []*wire.PlacementRequest
-		var answers []func() (*wire.PlacementReply, error)
-		for len(s) > 0 && len(asked) < 200 {
-			req := requests[s.n(len(requests))](&s)
-			if s.n(3) == 0 {
-				req = &wire.PlacementRequest{Split: &wire.Split{Key: s.key(), SpanEpoch: uint64(s.n(4))}}
-			}
-			if n := len(asked); n > 0 && s.n(3) == 0 {
-				req = asked[s.n(n)] // once more, and late
-			}
-			asked = append(asked, req)
-			answers = append(answers, p.doFor(300*time.Millisecond, req))
-			if s.n(4) == 0 {
-				_, _ = answers[len(answers)-1]()
-				answers = answers[:len(answers)-1]
-			}
-			report()
+	}
+	for _, answer := range answers {
+		if _, err := answer(); err != nil && (fault.KindOf(err) == 0 || fault.As(err).Text == "") {
+			t.Errorf("a request failed without a reason: %v", err)
 		}
-		for _, answer := range answers {
-			if _, err := answer(); err != nil && (fault.KindOf(err) == 0 || fault.As(err).Text == "") {
-				t.Errorf("a request failed without a reason: %v", err)
-			}
-		}
-		if _, err := p.do(&wire.PlacementRequest{Reports: true}); err != nil {
-			t.Errorf("afterwards placement answers nothing: %v", err)
-		}
-	})
+	}
+	if _, err := p.do(&wire.PlacementRequest{Reports: true}); err != nil {
+		t.Errorf("afterwards placement answers nothing: %v", err)
+	}
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -69,47 +70,50 @@ func TestCreateTopicSucceedsWithLeaderlessRanges(t *testing.T) {
 // A topic whose ranges have no quorum is deleted once their nodes return or are removed. Until then
 // it can be neither deleted nor recreated, because those nodes might still acknowledge writes.
 func TestADeletionWaitsForEachRange(t *testing.T) {
-	t.Parallel()
-	p := lead(t)
-	if _, err := stuck(t, p, 300*time.Millisecond)(); err != nil {
-		t.Fatal(err)
-	}
-	deletion := &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "stuck"}}
-	for range 2 { // a user may repeat it
-		_, err := p.doFor(300*time.Millisecond, deletion)()
-		if f := fault.As(err); err == nil || f.Kind != fault.UnknownOutcome || f.Range == 0 ||
-			!strings.Contains(f.Text, "too few of its nodes") {
-			t.Errorf("%v", err)
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t)
+		if _, err := stuck(t, p, 300*time.Millisecond)(); err != nil {
+			t.Fatal(err)
 		}
-	}
-	creation := &wire.PlacementRequest{CreateTopic: &wire.CreateTopic{Name: "stuck", Partitions: 3, IfNotExists: true}}
-	if _, err := p.do(creation); fault.KindOf(err) != fault.AlreadyExists {
-		t.Errorf("created while it is being deleted: %v", err)
-	}
-	if reply, err := p.do(&wire.PlacementRequest{Problems: true}); err != nil || len(reply.Problems) != 1 ||
-		!strings.Contains(reply.Problems[0].Text, `topic "stuck" is being deleted`) {
-		t.Errorf("%+v, %v", reply, err)
-	}
-	for _, id := range []base.NodeID{2, 3} {
-		in(p, func() bool {
-			p.term.view.Nodes[id].LastHeard = p.now.Add(-time.Minute)
-			return true
+		deletion := &wire.PlacementRequest{DeleteTopic: &wire.DeleteTopic{Name: "stuck"}}
+		for range 2 { // a user may repeat it
+			_, err := p.doFor(300*time.Millisecond, deletion)()
+			if f := fault.As(err); err == nil || f.Kind != fault.UnknownOutcome || f.Range == 0 ||
+				!strings.Contains(f.Text, "too few of its nodes") {
+				t.Errorf("%v", err)
+			}
+		}
+		creation := &wire.PlacementRequest{
+			CreateTopic: &wire.CreateTopic{Name: "stuck", Partitions: 3, IfNotExists: true},
+		}
+		if _, err := p.do(creation); fault.KindOf(err) != fault.AlreadyExists {
+			t.Errorf("created while it is being deleted: %v", err)
+		}
+		if reply, err := p.do(&wire.PlacementRequest{Problems: true}); err != nil || len(reply.Problems) != 1 ||
+			!strings.Contains(reply.Problems[0].Text, `topic "stuck" is being deleted`) {
+			t.Errorf("%+v, %v", reply, err)
+		}
+		for _, id := range []base.NodeID{2, 3} {
+			in(p, func() bool {
+				p.term.view.Nodes[id].LastHeard = p.now.Add(-time.Minute)
+				return true
+			})
+			p.beat(1)
+			if _, err := p.do(&wire.PlacementRequest{
+				NodeOrder: &wire.NodeOrder{Node: id, Do: wire.RemoveNode},
+			}); err != nil {
+				t.Errorf("removing a node that only the deleted topic needs: %v", err)
+			}
+		}
+		poll.True(t, "an end of the deletion", func() bool {
+			_, err := p.do(deletion)
+			return fault.KindOf(err) == fault.NotFound
 		})
 		p.beat(1)
-		if _, err := p.do(&wire.PlacementRequest{
-			NodeOrder: &wire.NodeOrder{Node: id, Do: wire.RemoveNode},
-		}); err != nil {
-			t.Errorf("removing a node that only the deleted topic needs: %v", err)
+		if reply, err := p.do(creation); err != nil || reply.Topic.ID != 2 {
+			t.Errorf("%+v, %v", reply, err)
 		}
-	}
-	poll.True(t, "an end of the deletion", func() bool {
-		_, err := p.do(deletion)
-		return fault.KindOf(err) == fault.NotFound
 	})
-	p.beat(1)
-	if reply, err := p.do(creation); err != nil || reply.Topic.ID != 2 {
-		t.Errorf("%+v, %v", reply, err)
-	}
 }
 
 // Requests queued behind a slow write fail by their deadline, and have no effect.

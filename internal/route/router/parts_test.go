@@ -5,6 +5,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -127,24 +128,25 @@ func TestCompactionOverRanges(t *testing.T) {
 // A command for each of many ranges may take longer than the request timeout, as long as each range
 // responds in time.
 func TestProposeEachHasPerRangeTimeout(t *testing.T) {
-	t.Parallel()
-	const timeout = 2 * time.Second
-	c := routertest.New(t, letters()...)
-	r := c.RouterWithTimeout(timeout)
-	now, err := r.FreshTimestamp(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	all, asked := keys.KeyspaceSpan(base.DefaultKeyspace), 0
-	err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetGCThreshold, Time: now}, true,
-		func(part base.Span) any {
-			asked++
-			<-time.After(timeout / time.Duration(len(c.Ranges)-1)) // as a distant node would
-			return &command.SetGCThreshold{Span: part, GCThreshold: now}
-		})
-	if err != nil || asked < len(c.Ranges) {
-		t.Errorf("after %d of %d ranges: %v", asked, len(c.Ranges), err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		const timeout = 2 * time.Second
+		c := routertest.New(t, letters()...)
+		r := c.RouterWithTimeout(timeout)
+		now, err := r.FreshTimestamp(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		all, asked := keys.KeyspaceSpan(base.DefaultKeyspace), 0
+		err = r.ProposeEach(t.Context(), all, command.Header{Kind: command.KindSetGCThreshold, Time: now}, true,
+			func(part base.Span) any {
+				asked++
+				<-time.After(timeout / time.Duration(len(c.Ranges)-1)) // as a distant node would
+				return &command.SetGCThreshold{Span: part, GCThreshold: now}
+			})
+		if err != nil || asked < len(c.Ranges) {
+			t.Errorf("after %d of %d ranges: %v", asked, len(c.Ranges), err)
+		}
+	})
 }
 
 // A keyspace's history policy raises the GC threshold of each range separately. A compaction below
