@@ -3,11 +3,8 @@ package node
 import (
 	"context"
 	"errors"
-	"flag"
 	"fmt"
-	"runtime"
 	"slices"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -17,17 +14,18 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestMain checks that the tests' nodes leave no goroutine behind.
 func TestMain(m *testing.M) {
-	// Most tests wait, but each runs up to three nodes. If as many tests overlapped as
-	// tier.MostlyWaiting allows, their nodes would miss heartbeats on a busy machine.
-	_ = flag.Set("test.parallel", strconv.Itoa(max(8, runtime.GOMAXPROCS(0))))
+	tier.MostlyWaiting()
 	leaktest.Main(m, goleak.IgnoreAnyFunction(
 		"github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
 }
@@ -88,6 +86,30 @@ func memberOf(n *Node) *member {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.member
+}
+
+// countElections returns a function that counts the terms that the selected ranges begin from now on.
+func countElections(nodes []*Node, selected func(*base.RangeDescriptor) bool) func() uint64 {
+	var stores []*store.Store
+	for _, n := range nodes {
+		stores = append(stores, memberOf(n).store)
+	}
+	terms := make(map[base.RangeID]uint64)
+	count := func() (sum uint64) {
+		for _, s := range stores {
+			for _, v := range s.Replicas() {
+				if d := v.Descriptor; selected(d) {
+					terms[d.Range] = max(terms[d.Range], v.Term)
+				}
+			}
+		}
+		for _, term := range terms {
+			sum += term
+		}
+		return sum
+	}
+	before := count()
+	return func() uint64 { return count() - before }
 }
 
 // joined returns the options of nodes that name each other; the first decides.

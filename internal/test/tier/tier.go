@@ -43,9 +43,9 @@ func NeedProcesses(t testing.TB) {
 
 // MostlyWaiting lets more of a package's parallel tests run at once than the machine has cores,
 // because they spend their time waiting for timers. Call it in TestMain. The flag -parallel
-// overrides it.
+// overrides it. With a higher limit, the nodes of so many tests miss heartbeats on a busy machine.
 func MostlyWaiting() {
-	_ = flag.Set("test.parallel", strconv.Itoa(max(16, runtime.GOMAXPROCS(0))))
+	_ = flag.Set("test.parallel", strconv.Itoa(max(8, runtime.GOMAXPROCS(0))))
 }
 
 // MostlyComputing makes garbage collection less frequent, which saves a simulation about a third of
