@@ -23,6 +23,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -286,19 +287,26 @@ func TestCronosStartOffsetSkipsOnlyDueEvents(t *testing.T) {
 	c.wantDelivery(c.subscribe(r), "first")
 }
 
-// withoutRepeats omits the deliveries that repeat an earlier attempt. A new leader delivers unacked
-// events again, and a cluster may move a leadership at any time.
-func withoutRepeats(next func() (*cronosdb.Delivery, error)) func() (*cronosdb.Delivery, error) {
-	attempts := make(map[string]int32)
+// withoutRepeats omits the deliveries that a new leader repeats, because a cluster may move a
+// leadership at any time. An attempt that is repeated within one term is an error.
+func withoutRepeats(
+	elections func() uint64, next func() (*cronosdb.Delivery, error),
+) func() (*cronosdb.Delivery, error) {
+	deliveries := make(map[string]uint64)
 	return func() (*cronosdb.Delivery, error) {
-		d, err := next()
-		for err == nil && d.Attempt == attempts[d.Event.MessageId] {
-			d, err = next()
+		for {
+			d, err := next()
+			if err != nil {
+				return nil, err
+			}
+			attempt := fmt.Sprintf("attempt %d of %s", d.Attempt, d.Event.MessageId)
+			deliveries[attempt]++
+			if n := deliveries[attempt]; n == 1 {
+				return d, nil
+			} else if terms := elections() + 1; n > terms {
+				return nil, fmt.Errorf("%s was delivered %d times in %d terms", attempt, n, terms)
+			}
 		}
-		if err == nil {
-			attempts[d.Event.MessageId] = d.Attempt
-		}
-		return d, err
 	}
 }
 
@@ -307,7 +315,9 @@ func TestCronosWindowCountsAcksOfAnyNode(t *testing.T) {
 	nodes, own := chained(t)
 	c, other := newCronosClient(t, nodes[0]), newCronosClient(t, nodes[1])
 	offsets := c.publishAll("a", "b", "c", "d")
-	next := withoutRepeats(c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", MaxBufferSize: 2}))
+	elections := countElections(nodes, func(d *base.RangeDescriptor) bool { return d.Topic != 0 })
+	next := withoutRepeats(elections,
+		c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", MaxBufferSize: 2}))
 	a, b := c.wantDelivery(next, "a"), c.wantDelivery(next, "b")
 	wantInFlight := func() {
 		t.Helper()

@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -18,6 +19,8 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/cluster/replica"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
@@ -340,8 +343,15 @@ func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
 	nodes, c := chained(t)
 	put(t, c, "a", "1")
 	ctx := poll.Context(t, time.Minute)
+	needed := func(d *base.RangeDescriptor) bool { return d.Range == base.SystemRange || d.Range == base.DefaultRange }
+	leaderless := func(n *Node) bool {
+		return slices.ContainsFunc(memberOf(n).store.Replicas(), func(v *replica.Visible) bool {
+			return needed(v.Descriptor) && v.Leader == 0
+		})
+	}
 	for i := range 30 {
-		kv := pb.NewKVClient(awaitWatches(t, nodes[i%3]))
+		n := nodes[i%3]
+		kv := pb.NewKVClient(awaitWatches(t, n))
 		var now *pb.RangeResponse
 		poll.Until(t, 20*time.Second, "a compaction", func(ctx context.Context) (err error) {
 			if now, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("a")}); err == nil {
@@ -349,12 +359,15 @@ func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
 			}
 			return err
 		})
-		began := time.Now()
+		elections, wasLeaderless, began := countElections(nodes, needed), leaderless(n), time.Now()
 		local, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("a"), Serializable: true})
-		// During an election, the read returns the old revision after it has waited (K9).
-		waited := time.Since(began) >= 250*time.Millisecond
-		if err != nil || local.Header.Revision < now.Header.Revision && !waited {
-			t.Fatalf("after a compaction at %d: %v, %v", now.Header.Revision, local, err)
+		// K9 allows the old revision after this long a wait.
+		waited, limit := time.Since(began), 3*time.Second
+		if wasLeaderless || leaderless(n) || elections() > 0 {
+			limit = 250 * time.Millisecond
+		}
+		if err != nil || local.Header.Revision < now.Header.Revision && waited < limit {
+			t.Fatalf("%v after a compaction at %d: %v, %v", waited, now.Header.Revision, local, err)
 		}
 	}
 }
