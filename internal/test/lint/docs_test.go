@@ -205,3 +205,21 @@ func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
 		}
 	}
 }
+
+// The step "race" skips tests by name in all packages. A stale name would hide nothing, but a
+// name that two packages share would skip a test that nobody meant.
+func TestEachSlowRaceTestExistsOnce(t *testing.T) {
+	packages := make(map[string][]string)
+	for _, f := range source(t).Files {
+		for _, d := range f.AST.Decls {
+			if fn, ok := d.(*ast.FuncDecl); ok && f.Test {
+				packages[fn.Name.Name] = append(packages[fn.Name.Name], f.Dir)
+			}
+		}
+	}
+	for _, name := range regexp.MustCompile(`(?m)^Test.*`).FindAllString(document(t, ".ci/race-slow"), -1) {
+		if len(packages[name]) != 1 {
+			t.Errorf(".ci/race-slow names %s, which exists in %v", name, packages[name])
+		}
+	}
+}
