@@ -21,6 +21,9 @@ type Proposal struct {
 	// Done receives an error and the command has no effect. If the deadline passes after the
 	// append, the outcome is unknown.
 	Until clock.Mono
+	// NoSpace, if set, is the error with which a leader rejects the command. A follower still
+	// redirects it.
+	NoSpace error
 	// Done is called once, on the replica's worker goroutine. It must not block. A Result with a
 	// Rejection means that the command had no effect.
 	Done func(command.Result, error)
@@ -53,6 +56,8 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 	l := r.leaderFor(p)
 	switch {
 	case l == nil:
+	case p.NoSpace != nil:
+		p.Reject(p.NoSpace)
 	case r.state.Restoring() && !h.Kind.Loads():
 		// Reject the write instead of queueing it. A restore can outlast any request deadline, so a
 		// queued write would time out. Its client then could not tell whether it had taken effect.

@@ -24,15 +24,17 @@ func (s *Store) Propose(
 		done(command.Result{}, rpc.TooLarge(len(env)))
 		return
 	}
-	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {
-		if v := s.Replica(r); v != nil && v.IsLeader { // only the leader rejects; a follower redirects
-			done(command.Result{}, err)
+	// Only the leader rejects a command for lack of space; a follower redirects it. A candidate
+	// queues the command, so the error goes with it.
+	noSpace := s.checkSpace(r, env)
+	if noSpace != nil {
+		if fault.KindOf(noSpace) == fault.QuotaExceeded {
+			done = s.countQuotaRejection(done)
+		}
+		if v := s.Replica(r); v != nil && v.IsLeader {
+			done(command.Result{}, noSpace)
 			return
 		}
-	}
-	if err := s.checkQuota(r, env); err != nil {
-		done(command.Result{}, err)
-		return
 	}
 	held := s.opts.Proposals
 	if r == base.SystemRange { // the system range gets few writes, and they are exempt from the memory limit
@@ -57,18 +59,21 @@ func (s *Store) Propose(
 		}
 		done(res, err)
 	}
-	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, Done: onResult})
+	s.Submit(r, &replica.Proposal{Envelope: env, From: from, Until: deadline, NoSpace: noSpace, Done: onResult})
 }
 
-// checkQuota returns an error if a command would add data to a keyspace that has reached its quota.
-// Only the leader rejects it, and never during a restore.
-func (s *Store) checkQuota(r base.RangeID, env []byte) error {
+// checkSpace returns an error if a command would add data to a nearly full disk, or to a keyspace
+// that has reached its quota. A restore may exceed a quota.
+func (s *Store) checkSpace(r base.RangeID, env []byte) error {
+	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {
+		return err
+	}
 	q := s.quotas.Load()
 	if q == nil || len(q.Full) == 0 {
 		return nil
 	}
 	v := s.Replica(r)
-	if v == nil || !v.IsLeader {
+	if v == nil {
 		return nil
 	}
 	i := slices.IndexFunc(q.Full, func(k wire.FullKeyspace) bool { return k.ID == v.Descriptor.Keyspace })
@@ -78,11 +83,20 @@ func (s *Store) checkQuota(r base.RangeID, env []byte) error {
 	if h, err := command.DecodeHeader(env); err != nil || h.Kind.Loads() || !command.Grows(env) {
 		return nil
 	}
-	s.opts.Observe.Busy(observe.KeyspaceQuota)
 	name := q.Full[i].Name
 	return fault.New(fault.QuotaExceeded, "keyspace %q has reached its quota, so it accepts no new data", name).
 		WithRemedy("delete keys, or ask a cluster administrator to run `almanac keyspace alter %s --quota-bytes SIZE`",
 			fault.ShellQuote(name))
+}
+
+// countQuotaRejection wraps a callback, so that a rejection for a quota appears in the metrics.
+func (s *Store) countQuotaRejection(done func(command.Result, error)) func(command.Result, error) {
+	return func(res command.Result, err error) {
+		if fault.KindOf(err) == fault.QuotaExceeded {
+			s.opts.Observe.Busy(observe.KeyspaceQuota)
+		}
+		done(res, err)
+	}
 }
 
 // maxCommand is the maximum size of a command in bytes. It leaves space for the rest of the message

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -308,7 +309,8 @@ func TestQuotaHoldsThroughASplitAndANewPlacementLeader(t *testing.T) {
 		t.Helper()
 		for began := time.Now(); time.Since(began) < 5*heartbeatInterval; <-time.After(10 * time.Millisecond) {
 			if err := write(ctx, "b"); err == nil {
-				t.Fatalf("a write was accepted after %s", what)
+				t.Errorf("a write was accepted after %s", what)
+				return
 			}
 		}
 	}
@@ -316,6 +318,16 @@ func TestQuotaHoldsThroughASplitAndANewPlacementLeader(t *testing.T) {
 	_, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "q", SplitAt: [][]byte{[]byte("m")}})
 	wantReason(t, "splitting", err, "")
 	staysFull("a split")
+	for _, protocol := range []string{"chain", "raft"} {
+		// The ranges have no leader for a moment, and queue the writes that arrive then.
+		var writer sync.WaitGroup
+		writer.Go(func() { staysFull("a change of protocol") })
+		poll.Until(t, 20*time.Second, "a change of protocol", func(ctx context.Context) error {
+			_, err := c.Keyspaces.Alter(ctx, &almanacv1.KeyspacesAlterRequest{Name: "q", Protocol: &protocol})
+			return err
+		})
+		writer.Wait()
+	}
 
 	_, err = c.Update(ctx, func(tx *client.Tx) error {
 		return errors.Join(tx.Put([]byte("other"), nil), tx.WithKeyspace("q").Put([]byte("b"), nil))
