@@ -107,8 +107,11 @@ func unreadable(dir string, err error) error {
 		return nil
 	}
 	f := fault.As(err)
-	return fault.Wrap(f.Kind, err, "cannot read the store in %s", dir).
-		WithRemedy("%s", cmp.Or(f.Remedy, "check the disk, and restore the store from a copy"))
+	remedy := "check the disk, and start the node again"
+	if f.Kind == fault.Corrupt {
+		remedy = "check the disk, and restore the store from a copy"
+	}
+	return fault.Wrap(f.Kind, err, "cannot read the store in %s", dir).WithRemedy("%s", cmp.Or(f.Remedy, remedy))
 }
 
 // closeEngines closes both stores; the data directory stays locked.
