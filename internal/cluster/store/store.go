@@ -287,7 +287,7 @@ func (s *Store) Learn(c Cluster) {
 	s.backups.Tidy()
 	s.gc.beginRound()
 	if c.Quotas != nil {
-		s.quotas.Store(c.Quotas.After(s.quotas.Load()))
+		s.quotas.Store(c.Quotas)
 	}
 	if c.Lease != nil {
 		s.lease.last.Store(c.Lease)

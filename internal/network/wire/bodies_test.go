@@ -157,7 +157,7 @@ var placementReplies = rapid.Custom(func(t *rapid.T) Body {
 		return &PlacementReply{Usage: r.Usage}
 	}
 	if r.Usage = nil; r.Keyspace != nil {
-		r.Keyspace.QuotaBytes = 0
+		r.Keyspace.QuotaBytes, r.Keyspace.FullBytes = 0, 0
 	}
 	return r
 })

@@ -19,7 +19,7 @@ var level4 = []string{
 	"RangeOptions.Changed", "EventRead.Schedules", "EventReadReply.Schedules", "Group.Push", "CreateGroup.Push",
 	"CreateKeyspace.Quota", "AlterKeyspace.Quota", "PlacementRequest.Usage", "PlacementReply.Usage",
 	"HeartbeatReply.Quotas", "Replica.Uncounted", "Keyspace.QuotaBytes", "Replica.Load", "Replica.Restoring",
-	"PlacementRequest.Merge", "PlacementRequest.Automatic",
+	"PlacementRequest.Merge", "PlacementRequest.Automatic", "Keyspace.FullBytes",
 }
 
 // The encoding of messages is the same in all releases that use the same version of the peer
@@ -64,7 +64,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"PlacementRequest.Automatic": &PlacementRequest{Automatic: [][]byte{[]byte("k")}},
 		"PlacementReply.Usage":       &PlacementReply{Usage: []allocator.Usage{{Keyspace: 2, Live: 3}}},
 		"AlterKeyspace.Quota":        &PlacementRequest{AlterKeyspace: &AlterKeyspace{Quota: new(uint64(2))}},
-		"HeartbeatReply.Quotas":      &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k", true}}}},
+		"HeartbeatReply.Quotas":      &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k"}}}},
 		"Replica.Uncounted":          &Heartbeat{Replicas: []allocator.Replica{{Uncounted: true}}},
 		"Replica.Restoring":          &Heartbeat{Replicas: []allocator.Replica{{Restoring: true}}},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},

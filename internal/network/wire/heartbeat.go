@@ -2,7 +2,6 @@ package wire
 
 import (
 	"encoding/binary"
-	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -82,25 +81,10 @@ type HeartbeatReply struct {
 // Quotas lists the keyspaces that have reached their quotas.
 type Quotas struct{ Full []FullKeyspace }
 
-// After returns the keyspaces that are full, given its previous result, which may be nil.
-func (q *Quotas) After(previous *Quotas) *Quotas {
-	next := &Quotas{}
-	for _, k := range q.Full {
-		same := func(p FullKeyspace) bool { return p.ID == k.ID }
-		if !k.Uncounted || previous != nil && slices.ContainsFunc(previous.Full, same) {
-			next.Full = append(next.Full, k)
-		}
-	}
-	return next
-}
-
 // FullKeyspace identifies a keyspace that has reached its quota. The name is for error messages.
 type FullKeyspace struct {
 	ID   base.KeyspaceID
 	Name string
-	// Uncounted means that a new placement leader does not know the keyspace's size yet. The
-	// keyspace is full only if it was in the node's previous list.
-	Uncounted bool
 }
 
 // Append implements Body.
@@ -276,7 +260,7 @@ func (x *HeartbeatReply) Append(b []byte) []byte {
 	}
 	if x.Quotas != nil {
 		b = codec.AppendList(b, x.Quotas.Full, func(b []byte, k *FullKeyspace) []byte {
-			return codec.AppendBool(codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name), k.Uncounted)
+			return codec.AppendBytes(binary.AppendUvarint(b, uint64(k.ID)), k.Name)
 		})
 	}
 	return b
@@ -314,7 +298,7 @@ func (x *HeartbeatReply) Decode(b []byte) error {
 	}
 	if d.Len() > 0 {
 		x.Quotas = &Quotas{Full: codec.List(&d, 2, func(d *codec.Reader, k *FullKeyspace) {
-			k.ID, k.Name, k.Uncounted = base.KeyspaceID(d.Uvarint()), d.Text(), d.Bool()
+			k.ID, k.Name = base.KeyspaceID(d.Uvarint()), d.Text()
 		})}
 	} else if lastIsEmpty {
 		d.Fail("the last optional field must not be empty")

@@ -110,14 +110,18 @@ func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 // appendKeyspace appends a keyspace's encoding, followed by its history policy and its quota. It
 // omits trailing fields that are 0, so that versions of Almanac without them can read the record.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
-	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 || k.QuotaBytes != 0 {
+	quota := k.QuotaBytes != 0 || k.FullBytes != 0
+	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 || quota {
 		b = binary.AppendVarint(b, int64(k.History))
 	}
-	if k.SinceMS != 0 || k.QuotaBytes != 0 {
+	if k.SinceMS != 0 || quota {
 		b = binary.AppendUvarint(b, uint64(k.SinceMS))
 	}
-	if k.QuotaBytes != 0 {
+	if quota {
 		b = binary.AppendUvarint(b, k.QuotaBytes)
+	}
+	if k.FullBytes != 0 {
+		b = binary.AppendUvarint(b, k.FullBytes)
 	}
 	return b
 }
@@ -135,6 +139,10 @@ func readKeyspace(r *codec.Reader, k *Keyspace) {
 	if r.Len() > 0 {
 		k.QuotaBytes = r.Uvarint()
 		nonEmpty = k.QuotaBytes != 0
+	}
+	if r.Len() > 0 {
+		k.FullBytes = r.Uvarint()
+		nonEmpty = k.FullBytes != 0
 	}
 	if !nonEmpty {
 		r.Fail("the last optional field of the keyspace must not be 0")

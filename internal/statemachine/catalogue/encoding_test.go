@@ -39,6 +39,10 @@ func TestRecordsOnDisk(t *testing.T) {
 			ID: 7, Name: "k", Protocol: base.ProtocolRaft, SinceMS: 300,
 		}),
 			"03" + "07" + "016b" + "01" + "00" + "00" + "00" + "00" + "00" + "ac02"},
+		"full keyspace": {KeyspaceTable.Encode(&Keyspace{
+			ID: 7, Name: "k", Protocol: base.ProtocolRaft, QuotaBytes: 9, FullBytes: 300,
+		}),
+			"03" + "07" + "016b" + "01" + "00" + "00" + "00" + "00" + "00" + "00" + "09" + "ac02"},
 		"horizon": {GCThresholdTable.Encode(&GCThreshold{At: 300}), "01" + "ac02"},
 		"topic": {TopicTable.Encode(&Topic{ID: 3, Name: "t", Partitions: 16, Replicas: 3, Protocol: base.ProtocolRaft,
 			Domains: Domains{"", "a=b"},

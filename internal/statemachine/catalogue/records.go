@@ -72,6 +72,9 @@ type Keyspace struct {
 	SinceMS int64
 	// QuotaBytes is the size of live data from which the keyspace rejects more; 0 means no limit.
 	QuotaBytes uint64
+	// FullBytes is the size of the live data when the keyspace reached its quota, and 0 while it is
+	// below. It stands in for the size while a new placement leader cannot count all ranges.
+	FullBytes uint64
 }
 
 // Domains holds the constraints on where replicas are placed. Each constraint is a locality label,
