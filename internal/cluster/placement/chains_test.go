@@ -44,14 +44,7 @@ func TestChains(t *testing.T) {
 					r.Range = id
 					h.Replicas = []allocator.Replica{r}
 				}
-				answer := make(chan *wire.HeartbeatReply, 1)
-				r := &request{done: func(b []byte, err error) {
-					reply := &wire.HeartbeatReply{}
-					if err != nil || reply.Decode(b) != nil {
-						t.Error(err)
-					}
-					answer <- reply
-				}}
+				r, answer := heartbeatRequest(t)
 				node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: n, Instance: 7}, Level: command.Level}
 				p.box.post(func() { p.term.chains.lease(r, node, p.term.applyReport(n, h)) })
 				if reply := <-answer; reply.Lease {
@@ -218,14 +211,7 @@ func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
 		{command.ExceptLevel, []base.RangeID{9}, true}, {command.ExceptLevel - 1, []base.RangeID{9}, false},
 		{command.ExceptLevel - 1, nil, true},
 	} {
-		answer := make(chan *wire.HeartbeatReply, 1)
-		r := &request{done: func(b []byte, err error) {
-			reply := &wire.HeartbeatReply{}
-			if err != nil || reply.Decode(b) != nil {
-				t.Error(err)
-			}
-			answer <- reply
-		}}
+		r, answer := heartbeatRequest(t)
 		node := &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: 1, Instance: 7}, Level: x.level}
 		p.box.post(func() {
 			p.term.view.Report(1, true, []allocator.Replica{{Range: 9, Replica: 1, Active: true, ConfigEpoch: 1}}, nil)
@@ -236,4 +222,16 @@ func TestAnEarlierVersionGetsNoLeaseWithExceptions(t *testing.T) {
 				x.level, x.except, reply.Lease, reply.Except)
 		}
 	}
+}
+
+// heartbeatRequest returns a request, and a channel that receives its decoded response.
+func heartbeatRequest(t *testing.T) (*request, <-chan *wire.HeartbeatReply) {
+	answer := make(chan *wire.HeartbeatReply, 1)
+	return &request{done: func(b []byte, err error) {
+		reply := &wire.HeartbeatReply{}
+		if err != nil || reply.Decode(b) != nil {
+			t.Error(err)
+		}
+		answer <- reply
+	}}, answer
 }
