@@ -73,7 +73,7 @@ type Keyspace struct {
 	// QuotaBytes is the size of live data from which the keyspace rejects more; 0 means no limit.
 	QuotaBytes uint64
 	// FullBytes is the size of the live data when the keyspace reached its quota, and 0 while it is
-	// below. It stands in for the size while a new placement leader cannot count all ranges.
+	// below. A new placement leader uses this value until it has counted all ranges.
 	FullBytes uint64
 }
 

@@ -206,8 +206,8 @@ func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
 	}
 }
 
-// The step "race" skips tests by name in all packages. A stale name would hide nothing, but a
-// name that two packages share would skip a test that nobody meant.
+// The step "race" skips tests by name in all packages. If two packages shared a listed name, the
+// step would also skip the test that is not slow.
 func TestEachSlowRaceTestExistsOnce(t *testing.T) {
 	packages := make(map[string][]string)
 	for _, f := range source(t).Files {
