@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 func disk(free uint64) allocator.Capacity {
@@ -45,6 +46,26 @@ func TestLeaderWithoutSpaceTakesNoNewData(t *testing.T) {
 	leader.store.Disk().Set(disk(64 << 20))
 	c.put("b", "2")
 	leader.wants("b", "2")
+}
+
+// After a change of protocol, the first replica campaigns and queues the writes that it receives.
+// It must reject them when it has won the election.
+func TestCandidateWithoutSpaceTakesNoNewData(t *testing.T) {
+	t.Parallel()
+	c := newChain(t)
+	c.write(false)
+	c.put("a", "1")
+	c.seal(base.ProtocolRaft, c.members...)
+	candidate := c.members[0]
+	candidate.store.Disk().Set(disk(63 << 20))
+	c.succeed(base.ProtocolRaft, c.members...)
+	poll.True(t, "the rejection of a put", func() bool {
+		_, err := candidate.propose("b", "1", patience)
+		if err == nil {
+			t.Fatal("the put was accepted")
+		}
+		return fault.KindOf(err) == fault.DiskFull
+	})
 }
 
 // A follower whose disk is almost full stops accepting entries, and catches up when it has space.
