@@ -1,6 +1,7 @@
 package events_test
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -51,7 +52,7 @@ import (
 
 var (
 	flowSeed  = flag.Uint64("flowseed", 0, "run this seed of the flow suite alone")
-	flowSeeds = flag.Uint64("flowseeds", uint64(tier.Size(6, 20)), "run this many seeds of the flow suite")
+	flowSeeds = flag.Int("flowseeds", 0, "run this many seeds of the flow suite")
 )
 
 const (
@@ -461,7 +462,7 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 // Every event is processed once by some member, despite slow members, lost messages and full
 // memory. No session is opened twice.
 func TestFlow(t *testing.T) {
-	from, n := uint64(1), *flowSeeds
+	from, n := uint64(1), uint64(cmp.Or(*flowSeeds, tier.Size(t, 6, 20)))
 	if *flowSeed != 0 {
 		from, n = *flowSeed, 1
 	}

@@ -2,6 +2,7 @@ package events_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -28,7 +29,7 @@ import (
 
 var (
 	seedFlag = flag.Uint64("seed", 0, "run the catalogue's suite with this seed alone")
-	seeds    = flag.Int("seeds", tier.Size(1, 3), "run the catalogue's suite with so many seeds")
+	seeds    = flag.Int("seeds", 0, "run the catalogue's suite with so many seeds")
 )
 
 // verb is what a client asks of a name.
@@ -167,7 +168,7 @@ func TestCatalogueUnderFaults(t *testing.T) {
 	list := []uint64{*seedFlag}
 	if *seedFlag == 0 {
 		list = nil
-		for i := range *seeds {
+		for i := range cmp.Or(*seeds, tier.Size(t, 1, 3)) {
 			list = append(list, uint64(i+1))
 		}
 	}

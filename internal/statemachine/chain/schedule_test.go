@@ -187,7 +187,7 @@ func run(seed uint64, trace func(string, ...any)) (w *world, wrong string) {
 // that placement may legally write. All replicas must commit the same entries, every serving
 // replica must have them, and no read may return older data than an earlier read.
 func TestSchedules(t *testing.T) {
-	n := uint64(cmp.Or(*schedules, tier.Size(1000, 20_000)))
+	n := uint64(cmp.Or(*schedules, tier.Size(t, 1000, 20_000)))
 	var next atomic.Uint64
 	var mu sync.Mutex
 	var total counts

@@ -162,7 +162,7 @@ func settle(c *cluster) {
 }
 
 func TestRandomSchedules(t *testing.T) {
-	seeds := tier.Size(10, 30)
+	seeds := tier.Size(t, 10, 30)
 	commands, terms := 0, 0
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -75,7 +75,7 @@ func TestNextMatchesMinuteByMinuteEvaluation(t *testing.T) {
 				t.Fatal(err)
 			}
 			start := time.Date(firstYear, 1, 10, 0, 0, 0, 0, time.UTC)
-			want := referenceRuns(zone, start.Unix(), start.AddDate(tier.Size(1, 10), 0, 0).Unix())
+			want := referenceRuns(zone, start.Unix(), start.AddDate(tier.Size(t, 1, 10), 0, 0).Unix())
 			for i, rule := range referenceRules {
 				times, afterMS := compile(t, Rule{Cron: rule.cron, Zone: zoneName}), start.UnixMilli()
 				for _, runMS := range want[i] {

@@ -1,6 +1,7 @@
 package twophase_test
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -22,7 +23,7 @@ import (
 )
 
 var (
-	walks    = flag.Int("walks", tier.Size(500, 2000), "how many walks TestWalk takes")
+	walks    = flag.Int("walks", 0, "how many walks TestWalk takes")
 	walkSeed = flag.Uint64("walk", 0, "the first walk; with -walks 1 it is shown step by step")
 )
 
@@ -32,7 +33,7 @@ var (
 // compact their history, and a keyspace is deleted. At the end, the versions of the keys must
 // explain every response that a client received.
 func TestWalk(t *testing.T) {
-	broken, count := take(*walkSeed, uint64(*walks))
+	broken, count := take(*walkSeed, uint64(cmp.Or(*walks, tier.Size(t, 500, 2000))))
 	if len(broken) > 0 {
 		t.Fatal(strings.Join(broken, "\n"))
 	}

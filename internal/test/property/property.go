@@ -20,8 +20,15 @@ func init() {
 // Check is rapid.Check. Calling it through this package guarantees that the default seed is set.
 func Check(t rapid.TB, prop func(*rapid.T)) {
 	t.Helper()
+	// Go's test cache only records the variables that are read while a test runs.
+	_ = os.Getenv("RAPID_SEED")
 	rapid.Check(t, prop)
 }
 
 // MakeCheck returns a subtest that calls Check.
-func MakeCheck(prop func(*rapid.T)) func(*testing.T) { return rapid.MakeCheck(prop) }
+func MakeCheck(prop func(*rapid.T)) func(*testing.T) {
+	return func(t *testing.T) {
+		t.Helper()
+		Check(t, prop)
+	}
+}

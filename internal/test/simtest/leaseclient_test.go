@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"flag"
@@ -18,7 +19,7 @@ import (
 )
 
 var (
-	leaseSeeds = flag.Int("leases", tier.Size(2, 12), "how many seeds TestKeyLeasesUnderFaults runs")
+	leaseSeeds = flag.Int("leases", 0, "how many seeds TestKeyLeasesUnderFaults runs")
 	leasing    = flag.Bool("leasing", false, "the seed given by -seed has only clients of key leases and watches")
 )
 
@@ -27,7 +28,7 @@ var (
 func TestKeyLeasesUnderFaults(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
-	for i := range *leaseSeeds {
+	for i := range cmp.Or(*leaseSeeds, tier.Size(t, 2, 12)) {
 		cfg := Config{Seed: *first + 1200 + uint64(i), Faults: 20 * time.Second, Leases: true, Grow: i%4 == 3}
 		res := simulate(t, cfg)
 		sum.add(&res.Counts)

@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"bytes"
+	"cmp"
 	"flag"
 	"slices"
 	"strings"
@@ -15,7 +16,7 @@ import (
 )
 
 var (
-	mergeSeeds = flag.Int("merges", tier.Size(6, 24), "how many seeds TestMergesUnderFaults runs")
+	mergeSeeds = flag.Int("merges", 0, "how many seeds TestMergesUnderFaults runs")
 	merging    = flag.Bool("merging", false, "the seed given by -seed splits and merges ranges continually")
 )
 
@@ -162,7 +163,8 @@ func (w *World) askPlacement(request *wire.PlacementRequest) {
 func TestMergesUnderFaults(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
-	for i := range uint64(*mergeSeeds) {
+	seeds := cmp.Or(*mergeSeeds, tier.Size(t, 6, 24))
+	for i := range uint64(seeds) {
 		n := *first - 1 + i
 		cfg := Config{
 			Seed: 1501 + n, Faults: 20 * time.Second, Merges: true, Protocol: base.ProtocolRaft,
@@ -174,8 +176,8 @@ func TestMergesUnderFaults(t *testing.T) {
 	}
 	t.Logf("%d merges, %d splits, %d changes of members, %d snapshots, %d transactions, %d backups, %d crashes",
 		sum.Merges, sum.Splits, sum.Changes, sum.Installs, sum.Transferred, sum.Backups, sum.Crashes)
-	if sum.Merges < 5**mergeSeeds {
-		t.Errorf("only %d merges happened in %d runs", sum.Merges, *mergeSeeds)
+	if sum.Merges < 5*seeds {
+		t.Errorf("only %d merges happened in %d runs", sum.Merges, seeds)
 	}
 }
 

@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -20,7 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var salvageSeeds = flag.Int("salvages", tier.Size(2, 12), "how many seeds TestSalvageUnderFaults runs")
+var salvageSeeds = flag.Int("salvages", 0, "how many seeds TestSalvageUnderFaults runs")
 
 // Many times in each run, the test salvages what the disks would hold after a power cut. With a
 // majority of each range, the result has every acknowledged write and no partial transaction. With
@@ -28,7 +29,7 @@ var salvageSeeds = flag.Int("salvages", tier.Size(2, 12), "how many seeds TestSa
 func TestSalvageUnderFaults(t *testing.T) {
 	tier.Long(t)
 	var salvages, aborted int
-	for i := range *salvageSeeds {
+	for i := range cmp.Or(*salvageSeeds, tier.Size(t, 2, 12)) {
 		cfg := Config{
 			Seed: *first + 1300 + uint64(i), Faults: 15 * time.Second, Backups: true, Transfers: true,
 			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0, Merges: i%4 == 2,

@@ -2,6 +2,7 @@ package simtest
 
 import (
 	"bytes"
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -24,7 +25,7 @@ import (
 )
 
 var (
-	replays = flag.Int("replays", tier.Size(0, 1),
+	replays = flag.Int("replays", 0,
 		"how often each script is played again with its own seed, and with how many other seeds")
 	dieEvery = flag.Int("dieevery", 10,
 		"let the orderer of events die before every n-th command of a script; 1: before each")
@@ -46,7 +47,7 @@ func TestScenarios(t *testing.T) {
 			if t.Failed() {
 				return
 			}
-			for i := 1; i <= *replays && !t.Failed(); i++ {
+			for i := 1; i <= cmp.Or(*replays, tier.Size(t, 0, 1)) && !t.Failed(); i++ {
 				if again := newScript(0).play(t, path); first != again {
 					t.Errorf("played twice, the traces are %x and %x", first, again)
 				}

@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -16,7 +17,7 @@ import (
 
 var (
 	oneSeed = flag.Uint64("seed", 0, "run this seed alone, with -v print its trace")
-	seeds   = flag.Int("seeds", tier.Size(2, 12), "how many seeds to run")
+	seeds   = flag.Int("seeds", 0, "how many seeds to run")
 	first   = flag.Uint64("first", 1, "the first seed")
 	grow    = flag.Bool("grow", false, "all clusters grow, not only every sixth")
 	simtime = flag.Duration("simtime", 0, "virtual time under faults, by seed")
@@ -132,7 +133,7 @@ func TestSeeds(t *testing.T) {
 		return
 	}
 	var sum found
-	for i := range *seeds {
+	for i := range cmp.Or(*seeds, tier.Size(t, 2, 12)) {
 		cfg := configure(*first + uint64(i))
 		res := simulate(t, cfg)
 		sum.add(&res)

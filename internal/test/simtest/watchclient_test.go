@@ -19,7 +19,7 @@ import (
 )
 
 var (
-	watchSeeds = flag.Int("watches", tier.Size(2, 12), "how many seeds TestWatchesUnderFaults runs")
+	watchSeeds = flag.Int("watches", 0, "how many seeds TestWatchesUnderFaults runs")
 	watching   = flag.Bool("watching", false, "the seed given by -seed has clients that watch keys")
 )
 
@@ -28,7 +28,8 @@ var (
 func TestWatchesUnderFaults(t *testing.T) {
 	tier.Long(t)
 	var sum Counts
-	for i := range *watchSeeds {
+	seeds := cmp.Or(*watchSeeds, tier.Size(t, 2, 12))
+	for i := range seeds {
 		cfg := Config{
 			Seed: *first + 1100 + uint64(i), Faults: 12 * time.Second, Watches: true,
 			Transfers: i%2 == 0, Grow: i%4 == 1, Backups: i%6 == 2, Switch: i%6 == 3,
@@ -39,7 +40,7 @@ func TestWatchesUnderFaults(t *testing.T) {
 	}
 	t.Logf("%d changes watched, %d fragments, %d progress reports, %d watches compacted",
 		sum.Watched, sum.Fragments, sum.Progress, sum.WatchesCompacted)
-	if sum.Watched == 0 || sum.Progress == 0 || sum.Splits == 0 || *watchSeeds >= 12 && sum.Fragments == 0 {
+	if sum.Watched == 0 || sum.Progress == 0 || sum.Splits == 0 || seeds >= 12 && sum.Fragments == 0 {
 		t.Errorf("the runs were too uneventful: %+v", sum)
 	}
 }

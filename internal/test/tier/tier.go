@@ -11,13 +11,15 @@ import (
 	"testing"
 )
 
-// Full reports whether the long suites run, as they do in ".ci/run full".
-func Full() bool { return os.Getenv("ALMANAC_FULL") == "1" }
+// full reports whether the long suites run, as they do in ".ci/run full".
+func full() bool { return os.Getenv("ALMANAC_FULL") == "1" }
 
-// Size returns the size of a workload, such as a number of seeds, in this tier.
-func Size(short, full int) int {
-	if Full() {
-		return full
+// Size returns the size of a workload, such as a number of seeds, in this tier. It requires a
+// running test, because Go's test cache ignores the variables that a package reads while it
+// initializes, and would report the cached result of one tier for the other.
+func Size(_ testing.TB, short, long int) int {
+	if full() {
+		return long
 	}
 	return short
 }
@@ -25,7 +27,7 @@ func Size(short, full int) int {
 // Long skips a slow test, unless the long suites run or the flag -run has selected it.
 func Long(t testing.TB) {
 	t.Helper()
-	if !Full() && flag.Lookup("test.run").Value.String() == "" {
+	if !full() && flag.Lookup("test.run").Value.String() == "" {
 		t.Skip("a long test: select it with -run, or set ALMANAC_FULL=1")
 	}
 }
