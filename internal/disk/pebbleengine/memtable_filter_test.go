@@ -17,6 +17,7 @@ import (
 // A batch reads the newest version of a key, including its own writes, whether that version is in a
 // memtable, is being flushed or is in an SSTable.
 func TestBatchReadsNewestVersionDuringFlushes(t *testing.T) {
+	tier.ReplayOnFailure(t)
 	for seed := range uint64(tier.Size(t, 6, 30)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { readAmidFlushes(t, rand.New(rand.NewPCG(seed, 0))) })
 	}

@@ -468,7 +468,7 @@ func TestFlow(t *testing.T) {
 	}
 	for seed := from; seed < from+n; seed++ {
 		if wrong := flow(t, seed); len(wrong) > 0 {
-			t.Errorf("%s\nreplay: go test ./internal/route/events -run 'TestFlow$' -flowseed %d", wrong[0], seed)
+			t.Errorf("%s\nreplay: %s -flowseed %d", wrong[0], tier.ReplayCommand(t), seed)
 		}
 	}
 }

@@ -248,6 +248,7 @@ func TestReplicasReachMaximumDiversity(t *testing.T) {
 // Replicas satisfy the placement constraint while nodes die, join and are drained, and move when
 // the constraint changes.
 func TestPlacementConstraintHolds(t *testing.T) {
+	tier.ReplayOnFailure(t)
 	for seed := range uint64(tier.Size(t, 1, 4)) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		s := zoned(t, 30, 4, 4, 2)

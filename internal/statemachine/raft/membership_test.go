@@ -260,6 +260,7 @@ var memberSeeds = flag.Int("memberseeds", 0, "how many random schedules change m
 // Membership changes at random while messages are lost. A departing leader must not be the only
 // holder of the end of the log, or the others would need its vote.
 func TestRandomMembers(t *testing.T) {
+	tier.ReplayOnFailure(t)
 	seeds := cmp.Or(*memberSeeds, tier.Size(t, 10, 30))
 	epochs, replicas := 0, 0
 	for seed := range seeds {

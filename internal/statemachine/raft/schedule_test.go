@@ -162,6 +162,7 @@ func settle(c *cluster) {
 }
 
 func TestRandomSchedules(t *testing.T) {
+	tier.ReplayOnFailure(t)
 	seeds := tier.Size(t, 10, 30)
 	commands, terms := 0, 0
 	for seed := range seeds {

@@ -58,7 +58,8 @@ func take(first, n uint64) (broken []string, count map[string]int) {
 					next.Store(end) // the others end too
 					mu.Lock()
 					broken = append(broken,
-						fmt.Sprintf("walk %d: %s\n(to see its steps: -run TestWalk -walks 1 -walk %d)\n%s",
+						fmt.Sprintf("walk %d: %s\n"+
+							"replay: go test ./internal/statemachine/twophase -run TestWalk -walks 1 -walk %d\n%s",
 							seed, w.bad, seed, strings.Join(w.steps, "\n")))
 					mu.Unlock()
 					return

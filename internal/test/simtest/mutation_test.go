@@ -418,7 +418,9 @@ func TestMutationsAreDetected(t *testing.T) {
 		if p.missing() {
 			continue
 		}
-		t.Run(p.name, func(t *testing.T) { p.clean(t, p.demand(t)) })
+		if !t.Run(p.name, func(t *testing.T) { p.clean(t, p.demand(t)) }) {
+			t.Logf("replay: go run ./internal/test/mutation/gotest ./internal/test/simtest -run %q", t.Name()+"/"+p.name)
+		}
 	}
 }
 

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"testing"
-	"testing/cryptotest"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -35,39 +34,33 @@ func TestSalvageUnderFaults(t *testing.T) {
 			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0, Merges: i%4 == 2,
 			Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2],
 		}
-		t.Run(fmt.Sprintf("seed=%d", cfg.Seed), func(t *testing.T) {
-			cryptotest.SetGlobalRandom(t, cfg.Seed)
-			report(t, cfg, run(cfg, func(w *World) {
-				nemesis := &nemesis{w: w}
-				nemesis.start()
-				defer nemesis.stop()
-				for end := w.mono().Add(cfg.Faults); w.mono() < end && len(w.broken) == 0; {
-					if w.runFor(w.between(0, 400*time.Millisecond)); !w.catalogued {
-						continue
-					}
-					survivors := slices.Clone(w.nodes)
-					if lost := w.anyNode(); w.spares(lost) {
-						survivors = slices.DeleteFunc(survivors, func(n *node) bool { return n == lost })
-					}
-					s, err := w.salvage(survivors...)
-					if err == nil {
-						salvages, aborted = salvages+1, aborted+len(s.Report.Aborted)
-						err = w.checkSalvage(s)
-					}
-					if err != nil {
-						w.violated("the salvage of %v failed: %v", survivors, err)
-					}
-					// A single node may have no replica of the system range.
-					if _, err := w.salvage(w.anyNode()); err != nil && fault.KindOf(err) != fault.NotFound {
-						w.violated("the salvage of a single node failed: %v", err)
-					}
+		harm := func(w *World) {
+			nemesis := &nemesis{w: w}
+			nemesis.start()
+			defer nemesis.stop()
+			for end := w.mono().Add(cfg.Faults); w.mono() < end && len(w.broken) == 0; {
+				if w.runFor(w.between(0, 400*time.Millisecond)); !w.catalogued {
+					continue
 				}
-			}))
-			if t.Failed() {
-				t.Logf("to replay with the salvages: go test ./internal/test/simtest -run %s -salvages %d -first %d",
-					t.Name(), i+1, *first)
+				survivors := slices.Clone(w.nodes)
+				if lost := w.anyNode(); w.spares(lost) {
+					survivors = slices.DeleteFunc(survivors, func(n *node) bool { return n == lost })
+				}
+				s, err := w.salvage(survivors...)
+				if err == nil {
+					salvages, aborted = salvages+1, aborted+len(s.Report.Aborted)
+					err = w.checkSalvage(s)
+				}
+				if err != nil {
+					w.violated("the salvage of %v failed: %v", survivors, err)
+				}
+				// A single node may have no replica of the system range.
+				if _, err := w.salvage(w.anyNode()); err != nil && fault.KindOf(err) != fault.NotFound {
+					w.violated("the salvage of a single node failed: %v", err)
+				}
 			}
-		})
+		}
+		report(t, cfg, simulateWith(t, cfg, func(cfg Config) Result { return run(cfg, harm) }))
 	}
 	t.Logf("%d salvages aborted %d transactions", salvages, aborted)
 	if aborted == 0 {

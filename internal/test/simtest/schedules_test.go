@@ -43,8 +43,8 @@ func requireNoViolation(t *testing.T, w *World) {
 	t.Helper()
 	if len(w.broken) > 0 {
 		tail := w.trace.tail()
-		t.Fatalf("%s\nreplay: go test ./internal/test/simtest -run '%s'\nthe end of the trace:\n%s",
-			strings.Join(w.broken, "\n"), t.Name(), strings.Join(tail[max(0, len(tail)-told):], "\n"))
+		t.Fatalf("%s\nreplay: %s\nthe end of the trace:\n%s",
+			strings.Join(w.broken, "\n"), tier.ReplayCommand(t), strings.Join(tail[max(0, len(tail)-told):], "\n"))
 	}
 }
 

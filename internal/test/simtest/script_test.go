@@ -37,6 +37,7 @@ var (
 // the output.
 func TestScenarios(t *testing.T) {
 	tier.Long(t)
+	tier.ReplayOnFailure(t)
 	paths, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(paths) == 0 {
 		t.Fatalf("no scripts: %v", err)
@@ -62,6 +63,7 @@ func TestScenarios(t *testing.T) {
 // invariants must hold.
 func TestLeaderDiesBetweenSteps(t *testing.T) {
 	tier.Long(t)
+	tier.ReplayOnFailure(t)
 	paths, err := filepath.Glob("testdata/*.txt")
 	if err != nil {
 		t.Fatal(err)

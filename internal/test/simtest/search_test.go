@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
@@ -47,8 +48,8 @@ func (f *found) join(g *found) {
 func (f *found) enough(t *testing.T) {
 	t.Helper()
 	t.Logf("%d seeds, %.2f hours of virtual time, %v: %+v", f.Seeds, f.Virtual.Hours(), &f.Counts, f.Counts)
-	if f.Seeds < 12 || f.Virtual < time.Duration(f.Seeds)*30*time.Second {
-		return
+	if f.Seeds < 12 || f.Virtual < time.Duration(f.Seeds)*30*time.Second || *leasing {
+		return // the minimums assume many long runs with the usual clients
 	}
 	c := &f.Counts
 	for what, n := range map[string][2]int{
@@ -112,9 +113,8 @@ func TestSearch(t *testing.T) {
 	)
 	var kids []*exec.Cmd
 	for i := range *procs {
-		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSearch$", "-test.timeout=0",
-			"-search", search.String(), "-procs", strconv.Itoa(*procs), "-first", fmt.Sprint(*first), "-simtime",
-			simtime.String(), fmt.Sprintf("-grow=%v", *grow), "-protocol", *under)
+		args := append(tier.Flags(), "-test.run=^TestSearch$", "-test.timeout=0")
+		cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
 		cmd.Env = append(os.Environ(), searcherEnv+"="+strconv.Itoa(i))
 		cmd.Stderr = os.Stderr
 		out, err := cmd.StdoutPipe()
@@ -183,7 +183,7 @@ func searcher(t *testing.T, number string) {
 		var f finding
 		f.add(&res)
 		if len(res.Violations) > 0 {
-			f.Failed = story(cfg, res)
+			f.Failed = story(t, cfg, res)
 		}
 		if err := out.Encode(&f); err != nil || f.Failed != "" {
 			return

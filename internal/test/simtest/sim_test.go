@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"reflect"
 	"strings"
 	"testing"
 	"testing/cryptotest"
@@ -60,19 +61,37 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// simulate runs one seed. The product's randomness depends on the seed too.
-func simulate(t *testing.T, cfg Config) (res Result) {
+// simulate runs one seed with the usual faults.
+func simulate(t *testing.T, cfg Config) Result {
 	t.Helper()
+	return simulateWith(t, cfg, Run)
+}
+
+// simulateWith runs one seed, on which the product's randomness depends too. With -v, it prints the
+// trace of the seed that -seed names.
+func simulateWith(t *testing.T, cfg Config, run func(Config) Result) (res Result) {
+	t.Helper()
+	if cfg.Seed == *oneSeed && testing.Verbose() {
+		cfg.Trace = func(s string) { fmt.Fprintln(os.Stdout, s) }
+	}
 	t.Run(fmt.Sprintf("seed=%d", cfg.Seed), func(t *testing.T) {
 		cryptotest.SetGlobalRandom(t, cfg.Seed)
-		res = Run(cfg)
+		res = run(cfg)
 		t.Logf("%v, %d violations", &res.Counts, len(res.Violations))
 	})
 	return res
 }
 
-// replay returns the command that runs a configuration again.
-func replay(cfg Config) string {
+// replay returns the command that runs a configuration again. If flags cannot express the
+// configuration, the command repeats the whole test.
+func replay(t *testing.T, cfg Config) string {
+	byFlags := Config{
+		Seed: cfg.Seed, Faults: cfg.Faults, Grow: cfg.Grow, Protocol: cfg.Protocol, Transfers: cfg.Transfers,
+		Backups: cfg.Backups, Switch: cfg.Switch, Watches: cfg.Watches, Leases: cfg.Leases, Merges: cfg.Merges,
+	}
+	if !reflect.DeepEqual(cfg, byFlags) {
+		return fmt.Sprintf("%s -seed %d", tier.ReplayCommand(t), cfg.Seed)
+	}
 	s := fmt.Sprintf("go test ./internal/test/simtest -seed %d", cfg.Seed)
 	if cfg.Grow {
 		s += " -grow"
@@ -110,23 +129,43 @@ const told = 100
 func report(t *testing.T, cfg Config, res Result) {
 	t.Helper()
 	if len(res.Violations) > 0 {
-		t.Error(story(cfg, res))
+		t.Error(story(t, cfg, res))
 	}
 }
 
 // story describes a violation: what it is, how to repeat it, and what happened before.
-func story(cfg Config, res Result) string {
+func story(t *testing.T, cfg Config, res Result) string {
 	tail := res.Tail[max(0, len(res.Tail)-told):]
 	return fmt.Sprintf("seed %d: %s\nreplay: %s\nwith the whole trace: %[3]s -v\nthe last that happened:\n%s",
-		cfg.Seed, strings.Join(res.Violations, "\n"), replay(cfg), strings.Join(tail, "\n"))
+		cfg.Seed, strings.Join(res.Violations, "\n"), replay(t, cfg), strings.Join(tail, "\n"))
+}
+
+// A command that omitted a setting would replay another run, which might pass.
+func TestReplayCommandReflectsEverySetting(t *testing.T) {
+	plain := replay(t, Config{})
+	for field := range reflect.TypeFor[Config]().Fields() {
+		var cfg Config
+		switch v := reflect.ValueOf(&cfg).Elem().FieldByIndex(field.Index); {
+		case v.Kind() == reflect.Bool:
+			v.SetBool(true)
+		case v.Kind() == reflect.Pointer:
+			v.Set(reflect.New(field.Type.Elem()))
+		case v.CanInt():
+			v.SetInt(1)
+		case v.CanUint():
+			v.SetUint(1)
+		default: // Dir and Trace do not affect the run
+			continue
+		}
+		if replay(t, cfg) == plain {
+			t.Errorf("the command ignores %s", field.Name)
+		}
+	}
 }
 
 func TestSeeds(t *testing.T) {
 	if *oneSeed != 0 {
 		cfg := configure(*oneSeed)
-		if testing.Verbose() {
-			cfg.Trace = func(s string) { fmt.Fprintln(os.Stdout, s) }
-		}
 		res := simulate(t, cfg)
 		t.Logf("%+v", res.Counts)
 		report(t, cfg, res)
