@@ -51,7 +51,7 @@ type window struct {
 	faults []string // errors that the browser has reported
 }
 
-// installed returns the path of a browser. It skips the test if there is none.
+// installed returns the path of a browser. The test fails if there is none.
 func installed(t *testing.T) string {
 	t.Helper()
 	for _, name := range browsers {
@@ -59,7 +59,7 @@ func installed(t *testing.T) string {
 			return path
 		}
 	}
-	t.Skipf("no browser is installed (tried %s); on Debian, run apt-get install chromium-headless-shell",
+	t.Fatalf("no browser is installed (tried %s); on Debian, run apt-get install chromium-headless-shell",
 		strings.Join(browsers, ", "))
 	return ""
 }

@@ -22,7 +22,7 @@ func TestCurlExamples(t *testing.T) {
 	tier.NeedProcesses(t)
 	t.Parallel()
 	if _, err := exec.LookPath("curl"); err != nil {
-		t.Skip("there is no curl")
+		t.Fatal("curl is not installed")
 	}
 	doc, err := os.ReadFile("../../../docs/developing/http-api.md")
 	if err != nil {

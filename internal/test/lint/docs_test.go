@@ -189,37 +189,3 @@ func TestLinks(t *testing.T) {
 		t.Fatal(err)
 	}
 }
-
-func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
-	text := section(t, document(t, "docs/internals/testing.md"), "Check a change")
-	var steps []string
-	for _, m := range regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindAllStringSubmatch(document(t, ".ci/run"), -1) {
-		steps = append(steps, strings.Fields(m[1])...)
-	}
-	if len(steps) == 0 {
-		t.Fatal(".ci/run names no steps")
-	}
-	for _, step := range steps {
-		if !strings.Contains(text, "`"+step+"`") {
-			t.Errorf("docs/internals/testing.md does not describe the step %s", step)
-		}
-	}
-}
-
-// The step "race" skips tests by name in all packages. If two packages shared a listed name, the
-// step would also skip the test that is not slow.
-func TestEachSlowRaceTestExistsOnce(t *testing.T) {
-	packages := make(map[string][]string)
-	for _, f := range source(t).Files {
-		for _, d := range f.AST.Decls {
-			if fn, ok := d.(*ast.FuncDecl); ok && f.Test {
-				packages[fn.Name.Name] = append(packages[fn.Name.Name], f.Dir)
-			}
-		}
-	}
-	for _, name := range regexp.MustCompile(`(?m)^Test.*`).FindAllString(document(t, ".ci/race-slow"), -1) {
-		if len(packages[name]) != 1 {
-			t.Errorf(".ci/race-slow names %s, which exists in %v", name, packages[name])
-		}
-	}
-}

@@ -1,0 +1,95 @@
+package lint
+
+import (
+	"go/ast"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+func TestEveryStepOfTheCheckIsDescribed(t *testing.T) {
+	text := section(t, document(t, "docs/internals/testing.md"), "Check a change")
+	var steps []string
+	for _, m := range regexp.MustCompile(`steps=\(([a-z0-9 ]+)\)`).FindAllStringSubmatch(document(t, ".ci/run"), -1) {
+		steps = append(steps, strings.Fields(m[1])...)
+	}
+	if len(steps) == 0 {
+		t.Fatal(".ci/run names no steps")
+	}
+	for _, step := range steps {
+		if !strings.Contains(text, "`"+step+"`") {
+			t.Errorf("docs/internals/testing.md does not describe the step %s", step)
+		}
+	}
+}
+
+// testPackages returns the directories that define each function of the test files.
+func testPackages(t *testing.T) map[string][]string {
+	packages := make(map[string][]string)
+	for _, f := range source(t).Files {
+		for _, d := range f.AST.Decls {
+			if fn, ok := d.(*ast.FuncDecl); ok && f.Test {
+				packages[fn.Name.Name] = append(packages[fn.Name.Name], f.Dir)
+			}
+		}
+	}
+	return packages
+}
+
+// The step "race" skips tests by name in all packages. If two packages shared a listed name, the
+// step would also skip the test that is not slow.
+func TestEachSlowRaceTestExistsOnce(t *testing.T) {
+	packages := testPackages(t)
+	for _, name := range regexp.MustCompile(`(?m)^Test.*`).FindAllString(document(t, ".ci/race-slow"), -1) {
+		if len(packages[name]) != 1 {
+			t.Errorf(".ci/race-slow names %s, which exists in %v", name, packages[name])
+		}
+	}
+}
+
+// "go test -run" passes if its pattern matches no test, so a renamed test would silently drop out
+// of its step.
+func TestEachTestThatCINamesExists(t *testing.T) {
+	names := slices.Collect(maps.Keys(testPackages(t)))
+	for _, pattern := range regexp.MustCompile(`\bTest[A-Z]\w*\$?`).FindAllString(document(t, ".ci/run"), -1) {
+		if !slices.ContainsFunc(names, regexp.MustCompile(pattern).MatchString) {
+			t.Errorf(".ci/run selects %s, which matches no test", pattern)
+		}
+	}
+}
+
+// The script runs with scripts in place of go and gofmt, which make its steps fail.
+func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
+	tier.NeedProcesses(t)
+	for _, test := range []struct {
+		name, gofmt, goCommand, want string
+		exit                         int
+	}{
+		{"all pass", "", "", `format +passed .*\nvet +passed .*\nci: passed`, 0},
+		{"the first step fails", "echo a.go", "", `format +FAILED .*\nvet +passed .*\nci: FAILED`, 1},
+		{"a step's first command fails", "", `[ "$1" != vet ]`, `vet +FAILED .*\nci: FAILED`, 1},
+		{"a failure is lost", "echo a.go", `rm -f "$TMPDIR"/*/results`, `format +FAILED without.*\nci: FAILED`, 1},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			bin := t.TempDir()
+			for name, script := range map[string]string{"gofmt": test.gofmt, "go": test.goCommand} {
+				if err := os.WriteFile(filepath.Join(bin, name), []byte("#!/bin/sh\n"+script), 0o755); err != nil {
+					t.Fatal(err)
+				}
+			}
+			ci := exec.CommandContext(t.Context(), "../../../.ci/run", "format", "vet")
+			ci.Env = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir())
+			out, err := ci.CombinedOutput()
+			if ci.ProcessState.ExitCode() != test.exit || !regexp.MustCompile(test.want).Match(out) {
+				t.Errorf("got %v, want exit code %d and %s in:\n%s", err, test.exit, test.want, out)
+			}
+		})
+	}
+}
