@@ -90,6 +90,17 @@ func TestNodeStopsWhenItsLogCannotBeSynced(t *testing.T) {
 	}
 }
 
+// An I/O error may be temporary, and a restore from a copy would discard acknowledged writes.
+func TestUnreadableStoreNeedsARestoreOnlyIfItIsCorrupt(t *testing.T) {
+	for cause, want := range map[error]string{
+		syscall.EIO: "start the node again", fault.New(fault.Corrupt, "wrong checksum"): "restore the store",
+	} {
+		if got := fault.As(unreadable("dir", cause)).Remedy; !strings.Contains(got, want) {
+			t.Errorf("%v: the remedy is %q, want %q", cause, got, want)
+		}
+	}
+}
+
 // The state store can be rebuilt from the log, so the node retries flushes during a temporary disk
 // failure. Writes that were acknowledged in the meantime survive a restart.
 func TestStateStoreThatCannotFlushLosesNothing(t *testing.T) {
