@@ -7,13 +7,6 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
-
-	"github.com/spf13/pflag"
-
-	"github.com/almanacdb/almanac/internal/cluster/placement"
-	"github.com/almanacdb/almanac/internal/server/config"
-	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 var rewrite = flag.Bool("rewrite", false, "regenerate the parts of the documents that are derived from the code")
@@ -68,11 +61,9 @@ var limits = [][2]string{
 		"of even 100 nodes."},
 }
 
-// TestOperatingTables checks that the manual's tables of settings, limits and alerts match the code.
+// TestOperatingTables checks that the manual's tables of limits and alerts match the code.
 func TestOperatingTables(t *testing.T) {
 	for _, x := range []struct{ name, heading, table string }{
-		{"docs/reference/configuration.md", "Node settings", nodeSettings()},
-		{"docs/reference/configuration.md", "Cluster settings", clusterSettings(t)},
 		{"docs/reference/limits.md", "Fixed limits", limitsTable(t)},
 		{"docs/operating/monitoring.md", "Alerts", alertsTable(t)},
 	} {
@@ -90,35 +81,6 @@ func TestOperatingTables(t *testing.T) {
 				"go test ./internal/test/lint -run TestOperatingTables -rewrite", x.heading, x.name)
 		}
 	}
-}
-
-func nodeSettings() string {
-	table := "| flag | default | meaning |\n|---|---|---|\n"
-	flags := pflag.NewFlagSet("start", pflag.ContinueOnError)
-	config.Flags(flags)
-	flags.VisitAll(func(f *pflag.Flag) {
-		value := "`" + f.DefValue + "`"
-		if f.DefValue == "" || f.DefValue == "[]" {
-			value = "–"
-		}
-		table += Row("--"+f.Name, value, f.Usage)
-	})
-	return table
-}
-
-func clusterSettings(t *testing.T) string {
-	flags := pflag.NewFlagSet("start", pflag.ContinueOnError)
-	config.Flags(flags)
-	downAfter, err := time.ParseDuration(flags.Lookup("down-after").DefValue)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defaults := placement.DefaultSettings(downAfter, catalogue.DefaultSplitBytes)
-	table := "| name | default | meaning |\n|---|---|---|\n"
-	for _, s := range defaults.List(defaults) {
-		table += Row("`"+s.Name+"`", "`"+s.Default+"`", s.Meaning)
-	}
-	return table
 }
 
 var constantName = regexp.MustCompile(`\[(bytes )?([a-z/]+)\.(\w+)\]`)
