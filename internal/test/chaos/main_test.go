@@ -21,6 +21,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/test/mutation"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var (
@@ -84,6 +85,7 @@ func needChaos(t *testing.T) {
 		t.Skip("real processes in network namespaces: needs root and the Debian packages iproute2 and nftables; " +
 			"run with ALMANAC_CHAOS=1 go test ./internal/test/chaos -v -timeout 0 -duration 2m")
 	}
+	tier.DependOnSource()
 }
 
 // TestMain builds the binary and re-executes the test in a new network namespace. Nothing that the

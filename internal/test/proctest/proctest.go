@@ -12,11 +12,14 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // Build builds the almanac binary in dir, with the given flags of go build, and returns its path.
 // With -trimpath, builds in different checkouts share the build cache.
 func Build(dir string, flags ...string) (string, error) {
+	tier.DependOnSource()
 	binary := filepath.Join(dir, "almanac")
 	args := append([]string{"build", "-trimpath", "-o", binary}, flags...)
 	build := exec.Command("go", append(args, "github.com/almanacdb/almanac/cmd/almanac")...)

@@ -3,8 +3,6 @@ package tier
 import (
 	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 )
@@ -25,7 +23,8 @@ func ReplayOnFailure(t testing.TB) {
 // root, in the same tier and with the same flags.
 func ReplayCommand(t testing.TB) string {
 	name, _, _ := strings.Cut(t.Name(), "/")
-	command := fmt.Sprintf("go test ./%s -run '^%s$'", packagePath(t), name)
+	_, dir := locate()
+	command := fmt.Sprintf("go test ./%s -run '^%s$'", dir, name)
 	if full() {
 		command = "ALMANAC_FULL=1 " + command
 	}
@@ -40,18 +39,4 @@ func Flags() (args []string) {
 		}
 	})
 	return args
-}
-
-// packagePath returns the test's working directory, relative to the root of its module.
-func packagePath(t testing.TB) string {
-	dir, err := os.Getwd()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for root := dir; root != filepath.Dir(root); root = filepath.Dir(root) {
-		if _, err := os.Stat(filepath.Join(root, "go.mod")); err == nil {
-			return filepath.ToSlash(strings.TrimPrefix(dir, root+string(filepath.Separator)))
-		}
-	}
-	return dir
 }

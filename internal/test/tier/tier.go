@@ -4,10 +4,13 @@ package tier
 
 import (
 	"flag"
+	"io/fs"
 	"os"
+	"path/filepath"
 	"runtime"
 	"runtime/debug"
 	"strconv"
+	"sync"
 	"testing"
 )
 
@@ -41,6 +44,33 @@ func NeedProcesses(t testing.TB) {
 	if !Processes() {
 		t.Skip("starts other programs: set ALMANAC_E2E=1")
 	}
+	dependOnSourceOnce()
+}
+
+var dependOnSourceOnce = sync.OnceFunc(DependOnSource)
+
+// DependOnSource makes Go's test cache discard the package's result when the product's source
+// changes. A test that builds the binary needs this, because it does not import the binary's
+// packages. The cache records the directories that a running test lists, with the sizes and times
+// of their files, so a call in TestMain has no effect.
+func DependOnSource() {
+	root, _ := locate()
+	_, _ = os.Stat(filepath.Join(root, "go.mod"))
+	for _, dir := range []string{"api", "client", "cmd", "internal"} {
+		_ = filepath.WalkDir(filepath.Join(root, dir), func(string, fs.DirEntry, error) error { return nil })
+	}
+}
+
+// locate returns the root of the test's module, and the path from there to the working directory.
+func locate() (root, relative string) {
+	dir, _ := os.Getwd()
+	for root = dir; root != filepath.Dir(root); root = filepath.Dir(root) {
+		if _, err := os.Stat(filepath.Join(root, "go.mod")); err == nil {
+			relative, _ = filepath.Rel(root, dir)
+			return root, filepath.ToSlash(relative)
+		}
+	}
+	return dir, "."
 }
 
 // MostlyWaiting lets more of a package's parallel tests run at once than the machine has cores,
