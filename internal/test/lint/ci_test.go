@@ -74,7 +74,7 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 	}{
 		{"all pass", "", "", `format +passed .*\nvet +passed .*\nci: passed`, 0},
 		{"the first step fails", "echo a.go", "", `format +FAILED .*\nvet +passed .*\nci: FAILED`, 1},
-		{"a step's first command fails", "", `[ "$1" != vet ]`, `vet +FAILED .*\nci: FAILED`, 1},
+		{"a step continues", "", `echo "$@"; [ "$1" != vet ]`, `(?s)-C bench vet.*vet +FAILED .*\nci: FAILED`, 1},
 		{"a failure is lost", "echo a.go", `rm -f "$TMPDIR"/*/results`, `format +FAILED without.*\nci: FAILED`, 1},
 	} {
 		t.Run(test.name, func(t *testing.T) {
