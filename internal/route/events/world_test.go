@@ -2,7 +2,6 @@ package events_test
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
@@ -31,9 +30,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var protocol = flag.String("protocol", "raft", "how topics replicate: raft or chain")
+var protocol = tier.ProtocolFlag("raft", "how topics replicate: raft or chain")
 
 // createTopic makes a topic that replicates as the flag says.
 func (m *member) createTopic(ctx context.Context, req wire.CreateTopic) (*wire.PlacementReply, error) {

@@ -76,7 +76,7 @@ func work() string { return os.Getenv(workVar) }
 
 func binary() string { return filepath.Join(work(), "almanac") }
 
-func enabled() bool { return os.Getenv("ALMANAC_CHAOS") == "1" }
+func enabled() bool { return tier.Enabled("ALMANAC_CHAOS") }
 
 // needChaos skips the test unless ALMANAC_CHAOS is set.
 func needChaos(t *testing.T) {

@@ -148,6 +148,7 @@ func Injection(t *Tree) []Violation {
 // panicsAllowed lists the functions outside package invariant that may panic, each with its
 // reason.
 var panicsAllowed = map[string]string{
+	"internal/test/tier/settings.go Enabled": "TestMain calls it, and has no test that could fail",
 	"internal/statemachine/chain/machine.go (*Machine).broken": "a violated invariant or an unreadable log, " +
 		"reported as an error that identifies the range",
 	"internal/statemachine/raft/logger.go (*logger).broken": "the Raft library reports violated invariants to its " +

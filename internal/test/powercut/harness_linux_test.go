@@ -13,6 +13,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var scratch string // directory of the binaries
@@ -44,7 +45,7 @@ var (
 // needPower skips the test unless ALMANAC_POWER is set. Then the given commands must exist.
 func needPower(t *testing.T, commands ...string) {
 	t.Helper()
-	if os.Getenv("ALMANAC_POWER") != "1" {
+	if !tier.Enabled("ALMANAC_POWER") {
 		t.Skip("mounts file systems, as root; run with ALMANAC_POWER=1 go test ./internal/test/powercut -v")
 	}
 	if os.Geteuid() != 0 {

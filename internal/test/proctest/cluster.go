@@ -3,7 +3,6 @@ package proctest
 import (
 	"context"
 	"errors"
-	"flag"
 	"fmt"
 	"strings"
 	"syscall"
@@ -15,11 +14,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // Protocol is the test flag -protocol. It selects the replication protocol of the default keyspace
 // in the clusters that Form creates.
-var Protocol = flag.String("protocol", "raft",
+var Protocol = tier.ProtocolFlag("raft",
 	"the replication protocol of tests that do not choose one: raft or chain")
 
 // Cluster is a cluster of node processes, with a client that connects to all of them.

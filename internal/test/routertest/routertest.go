@@ -6,7 +6,6 @@
 package routertest
 
 import (
-	"flag"
 	"log/slog"
 	"math/rand/v2"
 	"slices"
@@ -39,9 +38,10 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/memengine"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var protocol = flag.String("protocol", "raft", "the replication protocol of the default keyspace: raft or chain")
+var protocol = tier.ProtocolFlag("raft", "the replication protocol of the default keyspace: raft or chain")
 
 // Cluster is a cluster of two in-process nodes.
 type Cluster struct {

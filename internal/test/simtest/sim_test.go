@@ -22,7 +22,7 @@ var (
 	first   = flag.Uint64("first", 1, "the first seed")
 	grow    = flag.Bool("grow", false, "all clusters grow, not only every sixth")
 	simtime = flag.Duration("simtime", 0, "virtual time under faults, by seed")
-	under   = flag.String("protocol", "",
+	under   = tier.ProtocolFlag("",
 		"how the keys replicate in all runs: raft or chain; by default the seed decides")
 )
 

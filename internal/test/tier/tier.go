@@ -15,7 +15,7 @@ import (
 )
 
 // full reports whether the long suites run, as they do in ".ci/run full".
-func full() bool { return os.Getenv("ALMANAC_FULL") == "1" }
+func full() bool { return Enabled("ALMANAC_FULL") }
 
 // Size returns the size of a workload, such as a number of seeds, in this tier. It requires a
 // running test, because Go's test cache ignores the variables that a package reads while it
@@ -36,7 +36,7 @@ func Long(t testing.TB) {
 }
 
 // Processes reports whether tests may build the binary and start other programs.
-func Processes() bool { return os.Getenv("ALMANAC_E2E") == "1" }
+func Processes() bool { return Enabled("ALMANAC_E2E") }
 
 // NeedProcesses skips a test that builds the binary or starts other programs, unless those may run.
 func NeedProcesses(t testing.TB) {

@@ -1,0 +1,36 @@
+package tier
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+)
+
+// Enabled reports whether an environment variable that selects tests is 1. It panics on a value
+// such as "true", because the run would otherwise skip the requested tests and pass.
+func Enabled(variable string) bool {
+	value := os.Getenv(variable)
+	if value != "" && value != "0" && value != "1" {
+		panic(fmt.Sprintf("%s must be 0 or 1, not %q", variable, value))
+	}
+	return value == "1"
+}
+
+// ProtocolFlag defines the flag -protocol, which accepts only the name of a replication protocol.
+func ProtocolFlag(value, usage string) *string {
+	flag.Var((*protocolValue)(&value), "protocol", usage)
+	return &value
+}
+
+type protocolValue string
+
+func (p *protocolValue) String() string { return string(*p) }
+
+func (p *protocolValue) Set(name string) error {
+	if name != "raft" && name != "chain" {
+		return errors.New("must be raft or chain")
+	}
+	*p = protocolValue(name)
+	return nil
+}
