@@ -23,12 +23,7 @@ const (
 // TestCommandLineReferenceIsCurrent checks that the reference page matches the command tree. With
 // -rewrite, it regenerates the page.
 func TestCommandLineReferenceIsCurrent(t *testing.T) {
-	// Some flags take their defaults from the environment, which must not leak into the page.
-	for _, variable := range os.Environ() {
-		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "ALMANAC_") {
-			t.Setenv(name, "")
-		}
-	}
+	t.Setenv("ALMANAC_ENDPOINTS", "") // the default of a flag, which TestMain has changed
 	want := commandLineReference(newRootCommand(&cli.App{}))
 	if *rewrite {
 		if err := os.WriteFile(referencePage, []byte(want), 0o644); err != nil {

@@ -28,6 +28,7 @@ func TestMain(m *testing.M) {
 			return 0
 		}))
 	}
+	tier.ClearEnvironment()
 	// This is the address of newShell's server. Parallel tests may not set it themselves.
 	_ = os.Setenv("ALMANAC_ENDPOINTS", "a:1")
 	tier.MostlyWaiting()

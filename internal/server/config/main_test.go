@@ -4,7 +4,11 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/test/leaktest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestMain checks that no test leaves a goroutine behind.
-func TestMain(m *testing.M) { leaktest.Main(m) }
+func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
+	leaktest.Main(m)
+}

@@ -33,6 +33,7 @@ var binary = sync.OnceValues(func() (string, error) {
 })
 
 func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
 	if !tier.Processes() {
 		fmt.Println("these tests start other programs: set ALMANAC_E2E=1")
 		return

@@ -92,6 +92,7 @@ func needChaos(t *testing.T) {
 // test creates there has a name outside the namespace, so the kernel removes all of it when the
 // last process exits, however the run ends.
 func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
 	if endpoints := os.Getenv(consumerOf); endpoints != "" {
 		fmt.Fprintln(os.Stderr, consume(endpoints))
 		os.Exit(1)

@@ -21,6 +21,7 @@ import (
 var binary string
 
 func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
 	if !tier.Processes() {
 		os.Exit(m.Run()) // every test skips
 	}

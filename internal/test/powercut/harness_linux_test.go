@@ -19,6 +19,7 @@ import (
 var scratch string // directory of the binaries
 
 func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
 	if name := os.Getenv(syncerFile); name != "" {
 		syncer(name)
 		os.Exit(1)

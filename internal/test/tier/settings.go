@@ -17,6 +17,14 @@ func Enabled(variable string) bool {
 	return value == "1"
 }
 
+// ClearEnvironment removes the variables that point the almanac command at a developer's own
+// cluster. Call it in TestMain of a package that runs commands.
+func ClearEnvironment() {
+	for _, name := range []string{"CERTS", "CONFIG", "ENDPOINTS", "KEYSPACE", "TOKEN_FILE"} {
+		_ = os.Unsetenv("ALMANAC_" + name)
+	}
+}
+
 // ProtocolFlag defines the flag -protocol, which accepts only the name of a replication protocol.
 func ProtocolFlag(value, usage string) *string {
 	flag.Var((*protocolValue)(&value), "protocol", usage)
