@@ -210,14 +210,14 @@ func (c *Cluster) KillAll() {
 // command returns the command that runs the node.
 func (n *Node) command() (program string, args []string) {
 	var peers []string
-	for _, m := range n.cluster.Nodes {
-		peers = append(peers, m.Peer)
+	if len(n.cluster.Nodes) > 1 {
+		for _, m := range n.cluster.Nodes {
+			peers = append(peers, m.Peer)
+		}
 	}
+	// Even an empty --join overrides ALMANAC_JOIN, which may name one of the user's real clusters.
 	args = []string{"start", "--data-dir", n.Dir, "--listen", n.Address, "--peer", n.Peer, "--http", n.HTTP,
-		"--memory", n.cluster.opts.Memory}
-	if len(peers) > 1 {
-		args = append(args, "--join", strings.Join(peers, ","))
-	}
+		"--memory", n.cluster.opts.Memory, "--join", strings.Join(peers, ",")}
 	return n.cluster.opts.Binary, append(args, n.cluster.opts.Args...)
 }
 

@@ -639,7 +639,8 @@ func TestDemo(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)
 	for _, args := range [][]string{{"demo", "--exit"}, {"demo", "--exit", "--secure", "--nodes", "1"}} {
-		a := run(t, 3*time.Minute, "", binary, args...)
+		// The demo's nodes must not try to join the cluster that the user's environment names.
+		a := run(t, 3*time.Minute, "", "env", append([]string{"ALMANAC_JOIN=127.0.0.1:1", binary}, args...)...)
 		if a.code != 0 {
 			t.Fatalf("%v: exit %d after %v\n%s%s", args, a.code, a.took, a.out, a.err)
 		}
