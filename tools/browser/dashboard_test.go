@@ -24,6 +24,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // browsers lists the supported browser binaries. The tests use the first one that is installed.
@@ -49,6 +50,11 @@ type window struct {
 
 	mu     sync.Mutex
 	faults []string // errors that the browser has reported
+}
+
+func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
+	m.Run()
 }
 
 // installed returns the path of a browser. The test fails if there is none.

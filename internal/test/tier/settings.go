@@ -5,6 +5,8 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"regexp"
+	"strings"
 )
 
 // Enabled reports whether an environment variable that selects tests is 1. It panics on a value
@@ -17,11 +19,19 @@ func Enabled(variable string) bool {
 	return value == "1"
 }
 
-// ClearEnvironment removes the variables that point the almanac command at a developer's own
-// cluster. Call it in TestMain of a package that runs commands.
+// testVariable matches the variables that configure tests, and not the product.
+var testVariable = regexp.MustCompile(`^ALMANAC_(CHAOS|COST|E2E|FAIR|FULL|JAEGER|KUBE_APISERVER|MUTATION|PEERS|` +
+	`PICTURES|POWER|PROMETHEUS|TEST|WEED)[_=]`)
+
+// ClearEnvironment removes the settings of the almanac command from the environment. They would
+// make tests fail, or make a test's node join the developer's own cluster. Call it in TestMain of a
+// package that runs commands.
 func ClearEnvironment() {
-	for _, name := range []string{"CERTS", "CONFIG", "ENDPOINTS", "KEYSPACE", "TOKEN_FILE"} {
-		_ = os.Unsetenv("ALMANAC_" + name)
+	for _, variable := range os.Environ() {
+		if strings.HasPrefix(variable, "ALMANAC_") && !testVariable.MatchString(variable) {
+			name, _, _ := strings.Cut(variable, "=")
+			_ = os.Unsetenv(name)
+		}
 	}
 }
 

@@ -2,6 +2,7 @@ package tier
 
 import (
 	"flag"
+	"os"
 	"testing"
 )
 
@@ -13,6 +14,17 @@ func TestEnabledRejectsOtherValues(t *testing.T) {
 		}
 	}()
 	Enabled("ALMANAC_FULL")
+}
+
+func TestClearEnvironmentKeepsOnlyTestVariables(t *testing.T) {
+	for name, want := range map[string]string{
+		"ALMANAC_JOIN": "", "ALMANAC_PEER": "", "ALMANAC_CERTS": "", "ALMANAC_PEERS": "1", "ALMANAC_CHAOS_WORK": "1",
+	} {
+		t.Setenv(name, "1")
+		if ClearEnvironment(); os.Getenv(name) != want {
+			t.Errorf("%s is %q, want %q", name, os.Getenv(name), want)
+		}
+	}
 }
 
 var protocol = ProtocolFlag("raft", "an example")
