@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -75,6 +76,7 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 		{"all pass", "", "", `format +passed .*\nvet +passed .*\nci: passed`, 0},
 		{"the first step fails", "echo a.go", "", `format +FAILED .*\nvet +passed .*\nci: FAILED`, 1},
 		{"a step continues", "", `echo "$@"; [ "$1" != vet ]`, `(?s)-C bench vet.*vet +FAILED .*\nci: FAILED`, 1},
+		{"Ctrl-C", `trap "exit 1" INT; kill -INT 0`, "", `^ci: format\n$`, 130},
 		{"a failure is lost", "echo a.go", `rm -f "$TMPDIR"/*/results`, `format +FAILED without.*\nci: FAILED`, 1},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -86,6 +88,7 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 			}
 			ci := exec.CommandContext(t.Context(), "../../../.ci/run", "format", "vet")
 			ci.Env = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir())
+			ci.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // limits the reach of "kill 0"
 			out, err := ci.CombinedOutput()
 			if ci.ProcessState.ExitCode() != test.exit || !regexp.MustCompile(test.want).Match(out) {
 				t.Errorf("got %v, want exit code %d and %s in:\n%s", err, test.exit, test.want, out)
