@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"runtime"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -54,7 +55,7 @@ func take(first, n uint64) (broken []string, count map[string]int) {
 			for seed := next.Add(1) - 1; seed < end; seed = next.Add(1) - 1 {
 				w := newWorld(seed, own)
 				w.shown = n == 1
-				if w.walk(); w.bad != "" {
+				if w.walkAndRecover(); w.bad != "" {
 					next.Store(end) // the others end too
 					mu.Lock()
 					broken = append(broken,
@@ -74,6 +75,16 @@ func take(first, n uint64) (broken []string, count map[string]int) {
 	}
 	walkers.Wait()
 	return broken, count
+}
+
+// walkAndRecover reports a panic as a violation, so that the failure names the walk.
+func (w *world) walkAndRecover() {
+	defer func() {
+		if r := recover(); r != nil {
+			w.bad = fmt.Sprintf("panic: %v\n%s", r, debug.Stack())
+		}
+	}()
+	w.walk()
 }
 
 // tick is the time between two timestamps of the oracle. A request number's millisecond has a few.
