@@ -23,7 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-var work = flag.Duration("work", 0, "how long TestPictures runs its workload before it takes screenshots")
+var work = flag.Duration("workload", 0, "how long TestPictures runs its workload before it takes screenshots")
 
 // kinds describes the topics of an imaginary shop. rate is the approximate number of events per
 // minute, which is scaled up during the day and down at night.
@@ -67,10 +67,11 @@ func small(t *testing.T, whole []byte) []byte {
 }
 
 // TestPictures takes screenshots for the documentation, after running a workload for the duration
-// given by -work. It is skipped without that flag. ALMANAC_PICTURES names the output directory.
+// given by -workload. It is skipped without that flag. ALMANAC_PICTURES names the output
+// directory.
 func TestPictures(t *testing.T) {
 	if *work == 0 {
-		t.Skip("the flag -work is not set")
+		t.Skip("the flag -workload is not set")
 	}
 	browser, c := installed(t), cluster(t)
 	api, ctx := c.NewClient(client.Options{}), poll.Context(t, *work+5*time.Minute)

@@ -19,7 +19,7 @@ import (
 var (
 	schedules = flag.Int("schedules", 0, "how many random schedules to run; 0: as many as the tier has")
 	firstSeed = flag.Uint64("first", 1, "the seed of the first schedule")
-	traced    = flag.Bool("trace", false, "show what happened in the first schedule that fails")
+	traced    = flag.Bool("steps", false, "show what happened in the first schedule that fails")
 )
 
 // step lets one thing happen somewhere.
@@ -199,7 +199,7 @@ func TestSchedules(t *testing.T) {
 				w, wrong := run(*firstSeed+i, nil)
 				if wrong != "" {
 					t.Errorf("%s\nreplay: go test ./internal/statemachine/chain -run TestSchedules -first %d "+
-						"-schedules 1 -trace", wrong, *firstSeed+i)
+						"-schedules 1 -steps", wrong, *firstSeed+i)
 					if *traced {
 						run(*firstSeed+i, t.Logf)
 					}

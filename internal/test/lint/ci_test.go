@@ -66,6 +66,20 @@ func TestEachTestThatCINamesExists(t *testing.T) {
 	}
 }
 
+// "go test" consumes its own flags, so a test would never receive a flag of the same name.
+func TestTestFlagsDifferFromThoseOfGoTest(t *testing.T) {
+	reserved := regexp.MustCompile(`\bflag\.\w+\("([acnopvx]|args|artifacts|bench|count|cover|cpu|exec|failfast|fuzz|` +
+		`json|list|mod|overlay|parallel|race|run|short|shuffle|skip|tags|timeout|trace|vet|work)"`)
+	for _, f := range source(t).Files {
+		if !f.Test {
+			continue
+		}
+		for _, m := range reserved.FindAllStringSubmatch(document(t, f.Path), -1) {
+			t.Errorf("%s defines -%s, which is a flag of go test", f.Path, m[1])
+		}
+	}
+}
+
 // The script runs with scripts in place of go and gofmt, which make its steps fail.
 func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 	tier.NeedProcesses(t)
