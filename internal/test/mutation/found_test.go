@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -139,20 +140,51 @@ func TestMutationsFailUnitTests(t *testing.T) {
 	if out, err := exec.Command("go", build...).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+	run := func(pkg, test, bug string, args ...string) (string, error) {
+		args = append(args, "-test.run", "^"+test+"$", "-test.timeout", "10m")
+		cmd := exec.Command(filepath.Join(programs, path.Base(pkg)+".test"), args...)
+		cmd.Dir, cmd.Env = "../../"+pkg, append(os.Environ(), Env+"="+bug)
+		out, err := cmd.CombinedOutput()
+		return string(out), err
+	}
+	// A test that also fails without the bug proves nothing. Several rows may share such a run.
+	controls := make(map[[2]string]func() (string, error))
 	for _, x := range rows {
+		key := [2]string{x.pkg, x.test}
+		if controls[key] == nil {
+			controls[key] = sync.OnceValues(func() (string, error) { return run(x.pkg, x.test, "") })
+		}
+		control := controls[key]
 		t.Run(names[x.bug], func(t *testing.T) {
 			t.Parallel()
-			args := []string{"-test.run", "^" + x.test + "$", "-test.timeout", "10m"}
-			if x.test == "TestModel" { // any failure will do, so skip shrinking
-				args = append(args, "-rapid.shrinktime=0s", "-rapid.nofailfile", "-rapid.checks=10000")
+			if out, err := control(); err != nil {
+				t.Fatalf("%s fails without the bug: %v\n%s", x.test, err, out)
 			}
-			run := exec.Command(filepath.Join(programs, path.Base(x.pkg)+".test"), args...)
-			run.Dir, run.Env = "../../"+x.pkg, append(os.Environ(), fmt.Sprintf("%s=%d", Env, x.bug))
-			out, err := run.CombinedOutput()
-			if err == nil || !strings.Contains(string(out), "--- FAIL: "+x.test) &&
-				!strings.Contains(string(out), "panic: ") {
+			var args []string
+			if x.test == "TestModel" { // any failure will do, so skip shrinking
+				args = []string{"-rapid.shrinktime=0s", "-rapid.nofailfile", "-rapid.checks=10000"}
+			}
+			if out, err := run(x.pkg, x.test, fmt.Sprintf("%d", x.bug), args...); err == nil || !detected(x.test, out) {
 				t.Errorf("%s does not detect the bug: %v\n%s", x.test, err, out)
 			}
 		})
+	}
+}
+
+// detected reports whether the output of a failed run shows that the test found a bug. A timeout
+// does not show that, because a busy machine can cause it too.
+func detected(test, out string) bool {
+	return strings.Contains(out, "--- FAIL: "+test) ||
+		strings.Contains(out, "panic: ") && !strings.Contains(out, "panic: test timed out")
+}
+
+func TestDetectedIgnoresTimeouts(t *testing.T) {
+	for out, want := range map[string]bool{
+		"--- FAIL: TestModel (0.01s)": true, "panic: index out of range": true,
+		"panic: test timed out after 10m0s": false, "flag provided but not defined": false,
+	} {
+		if detected("TestModel", out) != want {
+			t.Errorf("%q: want %v", out, want)
+		}
 	}
 }

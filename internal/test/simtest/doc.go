@@ -7,10 +7,10 @@
 //
 // # Running
 //
-//	go test ./internal/test/simtest                         four seeds and the scripts
+//	go test ./internal/test/simtest                         two seeds and a few short tests
 //	go test ./internal/test/simtest -v -search 5m -procs 2  new seeds for 5 minutes, in two processes
 //	go test ./internal/test/simtest -seed 17                one seed; -v prints its whole trace
-//	go test ./internal/test/simtest -run Seeds -seeds 2000  2000 seeds in sequence
+//	go test ./internal/test/simtest -run Seeds -seeds 50    50 seeds in sequence
 //	go test ./internal/test/simtest -protocol chain -seed 1 one seed with chain replication
 //
 // With ALMANAC_FULL=1, the first command runs all tests, with a dozen seeds. -simtime 5m extends
