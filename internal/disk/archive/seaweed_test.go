@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/test/fakes3"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 var seaweedPort = flag.Int("seaweed-port", 23600, "the first of four loopback ports for SeaweedFS; gRPC adds 10000")
@@ -24,10 +25,7 @@ var seaweedPort = flag.Int("seaweed-port", 23600, "the first of four loopback po
 // startSeaweedFS runs a real S3 server with one bucket on loopback, and points the environment to
 // it.
 func startSeaweedFS(t *testing.T, bucketName string) {
-	program := os.Getenv("ALMANAC_WEED")
-	if program == "" {
-		t.Skip("set ALMANAC_WEED to the path of SeaweedFS's weed program")
-	}
+	program := tier.Program(t, "ALMANAC_WEED", "set it to the path of SeaweedFS's weed program")
 	port, dir := *seaweedPort, t.TempDir()
 	fakes3.New(t) // This clears the developer's own AWS settings.
 	t.Setenv("AWS_ENDPOINT_URL", fmt.Sprintf("http://127.0.0.1:%d", port))

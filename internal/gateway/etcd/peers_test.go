@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -23,16 +22,13 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/routertest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // peer returns the path of a program that tools/peers/build has built in the directory
 // ALMANAC_PEERS.
 func peer(t *testing.T, name string) string {
-	dir := os.Getenv("ALMANAC_PEERS")
-	if dir == "" {
-		t.Skip("ALMANAC_PEERS is not set; see tools/peers/build")
-	}
-	return filepath.Join(dir, name)
+	return filepath.Join(tier.Program(t, "ALMANAC_PEERS", "see tools/peers/build"), name)
 }
 
 // startEtcd runs a single etcd and returns a connection to it.

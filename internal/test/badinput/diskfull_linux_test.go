@@ -25,9 +25,7 @@ import (
 func smallDisk(t *testing.T, mib int) (dir string, grow func(mib int)) {
 	t.Helper()
 	dir = t.TempDir()
-	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, fmt.Sprintf("size=%dm", mib)); err != nil {
-		t.Skipf("a small file system is needed, and this user cannot mount one: %v", err)
-	}
+	tier.NeedRoot(t, "mount a file system", syscall.Mount("tmpfs", dir, "tmpfs", 0, fmt.Sprintf("size=%dm", mib)))
 	t.Cleanup(func() { _ = syscall.Unmount(dir, syscall.MNT_DETACH) })
 	return dir, func(mib int) {
 		if err := syscall.Mount("tmpfs", dir, "tmpfs", syscall.MS_REMOUNT, fmt.Sprintf("size=%dm", mib)); err != nil {
@@ -43,7 +41,7 @@ func TestUnwritableDataDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := syscall.Mount("tmpfs", disk, "tmpfs", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""); err != nil {
-		t.Skipf("cannot make a file system read-only: %v", err)
+		t.Fatalf("cannot make a file system read-only: %v", err)
 	}
 	for _, dir := range []string{disk + "/data", disk + "/new", "/proc/new/data"} {
 		shell{}.refused(t, exitError, "internal", "that this user has", "", "start", "--data-dir", dir,

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -27,11 +26,7 @@ import (
 func peerProgram(t *testing.T, name string) string {
 	t.Helper()
 	tier.NeedProcesses(t)
-	dir := os.Getenv("ALMANAC_PEERS")
-	if dir == "" {
-		t.Skip("ALMANAC_PEERS is not set: tools/peers/build DIR builds what it names")
-	}
-	return filepath.Join(dir, name)
+	return filepath.Join(tier.Program(t, "ALMANAC_PEERS", "see tools/peers/build"), name)
 }
 
 // startEtcd starts an etcd of one node and returns its client address. If there are flags, they must

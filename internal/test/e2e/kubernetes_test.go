@@ -33,11 +33,7 @@ type apiServer struct {
 
 func needAPIServer(t *testing.T) string {
 	tier.NeedProcesses(t)
-	program := os.Getenv("ALMANAC_KUBE_APISERVER")
-	if program == "" {
-		t.Skip("ALMANAC_KUBE_APISERVER is not set; `.ci/run kubernetes` installs the program")
-	}
-	return program
+	return tier.Program(t, "ALMANAC_KUBE_APISERVER", "`.ci/run kubernetes` installs the program")
 }
 
 // startAPIServer starts an API server that stores its data at the comma-separated endpoints.

@@ -144,10 +144,7 @@ func TestTracesConnectClientGatewayAndLeader(t *testing.T) {
 // programIn returns the program that a variable names, and skips the test if it is not set.
 func programIn(t *testing.T, variable string) string {
 	tier.NeedProcesses(t)
-	if os.Getenv(variable) == "" {
-		t.Skip(variable + " is not set")
-	}
-	return os.Getenv(variable)
+	return tier.Program(t, variable, "the steps `alerts` and `jaeger` of .ci/run provide their programs")
 }
 
 // startServer runs a program with a configuration file until the test ends.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"regexp"
 	"strings"
+	"testing"
 )
 
 // Enabled reports whether an environment variable that selects tests is 1. It panics on a value
@@ -51,4 +52,32 @@ func (p *protocolValue) Set(name string) error {
 	}
 	*p = protocolValue(name)
 	return nil
+}
+
+// Program returns the location of another program from an environment variable. If the variable is
+// not set, it skips the test and shows the hint. If it is empty, a script has failed to find the
+// program, so the test fails.
+func Program(t testing.TB, variable, hint string) string {
+	t.Helper()
+	path, set := os.LookupEnv(variable)
+	if !set {
+		t.Skipf("%s is not set: %s", variable, hint)
+	} else if path == "" {
+		t.Fatalf("%s is empty: %s", variable, hint)
+	}
+	return path
+}
+
+// NeedRoot reports the error of an operation that only root may perform. It skips the test for
+// other users. For root, as in a container with few capabilities, the test fails, because no other
+// run would make up for it.
+func NeedRoot(t testing.TB, operation string, err error) {
+	t.Helper()
+	switch {
+	case err == nil:
+	case os.Geteuid() == 0:
+		t.Fatalf("cannot %s, even as root: %v", operation, err)
+	default:
+		t.Skipf("only root can %s: %v", operation, err)
+	}
 }

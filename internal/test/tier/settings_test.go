@@ -27,6 +27,34 @@ func TestClearEnvironmentKeepsOnlyTestVariables(t *testing.T) {
 	}
 }
 
+// outcome records whether a test was skipped or failed.
+type outcome struct {
+	testing.TB
+	result string
+}
+
+func (o *outcome) Skipf(string, ...any)  { o.result = "skipped" }
+func (o *outcome) Fatalf(string, ...any) { o.result = "failed" }
+
+func TestProgramSkipsOnlyIfTheVariableIsUnset(t *testing.T) {
+	t.Setenv("EMPTY", "")
+	t.Setenv("FOUND", "/bin/program")
+	for variable, want := range map[string]string{"NEVER_SET": "skipped", "EMPTY": "failed", "FOUND": ""} {
+		o := &outcome{TB: t}
+		if Program(o, variable, "a hint"); o.result != want {
+			t.Errorf("%s: got %q, want %q", variable, o.result, want)
+		}
+	}
+}
+
+func TestNeedRootFailsForRoot(t *testing.T) {
+	o := &outcome{TB: t}
+	NeedRoot(o, "mount", os.ErrPermission)
+	if want := map[bool]string{true: "failed", false: "skipped"}[os.Geteuid() == 0]; o.result != want {
+		t.Errorf("got %q, want %q", o.result, want)
+	}
+}
+
 var protocol = ProtocolFlag("raft", "an example")
 
 func TestProtocolFlagRejectsUnknownProtocol(t *testing.T) {
