@@ -83,8 +83,11 @@ func (w *World) salvage(nodes ...*node) (*salvage.Salvage, error) {
 
 // checkSalvage compares salvaged data with what the clients have done so far.
 func (w *World) checkSalvage(s *salvage.Salvage) error {
-	if r := &s.Report; len(r.Missing)+len(r.Incomplete)+len(r.Skipped) > 0 {
-		return fmt.Errorf("missing: %q, incomplete: %q, skipped: %q", r.Missing, r.Incomplete, r.Skipped)
+	// The catalogue lists a new keyspace or topic before its replicas exist. A salvage cannot tell
+	// that from a loss, so it reports the range as missing.
+	missing := slices.DeleteFunc(slices.Clone(s.Report.Missing), w.load.shop.isUnwritten)
+	if r := &s.Report; len(missing)+len(r.Incomplete)+len(r.Skipped) > 0 {
+		return fmt.Errorf("missing: %q, incomplete: %q, skipped: %q", missing, r.Incomplete, r.Skipped)
 	}
 	c := &backupClient{
 		w: w, began: w.mono(), ended: w.mono(), saved: memengine.New(memengine.Options{}), salvaged: true,

@@ -2,6 +2,8 @@ package simtest
 
 import (
 	"fmt"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -25,11 +27,18 @@ type shopClient struct {
 	trying   int  // transactions under way
 	writes   int  // so far, so that each has a value of its own
 	stopped  bool
+	written  int                                // the latest n for which a write was acknowledged
 	gone     map[base.KeyspaceID]base.Timestamp // by when these were deleted
 }
 
 func (c *shopClient) idle() bool     { return c.stopped && c.trying == 0 }
 func (c *shopClient) String() string { return fmt.Sprintf("the client of %s", c.name) }
+
+// isUnwritten reports whether a text names the newest keyspace or topic, and no write to that has
+// been acknowledged.
+func (c *shopClient) isUnwritten(text string) bool {
+	return c != nil && c.written < c.n && strings.Contains(text, strconv.Quote(c.name))
+}
 
 // next makes a keyspace or a topic.
 func (c *shopClient) next() {
@@ -102,11 +111,13 @@ func (c *shopClient) write() {
 	} else {
 		t.Writes = append(t.Writes, mvcc.Write{Key: logical(list(w.rng.IntN(lists))), Value: value})
 	}
+	n := c.n
 	t.done = func(_ base.Timestamp, err error) {
 		c.trying--
 		switch kind := fault.KindOf(err); {
 		case err == nil:
 			w.count.Transferred++
+			c.written = max(c.written, n)
 		case kind != fault.NotFound && kind != fault.ItemRefused && kind != fault.UnknownOutcome && !nothingDone(err):
 			w.violated("a transaction that writes %s was answered: %v", c.name, err)
 		}

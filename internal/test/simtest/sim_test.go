@@ -90,6 +90,9 @@ func replay(t *testing.T, cfg Config) string {
 		Backups: cfg.Backups, Switch: cfg.Switch, Watches: cfg.Watches, Leases: cfg.Leases, Merges: cfg.Merges,
 	}
 	if !reflect.DeepEqual(cfg, byFlags) {
+		if cfg.Seed == *oneSeed {
+			return tier.ReplayCommand(t)
+		}
 		return fmt.Sprintf("%s -seed %d", tier.ReplayCommand(t), cfg.Seed)
 	}
 	s := fmt.Sprintf("go test ./internal/test/simtest -seed %d", cfg.Seed)
