@@ -29,6 +29,8 @@ func TestMain(m *testing.M) {
 		}))
 	}
 	tier.ClearEnvironment()
+	_ = os.Setenv("TZ", "UTC") // commands print times in the local zone
+	time.Local = time.UTC
 	// This is the address of newShell's server. Parallel tests may not set it themselves.
 	_ = os.Setenv("ALMANAC_ENDPOINTS", "a:1")
 	tier.MostlyWaiting()

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/collector"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -26,6 +27,7 @@ import (
 // TestMain checks that the tests' nodes leave no goroutine behind.
 func TestMain(m *testing.M) {
 	tier.MostlyWaiting()
+	collector.ClearEnvironment()
 	leaktest.Main(m, goleak.IgnoreAnyFunction(
 		"github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
 }
