@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -170,6 +171,17 @@ func TestEveryMethodHasMatchingRule(t *testing.T) {
 	})
 	if seen != len(rules) {
 		t.Errorf("there are %d methods and %d rules", seen, len(rules))
+	}
+}
+
+// A new method on keys or events would otherwise escape the rate limits of users.
+func TestEveryMethodIsMeteredOrExempt(t *testing.T) {
+	exempt := regexp.MustCompile(`^/almanac\.v1\.((Access|Backups|Cluster|Groups|Keyspaces|Schedules)/\w+|` +
+		`Events/(\w+Topics?|Settle)|DeadLetters/(Redrive|Purge)|KV/Stream)$`)
+	for method := range rules {
+		if _, isMetered := metered[method]; isMetered == exempt.MatchString(method) {
+			t.Errorf("%s must be either in the table metered or exempt", method)
+		}
 	}
 }
 
