@@ -11,6 +11,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/archive"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
@@ -58,11 +59,16 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 	if err != nil {
 		return nil, err
 	}
-	if err := resolveTransactions(ctx, pieces, &s.Report); err != nil {
-		return nil, err
-	}
 	owners, err := backups.ReadCatalogue(system.read)
 	if err != nil {
+		return nil, err
+	}
+	unused, err := readCounters(system)
+	if err != nil {
+		return nil, err
+	}
+	deleted := func(key []byte) bool { return isDeleted(key, owners, unused) }
+	if err := resolveTransactions(ctx, pieces, deleted, &s.Report); err != nil {
 		return nil, err
 	}
 	access, err := backups.ReadAccess(system.read)
@@ -89,9 +95,7 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 			snapshot.Ranges = append(snapshot.Ranges, s.include(o, p))
 		}
 	}
-	if err := s.reportUnlisted(system, pieces, owners); err != nil {
-		return nil, err
-	}
+	s.reportUnlisted(system, pieces, owners, unused)
 	s.snapshot = apimsg.BackupSnapshot(cluster, snapshot, owners, access, omitted)
 	return s, nil
 }
@@ -133,12 +137,7 @@ func (p *piece) describe(span string) archive.SalvagedRange {
 
 // reportUnlisted reports the keyspaces and topics that are newer than a stale catalogue as missing.
 // Any other range without an owner belongs to a deleted keyspace or topic.
-func (s *Salvage) reportUnlisted(system *piece, pieces []*piece, owners []backups.Owner) error {
-	found, err := system.read(base.PointSpan(catalogue.CountersKey()))
-	var unused catalogue.Counters
-	if err == nil && len(found[0].KVs) > 0 {
-		unused, err = catalogue.CounterTable.Decode(found[0].KVs[0].Value)
-	}
+func (s *Salvage) reportUnlisted(system *piece, pieces []*piece, owners []backups.Owner, unused catalogue.Counters) {
 	for _, p := range pieces {
 		d := &p.state.Descriptor
 		kind, id, next := "keyspace", uint64(d.Keyspace), uint64(unused.Range)
@@ -154,7 +153,28 @@ func (s *Salvage) reportUnlisted(system *piece, pieces []*piece, owners []backup
 			s.Report.Missing = append(s.Report.Missing, text)
 		}
 	}
-	return err
+}
+
+// readCounters returns the lowest IDs that the catalogue has not assigned yet.
+func readCounters(system *piece) (catalogue.Counters, error) {
+	found, err := system.read(base.PointSpan(catalogue.CountersKey()))
+	if err != nil || len(found[0].KVs) == 0 {
+		return catalogue.Counters{}, err
+	}
+	return catalogue.CounterTable.Decode(found[0].KVs[0].Value)
+}
+
+// isDeleted reports whether a key belongs to a keyspace or topic that the catalogue has created and
+// no longer lists.
+func isDeleted(key []byte, owners []backups.Owner, unused catalogue.Counters) bool {
+	if slices.ContainsFunc(owners, func(o backups.Owner) bool { return o.Span().Overlaps(base.PointSpan(key)) }) {
+		return false
+	}
+	if p, err := keys.DecodePartition(key); err == nil {
+		return p.Topic < unused.Topic
+	}
+	keyspace, _, err := keys.DecodeUser(key)
+	return err == nil && base.RangeID(keyspace) < unused.Range // a keyspace has the ID of its first range
 }
 
 // Snapshot describes the salvaged data.

@@ -81,12 +81,12 @@ func (d disk) with(id base.RangeID, span base.Span, term uint64, steps ...step) 
 	return d
 }
 
-func (d disk) withCatalogue() disk {
+func (d disk) withCatalogue(more ...step) disk {
 	record := catalogue.KeyspaceTable.Encode(&catalogue.Keyspace{
 		ID: base.DefaultKeyspace, Name: "default", Protocol: base.ProtocolRaft,
 	})
 	return d.with(base.SystemRange, keys.KeyspaceSpan(base.SystemKeyspace), 6,
-		put(1, 1, catalogue.KeyspaceKey("default"), string(record)))
+		append([]step{put(1, 1, catalogue.KeyspaceKey("default"), string(record))}, more...)...)
 }
 
 // salvaged returns the salvage of some disks, and its keys as "KEY=VALUE KEY=VALUE".
@@ -161,6 +161,37 @@ func TestSalvageReportsWhatIsMissing(t *testing.T) {
 	_, err := From(t.Context(), base.ClusterID{1}, []*Source{newDisk(t, "a").with(2, whole, 6).Source})
 	if fault.KindOf(err) != fault.NotFound || !strings.Contains(err.Error(), "system range") {
 		t.Errorf("without the system range: %v", err)
+	}
+}
+
+// A transaction has committed, and its other part is in a keyspace or topic that has no replica.
+func TestSalvageIgnoresWritesToDeletedKeyspacesAndTopics(t *testing.T) {
+	attempt := base.NewAttempt(at(10_000), 1, 1)
+	for name, test := range map[string]struct {
+		other      []byte
+		incomplete int
+	}{
+		"deleted keyspace":                  {keys.User(7, []byte("k")), 0},
+		"keyspace newer than the catalogue": {keys.User(8, []byte("k")), 1},
+		"deleted topic":                     {keys.Partition(base.PartitionID{Topic: 2}), 0},
+		"topic newer than the catalogue":    {keys.Partition(base.PartitionID{Topic: 3}), 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			counters := catalogue.CounterTable.Encode(&catalogue.Counters{Range: 8, Topic: 3})
+			k := key("a")
+			d := newDisk(t, "survivor").withCatalogue(put(2, 1, catalogue.CountersKey(), string(counters)))
+			d.with(2, whole, 6,
+				step{command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: at(10)}, &twophase.Prewrite{
+					Attempt: attempt, Primary: k, Writes: []mvcc.Write{{Key: k, Value: []byte("x")}},
+					Parts: []twophase.Part{{First: k, Last: k}, {First: test.other, Last: test.other}},
+				}},
+				step{command.Header{Kind: command.KindResolve, SpanEpoch: 1}, &twophase.Resolve{
+					Outcomes: []twophase.Outcome{{Attempt: attempt, Anchor: k, Committed: at(12), Spans: []base.Span{whole}}},
+				}})
+			if s, got := salvaged(t, d); got != "a=x" || len(s.Report.Incomplete) != test.incomplete {
+				t.Errorf("salvaged %q, incomplete %q", got, s.Report.Incomplete)
+			}
+		})
 	}
 }
 

@@ -24,7 +24,9 @@ type transaction struct {
 }
 
 // resolveTransactions commits or aborts every prepared transaction, so that no locks remain.
-func resolveTransactions(ctx context.Context, pieces []*piece, report *archive.Salvage) error {
+func resolveTransactions(
+	ctx context.Context, pieces []*piece, deleted func(key []byte) bool, report *archive.Salvage,
+) error {
 	all, err := findTransactions(pieces)
 	if err == nil {
 		err = findApplied(ctx, pieces, all)
@@ -44,7 +46,7 @@ func resolveTransactions(ctx context.Context, pieces []*piece, report *archive.S
 		switch {
 		case at == 0 && primary.State != twophase.Aborted:
 			report.Aborted = append(report.Aborted, t.String())
-		case at != 0 && !t.complete(pieces, primary):
+		case at != 0 && !t.complete(pieces, primary, deleted):
 			report.Incomplete = append(report.Incomplete, t.String())
 		}
 		for _, p := range t.locked {
@@ -146,8 +148,9 @@ func (t *transaction) decide(pieces []*piece, primary twophase.Record) (base.Tim
 	return at, nil
 }
 
-// complete reports whether all writes of a committed transaction are known to be present.
-func (t *transaction) complete(pieces []*piece, primary twophase.Record) bool {
+// complete reports whether all writes of a committed transaction are known to be present, except
+// those to a keyspace or topic that was deleted since.
+func (t *transaction) complete(pieces []*piece, primary twophase.Record, deleted func(key []byte) bool) bool {
 	anchors := [][]byte{t.Primary}
 	for _, part := range primary.Parts {
 		anchors = append(anchors, part.First, part.Last)
@@ -155,6 +158,8 @@ func (t *transaction) complete(pieces []*piece, primary twophase.Record) bool {
 	return !slices.ContainsFunc(anchors, func(key []byte) bool {
 		p := within(pieces, base.PointSpan(key))[0]
 		switch {
+		case deleted(key):
+			return false
 		case p.candidate == nil:
 			return true
 		case t.Request == (base.RequestID{}):
