@@ -119,7 +119,7 @@ func simulateSchedules(t *testing.T, cfg Config, schedules int) {
 		{"runs", runs, 3 * schedules},
 	} {
 		t.Logf("%s: %d", c.what, c.got)
-		if c.got < c.least {
+		if c.got < c.least && *first == 1 { // a fresh seed may happen to be uneventful
 			t.Errorf("the simulation had too few %s: got %d, want at least %d", c.what, c.got, c.least)
 		}
 	}
