@@ -3,7 +3,6 @@ package grpcapi
 import (
 	"context"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -176,11 +175,27 @@ func TestEveryMethodHasMatchingRule(t *testing.T) {
 
 // A new method on keys or events would otherwise escape the rate limits of users.
 func TestEveryMethodIsMeteredOrExempt(t *testing.T) {
-	exempt := regexp.MustCompile(`^/almanac\.v1\.((Access|Backups|Cluster|Groups|Keyspaces|Schedules)/\w+|` +
-		`Events/(\w+Topics?|Settle)|DeadLetters/(Redrive|Purge)|KV/Stream)$`)
+	exempt := make(map[string]bool)
+	for service, methods := range map[string]string{
+		"Access": "WhoAmI Login Check Set CreateUser AlterUser DeleteUser ListUsers CreateRole AlterRole DeleteRole " +
+			"ListRoles CreateToken DeleteToken ListTokens",
+		"Backups": "Begin Chunk End Load",
+		"Cluster": "Init Join Status Overview Nodes Ranges Routes Split Merge Drain Undrain Remove Leave Move " +
+			"TransferLeader Operators CancelOperator Chains ChangeChain Locks Settings Set",
+		"DeadLetters": "Redrive Purge",
+		"Events":      "CreateTopic ListTopics DescribeTopic AlterTopic DeleteTopic Settle",
+		"Groups":      "Create Alter List Describe LastHour Reset Delete",
+		"Keyspaces":   "Create Alter Describe List Delete Compact",
+		"KV":          "Stream",
+		"Schedules":   "Put Get List SetPaused Delete",
+	} {
+		for method := range strings.FieldsSeq(methods) {
+			exempt["/almanac.v1."+service+"/"+method] = true
+		}
+	}
 	for method := range rules {
-		if _, isMetered := metered[method]; isMetered == exempt.MatchString(method) {
-			t.Errorf("%s must be either in the table metered or exempt", method)
+		if _, isMetered := metered[method]; isMetered == exempt[method] {
+			t.Errorf("%s must be either in the table metered or in this test's exemptions", method)
 		}
 	}
 }

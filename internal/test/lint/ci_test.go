@@ -66,6 +66,26 @@ func TestEachTestThatCINamesExists(t *testing.T) {
 	}
 }
 
+// Outside its own packages, the step "e2e" runs only the tests that it names.
+func TestCINamesEachTestThatNeedsProcesses(t *testing.T) {
+	script := document(t, ".ci/run")
+	for _, f := range source(t).Files {
+		if !f.Test || isUnder(f.Dir, "internal/test/e2e") || f.Dir == "internal/test/badinput" {
+			continue
+		}
+		for function := range strings.SplitSeq(document(t, f.Path), "\nfunc ") {
+			if !strings.Contains(function, "\ttier.NeedProcesses(") {
+				continue
+			}
+			name, _, _ := strings.Cut(function, "(")
+			lines := regexp.MustCompile(`\./`+f.Dir+` .*-run '(.*)'`).FindAllStringSubmatch(script, -1)
+			if !slices.ContainsFunc(lines, func(m []string) bool { return regexp.MustCompile(m[1]).MatchString(name) }) {
+				t.Errorf("%s: no step of .ci/run selects %s", f.Path, name)
+			}
+		}
+	}
+}
+
 // "go test" consumes its own flags, so a test would never receive a flag of the same name.
 func TestTestFlagsDifferFromThoseOfGoTest(t *testing.T) {
 	reserved := regexp.MustCompile(`\bflag\.\w+\("([acnopvx]|args|artifacts|bench|count|cover|cpu|exec|failfast|fuzz|` +
