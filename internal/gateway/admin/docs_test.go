@@ -49,24 +49,12 @@ func tables() map[string]string {
 }
 
 func TestMetricsDoc(t *testing.T) {
-	page, err := os.ReadFile(metricsDoc)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want := string(page)
 	all := tables()
-	for _, s := range sections {
-		if want, err = lint.InsertTable(want, s.title, all[s.title]); err != nil {
-			t.Fatal(err)
-		}
+	if len(all) != len(sections) {
+		t.Fatalf("there are %d tables for %d sections", len(all), len(sections))
 	}
-	if *rewrite {
-		if err := os.WriteFile(metricsDoc, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	} else if string(page) != want {
-		t.Errorf("docs/reference/metrics.md is not what internal/gateway/admin/table.go says; run\n" +
-			"go test ./internal/gateway/admin -run TestMetricsDoc -rewrite")
+	if err := lint.SyncTables(metricsDoc, all, *rewrite); err != nil {
+		t.Errorf("%v; run\ngo test ./internal/gateway/admin -run TestMetricsDoc -rewrite", err)
 	}
 }
 

@@ -2,7 +2,6 @@ package config
 
 import (
 	"flag"
-	"os"
 	"testing"
 	"time"
 
@@ -16,25 +15,9 @@ import (
 var rewrite = flag.Bool("rewrite", false, "regenerate the tables of docs/reference/configuration.md")
 
 func TestConfigurationDoc(t *testing.T) {
-	const path = "../../../docs/reference/configuration.md"
-	page, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want := string(page)
 	tables := map[string]string{"Node settings": nodeSettings(), "Cluster settings": clusterSettings(t)}
-	for heading, table := range tables {
-		if want, err = lint.InsertTable(want, heading, table); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if *rewrite {
-		if err := os.WriteFile(path, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	} else if string(page) != want {
-		t.Error("docs/reference/configuration.md does not match the code; run\n" +
-			"go test ./internal/server/config -run TestConfigurationDoc -rewrite")
+	if err := lint.SyncTables("../../../docs/reference/configuration.md", tables, *rewrite); err != nil {
+		t.Errorf("%v; run\ngo test ./internal/server/config -run TestConfigurationDoc -rewrite", err)
 	}
 }
 

@@ -3,7 +3,6 @@ package lint
 import (
 	"flag"
 	"fmt"
-	"os"
 	"regexp"
 	"strings"
 	"testing"
@@ -63,22 +62,12 @@ var limits = [][2]string{
 
 // TestOperatingTables checks that the manual's tables of limits and alerts match the code.
 func TestOperatingTables(t *testing.T) {
-	for _, x := range []struct{ name, heading, table string }{
-		{"docs/reference/limits.md", "Fixed limits", limitsTable(t)},
-		{"docs/operating/monitoring.md", "Alerts", alertsTable(t)},
+	for name, tables := range map[string]map[string]string{
+		"docs/reference/limits.md":     {"Fixed limits": limitsTable(t)},
+		"docs/operating/monitoring.md": {"Alerts": alertsTable(t)},
 	} {
-		page := document(t, x.name)
-		want, err := InsertTable(page, x.heading, x.table)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if *rewrite {
-			if err := os.WriteFile("../../../"+x.name, []byte(want), 0o644); err != nil {
-				t.Fatal(err)
-			}
-		} else if page != want {
-			t.Errorf("the table %q in %s does not match the code; run\n"+
-				"go test ./internal/test/lint -run TestOperatingTables -rewrite", x.heading, x.name)
+		if err := SyncTables("../../../"+name, tables, *rewrite); err != nil {
+			t.Errorf("%v; run\ngo test ./internal/test/lint -run TestOperatingTables -rewrite", err)
 		}
 	}
 }

@@ -6,12 +6,34 @@ import (
 	"go/constant"
 	"go/token"
 	"go/types"
+	"os"
 	"regexp"
 	"strings"
 )
 
+// SyncTables checks that a Markdown file has the given table under each heading. With rewrite, it
+// updates the file instead.
+func SyncTables(path string, tables map[string]string, rewrite bool) error {
+	page, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	want := string(page)
+	for heading, table := range tables {
+		if want, err = InsertTable(want, heading, table); err != nil {
+			return fmt.Errorf("%s: %w", path, err)
+		}
+	}
+	if rewrite {
+		return os.WriteFile(path, []byte(want), 0o644)
+	}
+	if want != string(page) {
+		return fmt.Errorf("%s does not match the code", path)
+	}
+	return nil
+}
+
 // InsertTable returns the Markdown page with the first table under the heading replaced by table.
-// Tests compare the result with the original page, to check that a generated table is up to date.
 func InsertTable(page, heading, table string) (string, error) {
 	start := strings.Index(page, "\n## "+heading+"\n")
 	if start < 0 {
