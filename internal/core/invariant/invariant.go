@@ -7,7 +7,7 @@ import "fmt"
 
 // Check panics if cond is false. The message describes the violated invariant. Check is always
 // enabled, so its arguments must be cheap. Passing them may allocate, so on the hottest paths write
-// `if !cond { invariant.Violated(...) }`. Put expensive checks under `if invariant.Expensive`.
+// `if !cond { invariant.Violated(...) }`.
 func Check(cond bool, format string, args ...any) {
 	if !cond {
 		Violated(format, args...)

@@ -1,7 +1,0 @@
-//go:build !invariants
-
-package invariant
-
-// Expensive reports whether checks that cost more than a comparison are enabled. The build tag
-// "invariants" enables them.
-const Expensive = false
