@@ -18,7 +18,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
-	"github.com/almanacdb/almanac/internal/test/collector"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -27,7 +26,7 @@ import (
 // TestMain checks that the tests' nodes leave no goroutine behind.
 func TestMain(m *testing.M) {
 	tier.MostlyWaiting()
-	collector.ClearEnvironment()
+	tier.ClearEnvironment()
 	leaktest.Main(m, goleak.IgnoreAnyFunction(
 		"github.com/cockroachdb/pebble/v2/vfs.(*diskHealthCheckingFS).startTickerLocked.func1"))
 }

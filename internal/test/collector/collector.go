@@ -9,10 +9,8 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -131,14 +129,4 @@ func (c *Collector) Child(parent Span, name string, attributes ...string) Span {
 		}
 		return s.Name == name && s.Trace == parent.Trace && s.Parent == parent.ID
 	})
-}
-
-// ClearEnvironment removes the developer's own OpenTelemetry settings, which would change the
-// format or the destination of a node's exports. Call it in TestMain.
-func ClearEnvironment() {
-	for _, variable := range os.Environ() {
-		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "OTEL_") {
-			_ = os.Unsetenv(name)
-		}
-	}
 }

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
-	"github.com/almanacdb/almanac/internal/test/collector"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -23,7 +22,6 @@ var binary string
 
 func TestMain(m *testing.M) {
 	tier.ClearEnvironment()
-	collector.ClearEnvironment()
 	if !tier.Processes() {
 		os.Exit(m.Run()) // every test skips
 	}

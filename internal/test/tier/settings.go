@@ -24,12 +24,13 @@ func Enabled(variable string) bool {
 var testVariable = regexp.MustCompile(`^ALMANAC_(CHAOS|COST|E2E|FAIR|FULL|JAEGER|KUBE_APISERVER|MUTATION|PEERS|` +
 	`PICTURES|POWER|PROMETHEUS|TEST|WEED)[_=]`)
 
-// ClearEnvironment removes the settings of the almanac command from the environment. They would
-// make tests fail, or make a test's node join the developer's own cluster. Call it in TestMain of a
-// package that runs commands.
+// ClearEnvironment removes the settings of the almanac command and of OpenTelemetry from the
+// environment. They would make tests fail, or connect a test's node to the developer's own cluster
+// or collector. Call it in TestMain of a package that runs commands or exports traces.
 func ClearEnvironment() {
 	for _, variable := range os.Environ() {
-		if strings.HasPrefix(variable, "ALMANAC_") && !testVariable.MatchString(variable) {
+		if strings.HasPrefix(variable, "ALMANAC_") && !testVariable.MatchString(variable) ||
+			strings.HasPrefix(variable, "OTEL_") {
 			name, _, _ := strings.Cut(variable, "=")
 			_ = os.Unsetenv(name)
 		}

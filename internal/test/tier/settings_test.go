@@ -19,6 +19,7 @@ func TestEnabledRejectsOtherValues(t *testing.T) {
 func TestClearEnvironmentKeepsOnlyTestVariables(t *testing.T) {
 	for name, want := range map[string]string{
 		"ALMANAC_JOIN": "", "ALMANAC_PEER": "", "ALMANAC_CERTS": "", "ALMANAC_PEERS": "1", "ALMANAC_CHAOS_WORK": "1",
+		"OTEL_EXPORTER_OTLP_PROTOCOL": "",
 	} {
 		t.Setenv(name, "1")
 		if ClearEnvironment(); os.Getenv(name) != want {
