@@ -3,7 +3,6 @@ package cli
 import (
 	"bytes"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -13,11 +12,11 @@ import (
 )
 
 func TestCredentialFlags(t *testing.T) {
-	dir := t.TempDir()
+	t.Chdir(t.TempDir())
 	for name, text := range map[string]string{
 		"token": "secret\n", "password": "pens\r\n", "log": "a warning\nsecret\n",
 	} {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
+		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -26,13 +25,13 @@ func TestCredentialFlags(t *testing.T) {
 		want client.Options
 		says string
 	}{
-		{"--token-file DIR/token", client.Options{Token: "secret"}, ""},
-		{"--user ann --password-file DIR/password", client.Options{User: "ann", Password: "pens"}, ""},
+		{"--token-file token", client.Options{Token: "secret"}, ""},
+		{"--user ann --password-file password", client.Options{User: "ann", Password: "pens"}, ""},
 		{"--user ann --password-file -", client.Options{User: "ann", Password: "from stdin"}, ""},
-		{"--token-file DIR/log", client.Options{}, "3 words"},
+		{"--token-file log", client.Options{}, "3 words"},
 		{"--user ann", client.Options{}, "cannot prompt"},
-		{"--password-file DIR/password", client.Options{}, "--user"},
-		{"--user ann --token-file DIR/token", client.Options{}, "cannot be combined"},
+		{"--password-file password", client.Options{}, "--user"},
+		{"--user ann --token-file token", client.Options{}, "cannot be combined"},
 	} {
 		var got client.Options
 		var out, said bytes.Buffer
@@ -43,7 +42,7 @@ func TestCredentialFlags(t *testing.T) {
 				return nil
 			}}
 		a.Flags(root)
-		code := a.Run(t.Context(), root, strings.Fields(strings.ReplaceAll(x.args, "DIR", dir)))
+		code := a.Run(t.Context(), root, strings.Fields(x.args))
 		if got.Token != x.want.Token || got.User != x.want.User || got.Password != x.want.Password {
 			t.Errorf("%s: %+v", x.args, got)
 		}

@@ -2,7 +2,6 @@ package keys
 
 import (
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -30,12 +29,12 @@ func open(t *testing.T) *client.Client {
 
 // A script has the same effect in every common encoding and line-ending style.
 func TestScripts(t *testing.T) {
-	file := filepath.Join(t.TempDir(), "receipt")
-	if err := os.WriteFile(file, []byte("two pens\n"), 0o600); err != nil {
+	t.Chdir(t.TempDir()) // a file name in a script cannot contain spaces, but TMPDIR can
+	if err := os.WriteFile("receipt", []byte("two pens\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	pay := "IF orders/17 value = open\nif orders/17 version < 2 # once\nput orders/17 \"paid\\n\"\nPut " +
-		"`receipts/17`  @" + file + "\n\nin shop\nput a 1\nin \"\"\nget orders/ prefix\nelse\nget orders/17"
+		"`receipts/17`  @receipt\n\nin shop\nput a 1\nin \"\"\nget orders/ prefix\nelse\nget orders/17"
 	utf16, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(pay)
 	if err != nil {
 		t.Fatal(err)
