@@ -142,13 +142,14 @@ func (b *Bank) Run(ctx context.Context, c *client.Client, clients int) {
 // designed to be rejected, and another one in ten is cancelled immediately.
 func (b *Bank) runOne(ctx context.Context, c *client.Client, number int64) bool {
 	name := strconv.FormatInt(number, 10)
+	random := rand.New(rand.NewPCG(uint64(number), 0))
 	if number%2 == 0 {
-		return b.recordOutcome(b.transfers, name)(transfer(ctx, c, name))
+		return b.recordOutcome(b.transfers, name)(transfer(ctx, c, name, random))
 	}
 	kind := number / 2 % 10
 	e := client.NewEvent{Payload: []byte(name), Delay: time.Hour}
-	if rand.IntN(2) == 0 {
-		e.Delay = time.Duration(rand.IntN(5000)) * time.Millisecond
+	if random.IntN(2) == 0 {
+		e.Delay = time.Duration(random.IntN(5000)) * time.Millisecond
 	}
 	if kind == 1 {
 		e.MessageID = name
@@ -161,10 +162,10 @@ func (b *Bank) runOne(ctx context.Context, c *client.Client, number int64) bool 
 }
 
 // transfer moves an amount from one account to another.
-func transfer(ctx context.Context, c *client.Client, name string) (uint64, error) {
-	from := account(rand.IntN(accounts))
-	to := (from + 1 + account(rand.IntN(accounts-1))) % accounts
-	amount := 1 + rand.IntN(9)
+func transfer(ctx context.Context, c *client.Client, name string, random *rand.Rand) (uint64, error) {
+	from := account(random.IntN(accounts))
+	to := (from + 1 + account(random.IntN(accounts-1))) % accounts
+	amount := 1 + random.IntN(9)
 	return update(ctx, c, func(ctx context.Context, tx *client.Tx) error {
 		for a, change := range map[account]int{from: -amount, to: amount} {
 			kv, err := tx.WithKeyspace(a.keyspace()).Get(ctx, a.key())

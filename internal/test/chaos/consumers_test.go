@@ -63,7 +63,7 @@ func consume(endpoints string) error {
 }
 
 // killedConsumer runs a consumer, and kills it at a random moment of a random try.
-func killedConsumer(ctx context.Context, endpoints string) error {
+func killedConsumer(ctx context.Context, endpoints string, random *rand.Rand) error {
 	cmd := exec.Command(os.Args[0])
 	cmd.Env = append(os.Environ(), consumerOf+"="+endpoints)
 	var said bytes.Buffer
@@ -77,8 +77,8 @@ func killedConsumer(ctx context.Context, endpoints string) error {
 	}
 	over := context.AfterFunc(ctx, func() { _ = cmd.Process.Kill() })
 	defer over()
-	_, _ = io.ReadFull(out, make([]byte, 1+rand.IntN(20)))
-	proctest.Pause(ctx, time.Duration(rand.IntN(30))*time.Millisecond)
+	_, _ = io.ReadFull(out, make([]byte, 1+random.IntN(20)))
+	proctest.Pause(ctx, time.Duration(random.IntN(30))*time.Millisecond)
 	_ = cmd.Process.Kill()
 	if err := cmd.Wait(); !byKill(err) {
 		return fmt.Errorf("a consumer ended by itself: %w\n%s", err, said.Bytes())
@@ -119,10 +119,11 @@ func TestConsumers(t *testing.T) {
 	defer work.Wait()
 	defer stop()
 	var deaths atomic.Int64
-	for range consumers {
+	for consumer := range consumers {
 		work.Go(func() {
+			random := rand.New(rand.NewPCG(*seed, uint64(consumer)))
 			for working.Err() == nil && !t.Failed() {
-				if err := killedConsumer(working, c.Endpoints()); err != nil {
+				if err := killedConsumer(working, c.Endpoints(), random); err != nil {
 					t.Error(err)
 				}
 				deaths.Add(1)

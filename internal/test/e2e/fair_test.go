@@ -39,10 +39,10 @@ func TestLongTransactionDoesNotStarve(t *testing.T) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer stop()
-	for range writers {
+	for writer := range writers {
 		wg.Go(func() {
-			for ctx.Err() == nil {
-				if _, err := c.Client.KV.Put(ctx, key(rand.IntN(keys)), []byte("next")); err != nil &&
+			for random := rand.New(rand.NewPCG(uint64(writer), 0)); ctx.Err() == nil; {
+				if _, err := c.Client.KV.Put(ctx, key(random.IntN(keys)), []byte("next")); err != nil &&
 					ctx.Err() == nil {
 					t.Errorf("a put beside the transaction: %v", err)
 					return

@@ -33,11 +33,11 @@ type putLog struct {
 
 func latencyKey(i int) []byte { return fmt.Appendf(nil, "%06d", i) }
 
-func (l *putLog) put(ctx context.Context, kv *client.KV) {
+func (l *putLog) put(ctx context.Context, kv *client.KV, seed uint64) {
 	var mine []interval
-	for ctx.Err() == nil {
+	for random := rand.New(rand.NewPCG(seed, 0)); ctx.Err() == nil; {
 		s := interval{begin: time.Now()}
-		_, err := kv.Put(ctx, latencyKey(rand.IntN(1_000_000)), make([]byte, 256))
+		_, err := kv.Put(ctx, latencyKey(random.IntN(1_000_000)), make([]byte, 256))
 		s.end = time.Now()
 		if err == nil {
 			mine = append(mine, s)
@@ -108,8 +108,8 @@ func TestPutLatency(t *testing.T) {
 	writing, stop := context.WithCancel(ctx)
 	defer stop()
 	var clients sync.WaitGroup
-	for range 64 {
-		clients.Go(func() { l.put(writing, c.Client.WithKeyspace("busy")) })
+	for seed := range uint64(64) {
+		clients.Go(func() { l.put(writing, c.Client.WithKeyspace("busy"), seed) })
 	}
 	times := func(n int, do func(i int)) (all []interval) {
 		for i := range n {

@@ -80,8 +80,9 @@ func TestRangesFollowLoad(t *testing.T) {
 	defer workers.Wait()
 	defer stop()
 	var next atomic.Int64
+	random := rand.New(rand.NewPCG(1, 2))
 	for keyspace, key := range map[string]func() int64{
-		"uniform":    func() int64 { return rand.Int64N(1000) },
+		"uniform":    func() int64 { return random.Int64N(1000) },
 		"hot":        func() int64 { return 7 },
 		"sequential": func() int64 { return next.Add(1) },
 	} {

@@ -48,10 +48,11 @@ func TestScale(t *testing.T) {
 		c.spread(ctx, 5)
 	})
 	kv := c.Client.WithKeyspace(keyspace)
+	var seed atomic.Uint64
 	random := func(n int) []byte {
-		b := make([]byte, n)
+		b, source := make([]byte, n), rand.NewPCG(seed.Add(1), 0)
 		for i := range b {
-			b[i] = byte(rand.Uint32())
+			b[i] = byte(source.Uint64())
 		}
 		return b
 	}
