@@ -79,6 +79,31 @@ func TestEveryBugHasASwitch(t *testing.T) {
 	}
 }
 
+// A bug that no test switches on would be listed, but never injected.
+func TestEveryBugIsInjectedByATest(t *testing.T) {
+	rows, err := os.ReadFile("found_test.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	injected := make(map[string]bool)
+	collect := func(pattern, text string) {
+		for _, m := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
+			injected[m[1]] = true
+		}
+	}
+	collect(`\{(\w+), "`, string(rows))
+	eachGoFile(t, func(file, source string) {
+		if strings.HasSuffix(file, "_test.go") && strings.Contains(source, selfImport) {
+			collect(`mutation\.(\w+)`, hook.ReplaceAllString(source, ""))
+		}
+	})
+	for _, bug := range bugNames(t) {
+		if !injected[bug] {
+			t.Errorf("no test injects the bug %s; see \"Add a mutation\" in CONTRIBUTING.md", bug)
+		}
+	}
+}
+
 func TestProductDoesNotImportThisPackage(t *testing.T) {
 	eachGoFile(t, func(file, source string) {
 		product := !strings.HasSuffix(file, "_test.go") && !strings.HasPrefix(file, "internal/test/")
