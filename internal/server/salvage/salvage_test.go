@@ -195,6 +195,26 @@ func TestSalvageIgnoresWritesToDeletedKeyspacesAndTopics(t *testing.T) {
 	}
 }
 
+func TestSalvageResolvesLocksInAFrozenRange(t *testing.T) {
+	for name, test := range map[string]struct {
+		parallel bool
+		want     string
+	}{"committed": {true, "a=x"}, "aborted": {false, ""}} {
+		t.Run(name, func(t *testing.T) {
+			k := key("a")
+			d := newDisk(t, "survivor").withCatalogue().with(2, whole, 6,
+				step{command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: at(10)}, &twophase.Prewrite{
+					Attempt: base.NewAttempt(at(10_000), 1, 1), Primary: k, Implicit: test.parallel,
+					Writes: []mvcc.Write{{Key: k, Value: []byte("x")}}, Parts: []twophase.Part{{First: k, Last: k}},
+				}},
+				step{command.Header{Kind: command.KindFreeze, SpanEpoch: 1}, &command.Freeze{LeftEpoch: 1, ConfigEpoch: 1}})
+			if _, got := salvaged(t, d); got != test.want {
+				t.Errorf("salvaged %q, want %q", got, test.want)
+			}
+		})
+	}
+}
+
 // A transaction writes one key in each of three ranges, whose logs end at different steps.
 func TestSalvageResolvesTransactions(t *testing.T) {
 	const lost, unaware, prepared, committed = 0, 1, 2, 3

@@ -187,6 +187,7 @@ func (p *piece) resolve(attempt base.Attempt, at base.Timestamp) error {
 	if err != nil {
 		return err
 	}
+	p.state.FrozenFor = 0 // A frozen range rejects the command, and its merge will never finish.
 	batch := p.source.State.NewBatch(true)
 	defer batch.Close()
 	result, err := command.Apply(batch, p.state, data, command.Local{})
