@@ -320,7 +320,8 @@ func (w *World) publishing(p base.PartitionID, id string) *deed {
 			k := eventFor{id, g}
 			return w.load.events.owed[k] && !w.load.events.answered[k]
 		})
-		return there, there || owed, err // else it may have been cancelled, or deleted once all groups had it
+		// Any other event may have been cancelled, or deleted once all groups had it.
+		return there, there || owed && w.load.events.cancelling[id] == 0, err
 	}}
 }
 

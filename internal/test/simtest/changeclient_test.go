@@ -39,7 +39,7 @@ func (c *changer) next() {
 	w.load.events.order.changes(e)
 	w.load.restless.changes(e.id)
 	if w.chance(0.5) {
-		c.cancel(e, ref)
+		w.cancelEvent(c.leader, e, ref, func(error) { c.over() })
 	} else {
 		c.move(e, ref)
 	}
@@ -50,13 +50,16 @@ func (c *changer) over() {
 	c.w.after(c.w.between(5*time.Millisecond, 200*time.Millisecond), c.next)
 }
 
-func (c *changer) cancel(e knownEvent, ref timeline.Ref) {
+// cancelEvent cancels an event, and records the outcome.
+func (w *World) cancelEvent(l leaders, e knownEvent, ref timeline.Ref, done func(error)) {
 	id := partition(e.partition)
 	body := &timeline.Cancel{Partition: id, Events: []timeline.Ref{ref}}
-	c.w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second,
+	w.load.events.cancelling[e.id]++
+	w.propose(l, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second,
 		func(res *command.Result, err error) {
-			c.w.cancelled(e, ref, res, err)
-			c.over()
+			w.load.events.cancelling[e.id]--
+			w.cancelled(e, ref, res, err)
+			done(err)
 		})
 }
 

@@ -24,7 +24,10 @@ type eventBook struct {
 	// answered has the deliveries that groups have answered, or not in time. They may be settled
 	// although no client knows it.
 	answered map[eventFor]bool
-	nextID   int
+	// cancelling counts the cancellations in flight, by event ID. They may have taken effect
+	// although no client knows it.
+	cancelling map[string]int
+	nextID     int
 
 	started bool // every group exists in every partition
 	known   []knownEvent
@@ -51,7 +54,7 @@ func (b *eventBook) init(l *load) {
 	b.owed, b.acked, b.got = make(map[eventFor]bool), make(map[eventFor]bool), make(map[eventFor]int)
 	b.dead, b.answered = make(map[eventFor]int), make(map[eventFor]bool)
 	b.moved, b.handles = make(map[string]base.Position), make(map[string]base.Position)
-	b.moves = make(map[string]*moveHistory)
+	b.moves, b.cancelling = make(map[string]*moveHistory), make(map[string]int)
 	b.order = orderBook{w: l.w, lines: make(map[string][]*inLine)}
 }
 

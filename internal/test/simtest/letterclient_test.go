@@ -72,17 +72,14 @@ func (c *letterClient) cancel(k eventFor, e knownEvent) {
 	}
 	w.load.events.order.changes(e)
 	w.load.restless.changes(e.id)
-	body := &timeline.Cancel{Partition: id, Events: []timeline.Ref{ref}}
-	w.propose(c.leader, keys.Partition(id), command.Header{Kind: command.KindCancel}, body, 2*time.Second,
-		func(res *command.Result, err error) {
-			w.cancelled(e, ref, res, err)
-			if err != nil {
-				w.after(w.backoff(), func() { c.cancel(k, e) })
-				return
-			}
-			w.load.letters.cancelled[k] = true
-			w.after(w.between(0, 5*time.Second), func() { c.find(k, id) })
-		})
+	w.cancelEvent(c.leader, e, ref, func(err error) {
+		if err != nil {
+			w.after(w.backoff(), func() { c.cancel(k, e) })
+			return
+		}
+		w.load.letters.cancelled[k] = true
+		w.after(w.between(0, 5*time.Second), func() { c.find(k, id) })
+	})
 }
 
 func (c *letterClient) find(k eventFor, id base.PartitionID) {

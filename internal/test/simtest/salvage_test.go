@@ -34,6 +34,9 @@ func TestSalvageUnderFaults(t *testing.T) {
 			Nodes: 3 + 2*(i/2%2), Grow: i%3 == 0, Merges: i%4 == 2,
 			Protocol: []base.Protocol{base.ProtocolRaft, base.ProtocolChain}[i%2],
 		}
+		if *oneSeed != 0 && cfg.Seed != *oneSeed {
+			continue
+		}
 		harm := func(w *World) {
 			nemesis := &nemesis{w: w}
 			nemesis.start()
@@ -63,7 +66,7 @@ func TestSalvageUnderFaults(t *testing.T) {
 		report(t, cfg, simulateWith(t, cfg, func(cfg Config) Result { return run(cfg, harm) }))
 	}
 	t.Logf("%d salvages aborted %d transactions", salvages, aborted)
-	if aborted == 0 {
+	if aborted == 0 && *oneSeed == 0 {
 		t.Error("no salvage found a prepared transaction")
 	}
 }
@@ -107,9 +110,7 @@ func (w *World) checkSalvage(s *salvage.Salvage) error {
 		}
 	}
 	w.load.deeds = slices.DeleteFunc(w.load.deeds, func(d *deed) bool { return d.call < c.began.Add(-memory) })
-	// The salvage may include a cancel that is still in flight. By then, its client knows the
-	// outcome.
-	w.after(3*time.Second, c.compare)
+	c.compare()
 	var balances []int
 	for n := range accounts {
 		found, err := mvcc.Range(c.saved, base.PointSpan(logical(account(n))), mvcc.RangeOptions{At: c.moment.At}, nil)

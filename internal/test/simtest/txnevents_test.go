@@ -37,6 +37,7 @@ func (w *World) addEvents(t *wanted) {
 		it, ref := timeline.Item{Partition: partition(e.partition)}, timeline.Ref{MessageID: e.id}
 		if w.chance(0.5) {
 			it.Cancel = &ref
+			w.load.events.cancelling[e.id]++
 		} else {
 			it.Move = &timeline.Move{
 				Partition: it.Partition, Event: ref, DueMS: max(1, w.trueMS()+w.rng.Int64N(4000)-500),
@@ -53,6 +54,11 @@ func (w *World) recordItems(t *wanted, err error) {
 	unknown := fault.KindOf(err) == fault.UnknownOutcome
 	if t.moved != nil {
 		t.moved(err == nil, unknown)
+	}
+	for _, it := range t.items {
+		if it.Cancel != nil {
+			w.load.events.cancelling[it.Cancel.MessageID]--
+		}
 	}
 	if err != nil && !unknown {
 		return
