@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -11,12 +12,28 @@ import (
 // whose seeds depend on the tier or on flags.
 func ReplayOnFailure(t testing.TB) {
 	t.Helper()
+	announceReplay(t)
 	command := ReplayCommand(t)
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log("replay:", command)
 		}
 	})
+}
+
+var announced sync.Map // of commands
+
+// announceReplay prints the result of ReplayCommand in advance, because a panic gives a test no
+// chance to report it. It prints nothing if the flag -run alone repeats the test. "go test" hides
+// the output of the packages that pass.
+func announceReplay(t testing.TB) {
+	if !full() && len(Flags()) == 0 {
+		return
+	}
+	command := ReplayCommand(t)
+	if _, repeated := announced.LoadOrStore(command, true); !repeated {
+		fmt.Println("if this test panics, replay:", command)
+	}
 }
 
 // ReplayCommand returns the command that repeats the current top-level test from the repository's

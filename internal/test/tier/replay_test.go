@@ -2,6 +2,8 @@ package tier
 
 import (
 	"flag"
+	"os"
+	"os/exec"
 	"strings"
 	"testing"
 )
@@ -23,4 +25,22 @@ func TestReplayCommandKeepsTheTierAndTheFlags(t *testing.T) {
 	}
 }
 
-var _ = flag.Int("seeds", 0, "an example of a test's own flag")
+func TestPanicShowsTheReplayCommand(t *testing.T) {
+	if *panics {
+		Size(t, 1, 2)
+		go panic("a fault of the product")
+		select {}
+	}
+	child := exec.Command(os.Args[0], "-test.run", t.Name(), "-panics")
+	child.Env = append(os.Environ(), "ALMANAC_FULL=1")
+	out, err := child.CombinedOutput()
+	want := "replay: ALMANAC_FULL=1 go test ./internal/test/tier -run '^" + t.Name() + "$' -panics=true\n"
+	if err == nil || !strings.Contains(string(out), want) {
+		t.Errorf("got %v, want a panic and %q in:\n%s", err, want, out)
+	}
+}
+
+var (
+	_      = flag.Int("seeds", 0, "an example of a test's own flag")
+	panics = flag.Bool("panics", false, "panic in TestPanicShowsTheReplayCommand")
+)

@@ -20,7 +20,8 @@ func full() bool { return Enabled("ALMANAC_FULL") }
 // Size returns the size of a workload, such as a number of seeds, in this tier. It requires a
 // running test, because Go's test cache ignores the variables that a package reads while it
 // initializes, and would report the cached result of one tier for the other.
-func Size(_ testing.TB, short, long int) int {
+func Size(t testing.TB, short, long int) int {
+	announceReplay(t)
 	if full() {
 		return long
 	}
