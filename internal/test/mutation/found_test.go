@@ -6,7 +6,6 @@ import (
 	"os/exec"
 	"path"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -131,14 +130,19 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		t.Fatal(err)
 	}
 	programs, names := t.TempDir(), bugNames(t)
-	build := []string{"test", "-c", "-overlay", overlay, "-vet=off", "-o", programs + "/"}
-	for _, x := range rows {
-		if pkg := "../../" + x.pkg; !slices.Contains(build, pkg) {
-			build = append(build, pkg)
+	// Build on demand, so that a run of one row builds one package. Concurrent builds would compile
+	// their common dependencies twice.
+	var building sync.Mutex
+	built := make(map[string]bool)
+	build := func(pkg string) (out []byte, err error) {
+		building.Lock()
+		defer building.Unlock()
+		if !built[pkg] {
+			out, err = exec.Command("go", "test", "-c", "-overlay", overlay, "-vet=off", "-o", programs+"/",
+				"../../"+pkg).CombinedOutput()
+			built[pkg] = err == nil
 		}
-	}
-	if out, err := exec.Command("go", build...).CombinedOutput(); err != nil {
-		t.Fatalf("%v\n%s", err, out)
+		return out, err
 	}
 	run := func(pkg, test, bug string, args ...string) (string, error) {
 		args = append(args, "-test.run", "^"+test+"$", "-test.timeout", "10m")
@@ -157,6 +161,9 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		control := controls[key]
 		t.Run(names[x.bug], func(t *testing.T) {
 			t.Parallel()
+			if out, err := build(x.pkg); err != nil {
+				t.Fatalf("cannot build %s: %v\n%s", x.pkg, err, out)
+			}
 			if out, err := control(); err != nil {
 				t.Fatalf("%s fails without the bug: %v\n%s", x.test, err, out)
 			}
