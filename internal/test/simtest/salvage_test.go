@@ -66,7 +66,9 @@ func TestSalvageUnderFaults(t *testing.T) {
 		report(t, cfg, simulateWith(t, cfg, func(cfg Config) Result { return run(cfg, harm) }))
 	}
 	t.Logf("%d salvages aborted %d transactions", salvages, aborted)
-	if aborted == 0 && *oneSeed == 0 {
+	if salvages == 0 {
+		t.Error("no salvage succeeded; -seed must name one of the seeds that -first and -salvages select")
+	} else if aborted == 0 && *oneSeed == 0 {
 		t.Error("no salvage found a prepared transaction")
 	}
 }
