@@ -49,7 +49,6 @@ func newCronosClient(t *testing.T, n *Node) *cronosClient {
 func startCronos(t *testing.T, partitions string) *cronosClient {
 	t.Parallel()
 	n := start(t, testOptions(t.TempDir()))
-	awaitWatches(t, n)
 	c := newCronosClient(t, n)
 	if partitions != "" {
 		_, err := almanacv1.NewClusterClient(c.own.Conn()).
@@ -616,7 +615,6 @@ func TestCronosKeepsSlowReadersConnected(t *testing.T) {
 	o := testOptions(t.TempDir())
 	o.ClientTimeout = time.Second
 	n := start(t, o)
-	awaitWatches(t, n)
 	c := newCronosClient(t, n)
 	var batch []*cronosdb.Event
 	for i := range 400 {

@@ -3,7 +3,6 @@ package node
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net"
 	"strings"
 	"sync/atomic"
@@ -17,7 +16,6 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -50,12 +48,6 @@ func TestDelayedCancelOrRescheduleSparesLaterEvent(t *testing.T) {
 	if _, err := c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 2}); err != nil {
 		t.Fatal(err)
 	}
-	poll.Until(t, time.Minute, "the node supports request IDs on cancels", func(context.Context) error {
-		if level := memberOf(n).store.Level(); level < command.ChangeOnceLevel {
-			return fmt.Errorf("the feature level is %d", level)
-		}
-		return nil
-	})
 	for _, id := range []string{"cancel", "reschedule"} {
 		ref := client.EventRef{MessageID: id}
 		if delayed = nil; id == "cancel" {

@@ -26,7 +26,6 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/certs"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
@@ -52,9 +51,6 @@ func startWithGateway(t *testing.T, adjust ...func(*Options)) (*Node, *jsonClien
 		f(&o)
 	}
 	n := start(t, o)
-	if m := memberOf(n); m != nil {
-		poll.True(t, "the feature level", func() bool { return m.store.Level() == command.Level })
-	}
 	return n, newJSONClient(t, n)
 }
 

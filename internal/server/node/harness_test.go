@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"sync"
 	"testing"
@@ -18,6 +19,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/leaktest"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
@@ -54,15 +56,27 @@ func freeAddresses(t *testing.T, n int) []string {
 	return list
 }
 
-// start starts a node; the test's end stops it, unless the test did.
+// start starts a node, which stops at the end of the test. If the node forms a new cluster alone,
+// start also waits for the feature level.
 func start(t *testing.T, o Options) *Node {
 	t.Helper()
+	files, _ := os.ReadDir(o.DataDir)
 	n, err := Start(o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { stop(n) })
+	if len(files) == 0 && len(o.Join) == 0 && memberOf(n) != nil {
+		awaitLevel(t, n)
+	}
 	return n
+}
+
+// awaitLevel waits until a node uses all features of this version. A new cluster accepts puts a
+// moment earlier, and meanwhile rejects watches, key leases and other newer requests.
+func awaitLevel(t *testing.T, n *Node) {
+	t.Helper()
+	poll.True(t, "the feature level", func() bool { return memberOf(n).store.Level() == command.Level })
 }
 
 // stopped holds the nodes that stop must skip. Its pointers are weak, so that the nodes of finished

@@ -124,7 +124,6 @@ func TestUserInDebtCanStillAckAndRenewButNotRead(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, map[string][]string{"ann": tenantGrants})
 	ann, leases := showing(t, s.Node, s.secrets["ann"]), pb.NewLeaseClient(s.conn)
-	awaitWatches(t, s.Node)
 	lease, err := leases.LeaseGrant(s.as("ann"), &pb.LeaseGrantRequest{TTL: 60})
 	wantCode(t, "granting a lease", err, codes.OK)
 	_, err = ann.Events.Publish(s.ctx, "mail", client.NewEvent{})

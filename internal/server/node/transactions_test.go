@@ -2,8 +2,6 @@ package node
 
 import (
 	"bytes"
-	"context"
-	"errors"
 	"testing"
 	"time"
 
@@ -15,22 +13,15 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/client/clienttest"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
-// startForTransactions starts a node and waits until it uses the features of this version.
+// startForTransactions starts a node and waits until it accepts writes.
 func startForTransactions(t *testing.T) (*Node, *client.Client) {
 	t.Helper()
 	n := start(t, testOptions(t.TempDir()))
 	c := connect(t, n)
 	put(t, c, "ready", "")
-	poll.Until(t, 20*time.Second, "feature level", func(context.Context) error {
-		if memberOf(n).store.Level() < command.Level {
-			return errors.New("not raised yet")
-		}
-		return nil
-	})
 	return n, c
 }
 

@@ -21,7 +21,6 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -256,7 +255,6 @@ func TestClientWatchYieldsEachChangeOnceAcrossRestart(t *testing.T) {
 func TestWatchStreamsLeaveRoomForOtherStreams(t *testing.T) {
 	t.Parallel()
 	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
-	awaitWatches(t, n)
 	put(t, connect(t, n), "a", "1")
 	// open starts watches on a new connection until the node rejects one.
 	open := func() (c *client.Client, watches int) {
@@ -293,16 +291,10 @@ func TestWatchStreamsLeaveRoomForOtherStreams(t *testing.T) {
 	}
 }
 
-// awaitWatches returns a connection to a node, once the node knows that watches are supported.
-func awaitWatches(t *testing.T, n *Node) grpc.ClientConnInterface {
-	poll.True(t, "the feature level", func() bool { return memberOf(n).store.Level() >= command.WatchLevel })
-	return connect(t, n).Conn()
-}
-
 func TestMetricsCountWatchesAndLeases(t *testing.T) {
 	t.Parallel()
 	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
-	conn := awaitWatches(t, n)
+	conn := connect(t, n).Conn()
 	stream, err := pb.NewWatchClient(conn).Watch(ctx)
 	wantCode(t, "a stream", err, codes.OK)
 	w := etcdWatch{t, stream}
@@ -351,7 +343,8 @@ func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
 	}
 	for i := range 30 {
 		n := nodes[i%3]
-		kv := pb.NewKVClient(awaitWatches(t, n))
+		awaitLevel(t, n)
+		kv := pb.NewKVClient(connect(t, n).Conn())
 		var now *pb.RangeResponse
 		poll.Until(t, 20*time.Second, "a compaction", func(ctx context.Context) (err error) {
 			if now, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("a")}); err == nil {
@@ -376,7 +369,8 @@ func TestSerializableReadOnEachNodeFollowsItsCompaction(t *testing.T) {
 func TestWatchStartsAtTheRevisionOfAnyRead(t *testing.T) {
 	t.Parallel()
 	n, ctx := start(t, testOptions(t.TempDir())), poll.Context(t, time.Minute)
-	conn, c := awaitWatches(t, n), connect(t, n)
+	c := connect(t, n)
+	conn := c.Conn()
 	_, err := c.Keyspaces.Create(ctx, &almanacv1.KeyspacesCreateRequest{Name: "new"})
 	wantCode(t, "creating a keyspace", err, codes.OK)
 	for _, name := range []string{"default", "new"} {
