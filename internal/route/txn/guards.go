@@ -105,7 +105,7 @@ type eventID struct {
 // run makes one pass over the range's due events, and reports whether it evaluated and committed
 // any guard.
 func (d *decider) run() (progress bool) {
-	for pause := firstPause; ; {
+	for pause := firstPause; d.background.ctx.Err() == nil; {
 		list, err := d.next()
 		if err != nil {
 			d.recordFailure(err)
@@ -118,11 +118,12 @@ func (d *decider) run() (progress bool) {
 			continue
 		}
 		d.recordFailure(err)
-		if !d.postpone(list, fault.As(err)) || !d.ranges.Pause(context.Background(), pause) {
+		if !d.postpone(list, fault.As(err)) || !d.ranges.Pause(d.background.ctx, pause) {
 			return false
 		}
 		pause = min(2*pause, maxPause)
 	}
+	return false
 }
 
 // recordFailure saves the error of a failed transaction, so that the method Undecided can report
@@ -296,7 +297,7 @@ type guarded struct {
 // decide evaluates the guard conditions of a batch of events. It then commits a decision for each
 // event: deliver it or skip it.
 func (d *decider) decide(list []guarded) error {
-	ctx, cancel := context.WithTimeout(context.Background(), decideTimeout)
+	ctx, cancel := context.WithTimeout(d.background.ctx, decideTimeout)
 	defer cancel()
 	ctx, cancel = d.router.WithTimeout(ctx)
 	defer cancel()

@@ -131,7 +131,7 @@ func (t *Transactions) release(r Ranges, leaseKey []byte) {
 		if !t.router.AssignRequestID(&id) {
 			return
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
+		ctx, cancel := context.WithTimeout(t.background.ctx, releaseTimeout)
 		err := t.contend(ctx, r, id, func() ([]base.Span, bool, error) { return pass.page(ctx, id) })
 		cancel()
 		// A page is too large if, for example, its keys lie in too many ranges.

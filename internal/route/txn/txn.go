@@ -46,13 +46,14 @@ type Options struct {
 
 // Transactions commits transactions through one node. Safe for concurrent use.
 type Transactions struct {
-	router   *router.Router
-	store    *store.Store
-	peers    *rpc.Peers
-	run      *router.Runtime
-	number   func() uint64
-	listener *observe.Listener
-	wait     func(work func(Ranges)) // see Options.Waiting
+	router     *router.Router
+	store      *store.Store
+	peers      *rpc.Peers
+	run        *router.Runtime
+	number     func() uint64
+	listener   *observe.Listener
+	wait       func(work func(Ranges)) // see Options.Waiting
+	background *background
 	// resolutions queues the outcomes of transactions for each range, so that one Resolve command
 	// can carry several outcomes.
 	resolutions coalesce.Queue[base.RangeID, *resolution]
@@ -80,6 +81,7 @@ func New(o Options) *Transactions {
 		run:          o.Router.Runtime(),
 		number:       o.Number,
 		wait:         o.Waiting,
+		background:   newBackground(),
 		recoveries:   make(map[base.Attempt]struct{}),
 		coordinating: make(map[base.Attempt]struct{}),
 		deciding:     make(map[base.RangeID]bool),
@@ -87,7 +89,7 @@ func New(o Options) *Transactions {
 		releases:     releases{known: make(map[string]bool), down: make(map[base.RangeID]bool)},
 	}
 	if t.wait == nil {
-		t.wait = func(work func(Ranges)) { go work(nodeRanges{t}) }
+		t.wait = func(work func(Ranges)) { t.background.start(func() { work(nodeRanges{t}) }) }
 	}
 	o.Peers.Handle(wire.MethodCoordinates, t.handleCoordinates)
 	t.resolutions.Senders, t.resolutions.Limit, t.resolutions.Weigh = maxResolvesInFlight, maxResolveBatch,

@@ -232,6 +232,7 @@ func (m *member) stop(ctx context.Context) {
 	case <-ctx.Done():
 	case <-lingered:
 	}
+	m.txns.Close()
 	m.stopHeartbeats()
 	m.placement.Close()
 	// Close the RPC layer before the store, because a snapshot transfer in progress keeps the state
