@@ -9,7 +9,7 @@ import (
 //
 // If a release adds a kind of command or changes a command's semantics, it must increment Level. It
 // must also record the new level for that command in the table `kinds`.
-const Level = 4
+const Level = 5
 
 // ChainLevel is the feature level that introduced chain replication.
 const ChainLevel = 2
