@@ -145,7 +145,7 @@ var kinds = [...]kind{
 		decodeNothing[twophase.Close], applyClose),
 	KindChangeSchedule: withBody(kind{
 		name: "schedule change", needsTimestamp: true, raisesClock: true, gated: true, grows: putsSchedule,
-		level: ScheduleLevel,
+		level: ScheduleLevel, changedAt: ForgetMovesLevel,
 	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,

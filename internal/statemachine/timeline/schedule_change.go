@@ -19,6 +19,9 @@ type ChangeSchedule struct {
 	AwaitPlan bool
 	// Marked is set if the range might contain transaction locks. It is not encoded in the command.
 	Marked bool
+	// Old selects the behaviour of earlier releases, in which a moved run stays spent although the
+	// change deletes its event. It depends on the range's feature level, and is not encoded.
+	Old bool
 }
 
 // ScheduleOp is the operation of a ChangeSchedule. The values are stored on disk; never renumber
@@ -80,10 +83,8 @@ func ApplyChangeSchedule(
 			return Changed{}, err
 		}
 	}
-	for _, handle := range stored.handles() {
-		if err := c.changeRun(&e, handle, &stored, s); err != nil {
-			return Changed{}, fatal(err)
-		}
+	if err := c.changeRuns(&e, &stored, s); err != nil {
+		return Changed{}, fatal(err)
 	}
 	if err := e.replaceSchedule(old, s); err != nil {
 		return Changed{}, fatal(err)
@@ -124,19 +125,40 @@ func (c *ChangeSchedule) applyTo(old *Schedule, clockMS int64, at base.Timestamp
 	return s
 }
 
-// changeRun applies the change to one published run of the schedule `old`, and records in s what
-// must be remembered about that run. s is nil for a deletion.
-func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Schedule) error {
+// changeRuns applies the change to the published runs of the schedule `old`. s is nil for a
+// deletion.
+func (c *ChangeSchedule) changeRuns(e *editor, old, s *Schedule) error {
+	var deletedMS []int64
+	for _, handle := range old.handles() {
+		deleted, err := c.changeRun(e, handle, old, s)
+		if err != nil {
+			return err
+		}
+		if deleted {
+			deletedMS = append(deletedMS, handle.DueMS)
+		}
+	}
+	// A postponed run is spent only because its event exists. Once the change has deleted that
+	// event, a Plan must publish the run again. The handle of a future run has its scheduled time.
+	if s != nil && !c.Old {
+		s.SpentMS = slices.DeleteFunc(s.SpentMS, func(ms int64) bool { return slices.Contains(deletedMS, ms) })
+	}
+	return nil
+}
+
+// changeRun applies the change to one published run, and records in s what must be remembered about
+// that run. It reports whether it has deleted the run's event.
+func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Schedule) (deleted bool, err error) {
 	ev, size, _, err := e.changeable(&Ref{Position: handle})
 	if err != nil {
-		return err
+		return false, err
 	}
 	// replanned is set if the run's scheduled time is still to come, so that a Plan could publish
 	// it again.
 	replanned := handle == old.Pending && old.PlannedMS > e.clockMS && !c.keepsPlan(old)
 	pending := size > 0 && ev.mutable(e.clockMS)
 	if pending && (c.Op != PutSchedule || replanned && ev.Position == ev.Handle) {
-		return e.remove(&ev, size)
+		return true, e.remove(&ev, size)
 	}
 	// A user has moved or cancelled such a run. A run that fired early looks like a cancelled one
 	// once retention has deleted its event, so none of them is repeated.
@@ -147,7 +169,7 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 		s.Postponed = append(s.Postponed, handle)
 	}
 	if !pending || s.sameEvent(&old.Definition) {
-		return nil
+		return false, nil
 	}
 	// The run stays where it is, and gets the new payload and headers. Its last two headers hold
 	// the schedule's name and the scheduled time.
@@ -156,7 +178,7 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 	e.value = appendEvent(e.value[:0], &ev)
 	e.meta.sub(e.sum(&ev, size))
 	e.meta.add(e.sum(&ev, len(e.value)))
-	return e.v.Set(e.p.eventKey(ev.Position), e.value)
+	return false, e.v.Set(e.p.eventKey(ev.Position), e.value)
 }
 
 // checkRuns returns an error if the schedule's runs would not be valid events of the topic.

@@ -195,6 +195,39 @@ func TestPostponedRunSurvivesAPutButNotAPause(t *testing.T) {
 	}
 }
 
+func TestResumeRepeatsAPostponedRunAfterANewRule(t *testing.T) {
+	for name, test := range map[string]struct {
+		between func(*scheduled)
+		want    []string
+	}{
+		"without a plan": {func(*scheduled) {}, []string{"1000@1000:a"}},
+		"after a plan":   {func(s *scheduled) { s.apply(700, s.plan(700, 1000)) }, []string{"1000@1000:a"}},
+		"after a late plan": {
+			func(s *scheduled) { s.apply(800, s.plan(800, 750, 1000)) }, []string{"750@800:a", "1000@1000:a"},
+		},
+		"unless it was cancelled": {func(s *scheduled) {
+			_, err := ApplyCancel(s.v, at(700), &s.policy,
+				&Cancel{Partition: testPartition, Events: []Ref{{Position: pos(1000, 0)}}})
+			want(s.T, err, 0)
+		}, nil},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newScheduled(t)
+			s.apply(500, s.plan(500, 1000))
+			_, err := ApplyMove(s.v, at(600), at(600), &s.policy,
+				&Move{Partition: testPartition, Event: Ref{Position: pos(1000, 0)}, DueMS: 9000})
+			want(t, err, 0)
+			s.everyMS = 250
+			s.change(700, PutSchedule, "a", ResultUpdated)
+			test.between(s)
+			s.change(850, PauseSchedule, "", ResultUpdated)
+			s.change(900, ResumeSchedule, "", ResultUpdated)
+			s.apply(900, s.plan(900, 1000))
+			s.wantEvents(test.want...)
+		})
+	}
+}
+
 // The event of a run that fired early is missing too, once retention has deleted it.
 func TestChangeScheduleDoesNotRepeatARunWhoseEventIsGone(t *testing.T) {
 	s := newScheduled(t)
