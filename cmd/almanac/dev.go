@@ -15,8 +15,8 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/server/dev"
-	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
 const devListen = "127.0.0.1:7400"
@@ -111,7 +111,7 @@ func advanceTarget(text string, now time.Time) (*almanacv1.DevAdvanceRequest, er
 	if strings.EqualFold(strings.TrimSpace(text), "next") {
 		return &almanacv1.DevAdvanceRequest{Target: &almanacv1.DevAdvanceRequest_Next{Next: true}}, nil
 	}
-	if d, err := userinput.ParseSpan(text); err == nil {
+	if d, err := timetext.ParseSpan(text); err == nil {
 		return &almanacv1.DevAdvanceRequest{Target: &almanacv1.DevAdvanceRequest_ByMs{ByMs: d.Milliseconds()}}, nil
 	}
 	to, err := cli.ParseWhen(text, now, cli.LocalZone())

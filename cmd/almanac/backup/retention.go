@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/server/userinput"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // retention is the value of --keep. It is a duration that also accepts months and years as units.
@@ -43,7 +43,7 @@ func (r *retention) Set(text string) error {
 		return fault.New(fault.Invalid, "%q is ambiguous: m means minutes, not months",
 			text).WithRemedy("write mo for months, as in 1y6mo")
 	}
-	duration, err := userinput.ParseSpan(inDays)
+	duration, err := timetext.ParseSpan(inDays)
 	if err != nil {
 		return fault.New(fault.Invalid, "%q is not a valid duration",
 			text).WithRemedy("use a duration such as 36h, 30d, 2w, 6mo or 1y")

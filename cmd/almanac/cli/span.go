@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
-// SpanText formats a duration in a readable form, such as "1d12h". userinput.ParseSpan can parse
+// SpanText formats a duration in a readable form, such as "1d12h". timetext.ParseSpan can parse
 // the result.
 func SpanText(d time.Duration) string {
 	switch {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/server/userinput"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 func TestSpanTextFormatsDurations(t *testing.T) {
@@ -26,11 +26,11 @@ func FuzzParseSpan(f *testing.F) {
 		f.Add(s)
 	}
 	f.Fuzz(func(t *testing.T, s string) {
-		d, err := userinput.ParseSpan(s)
+		d, err := timetext.ParseSpan(s)
 		if err != nil || d < time.Minute {
 			return
 		}
-		if again, err := userinput.ParseSpan(SpanText(d)); err != nil || again != d.Round(time.Second) {
+		if again, err := timetext.ParseSpan(SpanText(d)); err != nil || again != d.Round(time.Second) {
 			t.Errorf("%q is %v, written %s, read %v, %v", s, d, SpanText(d), again, err)
 		}
 	})

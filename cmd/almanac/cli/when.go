@@ -1,37 +1,46 @@
 package cli
 
 import (
-	"fmt"
-	"regexp"
-	"slices"
+	"errors"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
-
-const timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", ` +
-	`"yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
 
 // TimeParser is the signature of ParseWhen, ParsePast and ParseDue.
 type TimeParser func(s string, now time.Time, zone *time.Location) (time.Time, error)
 
-// ParseWhen parses a time in one of these forms:
-//   - RFC 3339.
-//   - Milliseconds since 1970.
-//   - A day and a time of day, in the given time zone.
-//
-// A recurring day, such as "monday", means its next occurrence. ParseWhen rejects a time that is
-// ambiguous or does not exist.
+// ParseWhen is timetext.ParseWhen with usage errors.
 func ParseWhen(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	return calendar{now, zone, 1}.time(strings.TrimSpace(s))
+	return withUsage(timetext.ParseWhen, s, now, zone)
 }
 
-// ParsePast is like ParseWhen, but a recurring day, such as "monday", means its previous
-// occurrence.
+// ParsePast is timetext.ParsePast with usage errors.
 func ParsePast(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	return calendar{now, zone, -1}.time(strings.TrimSpace(s))
+	return withUsage(timetext.ParsePast, s, now, zone)
+}
+
+// ParseDue is timetext.ParseDue with usage errors.
+func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
+	return withUsage(timetext.ParseDue, s, now, zone)
+}
+
+func withUsage(parse TimeParser, s string, now time.Time, zone *time.Location) (time.Time, error) {
+	if zone == unknownZone {
+		zone = nil
+	}
+	t, err := parse(s, now, zone)
+	switch {
+	case errors.Is(err, timetext.ErrNoZone):
+		return t, errUnknownZone()
+	case err != nil:
+		return t, Usage(err, fault.As(err).Remedy)
+	}
+	return t, nil
 }
 
 // ParseEarlier is like ParsePast, but uses the local time zone. Unlike ParsePast, it accepts a time
@@ -46,272 +55,13 @@ func ParseEarlier(s string) (time.Time, error) {
 // revision of that millisecond. A plain number is treated as a revision if it is very large, and
 // otherwise as a time in milliseconds. Real revisions are far larger than such times.
 func ParseRevision(s string) (uint64, error) {
-	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil && base.Timestamp(n).Millis() >= year1973 {
+	if n, err := strconv.ParseUint(strings.TrimSpace(s), 10, 64); err == nil &&
+		base.Timestamp(n).Millis() >= timetext.Year1973 {
 		return n, nil
 	}
 	at, err := ParseEarlier(s)
 	return uint64(base.TimestampAt(min(at.UnixMilli(), base.MaxTimestamp.Millis()))), err
 }
 
-// ParseDue parses the due time of an event, and rejects a day that has passed. Two formats are
-// exempt, because they usually come from programs, which can run late:
-//   - A time with a UTC offset can be up to one day in the past.
-//   - A number of milliseconds can be any time in the past.
-//
-// An event with a due time in the past is due immediately.
-func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	s = strings.TrimSpace(s)
-	t, err := ParseWhen(s, now, zone)
-	if _, text := strconv.ParseInt(s, 10, 64); err != nil || text == nil {
-		return t, err
-	}
-	y, m, d := now.In(zone).Date()
-	first := time.Date(y, m, d, 0, 0, 0, 0, zone)
-	if trailingOffset.MatchString(s) {
-		first = now.AddDate(0, 0, -1)
-	}
-	if t.Before(first) {
-		return t, Usage(fmt.Errorf("time %q is in the past: it means %s", s, ClockText(t.UnixMilli(), zone)),
-			"specify a future time, or omit the time to make the event due immediately")
-	}
-	return t, nil
-}
-
-// year1973 is a time in 1973, in milliseconds since 1970. If a user enters a smaller number, it is
-// probably in seconds instead of milliseconds.
-const year1973 = 1e11
-
-// fromEpoch converts milliseconds since 1970 to a time. It rejects a number so small that the user
-// probably meant seconds. A number in microseconds or nanoseconds needs no check here. It results
-// in a time far in the future, which the nodes reject.
-func fromEpoch(s string, ms int64) (time.Time, error) {
-	if ms > 0 && ms < year1973 {
-		return time.Time{}, Usage(
-			fmt.Errorf("time %s is too early: as milliseconds since 1970, it means %s",
-				s, time.UnixMilli(ms).UTC().Format(time.DateTime)),
-			fmt.Sprintf("if you meant seconds since 1970 (%s), write %s000",
-				time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
-		)
-	}
-	return since1970(s, time.UnixMilli(ms))
-}
-
-func since1970(s string, t time.Time) (time.Time, error) {
-	if t.UnixMilli() < 0 {
-		return t, Usagef("time %q must not be before 1970", s)
-	}
-	return t, nil
-}
-
-// calendar parses times relative to the current time and a time zone.
-type calendar struct {
-	now       time.Time // the current time; a time of day without a date is rejected if it has already passed
-	zone      *time.Location
-	direction int // 1 if "monday" means the next Monday, and -1 if it means the previous one
-}
-
-func (c calendar) time(s string) (time.Time, error) {
-	if ms, err := strconv.ParseInt(s, 10, 64); err == nil {
-		return fromEpoch(s, ms)
-	}
-	local := s
-	if m := trailingOffset.FindStringSubmatch(s); m != nil {
-		if local, c.zone = m[1], offsetZone(m[2]); c.zone == nil {
-			return time.Time{}, Usage(fmt.Errorf("time %q has an invalid UTC offset", s), timeFormatsRemedy)
-		}
-	}
-	c.now = c.now.In(c.zone)
-	day, clock, err := c.dayAndClock(local)
-	if err != nil {
-		return time.Time{}, err
-	}
-	if c.zone == unknownZone {
-		return time.Time{}, errUnknownZone()
-	}
-	t, err := resolveLocalTime(s, day, clock, c.zone)
-	if err != nil {
-		return t, err
-	}
-	return since1970(s, t)
-}
-
-var (
-	dateBeforeT = regexp.MustCompile(`^(\d{4}-\d\d-\d\d)t`)
-	amPMSuffix  = regexp.MustCompile(`(\d) ([ap]m)\b`)
-)
-
-// dayAndClock parses a day and a time of day. Without a day it means today.
-func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
-	text := strings.Join(strings.Fields(strings.ReplaceAll(strings.ToLower(s), ", ", " ")), " ")
-	words := strings.Fields(amPMSuffix.ReplaceAllString(dateBeforeT.ReplaceAllString(text, "$1 "), "$1$2"))
-	at := slices.IndexFunc(words, func(w string) bool { clock, err = timeOfDay(w); return err == nil })
-	if at >= 0 {
-		words = slices.Delete(words, at, at+1)
-	}
-	dayText := strings.Join(words, " ")
-	day, err = c.day(words)
-	switch {
-	case err != nil:
-		return day, clock, err
-	case day.IsZero() || at < 0 && dayText == "":
-		return day, clock, Usage(fmt.Errorf("cannot parse time %q", s), timeFormatsRemedy)
-	case at < 0:
-		return day, clock, Usage(fmt.Errorf("time %q has a day but no time of day", s),
-			fmt.Sprintf("write %q, or an RFC 3339 time", dayText+" 09:00"))
-	case day.Equal(c.now) && clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
-		return day, clock, Usage(
-			fmt.Errorf("time %q has already passed today: it is now %s", s, c.now.Format("15:04:05 MST")),
-			fmt.Sprintf("did you mean \"tomorrow %s\"?", clock.Format("15:04")),
-		)
-	}
-	return day, clock, nil
-}
-
-func timeOfDay(word string) (clock time.Time, err error) {
-	for _, layout := range []string{"15:04", "15:04:05", "3pm", "3:04pm", "3:04:05pm"} {
-		if clock, err = time.Parse(layout, word); err == nil {
-			return clock, nil
-		}
-	}
-	return clock, err
-}
-
-// day parses words as a date, and returns the zero time if it cannot. For words such as "today", it
-// returns c.now, including the time of day. This lets the caller reject a time that has already
-// passed.
-func (c calendar) day(words []string) (time.Time, error) {
-	if len(words) > 1 { // a leading weekday, as in ClockText's "Thu 2026-12-17"
-		if name, ok := weekday(words[0]); ok {
-			day, err := c.day(words[1:])
-			if err == nil && !day.IsZero() && day.Weekday() != name {
-				err = Usage(fmt.Errorf("%s is a %s, not a %s", day.Format(time.DateOnly), day.Weekday(), name),
-					"correct the weekday or the date")
-			}
-			return day, err
-		}
-	}
-	text := strings.Join(words, " ")
-	switch text {
-	case "", "today":
-		return c.now, nil
-	case "yesterday":
-		return c.now.AddDate(0, 0, -1), nil
-	case "tomorrow":
-		return c.now.AddDate(0, 0, 1), nil
-	}
-	if name, ok := weekday(text); ok {
-		return c.weekday(text, name)
-	}
-	for _, layout := range []string{
-		"2006-1-2", "2006/1/2", "2.1.2006", "2 Jan 2006", "2-Jan-2006", "Jan 2 2006", "2 January 2006",
-		"January 2 2006",
-	} {
-		if day, err := time.Parse(layout, text); err == nil {
-			return day, nil
-		}
-	}
-	for _, layout := range []string{"2 Jan", "Jan 2", "2 January", "January 2"} {
-		if day, err := time.Parse(layout, text); err == nil {
-			return c.yearOf(day), nil
-		}
-	}
-	return dayOrMonthFirst(text)
-}
-
-// weekday returns the next date that falls on the given weekday, or the previous such date if
-// c.direction is -1. It rejects today's weekday as ambiguous.
-func (c calendar) weekday(text string, name time.Weekday) (time.Time, error) {
-	week := c.now.AddDate(0, 0, 7*c.direction)
-	if c.now.Weekday() == name {
-		other := "in a week"
-		if c.direction < 0 {
-			other = "a week ago"
-		}
-		return week, Usage(fmt.Errorf("%q is ambiguous: it can mean today or %s", text, other),
-			fmt.Sprintf("write \"today\" or %s", week.Format(time.DateOnly)))
-	}
-	for week.Weekday() != name {
-		week = week.AddDate(0, 0, -c.direction)
-	}
-	return week, nil
-}
-
-// yearOf adds a year to a date that has only a month and a day. It chooses the next occurrence of
-// the date if c.direction is 1, and the previous one if c.direction is -1.
-func (c calendar) yearOf(date time.Time) time.Time {
-	y, m, d := c.now.Date()
-	today := time.Date(y, m, d, 0, 0, 0, 0, time.UTC)
-	if this := time.Date(y, date.Month(), date.Day(), 0, 0, 0, 0, time.UTC); this.Equal(today) {
-		return c.now
-	} else if this.Compare(today) == -c.direction {
-		y += c.direction
-	}
-	if in := time.Date(y, date.Month(), date.Day(), 0, 0, 0, 0, time.UTC); in.Day() == date.Day() {
-		return in
-	}
-	return time.Time{} // 29 February in a year that is not a leap year
-}
-
-// weekday returns the day of the week that a word names.
-func weekday(word string) (time.Weekday, bool) {
-	for day := range time.Weekday(7) {
-		if name := strings.ToLower(day.String()); word == name || word == name[:3] {
-			return day, true
-		}
-	}
-	return 0, false
-}
-
-// dayOrMonthFirst parses a date such as 24/12/2026 or 12/24/2026. It rejects an ambiguous date such
-// as 01/02/2026, in which either number could be the month.
-func dayOrMonthFirst(text string) (time.Time, error) {
-	text = strings.ReplaceAll(text, "-", "/")
-	european, notEuropean := time.Parse("2/1/2006", text)
-	american, notAmerican := time.Parse("1/2/2006", text)
-	switch {
-	case notEuropean != nil && notAmerican != nil:
-		return time.Time{}, nil
-	case notEuropean != nil:
-		return american, nil
-	case notAmerican != nil || european.Equal(american):
-		return european, nil
-	}
-	return time.Time{}, Usage(
-		fmt.Errorf("date %q is ambiguous: it can mean %s or %s",
-			text, european.Format("2 January"), american.Format("2 January")),
-		fmt.Sprintf("write %s or %s", european.Format(time.DateOnly), american.Format(time.DateOnly)),
-	)
-}
-
-// resolveLocalTime returns the instant at which the clocks in zone show the given day and time of
-// day. It returns an error if a daylight saving change skips or repeats that time.
-func resolveLocalTime(s string, day, clock time.Time, zone *time.Location) (time.Time, error) {
-	y, m, d := day.Date()
-	shown := time.Date(y, m, d, clock.Hour(), clock.Minute(), clock.Second(), clock.Nanosecond(), time.UTC)
-	var found []time.Time
-	for _, near := range []time.Duration{-24 * time.Hour, 24 * time.Hour} {
-		_, offset := shown.Add(near).In(zone).Zone()
-		t := shown.Add(-time.Duration(offset) * time.Second).In(zone)
-		if _, own := t.Zone(); own == offset && (len(found) == 0 || !t.Equal(found[0])) {
-			found = append(found, t)
-		}
-	}
-	switch len(found) {
-	case 1:
-		return found[0], nil
-	case 0:
-		return time.Time{}, Usage(
-			fmt.Errorf("time %q does not exist in %s: it is skipped when the clocks move forward", s, zoneName(zone)),
-			"choose a time before or after the clock change",
-		)
-	}
-	return time.Time{}, Usage(
-		fmt.Errorf("time %q occurs twice in %s, because the clocks move back", s, zoneName(zone)),
-		fmt.Sprintf("specify which one: %s or %s", found[0].Format(time.RFC3339), found[1].Format(time.RFC3339)),
-	)
-}
-
 // ClockText formats milliseconds since 1970 as a readable time, including the zone.
-func ClockText(ms int64, zone *time.Location) string {
-	return time.UnixMilli(ms).In(zone).Format("Mon 2006-01-02 15:04:05.000 MST")
-}
+func ClockText(ms int64, zone *time.Location) string { return timetext.ClockText(ms, zone) }

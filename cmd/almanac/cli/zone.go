@@ -5,10 +5,11 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"time"
 	_ "time/tzdata" // for machines without a database of time zones
+
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // ZoneNamed parses the value of --tz: an IANA name such as Europe/Berlin, or an offset such as
@@ -18,7 +19,7 @@ func ZoneNamed(name string) (*time.Location, error) {
 	if name == "" {
 		return LocalZone(), nil
 	}
-	if zone := offsetZone(name); zone != nil {
+	if zone := timetext.OffsetZone(name); zone != nil {
 		return zone, nil
 	}
 	zone, err := time.LoadLocation(name)
@@ -57,34 +58,6 @@ func LocalZone() *time.Location {
 		return unknownZone
 	}
 	return zone
-}
-
-// trailingOffset matches text that ends with a time of day and a UTC offset.
-var trailingOffset = regexp.MustCompile(`(?i)^(.*(?::\d\d(?:[.,]\d+)?|[ap]m))\s*(z|utc|gmt|[+-]\d\d(?::?\d\d)?)$`)
-
-// offsetZone returns the fixed time zone for a UTC offset such as +05:30, +0530, +05 or Z. It
-// returns nil if s is not a valid offset.
-func offsetZone(s string) *time.Location {
-	s = strings.ToUpper(s)
-	if s == "UTC" || s == "GMT" {
-		return time.UTC
-	}
-	for _, layout := range []string{"Z07:00", "Z0700", "Z07"} {
-		if t, err := time.Parse(layout, s); err == nil {
-			if _, seconds := t.Zone(); seconds != 0 {
-				return time.FixedZone(t.Format("-07:00"), seconds)
-			}
-			return time.UTC
-		}
-	}
-	return nil
-}
-
-func zoneName(zone *time.Location) string {
-	if zone == time.Local {
-		return "the local time zone"
-	}
-	return zone.String()
 }
 
 // NameOfZone returns the IANA name of a time zone. Requests to the server identify time zones by

@@ -14,7 +14,8 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/server/userinput"
+
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // NewKeyspaceCommand returns the `almanac keyspace` command.
@@ -55,7 +56,7 @@ func (h *history) Set(s string) error {
 	case "forever":
 		*h = 0
 	default:
-		d, err := userinput.ParseSpan(s)
+		d, err := timetext.ParseSpan(s)
 		if err != nil || d < time.Millisecond {
 			return errors.New("must be auto, forever, or a duration such as 36h or 30d")
 		}

@@ -10,6 +10,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -58,7 +59,7 @@ func settingText(name, value string) string {
 	if err == nil && slices.Contains(sizeSettings, name) && (size == 0 || size >= 1<<20) {
 		return strconv.FormatInt((size+1<<20-1)>>20, 10)
 	}
-	if span, err := userinput.ParseSpan(value); err == nil {
+	if span, err := timetext.ParseSpan(value); err == nil {
 		return span.String()
 	}
 	return strings.ToLower(value)

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/server/userinput"
 )
 
@@ -232,7 +233,7 @@ func parseEvent(line []byte, template *client.NewEvent, zone *time.Location, key
 			return e, err
 		}
 	case l.In != nil:
-		if e.Delay, err = userinput.ParseSpan(*l.In); err != nil || e.Delay < 0 {
+		if e.Delay, err = timetext.ParseSpan(*l.In); err != nil || e.Delay < 0 {
 			return e, fmt.Errorf("field \"in\" must be a non-negative duration such as 90m, not %q", *l.In)
 		}
 	}

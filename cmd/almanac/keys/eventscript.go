@@ -10,7 +10,8 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/server/userinput"
+
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // publish parses the rest of a publish statement: a topic, a payload and the event's options. The
@@ -163,7 +164,7 @@ func (o options) event() (e client.NewEvent, err error) {
 			err = fmt.Errorf("column %d: %w", at.column, err)
 		}
 	case delayed:
-		if e.Delay, err = userinput.ParseSpan(in.text); err == nil && e.Delay < 0 {
+		if e.Delay, err = timetext.ParseSpan(in.text); err == nil && e.Delay < 0 {
 			err = errors.New("the delay must not be negative")
 		}
 		if err != nil {

@@ -9,7 +9,8 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
-	"github.com/almanacdb/almanac/internal/server/userinput"
+
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // readFlags select the consistency of a read and the replica that serves it.
@@ -70,7 +71,7 @@ func ReadOption(s string) (client.ReadOption, error) {
 		return client.ReadOption{}, cli.Usagef("--consistency at=%s: the revision must be an integer greater than 0",
 			operand)
 	case "bounded":
-		if d, err := userinput.ParseSpan(operand); err == nil && d >= time.Millisecond && d <= time.Hour {
+		if d, err := timetext.ParseSpan(operand); err == nil && d >= time.Millisecond && d <= time.Hour {
 			return client.Bounded(d), nil
 		}
 		return client.ReadOption{}, cli.Usagef(

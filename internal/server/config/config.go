@@ -20,6 +20,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/gateway/push"
 	"github.com/almanacdb/almanac/internal/network/transport"
@@ -102,7 +103,7 @@ func Flags(f *pflag.FlagSet) {
 	f.String("log-format", "text", "format of the log on stderr: text or json")
 }
 
-// span registers a flag whose value is a duration in one of the formats of userinput.ParseSpan.
+// span registers a flag whose value is a duration in one of the formats of timetext.ParseSpan.
 func span(f *pflag.FlagSet, name string, value time.Duration, usage string) {
 	f.Var((*userinput.Span)(&value), name, usage)
 }
@@ -203,7 +204,7 @@ func (s *settings) path(name string) string {
 }
 
 func (s *settings) duration(name string) time.Duration {
-	return setting(s, name, userinput.ParseSpan, "use a duration such as 500ms, 24h or 1d")
+	return setting(s, name, timetext.ParseSpan, "use a duration such as 500ms, 24h or 1d")
 }
 
 func (s *settings) probability(name string) float64 {

@@ -1,5 +1,5 @@
-// Package userinput interprets sizes, durations, paths and environment variables as users type
-// them. A node's configuration and the command line share it.
+// Package userinput interprets sizes, paths and environment variables as users type them.
+// A node's configuration and the command line share it.
 package userinput
 
 import (

@@ -45,6 +45,7 @@ var siblingImports = map[string][]string{
 	"core/keys":        {"base"},
 	"core/observe":     {"base"},
 	"core/tokenbucket": {"clock"},
+	"core/timetext":    {"fault"},
 	"core/codec":       {"base", "fault"},
 
 	"statemachine/raft":      {"replication", "entrycache"},
