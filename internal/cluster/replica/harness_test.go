@@ -49,10 +49,13 @@ type fakeMachine struct {
 	accept    bool // what Step does with a snapshot
 	early     []replication.Outgoing
 	notices   []replication.Notice // but ticks
-	stepped   int                  // messages
+	acked     map[base.ReplicaID]uint64
+	stepped   int // messages
 }
 
 var _ Machine = (*fakeMachine)(nil)
+
+func (m *fakeMachine) Acknowledged(id base.ReplicaID) uint64 { return m.acked[id] }
 
 func (m *fakeMachine) Notice(_ clock.Mono, n replication.Notice) {
 	switch n := n.(type) {

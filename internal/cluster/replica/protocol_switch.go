@@ -233,5 +233,6 @@ func (idleMachine) Confirm(clock.Mono, clock.Mono, bool) bool  { return false }
 func (idleMachine) Reads(clock.Mono, clock.Mono) replication.Reads {
 	return replication.Reads{Way: replication.ReadLater}
 }
-func (m idleMachine) Status() replication.Status { return m.status }
-func (idleMachine) Stop()                        {}
+func (idleMachine) Acknowledged(base.ReplicaID) uint64 { return 0 }
+func (m idleMachine) Status() replication.Status       { return m.status }
+func (idleMachine) Stop()                              {}

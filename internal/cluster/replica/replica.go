@@ -68,6 +68,9 @@ type Machine interface {
 	// Reads returns the procedure that this replica must follow to read the newest versions of
 	// keys. The argument `since` is the time at which the read arrived.
 	Reads(now, since clock.Mono) replication.Reads
+	// Acknowledged returns the last index that another replica is known to have, or 0 if this
+	// replica does not send entries to it.
+	Acknowledged(base.ReplicaID) uint64
 	Status() replication.Status
 	// Stop releases the Machine's memory to the node's memory pools. The caller must not use the
 	// Machine afterwards.
@@ -163,6 +166,11 @@ type Options struct {
 	Observe    *observe.Listener
 	// KeepEntries is how many applied entries stay in the log for slow followers.
 	KeepEntries uint64
+	// Backlog limits the number of further entries that the node's logs keep for followers that are
+	// catching up. Nil means no limit.
+	Backlog *admission.Pool
+	// SpareDisk returns the node's free disk space above its reserve, in bytes. It may be nil.
+	SpareDisk func() uint64
 	// Unsaved limits the memory for log entries that have not been written to disk yet. All
 	// replicas of the node share it. Nil means no limit.
 	Unsaved *admission.Pool
@@ -212,6 +220,7 @@ type Replica struct {
 	load      load.Meter
 	snap      snapshots
 	trunc     truncation
+	catchUp   catchUp
 	ticks     uint64
 	visible   atomic.Pointer[Visible]
 	clean     Clean
@@ -389,7 +398,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 	}
 	if r.trunc.due {
 		r.trunc.due = false
-		r.trunc.truncate(r, t)
+		r.trunc.truncate(now, r, t)
 	}
 	rd, ok := r.machine.Ready(now)
 	r.clean.accept(&r.status, r.state.Applied.Index, rd.Entries)
@@ -514,5 +523,6 @@ func (r *Replica) Stop() {
 		s.Files.Abort()
 	}
 	r.unsaved.drop()
+	r.catchUp.account(r, 0)
 	r.machine.Stop()
 }

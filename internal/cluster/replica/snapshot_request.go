@@ -31,7 +31,7 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 			r.id, q.Replica).OnRange(r.id))
 		return
 	}
-	if r.snap.sending || !r.sendState(to) {
+	if !r.sendState(to) {
 		q.Reject(fault.New(fault.Busy,
 			"range %d cannot send a snapshot now: it is already sending one, or the node's memory for snapshots is "+
 				"exhausted",
@@ -41,8 +41,7 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 	q.Done(nil)
 }
 
-// sendState sends a snapshot to a replica that has no state. It returns false if this node lacks
-// the memory for another snapshot.
+// sendState sends a snapshot to a replica that has no state. Its result is that of beginSnapshot.
 //
 // The snapshot's message has no Raft or chain body, so the receiving store handles it without
 // involving the replication protocol.
@@ -50,7 +49,7 @@ func (q *SnapshotRequest) deliver(r *Replica, _ clock.Mono) {
 // The snapshot reflects exactly the applied index, because the worker applies no entries while
 // sendState runs.
 func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
-	r.snap.sending = r.env.SendSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
+	return r.beginSnapshot(replication.Outgoing{Node: to.Node, Message: replication.Message{
 		Range:    r.id,
 		From:     r.state.Replica,
 		To:       to.Replica,
@@ -58,5 +57,4 @@ func (r *Replica) sendState(to base.ReplicaDescriptor) bool {
 		Epoch:    r.status.Epoch,
 		Snapshot: &replication.SnapshotMeta{Mark: r.state.Applied},
 	}})
-	return r.snap.sending
 }

@@ -32,6 +32,7 @@ type SnapshotSent struct {
 
 func (s SnapshotSent) deliver(r *Replica, now clock.Mono) {
 	r.snap.sending = false
+	r.catchUp.snapshotEnded(now, s.To, s.OK, r.state.Applied.Index)
 	r.machine.Notice(now, replication.SnapshotSent{To: s.To, OK: s.OK})
 }
 
@@ -52,11 +53,20 @@ func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
 	// At this point, the store contains exactly the entries up to the applied index. The reason is
 	// that the worker loop collects outgoing messages before it applies more entries.
 	out.Message.Snapshot.Mark = r.state.Applied
-	if r.snap.sending || !r.env.SendSnapshot(*out) {
+	if !r.beginSnapshot(*out) {
 		r.machine.Notice(now, replication.SnapshotSent{To: out.Message.To})
-		return
+	}
+}
+
+// beginSnapshot starts to send a snapshot. It returns false if the replica is already sending one,
+// or the node lacks the memory for another.
+func (r *Replica) beginSnapshot(out replication.Outgoing) bool {
+	if r.snap.sending || !r.env.SendSnapshot(out) {
+		return false
 	}
 	r.snap.sending = true
+	r.catchUp.snapshotBegan(out.Message.To, r.opts.Log.First())
+	return true
 }
 
 // Reject implements Item.
@@ -111,6 +121,7 @@ func (r *Replica) install(now clock.Mono, t *scheduler.Iteration, meta *replicat
 	t.Batch.Reset(r.opts.Log, meta.Mark)
 	t.MustSync()
 	r.trunc, r.switching = truncation{}, switchState{r: r, durable: st.Next != 0}
+	r.catchUp.account(r, 0)
 	r.partitions = partitionsOf(&st.Descriptor)
 	r.appended.failAmbiguous(meta.Mark.Index, r.id)
 	r.appended.rejectOlderTerms(meta.Mark.Term, r.notLeader())

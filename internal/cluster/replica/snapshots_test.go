@@ -157,6 +157,7 @@ func TestS1NothingIsTruncatedWhileASnapshotIsSent(t *testing.T) {
 		t.Fatalf("the log begins at %d", log.First())
 	}
 	g.turn(SnapshotSent{To: 102, OK: true})
+	g.m.acked = map[base.ReplicaID]uint64{102: at.Index}
 	for range 9 {
 		g.tick(time.Millisecond)
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/scheduler"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // truncation decides when to discard the oldest entries of a replica's log.
@@ -47,15 +48,14 @@ func (t *truncation) worthwhile(r *Replica) bool {
 // truncate discards the oldest entries of the log. It follows these rules:
 //   - It discards an entry only after the state store has flushed the entry's effects (S1).
 //   - It keeps enough entries for a slightly lagging follower to catch up without a snapshot.
-//   - It does nothing while a snapshot is being sent, because the receiver needs the entries after
-//     the snapshot.
+//   - It keeps the entries that a follower needs to finish catching up; see catchUp.
 //
 // Truncation needs no fsync. If a crash undoes it, the log is merely longer.
-func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
+func (t *truncation) truncate(now clock.Mono, r *Replica, iter *scheduler.Iteration) {
 	log, applied := r.opts.Log, r.state.Applied.Index
 	first := log.First()
 	held := applied + 1 - first
-	if applied < first || applied > log.Last() || r.snap.sending || !t.worthwhile(r) {
+	if applied < first || applied > log.Last() || !t.worthwhile(r) {
 		return
 	}
 	keep, keepBytes := t.retained(r)
@@ -73,7 +73,7 @@ func (t *truncation) truncate(r *Replica, iter *scheduler.Iteration) {
 	if keep := r.status.Keep; keep > 0 {
 		to = min(to, keep-1) // the next replica in the chain may still need the later entries
 	}
-	if to < first {
+	if to = r.catchUp.limit(now, r, to, t.bytes); to < first {
 		return
 	}
 	term, err := log.Term(to)

@@ -25,11 +25,13 @@ type Disk struct {
 	cause       *fault.Error                // Options.DiskFull
 	dropBackups func()                      // releases the engine snapshots of the backups in progress
 	scarce      atomic.Pointer[fault.Error] // the error with which to reject writes; nil while there is enough space
+	spare       atomic.Uint64               // free bytes above the reserve
 	full        atomic.Bool                 // followers have stopped accepting entries
 }
 
 // Set decides from the disk's current free space whether to reject new data and log entries.
 func (d *Disk) Set(c allocator.Capacity) {
+	d.spare.Store(c.DiskFree - min(c.DiskFree, c.Reserve()))
 	var f *fault.Error
 	if c.LowDisk() {
 		f = cmp.Or(d.cause, fault.New(fault.DiskFull,

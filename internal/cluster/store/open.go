@@ -51,6 +51,8 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		Logger:           s.opts.Logger,
 		Observe:          s.opts.Observe,
 		KeepEntries:      cmp.Or(s.opts.KeepEntries, keepEntries(s.spans.count())),
+		Backlog:          s.backlog,
+		SpareDisk:        s.disk.spare.Load,
 		MaxQueued:        s.opts.Limits.MaxQueued,
 		Unsaved:          s.unsaved(d.Range),
 		Watches:          s.opts.Watches,
@@ -76,6 +78,10 @@ func (s *Store) unsaved(r base.RangeID) *admission.Pool {
 // followers. The more replicas the node has, the fewer entries each one keeps. The target is about
 // a million entries per node, because the log store needs memory for the position of every entry.
 func keepEntries(replicas int) uint64 { return uint64(min(max((1<<20)/(replicas+1), 128), 4096)) }
+
+// maxBacklogEntries limits the entries that all logs of a node keep for followers that are catching
+// up. Their positions take 24 MiB in the log store's index.
+const maxBacklogEntries = 2 << 20
 
 // own returns this node's replica in a range descriptor. It fails if the node has lost its data
 // since the replica was assigned to it. The lost replica might have cast votes and acknowledged

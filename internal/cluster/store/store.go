@@ -182,6 +182,7 @@ type Store struct {
 	snapshots   *snapshots.Snapshots
 	backups     *backups.Backups
 	disk        *Disk
+	backlog     *admission.Pool // see replica.Options
 
 	begun    clock.Mono // approximately when the process started
 	started  atomic.Bool
@@ -217,11 +218,13 @@ func Open(o Options) (*Store, error) {
 			changes: newChangeSet(),
 		},
 		disk:    &Disk{node: o.Node, observe: o.Observe, cause: o.DiskFull},
+		backlog: admission.NewPool(maxBacklogEntries),
 		begun:   o.Clock.Mono(),
 		pending: pendingMessages{ranges: make(map[base.RangeID]pendingMessage)},
 		lease:   nodeLease{steady: o.Steady},
 		scans:   semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
 	}
+	s.disk.spare.Store(math.MaxUint64) // until the first measurement
 	s.switcher.Store, s.flusher.opts = s, &s.opts
 	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
 	s.oracle = oracleclient.New(oracleclient.Options{

@@ -271,6 +271,17 @@ func (p *place) keep() uint64 {
 	return p.links[0].acked + 1
 }
 
+// Acknowledged returns the last index that another replica is known to have. It is 0 unless this
+// replica sends entries to it.
+func (m *Machine) Acknowledged(neighbour base.ReplicaID) uint64 {
+	for i := range m.place.links {
+		if l := &m.place.links[i]; l.to.Replica == neighbour {
+			return l.acked
+		}
+	}
+	return 0
+}
+
 // waitsFor returns the neighbour whose response this replica is waiting for, and when the wait
 // began.
 //

@@ -321,6 +321,19 @@ func (m *Machine) Status() replication.Status {
 	return s
 }
 
+// Acknowledged returns the last index that a follower is known to have. It is 0 unless this replica
+// is the leader.
+func (m *Machine) Acknowledged(follower base.ReplicaID) (index uint64) {
+	if m.status.IsLeader && follower != m.opts.Replica {
+		m.node.WithProgress(func(id uint64, _ etcdraft.ProgressType, pr tracker.Progress) {
+			if id == uint64(follower) {
+				index = pr.Match
+			}
+		})
+	}
+	return index
+}
+
 // broken panics. It is called when an invariant is violated.
 func (m *Machine) broken(format string, v ...any) {
 	panic(fault.New(fault.Internal, "raft, replica %d: %s",

@@ -154,7 +154,7 @@ func (w *World) most(field string) int {
 }
 
 // mostLog returns how many entries a log may have. It is truncated up to the last flush of the
-// state store, except while a snapshot is being sent.
+// state store, except while a follower is catching up.
 func (w *World) mostLog() uint64 {
 	const perSecond, snapshot = 250, 1500
 	return 2*w.keepEntries + uint64(perSecond*2*w.flushEvery.Seconds()) + snapshot

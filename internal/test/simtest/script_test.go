@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -516,7 +517,11 @@ func (s *script) expect(a args) (string, error) {
 			return "", err
 		}
 		return wait(func() bool { return !n.up })
-	case "snapshots":
+	case "snapshots": // with most=N, no replica has installed more than N
+		if most := int(a.number("most")); most > 0 &&
+			slices.ContainsFunc(slices.Collect(maps.Values(w.installs)), func(n int) bool { return n > most }) {
+			return fmt.Sprint("no: ", w.installs), nil
+		}
 		return wait(func() bool { return w.count.Installs > 0 })
 	case "chain": // expect chain n2,n3: the head, and the others in any order
 		path, err := s.nodes(a.at(1))

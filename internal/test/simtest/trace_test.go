@@ -93,6 +93,12 @@ func (h *logHandler) Handle(_ context.Context, r slog.Record) error {
 	})
 	if r.Message == "installed a snapshot" {
 		h.w.count.Installs++
+		r.Attrs(func(a slog.Attr) bool {
+			if a.Key == "range" {
+				h.w.installs[fmt.Sprintf("range %v on node %d", a.Value, h.node)]++
+			}
+			return true
+		})
 	}
 	if r.Level < slog.LevelInfo {
 		// This line is not written in every run, so it must not change the hash.

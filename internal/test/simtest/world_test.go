@@ -91,7 +91,8 @@ type World struct {
 
 	streams bool // the only faults are streams of acks
 
-	keepEntries uint64 // see store.Options
+	installs    map[string]int // the number of snapshots that each replica has installed
+	keepEntries uint64         // see store.Options
 	limits      store.Limits
 	collect     store.Collect
 	updates     bool          // clients also read a key at a snapshot, and write it only if it has not changed
@@ -203,6 +204,7 @@ func newWorld(cfg Config) *World {
 	w.watch.init(w)
 	w.load.init(w)
 	w.buildNetwork()
+	w.installs = make(map[string]int)
 	w.keepEntries = 4 << w.rng.IntN(5)
 	w.flushEvery = w.between(100*time.Millisecond, 8*time.Second)
 	w.limits = store.Limits{

@@ -1,0 +1,117 @@
+package replica
+
+import (
+	"maps"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+)
+
+const (
+	// followerTimeout is how long the log is kept for a follower that acknowledges no further entry.
+	followerTimeout = time.Second
+	// recipientTimeout replaces followerTimeout from a snapshot until its recipient has caught up.
+	// The recipient must first install the snapshot, and giving up on it wastes the whole transfer.
+	recipientTimeout = 30 * time.Second
+
+	// The entries that a follower lacks may take backlogFactor times the size of the range, or
+	// minBacklogBytes if that is more. Beyond that, a snapshot is cheaper than the log.
+	backlogFactor   = 4
+	minBacklogBytes = 512 << 20
+)
+
+// catchUp keeps the log for followers that are behind, but are making progress. Without it, a
+// busy range would truncate the entries that it wrote during a snapshot transfer before the
+// recipient could fetch them, and would send one snapshot after another.
+type catchUp struct {
+	followers map[base.ReplicaID]followerProgress
+	entries   int // what the range has taken from Options.Backlog
+}
+
+type followerProgress struct {
+	next       uint64     // the first entry that the follower may still need
+	advancedAt clock.Mono // when next last changed, or the transfer of a snapshot ended
+	receiving  bool       // a snapshot is being sent to the follower
+	// goal is 0 unless the follower has received a snapshot and has not caught up since. It has
+	// caught up when it has what this replica had applied at the previous check, which is goal.
+	goal uint64
+}
+
+func (c *catchUp) set(id base.ReplicaID, f followerProgress) {
+	if c.followers == nil {
+		c.followers = make(map[base.ReplicaID]followerProgress)
+	}
+	c.followers[id] = f
+}
+
+// snapshotBegan keeps the log from its current first entry. Keeping it from the snapshot's index
+// would not be enough, because Raft may first probe the recipient at an earlier index.
+func (c *catchUp) snapshotBegan(to base.ReplicaID, first uint64) {
+	c.set(to, followerProgress{next: first, receiving: true})
+}
+
+func (c *catchUp) snapshotEnded(now clock.Mono, to base.ReplicaID, ok bool, applied uint64) {
+	if !ok {
+		delete(c.followers, to)
+		return
+	}
+	c.set(to, followerProgress{next: c.followers[to].next, advancedAt: now, goal: applied})
+}
+
+// limit returns the index up to which the log may be truncated, which is at most `to`. The log
+// holds about logBytes bytes.
+func (c *catchUp) limit(now clock.Mono, r *Replica, to uint64, logBytes int) uint64 {
+	maps.DeleteFunc(c.followers, func(id base.ReplicaID, _ followerProgress) bool {
+		return r.state.Descriptor.NodeOf(id) == 0
+	})
+	first, last, limit := r.opts.Log.First(), r.opts.Log.Last(), to
+	for _, member := range r.state.Descriptor.Replicas {
+		id := member.Replica
+		f, acked := c.followers[id], r.machine.Acknowledged(id)
+		if acked == 0 && f.next == 0 {
+			continue
+		}
+		if acked >= f.next {
+			f.next, f.advancedAt = acked+1, now
+		}
+		if acked >= f.goal {
+			f.goal = 0
+		} else {
+			f.goal = r.state.Applied.Index
+		}
+		c.set(id, f)
+		if f.next < first || f.next > limit || !f.progressing(now) {
+			continue
+		}
+		if lacks := uint64(logBytes) * (last + 1 - f.next) / (last + 1 - first); r.affordsBacklog(now, lacks) {
+			limit = f.next - 1
+		}
+	}
+	c.account(r, int(to-limit))
+	return limit
+}
+
+func (f followerProgress) progressing(now clock.Mono) bool {
+	idle := now.Sub(f.advancedAt)
+	return f.receiving || idle <= followerTimeout || f.goal != 0 && idle <= recipientTimeout
+}
+
+// account records how many entries the log holds only for followers that are catching up.
+func (c *catchUp) account(r *Replica, entries int) {
+	r.opts.Backlog.Hold(entries - c.entries)
+	c.entries = entries
+}
+
+// affordsBacklog reports whether the log may keep that many bytes for a follower. The free space
+// already excludes the logs of all ranges, so together they leave most of the disk to the data.
+func (r *Replica) affordsBacklog(now clock.Mono, bytes uint64) bool {
+	if r.opts.Backlog.Full() || r.opts.SpareDisk != nil && bytes > r.opts.SpareDisk()/2 {
+		return false
+	}
+	if bytes <= minBacklogBytes {
+		return true
+	}
+	size := r.Size(now)
+	return bytes <= backlogFactor*max(size.Bytes, size.Live+uint64(max(0, r.state.Old)))
+}

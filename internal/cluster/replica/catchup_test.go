@@ -1,0 +1,95 @@
+package replica
+
+import (
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
+)
+
+// writeFor writes durable entries while the given time passes, and returns the log's first index.
+func (g *rig) writeFor(d time.Duration) uint64 {
+	g.t.Helper()
+	for range 2 {
+		g.now = g.now.Add(d / 2)
+		g.fill(20)
+		g.must(g.eng.Flush())
+		g.fill(1)
+	}
+	return g.logs.Log(userRange).First()
+}
+
+// sentSnapshot returns a leader that has just sent a snapshot to replica 102.
+func sentSnapshot(t *testing.T, ok bool, change ...func(*Options)) *rig {
+	g := newRig(t, userRange, change...)
+	g.serve()
+	g.m.early = []replication.Outgoing{{
+		Message: replication.Message{Range: userRange, From: 101, To: 102, Snapshot: &replication.SnapshotMeta{}},
+	}}
+	g.fill(2)
+	g.turn(SnapshotSent{To: 102, OK: ok})
+	return g
+}
+
+func TestCatchUpKeepsTheLogAfterASnapshot(t *testing.T) {
+	backlog := admission.NewPool(1 << 20)
+	g := sentSnapshot(t, true, func(o *Options) { o.Backlog = backlog })
+	if first := g.writeFor(20 * time.Second); first != 11 || backlog.Used() == 0 {
+		t.Fatalf("during the installation, the log begins at %d, with a backlog of %d", first, backlog.Used())
+	}
+	g.m.acked = map[base.ReplicaID]uint64{102: 20}
+	if first := g.writeFor(20 * time.Second); first != 21 {
+		t.Fatalf("the follower has entry 20, and the log begins at %d", first)
+	}
+	if first := g.writeFor(time.Minute); first < 100 || backlog.Used() != 0 {
+		t.Errorf("the follower is gone, but the log begins at %d, with a backlog of %d", first, backlog.Used())
+	}
+}
+
+func TestCatchUpKeepsTheLogOnlyWhileAFollowerAdvances(t *testing.T) {
+	g := newRig(t, userRange)
+	g.serve()
+	for acked := uint64(12); acked < 15; acked++ {
+		g.m.acked = map[base.ReplicaID]uint64{102: acked}
+		if first := g.writeFor(time.Second); first != acked+1 {
+			t.Fatalf("the follower has entry %d, and the log begins at %d", acked, first)
+		}
+	}
+	if first := g.writeFor(2 * time.Second); first < 100 {
+		t.Errorf("the follower is gone, but the log begins at %d", first)
+	}
+}
+
+func TestCatchUpGivesUp(t *testing.T) {
+	for name, start := range map[string]func(*testing.T) *rig{
+		"failed transfer": func(t *testing.T) *rig { return sentSnapshot(t, false) },
+		"little disk space": func(t *testing.T) *rig {
+			return sentSnapshot(t, true, func(o *Options) { o.SpareDisk = func() uint64 { return 1000 } })
+		},
+		"many entries on the node": func(t *testing.T) *rig {
+			return sentSnapshot(t, true, func(o *Options) { o.Backlog = admission.NewPool(5) })
+		},
+		"log much larger than the range": func(t *testing.T) *rig {
+			g := sentSnapshot(t, true)
+			g.r.trunc.bytes += 2 * minBacklogBytes
+			return g
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if first := start(t).writeFor(time.Second); first < 20 {
+				t.Errorf("the log still begins at %d", first)
+			}
+		})
+	}
+}
+
+func TestCatchUpAllowsALargerBacklogInALargerRange(t *testing.T) {
+	g := sentSnapshot(t, true)
+	g.r.trunc.bytes += 2 * minBacklogBytes
+	g.r.state.Old += minBacklogBytes
+	if first := g.writeFor(time.Second); first != 11 {
+		t.Errorf("the log begins at %d", first)
+	}
+}
