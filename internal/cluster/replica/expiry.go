@@ -44,10 +44,17 @@ type expiry struct {
 	remindAt                    clock.Mono
 }
 
-// pending reports whether the leader must be ticked, because a lease is about to expire.
-func (e *expiry) pending() bool {
+// needsTicks reports whether the leader must be ticked before the time `until`.
+func (e *expiry) needsTicks(until clock.Mono) bool {
 	k := &e.leader.r.leaseTimers
-	return len(k.releasing)+len(k.undated) > 0 || e.probedAt != 0
+	return len(k.releasing)+len(k.undated) > 0 || e.probes(until)
+}
+
+// probes reports whether a lease expires so soon after the time `at` that the leader must be
+// probing by then. Probes start early enough for the grace period to end before the lease does.
+func (e *expiry) probes(at clock.Mono) bool {
+	running := e.leader.r.leaseTimers.running
+	return len(running) > 0 && running[0].expires().Sub(at) <= maxExpiryGrace+maxProbeGap
 }
 
 func (e *expiry) tick(now clock.Mono) {
@@ -57,8 +64,7 @@ func (e *expiry) tick(now clock.Mono) {
 		k.fresh, e.remindAt = slices.Sorted(maps.Keys(k.releasing)), now.Add(releaseInterval)
 		e.work(now)
 	}
-	// An idle chain is ticked only once a second, so start two seconds early.
-	if len(k.running) == 0 || k.running[0].expires().Sub(now) > maxExpiryGrace+2*time.Second {
+	if !e.probes(now) {
 		e.probedAt = 0
 		return
 	}

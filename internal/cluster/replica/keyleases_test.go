@@ -100,7 +100,7 @@ func TestKeyLeasesExpireAfterTheirTTL(t *testing.T) {
 	pool := admission.NewPool(1 << 30)
 	g := newLeaseRig(t, 10_000, 10*time.Second, func(o *Options) { o.Watches = pool })
 	g.keepFor(2*time.Second, "at first")
-	if g.r.leader.expiry.pending() {
+	if g.r.leader.expiry.probedAt != 0 {
 		t.Error("the leader probes long before a lease expires")
 	}
 	g.keepFor(7*time.Second, "before the renewal")
@@ -109,6 +109,30 @@ func TestKeyLeasesExpireAfterTheirTTL(t *testing.T) {
 	g.endWithin(200*time.Millisecond, "after the TTL")
 	if pool.Used() != 0 {
 		t.Errorf("%d bytes of timers are left", pool.Used())
+	}
+}
+
+// The worker ticks an idle chain only every ten seconds, for as long as the replica allows it.
+func TestKeyLeasesExpireOnTimeInAnIdleChain(t *testing.T) {
+	const sleep = 10 * time.Second
+	for ttl := 8 * time.Second; ttl < 40*time.Second; ttl += 3 * time.Second {
+		g := newLeaseRig(t, 1, ttl)
+		g.m.st.Quiescent = true
+		slept := false
+		for g.r.Visible().KeyLeases > 0 && g.now.Sub(g.lastChange) < 2*ttl {
+			pause := 100 * time.Millisecond
+			if g.r.Quiescent(g.now.Add(sleep)) {
+				pause, slept = sleep, true
+			}
+			g.tick(pause)
+			g.respond()
+		}
+		if late := g.now.Sub(g.lastChange) - ttl; late < -instant || late > 200*time.Millisecond {
+			t.Errorf("a lease of %v expired %v late", ttl, late)
+		}
+		if ttl > 2*sleep && !slept {
+			t.Errorf("a lease of %v kept the replica awake throughout", ttl)
+		}
 	}
 }
 

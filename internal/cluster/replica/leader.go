@@ -211,6 +211,13 @@ func (l *leaderState) hasWork() bool {
 		l.reads.len() > 0 || l.expiry.probed || l.shouldFetch()
 }
 
+// needsTicks reports whether the leader has a deadline that only a tick can notice, and that may
+// pass before the time `until`. It need not repeat the conditions of hasWork.
+func (l *leaderState) needsTicks(until clock.Mono) bool {
+	return len(l.fetches.inFlight)+len(l.awaitingTimestamp)+len(l.lockWaiters) > 0 || !l.r.txnTable.Empty() ||
+		l.expiry.needsTicks(until)
+}
+
 // tick does the leader's periodic work. For example, it expires key reservations and idle sessions,
 // and starts recovery of abandoned transactions.
 func (l *leaderState) tick(now clock.Mono) {

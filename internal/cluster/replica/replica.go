@@ -319,11 +319,9 @@ func (r *Replica) Tick(now clock.Mono) bool {
 }
 
 // Quiescent implements scheduler.Replica.
-func (r *Replica) Quiescent() bool {
+func (r *Replica) Quiescent(until clock.Mono) bool {
 	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthwhile(r) &&
-		r.changes.recent == nil &&
-		(r.leader == nil || len(r.leader.fetches.inFlight) == 0 && r.txnTable.Empty() &&
-			r.leader.reservations.Empty() && !r.leader.expiry.pending())
+		r.changes.recent == nil && (r.leader == nil || !r.leader.needsTicks(until))
 }
 
 // expire rejects the queued requests whose deadline has passed.
