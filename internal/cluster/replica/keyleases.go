@@ -39,6 +39,8 @@ type leaseTimers struct {
 	// earlier is a reading of the oracle's clock from before the next renewal that the replica will
 	// apply. It is zero until the node has one.
 	earlier oracleReading
+	// restored is when the last restore of the range ended, as of the last call of load.
+	restored base.Timestamp
 }
 
 // oracleReading is the oracle's time in ms since 1970, and the local time at which it was known.
@@ -90,11 +92,14 @@ func (h *timerHeap) Pop() any {
 }
 
 // load replaces the timers with those of the stored leases. It keeps the timers whose leases have
-// not been renewed since.
+// been neither renewed nor restored since.
 func (k *leaseTimers) load(r *Replica) {
-	old := k.byID
+	old, restored := k.byID, r.state.Gaps.End()
+	if restored != k.restored {
+		old = nil
+	}
 	k.drop()
-	*k = leaseTimers{r: r}
+	*k = leaseTimers{r: r, restored: restored}
 	if r.state.Descriptor.Keyspace == 0 || r.state.Restoring() {
 		return
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
@@ -237,6 +238,28 @@ func TestKeyLeasesKeepTheirTimersAcrossSplit(t *testing.T) {
 			t.Errorf("in the new range, the last renewal was %v ago", age)
 		}
 	}})
+}
+
+// The range still has a timer for the lease, and the backup holds the same renewal.
+func TestKeyLeasesGetTheirFullTTLAfterRestore(t *testing.T) {
+	g := newLeaseRig(t, 1, 40*time.Second)
+	span, backup := descriptor(userRange).Span, g.timestamp()
+	var records []byte
+	lower, upper := keys.FamilySpan(keys.FamilyLease, span)
+	g.must(g.eng.Scan(lower, upper, func(key, value []byte) error {
+		records = command.AppendRecord(records, key, value)
+		return nil
+	}))
+	g.keepFor(20*time.Second, "before the restore")
+	restore := command.Restore{Name: g.timestamp(), Backup: backup, Until: backup}
+	for _, l := range []command.Load{{Begins: true}, {Records: command.Pack(records)}, {Opens: true}} {
+		l.Restore, l.Span = restore, span
+		h := command.Header{Kind: command.KindLoad, SpanEpoch: 1, Time: g.timestamp()}
+		g.m.push(base.EntryCommand, g.m.st.Term, encodeInternal(h, &l))
+		g.commit()
+	}
+	g.keepFor(40*time.Second-instant, "after the restore")
+	g.endWithin(time.Second, "after the full TTL")
 }
 
 // The leader decides to expire a lease while a renewal is in the log, but not applied yet.
