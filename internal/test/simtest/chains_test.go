@@ -322,7 +322,10 @@ func (s *script) changeChain(a args) (string, error) {
 	var members []string
 	s.w.order(&wire.PlacementRequest{ChainOrder: order}, func(reply *wire.PlacementReply, _ error) {
 		for _, m := range reply.Chains[0].Members {
-			members = append(members, fmt.Sprintf("n%d %v", m.Node, m.Role))
+			// Whether placement has already begun to add a replacement depends on the timing.
+			if m.Role != base.RoleSyncing {
+				members = append(members, fmt.Sprintf("n%d %v", m.Node, m.Role))
+			}
 		}
 	})
 	s.w.runUntil(s.w.mono().Add(20*time.Second), func() bool { return len(members) > 0 })
