@@ -59,11 +59,13 @@ base64-encoded in <field>_base64.
 
 Times: use RFC 3339, milliseconds since 1970, or a form such as "2026-11-29 09:00",
 "29.11.2026 9:00", "Nov 29 9am", "monday 17:30", "tomorrow 9:00" or "09:00". Times are in the
-local time zone. For another zone, pass --tz or append an offset, as in "9:00 +0530". Ambiguous
-dates such as 01/02/2027 are rejected. Times that a daylight saving change skips or repeats are
-also rejected. If a flag expects a time in the past, "monday" means last Monday.
+local time zone. For another zone, pass --tz or append it, as in "9:00 +0530" or
+"9:00 Asia/Kolkata". The default output of date, Go, Java, JavaScript and Python also works.
+Ambiguous dates such as 01/02/2027 or 202803150800 are rejected. Times that a daylight saving
+change skips or repeats are also rejected. If a flag expects a time in the past, "monday" means
+last Monday.
 
-Durations: use a form such as 100ms, 90m, 1d12h or 2w. A day is 24 hours.
+Durations: use a form such as 100ms, 90m, 1d12h, 2w or PT15M. A day is 24 hours.
 
 Sizes: 512MiB, 256Mi and 512m use powers of 1024. 1GB and 1G use powers of 1000.
 

@@ -160,7 +160,7 @@ func (o options) event() (e client.NewEvent, err error) {
 	case timed && delayed:
 		return e, fmt.Errorf("column %d: \"at\" and \"in\" cannot be combined", max(at.column, in.column))
 	case timed:
-		if e.Due, err = cli.ParseDue(at.text, time.Now(), time.Local); err != nil {
+		if e.Due, err = cli.ParseDue(at.text, time.Now(), cli.LocalZone()); err != nil {
 			err = fmt.Errorf("column %d: %w", at.column, err)
 		}
 	case delayed:

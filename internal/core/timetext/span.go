@@ -39,8 +39,12 @@ var (
 // ParseSpan parses a duration such as 90m, 1d12h, "90 s", "2 weeks", 1h30 or PT1H. A day has 24
 // hours and a week 7 days.
 func ParseSpan(s string) (time.Duration, error) {
-	wrong := fault.New(fault.Invalid, "%q is not a valid duration",
-		s).WithRemedy("use a duration such as 90m, 1h30m, 1d12h, 2w or 100ms")
+	// Go's notation is the most common one. Its parser is faster, and exact to the nanosecond.
+	if d, err := time.ParseDuration(s); err == nil {
+		return d, nil
+	}
+	wrong := fault.New(fault.Invalid, "%.64q is not a valid duration", s).
+		WithRemedy("use a duration such as 90m, 1h30m, 1d12h, 2w, 100ms or PT15M")
 	rest, negative := strings.CutPrefix(strings.TrimSpace(s), "-")
 	if isoSpan.MatchString(rest) {
 		rest = strings.NewReplacer("p", "", "t", "").Replace(strings.ToLower(rest))
@@ -68,7 +72,7 @@ func ParseSpan(s string) (time.Duration, error) {
 		if err != nil || unit == 0 || n*float64(unit) >= float64(math.MaxInt64-total) {
 			return 0, wrong
 		}
-		total += time.Duration(n * float64(unit))
+		total += time.Duration(math.Round(n * float64(unit)))
 	}
 	if negative {
 		total = -total

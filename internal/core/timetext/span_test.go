@@ -15,6 +15,7 @@ func TestParseSpanAcceptsCommonFormats(t *testing.T) {
 		" 2 weeks ": 14 * 24 * time.Hour,
 		"PT1H":      time.Hour, "pt1h": time.Hour, "36H": 36 * time.Hour, "2 Days": 48 * time.Hour,
 		"P1DT12H": 36 * time.Hour, "PT5M": 5 * time.Minute, "1h0m0s": time.Hour, "878400h0m0s": 878400 * time.Hour,
+		"4.35s": 4350 * time.Millisecond, "PT2.01S": 2010 * time.Millisecond, "+5s": 5 * time.Second,
 	} {
 		if got, err := ParseSpan(s); err != nil || got != want {
 			t.Errorf("%q is %v, %v", s, got, err)

@@ -5,9 +5,8 @@ package timetext
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
-	"regexp"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,29 +14,44 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-const timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", ` +
-	`"yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
+const (
+	timeFormatsRemedy = `use RFC 3339, "2026-11-29 09:00", "29.11.2026 9:00", "Nov 29 9am", "09:00", ` +
+		`"yesterday 9:00", "tomorrow 9:00", "monday 17:30", or milliseconds since 1970`
+	instantRemedy = "use a full date with a time of day and a UTC offset, such as 2026-11-29T09:00:00+01:00, " +
+		"or milliseconds since 1970"
+
+	// maxTimeBytes exceeds the length of every valid time. It bounds the work for a request.
+	maxTimeBytes = 256
+)
+
+// ErrNoZone is the cause of the error for a local time if the caller has passed no time zone.
+var ErrNoZone = errors.New("it has no UTC offset")
 
 // ParseWhen parses a time in one of these forms:
 //   - RFC 3339.
 //   - Milliseconds since 1970.
-//   - A day and a time of day, in the given time zone.
+//   - A day and a time of day. A UTC offset or a time zone may follow the time of day, as in the
+//     default output of most programs. Otherwise the time is local to `zone`, which may be nil.
 //
 // A recurring day, such as "monday", means its next occurrence. ParseWhen rejects a time that is
 // ambiguous or does not exist.
 func ParseWhen(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	return calendar{now, zone, 1}.time(strings.TrimSpace(s))
+	return calendar{now, zone, 1}.time(s)
 }
 
 // ParsePast is like ParseWhen, but a recurring day, such as "monday", means its previous
 // occurrence.
 func ParsePast(s string, now time.Time, zone *time.Location) (time.Time, error) {
-	return calendar{now, zone, -1}.time(strings.TrimSpace(s))
+	return calendar{now, zone, -1}.time(s)
 }
+
+// ParseInstant is like ParseWhen, but accepts only times whose meaning depends neither on the
+// current time nor on a local time zone. A node uses it, because it does not know a client's zone.
+func ParseInstant(s string) (time.Time, error) { return calendar{}.time(s) }
 
 // ParseDue parses the due time of an event, and rejects a day that has passed. Two formats are
 // exempt, because they usually come from programs, which can run late:
-//   - A time with a UTC offset can be up to one day in the past.
+//   - A time with a UTC offset or a time zone can be up to one day in the past.
 //   - A number of milliseconds can be any time in the past.
 //
 // An event with a due time in the past is due immediately.
@@ -50,7 +64,7 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	zone = cmp.Or(zone, time.UTC)
 	y, m, d := now.In(zone).Date()
 	first := time.Date(y, m, d, 0, 0, 0, 0, zone)
-	if trailingOffset.MatchString(s) {
+	if len(splitTime(s).zone) > 0 {
 		first = now.AddDate(0, 0, -1)
 	}
 	if t.Before(first) {
@@ -60,101 +74,92 @@ func ParseDue(s string, now time.Time, zone *time.Location) (time.Time, error) {
 	return t, nil
 }
 
-// Year1973 is a time in 1973, in milliseconds since 1970. If a user enters a smaller number, it is
-// probably in seconds instead of milliseconds.
-const Year1973 = 1e11
-
-// fromEpoch converts milliseconds since 1970 to a time. It rejects a number so small that the user
-// probably meant seconds. A number in microseconds or nanoseconds needs no check here. It results
-// in a time far in the future, which the nodes reject.
-func fromEpoch(s string, ms int64) (time.Time, error) {
-	if ms > 0 && ms < Year1973 {
-		return time.Time{}, invalid(fmt.Sprintf("time %s is too early: as milliseconds since 1970, it means %s",
-			s, time.UnixMilli(ms).UTC().Format(time.DateTime)),
-			fmt.Sprintf("if you meant seconds since 1970 (%s), write %s000",
-				time.Unix(ms, 0).UTC().Format(time.RFC3339), s),
-		)
-	}
-	return since1970(s, time.UnixMilli(ms))
-}
-
 func since1970(s string, t time.Time) (time.Time, error) {
 	if t.UnixMilli() < 0 {
-		return t, invalid(fmt.Sprintf("time %q must not be before 1970", s), timeFormatsRemedy)
+		return t, invalid(fmt.Sprintf("time %q must not be before 1970", s), "specify a later time")
 	}
 	return t, nil
 }
 
 // calendar parses times relative to the current time and a time zone.
 type calendar struct {
-	now       time.Time // the current time; a time of day without a date is rejected if it has already passed
-	zone      *time.Location
-	direction int // 1 if "monday" means the next Monday, and -1 if it means the previous one
+	now  time.Time // the current time; a time of day without a date is rejected if it has already passed
+	zone *time.Location
+	// direction is 1 if "monday" means the next Monday, -1 if it means the previous one, and 0 if
+	// only full dates are valid.
+	direction int
 }
 
 func (c calendar) time(s string) (time.Time, error) {
+	if s = strings.TrimSpace(s); len(s) > maxTimeBytes {
+		return time.Time{}, invalid(fmt.Sprintf("a time must have at most %d bytes", maxTimeBytes), c.remedy())
+	}
 	if ms, err := strconv.ParseInt(s, 10, 64); err == nil {
 		return fromEpoch(s, ms)
 	}
-	local := s
-	if m := trailingOffset.FindStringSubmatch(s); m != nil {
-		if local, c.zone = m[1], OffsetZone(m[2]); c.zone == nil {
-			return time.Time{}, invalid(fmt.Sprintf("time %q has an invalid UTC offset", s), timeFormatsRemedy)
-		}
+	if t, err := time.Parse(time.RFC3339, s); err == nil { // the fast path for programs
+		return since1970(s, t)
+	}
+	parts := splitTime(s)
+	stated, err := readZone(s, parts.zone)
+	if err != nil {
+		return time.Time{}, err
+	}
+	if c.zone, err = stated.choose(s, c.zone, c.now); err != nil {
+		return time.Time{}, err
 	}
 	c.now = c.now.In(cmp.Or(c.zone, time.UTC))
-	day, clock, err := c.dayAndClock(local)
+	day, err := c.checkedDay(s, parts)
 	if err != nil {
 		return time.Time{}, err
 	}
 	if c.zone == nil {
-		return time.Time{}, ErrNoZone
+		return time.Time{}, fault.Wrap(fault.Invalid, ErrNoZone, "time %q is ambiguous", s).WithRemedy(instantRemedy)
 	}
-	t, err := resolveLocalTime(s, day, clock, c.zone)
-	if err != nil {
-		return t, err
-	}
-	return since1970(s, t)
-}
-
-var (
-	dateBeforeT = regexp.MustCompile(`^(\d{4}-\d\d-\d\d)t`)
-	amPMSuffix  = regexp.MustCompile(`(\d) ([ap]m)\b`)
-)
-
-// dayAndClock parses a day and a time of day. Without a day it means today.
-func (c calendar) dayAndClock(s string) (day, clock time.Time, err error) {
-	text := strings.Join(strings.Fields(strings.ReplaceAll(strings.ToLower(s), ", ", " ")), " ")
-	words := strings.Fields(amPMSuffix.ReplaceAllString(dateBeforeT.ReplaceAllString(text, "$1 "), "$1$2"))
-	at := slices.IndexFunc(words, func(w string) bool { clock, err = timeOfDay(w); return err == nil })
-	if at >= 0 {
-		words = slices.Delete(words, at, at+1)
-	}
-	dayText := strings.Join(words, " ")
-	day, err = c.day(words)
+	found, err := stated.filter(s, instantsAt(day, parts.clock, c.zone))
 	switch {
 	case err != nil:
-		return day, clock, err
-	case day.IsZero() || at < 0 && dayText == "":
-		return day, clock, invalid(fmt.Sprintf("cannot parse time %q", s), timeFormatsRemedy)
-	case at < 0:
-		return day, clock, invalid(fmt.Sprintf("time %q has a day but no time of day", s),
-			fmt.Sprintf("write %q, or an RFC 3339 time", dayText+" 09:00"))
-	case day.Equal(c.now) && clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
-		return day, clock, invalid(fmt.Sprintf("time %q has already passed today: it is now %s", s, c.now.Format("15:04:05 MST")),
-			fmt.Sprintf("did you mean \"tomorrow %s\"?", clock.Format("15:04")),
-		)
+		return time.Time{}, err
+	case len(found) == 0:
+		return time.Time{}, invalid(
+			fmt.Sprintf("time %q does not exist in %s: it is skipped when the clocks move forward",
+				s, zoneName(c.zone)),
+			"choose a time before or after the clock change")
+	case len(found) > 1:
+		return time.Time{}, invalid(
+			fmt.Sprintf("time %q occurs twice in %s, because the clocks move back", s, zoneName(c.zone)),
+			fmt.Sprintf("specify which one: %s or %s", found[0].Format(time.RFC3339), found[1].Format(time.RFC3339)))
 	}
-	return day, clock, nil
+	return since1970(s, found[0])
 }
 
-func timeOfDay(word string) (clock time.Time, err error) {
-	for _, layout := range []string{"15:04", "15:04:05", "3pm", "3:04pm", "3:04:05pm"} {
-		if clock, err = time.Parse(layout, word); err == nil {
-			return clock, nil
-		}
+func (c calendar) remedy() string {
+	if c.direction == 0 {
+		return instantRemedy
 	}
-	return clock, err
+	return timeFormatsRemedy
+}
+
+// checkedDay returns the day of a time, and checks its time of day. Without a day it means today.
+func (c calendar) checkedDay(s string, parts timeParts) (time.Time, error) {
+	day, err := c.day(parts.day)
+	switch {
+	case err != nil:
+		return day, err
+	case day.IsZero() || !parts.hasClock && len(parts.day) == 0:
+		return day, invalid(fmt.Sprintf("cannot parse time %q", s), c.remedy())
+	case !parts.hasClock:
+		remedy := instantRemedy
+		if c.direction != 0 {
+			remedy = fmt.Sprintf("write %q, or an RFC 3339 time", strings.Join(parts.day, " ")+" 09:00")
+		}
+		return day, invalid(fmt.Sprintf("time %q has a day but no time of day", s), remedy)
+	case day.Equal(c.now) && parts.clock.Format(time.TimeOnly) < c.now.Format(time.TimeOnly):
+		return day, invalid(
+			fmt.Sprintf("time %q has already passed today: it is now %s", s, c.now.Format("15:04:05 MST")),
+			fmt.Sprintf("did you mean \"tomorrow %s\"?", parts.clock.Format("15:04")))
+	}
+	return day, nil
 }
 
 // day parses words as a date, and returns the zero time if it cannot. For words such as "today", it
@@ -172,6 +177,17 @@ func (c calendar) day(words []string) (time.Time, error) {
 		}
 	}
 	text := strings.Join(words, " ")
+	for _, layout := range []string{
+		"2006-1-2", "2006/1/2", "2.1.2006", "2 Jan 2006", "2-Jan-2006", "Jan 2 2006", "2 January 2006",
+		"January 2 2006",
+	} {
+		if day, err := time.Parse(layout, text); err == nil {
+			return day, nil
+		}
+	}
+	if c.direction == 0 {
+		return dayOrMonthFirst(text)
+	}
 	switch text {
 	case "", "today":
 		return c.now, nil
@@ -182,14 +198,6 @@ func (c calendar) day(words []string) (time.Time, error) {
 	}
 	if name, ok := weekday(text); ok {
 		return c.weekday(text, name)
-	}
-	for _, layout := range []string{
-		"2006-1-2", "2006/1/2", "2.1.2006", "2 Jan 2006", "2-Jan-2006", "Jan 2 2006", "2 January 2006",
-		"January 2 2006",
-	} {
-		if day, err := time.Parse(layout, text); err == nil {
-			return day, nil
-		}
 	}
 	for _, layout := range []string{"2 Jan", "Jan 2", "2 January", "January 2"} {
 		if day, err := time.Parse(layout, text); err == nil {
@@ -263,9 +271,9 @@ func dayOrMonthFirst(text string) (time.Time, error) {
 	)
 }
 
-// resolveLocalTime returns the instant at which the clocks in zone show the given day and time of
-// day. It returns an error if a daylight saving change skips or repeats that time.
-func resolveLocalTime(s string, day, clock time.Time, zone *time.Location) (time.Time, error) {
+// instantsAt returns the instants at which the clocks in zone show the given day and time of day.
+// There is none if a daylight saving change skips that time, and there are two if it repeats it.
+func instantsAt(day, clock time.Time, zone *time.Location) []time.Time {
 	y, m, d := day.Date()
 	shown := time.Date(y, m, d, clock.Hour(), clock.Minute(), clock.Second(), clock.Nanosecond(), time.UTC)
 	var found []time.Time
@@ -276,17 +284,7 @@ func resolveLocalTime(s string, day, clock time.Time, zone *time.Location) (time
 			found = append(found, t)
 		}
 	}
-	switch len(found) {
-	case 1:
-		return found[0], nil
-	case 0:
-		return time.Time{}, invalid(fmt.Sprintf("time %q does not exist in %s: it is skipped when the clocks move forward", s, zoneName(zone)),
-			"choose a time before or after the clock change",
-		)
-	}
-	return time.Time{}, invalid(fmt.Sprintf("time %q occurs twice in %s, because the clocks move back", s, zoneName(zone)),
-		fmt.Sprintf("specify which one: %s or %s", found[0].Format(time.RFC3339), found[1].Format(time.RFC3339)),
-	)
+	return found
 }
 
 // ClockText formats milliseconds since 1970 as a readable time, including the zone.

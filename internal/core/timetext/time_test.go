@@ -1,6 +1,7 @@
 package timetext
 
 import (
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -21,7 +22,7 @@ func zoneOf(t testing.TB, zone string) *time.Location {
 // explanation returns the text and the remedy of a validation error, and "" for any other result.
 func explanation(err error) string {
 	if f := fault.As(err); f != nil && f.Kind == fault.Invalid && f.Remedy != "" {
-		return f.Text + "; " + f.Remedy
+		return f.Error() + "; " + f.Remedy
 	}
 	return ""
 }
@@ -111,6 +112,143 @@ func TestParseWhenRejectsInvalidAndAmbiguousTimes(t *testing.T) {
 			t.Errorf("%q is %v, %q; it does not say %q", s, got, explanation(err), says)
 		}
 	}
+}
+
+func TestParseInstantAcceptsTheOutputOfCommonPrograms(t *testing.T) {
+	want := time.Date(2028, 3, 15, 7, 0, 0, 0, time.UTC)
+	for s, program := range map[string]string{
+		"Wed Mar 15 07:00:00 UTC 2028":                                       "date, java.util.Date",
+		"Wed Mar 15 08:00:00 AM CET 2028":                                    "date in an American locale",
+		"Wed 15 Mar 2028 04:00:00 PM JST":                                    "date in an American locale",
+		"Wed Mar 15 04:00:00 -03 2028":                                       "date in Brazil",
+		"Wed, 15 Mar 2028 03:00:00 EDT":                                      "RFC 822",
+		"Wed Mar 15 08:00:00 2028 +0100":                                     "git",
+		"Wed 2028-03-15 08:00:00 CET":                                        "systemd",
+		"2028-03-15 07:00:00 +0000 UTC":                                      "Go",
+		"2028-03-15 12:30:00 +0530 IST m=+0.000012345":                       "Go",
+		"2028-03-15 12:45:00 +0545 +0545":                                    "Go",
+		"Wed Mar 15 2028 08:00:00 GMT+0100 (Central European Standard Time)": "JavaScript",
+		"3/15/2028, 12:30:00 PM GMT+5:30":                                    "JavaScript's Intl",
+		"March 15, 2028 at 8:00:00\u202fAM GMT+1":                            "Swift",
+		"2028-03-15T08:00+01:00[Europe/Berlin]":                              "Java",
+		"2028-03-15T07:00Z[UTC]":                                             "Java",
+		"2028-03-15T07:00Z[Etc/UTC]":                                         "Java",
+		"2028-03-15T08:00+01:00[GMT+01:00]":                                  "Java",
+		"2028-03-15 08:00:00.000000+01:00":                                   "Python",
+		"2028-03-15 08:00:00+01":                                             "PostgreSQL",
+		"3/15/2028 8:00:00 AM +01:00":                                        ".NET",
+		"Wed, 15 Mar 2028 08:00:00.000000000 CET +01:00":                     "Rails",
+		"2028-03-15 8:00:00.0 +01:00:00":                                     "Rust's time",
+		"2028-03-15 08:00:00+01:00 CET Europe/Berlin":                        "Elixir",
+		"2028-03-15 08:00:00.000 Europe/Berlin":                              "Trino",
+		"15/Mar/2028:08:00:00 +0100":                                         "nginx",
+		"20280315T070000Z":                                                   "iCalendar",
+		"20280315T0800+0100":                                                 "ISO 8601",
+		"1836716400000":                                                      "milliseconds",
+	} {
+		if got, err := ParseInstant(s); err != nil || !got.Equal(want) {
+			t.Errorf("%q of %s is %v, %v", s, program, got, err)
+		}
+		if got, err := ParseDue(s, want.Add(23*time.Hour), zoneOf(t, "Asia/Dubai")); err != nil || !got.Equal(want) {
+			t.Errorf("%q of %s is due at %v, %v", s, program, got, err)
+		}
+	}
+}
+
+func TestParseInstantRejectsAmbiguousTimes(t *testing.T) {
+	for says, texts := range map[string][]string{
+		"no UTC offset":               {"2028-03-15 08:00", "20280315T080000", "Wed Mar 15 08:00:00 2028"},
+		"use a full date":             {"9:00 UTC", "tomorrow 9:00Z", "mon 9:00Z", "Dec 24 9:00Z", "2028-03-15"},
+		"several meanings":            {"2028-03-15 08:00 IST", "2028-03-15 08:00 CST", "2028-03-15 08:00 XYZ"},
+		"America/New_York uses EDT":   {"2028-07-01 09:00 EST", "2028-07-01T09:00-05:00[America/New_York]"},
+		"more than one time zone":     {"2028-03-15 08:00 +0100 UTC", "2028-03-15 08:00 CET EST"},
+		"unknown time zone":           {"2028-03-15 08:00 Mars/Base", "2028-03-15 08:00[Local]"},
+		"occurs twice":                {"2026-10-25 02:30 Europe/Berlin"},
+		"cannot parse":                {"2028-03-15 08:00Z (Berlin)", "2028-03-15 08:00 09:00Z"},
+		"must have at most 256 bytes": {strings.Repeat("mon ", 100)},
+		"looks like a calendar date":  {"20280315", "150320280800", "123120280800", "121508002028"},
+		"as in 2028-03-15T08:00:00+00:00": {
+			"202803150800", "+202803150800", "280315080000", "20280315080000", "20280315080000123",
+		},
+	} {
+		for _, s := range texts {
+			if got, err := ParseInstant(s); !strings.Contains(explanation(err), says) {
+				t.Errorf("%.40q is %v, %q; it does not say %q", s, got, explanation(err), says)
+			}
+		}
+	}
+}
+
+// Programs pass such numbers as the start of an interval.
+func TestParseInstantAcceptsMillisecondsOfRoundDates(t *testing.T) {
+	for year := 1975; year < 2287; year += 5 {
+		want := time.Date(year, 1, 1, 0, 0, 0, 0, time.UTC)
+		if got, err := ParseInstant(strconv.FormatInt(want.UnixMilli(), 10)); err != nil || !got.Equal(want) {
+			t.Errorf("%v is %v, %v", want, got, err)
+		}
+	}
+}
+
+func TestParseWhenDoesNotMistakeCapitalsForZones(t *testing.T) {
+	now := time.Date(2026, 11, 28, 8, 0, 0, 0, time.UTC)
+	for s, want := range map[string]string{
+		"9:00 DEC 24": "12-24", "9 AM MARCH 1": "03-01", "9:00 MON": "11-30", "9:00 TODAY": "11-28",
+	} {
+		if got, err := ParseWhen(s, now, time.UTC); err != nil || got.Format("01-02 15:04") != want+" 09:00" {
+			t.Errorf("%q is %v, %v", s, got, err)
+		}
+	}
+}
+
+// A printed time parses to the same instant in the zone that printed it, even in a repeated hour
+// and with an abbreviation that has several meanings.
+func FuzzParseWhenReadsPrintedTimes(f *testing.F) {
+	var zones []*time.Location
+	for _, name := range []string{
+		"UTC", "Europe/Berlin", "Europe/London", "Europe/Dublin", "America/Chicago", "America/Phoenix",
+		"America/Sao_Paulo", "Asia/Shanghai", "Asia/Kolkata", "Asia/Kathmandu", "Australia/Lord_Howe",
+	} {
+		zones = append(zones, zoneOf(f, name))
+	}
+	now := time.Date(2026, 10, 25, 0, 30, 0, 0, time.UTC) // an hour that Europe repeats
+	for _, seconds := range []uint32{0, 3600, 200 * 86400} {
+		f.Add(seconds)
+	}
+	f.Fuzz(func(t *testing.T, seconds uint32) {
+		for _, zone := range zones {
+			want := now.Add(time.Duration(seconds) * time.Second).In(zone)
+			for _, s := range []string{
+				ClockText(want.UnixMilli(), zone), want.String(), want.Format(time.UnixDate),
+				want.Format(time.RubyDate), want.Format(time.RFC1123), want.Format("20060102T150405Z0700"),
+				want.Format(time.RFC3339) + "[" + zone.String() + "]",
+			} {
+				if got, err := ParseWhen(s, now, zone); err != nil || !got.Equal(want) {
+					t.Errorf("%q in %v is %v, %v", s, zone, got, err)
+				}
+			}
+		}
+	})
+}
+
+// A time that a node accepts has the same meaning on the command line, in any zone.
+func FuzzParseInstant(f *testing.F) {
+	for _, s := range []string{
+		"202803150800", "2028-03-15T08:00:00.5+01:00", "2028-03-15T08:00+01:00[Europe/Berlin]", "20280315T0800Z",
+		"Wed Mar 15 08:00:00 CET 2028", "Wed Mar 15 2028 08:00:00 GMT+0100 (CET)", "15/Mar/2028:08:00:00 +0100",
+	} {
+		f.Add(s)
+	}
+	now, local := time.Date(2026, 11, 28, 13, 0, 0, 0, time.UTC), zoneOf(f, "Asia/Kolkata")
+	f.Fuzz(func(t *testing.T, s string) {
+		at, err := ParseInstant(s)
+		if err != nil {
+			if explanation(err) == "" {
+				t.Errorf("%q: %v has no remedy", s, err)
+			}
+		} else if other, err := ParseWhen(s, now, local); err != nil || !other.Equal(at) || at.UnixMilli() < 0 {
+			t.Errorf("%q is %v in a URL, but %v, %v in a flag", s, at, other, err)
+		}
+	})
 }
 
 func TestParsingOfPastTimes(t *testing.T) {

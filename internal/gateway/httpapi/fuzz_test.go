@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
@@ -63,8 +64,13 @@ func FuzzQueryValues(f *testing.F) {
 			t.Errorf("%q is accepted as a delay of %d ms", v, ms)
 		}
 		if ms, err := parseInstant(v); err == nil && v == strconv.FormatInt(ms, 10) && ms >= minEpochSeconds &&
-			ms < maxEpochSeconds {
+			ms < timetext.Year1973 {
 			t.Errorf("%q is accepted as milliseconds, but must be in seconds", v)
+		}
+		if at, err := parseInstant(v); err == nil {
+			if from, err := parseStartTime(v); err != nil || from != at {
+				t.Errorf("%q is %d as a due time, but %d, %v as a start time", v, at, from, err)
+			}
 		}
 		var r almanacv1.GetRequest
 		if err := parseConsistency(&r, v); err == nil && r.GetMaxStalenessMs() < 0 {

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"net/http"
 	"strconv"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -27,8 +26,8 @@ func (x *exchange) receive(topic, group string) error {
 			return err
 		},
 		"wait": func(v string) error {
-			d, err := time.ParseDuration(v)
-			q.WaitMs = new(d.Milliseconds())
+			ms, err := parseDelay(v)
+			q.WaitMs = &ms
 			return err
 		},
 	})

@@ -3,6 +3,7 @@ package httpapi
 import (
 	"io"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -26,6 +27,46 @@ func TestPublishAcceptsUnescapedOffset(t *testing.T) {
 	if due := f.published.GetDueMs(); due != 1_795_939_200_000 {
 		t.Errorf("due at %d", due)
 	}
+}
+
+func TestTimeParametersRejectAmbiguousTimes(t *testing.T) {
+	s, f := eventsServer(Options{Streams: 1})
+	for value, want := range map[string]string{
+		"202803150800": "looks like a calendar date", "20280315": "looks like a calendar date",
+		"2028-03-15T08:00:00": "no UTC offset", "tomorrow+9:00+UTC": "use a full date",
+		"Wed+Mar+15+08:00:00+2028": "no UTC offset", "2028-03-15+08:00+IST": "several meanings",
+	} {
+		do(t, s, "POST", "/v1/topics/t/events?at="+value, "").wants(t, 400, want)
+		do(t, s, "GET", "/v1/topics/t/tail?from_ms="+value, "").wants(t, 400, want)
+	}
+	if f.published != nil || f.asked != nil {
+		t.Errorf("the service got %v and %v", f.published, f.asked)
+	}
+}
+
+func TestParametersAcceptTheFormatsOfFlags(t *testing.T) {
+	s, f := eventsServer(Options{})
+	for _, at := range []string{
+		"2026-11-29 09:00:00+01:00", "2026-11-29 09:00:00 +0100 CET", "2026-11-29T09:00+01:00[Europe/Berlin]",
+		"Sun Nov 29 2026 09:00:00 GMT+0100 (Central European Standard Time)", "Sun Nov 29 08:00:00 GMT 2026",
+		"20261129T090000+0100",
+	} {
+		for _, encoded := range []string{url.QueryEscape(at), strings.ReplaceAll(at, " ", "%20")} {
+			do(t, s, "POST", "/v1/topics/t/events?at="+encoded, "").wants(t, 200, "published")
+			if due := f.published.GetDueMs(); due != 1_795_939_200_000 {
+				t.Errorf("%s is due at %d", encoded, due)
+			}
+		}
+	}
+	for _, delay := range []string{"PT36H", "P1DT12H", "1d12h", "1.5d", "36+hours"} {
+		do(t, s, "POST", "/v1/topics/t/events?in="+delay, "").wants(t, 200, "published")
+		if ms := f.published.GetDelayMs(); ms != 36*3_600_000 {
+			t.Errorf("%s is a delay of %d ms", delay, ms)
+		}
+	}
+	do(t, s, "GET", "/v1/kv/default/k?consistency=bounded=PT5S", "").wants(t, 404, "")
+	// The request is valid, and fails only because this server allows no streams.
+	do(t, s, "GET", "/v1/topics/t/groups/g/events?wait=PT5S", "").wants(t, 429, "streams are open")
 }
 
 func TestConnectIgnoresByteOrderMark(t *testing.T) {

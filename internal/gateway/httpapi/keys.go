@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -96,11 +95,7 @@ func parseConsistency(q *almanacv1.GetRequest, v string) (err error) {
 		q.Revision, err = strconv.ParseUint(operand, 10, 64)
 	case "bounded":
 		q.Consistency = almanacv1.Consistency_CONSISTENCY_BOUNDED
-		var age time.Duration
-		if age, err = time.ParseDuration(operand); age < 0 {
-			err = strconv.ErrRange
-		}
-		q.MaxStalenessMs = age.Milliseconds()
+		q.MaxStalenessMs, err = parseDelay(operand)
 	case "versions":
 		q.Consistency = almanacv1.Consistency_CONSISTENCY_VERSIONS
 		var n uint64
@@ -237,12 +232,10 @@ var remedies = map[string]string{
 	"if_revision": "use the revision of the key's last write, or 0 if the key must not exist",
 	"limit":       "use a number, or 0 for all keys",
 	"after":       "use the id field of an event that you received from this path",
-	"from_ms":     "use a time in milliseconds since 1970",
 	"count":       "use a number of events, or 0 for no limit",
 	"max":         "use a number of events, up to 1000",
 	"wait":        "use a duration such as 20s, up to 1m",
 	"in":          "use a delay such as 90s, 2h or 3d",
-	"at":          "use a time such as 2026-11-29T09:00:00+01:00, or milliseconds since 1970",
 	"id":          "use UTF-8",
 	"id_prefix":   "use UTF-8",
 	"replace":     "use true or false",

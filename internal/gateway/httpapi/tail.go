@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
@@ -30,11 +31,8 @@ func (x *exchange) tail(topic string) error {
 	err := x.parameters(map[string]func(string) error{
 		"after": after,
 		"from_ms": func(v string) (err error) {
-			q.Filter.FromMs, err = strconv.ParseInt(v, 10, 64)
-			// checkMillis rejects a time that appears to be in seconds instead of milliseconds.
-			// Small values, below minEpochSeconds, remain valid: clients often pass a number such
-			// as 1 to start at the oldest event.
-			return cmp.Or(err, checkMillis("from_ms", q.Filter.FromMs, minEpochSeconds))
+			q.Filter.FromMs, err = parseStartTime(v)
+			return err
 		},
 		"count": func(v string) error {
 			n, err := strconv.ParseUint(v, 10, 32)
@@ -77,4 +75,18 @@ func (x *exchange) tail(topic string) error {
 		}
 		return b.Bytes(), nil
 	})
+}
+
+// minEpochSeconds is a time in 2001, in seconds since 1970.
+const minEpochSeconds = 1e9
+
+// parseStartTime is like parseInstant, but accepts a number that is too small to be mistaken for
+// seconds. Clients often pass a number such as 1 to start at the oldest event.
+func parseStartTime(v string) (ms int64, err error) {
+	if ms, err = strconv.ParseInt(v, 10, 64); err == nil && ms < minEpochSeconds {
+		if _, isDate := timetext.DateInDigits(v); !isDate {
+			return ms, nil
+		}
+	}
+	return parseInstant(v)
 }

@@ -3,13 +3,14 @@ package httpapi
 import (
 	"net/http"
 	"net/url"
+	"regexp"
 	"strconv"
 	"strings"
-	"time"
 	"unicode/utf8"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
@@ -114,48 +115,27 @@ func textParameter(to *string) func(string) error {
 	}
 }
 
-// parseDelay parses a duration such as 90s, 1h30m or 3d, and returns it in milliseconds.
+// parseDelay parses a duration that must not be negative, and returns it in milliseconds. Its error
+// has no remedy, so that the client gets the example for the parameter.
 func parseDelay(v string) (ms int64, err error) {
-	if days, ok := strings.CutSuffix(v, "d"); ok {
-		n, err := strconv.ParseUint(days, 10, 16)
-		return int64(n) * 24 * time.Hour.Milliseconds(), err
+	d, err := timetext.ParseSpan(v)
+	if err != nil || d < 0 {
+		return 0, strconv.ErrSyntax
 	}
-	d, err := time.ParseDuration(v)
-	if d < 0 {
-		err = strconv.ErrRange
-	}
-	return d.Milliseconds(), err
+	return d.Milliseconds(), nil
 }
 
-// parseInstant parses an RFC 3339 time or a Unix time in milliseconds, and returns Unix
-// milliseconds. An RFC 3339 time must include a UTC offset, because a node does not know the time
-// zone of its clients.
+// lostPlus matches the place of a UTC offset's "+", which URL decoding turns into a space unless
+// the client has percent-encoded it.
+var lostPlus = regexp.MustCompile(`((?::\d\d|T\d{4,6})(?:[.,]\d+)? ?|GMT) (\d\d)`)
+
+// parseInstant parses a time, and returns it in Unix milliseconds.
 func parseInstant(v string) (ms int64, err error) {
-	if ms, err = strconv.ParseInt(v, 10, 64); err == nil {
-		return ms, checkMillis("at", ms, 1)
+	t, err := timetext.ParseInstant(v)
+	if err != nil {
+		if restored, again := timetext.ParseInstant(lostPlus.ReplaceAllString(v, "$1+$2")); again == nil {
+			return restored.UnixMilli(), nil
+		}
 	}
-	// URL decoding turns the "+" of a UTC offset into a space, unless the client percent-encoded
-	// it. Restore the "+".
-	t, err := time.Parse(time.RFC3339, strings.Replace(v, " ", "+", 1))
 	return t.UnixMilli(), err
-}
-
-// These bounds detect a Unix time that was given in seconds instead of milliseconds. Read as
-// seconds, a value between them falls in the years 2001 to 5138. Read as milliseconds, it falls in
-// 1970 to 1973, which is implausible.
-const (
-	minEpochSeconds = 1e9
-	maxEpochSeconds = 1e11
-)
-
-// checkMillis detects a Unix time that the client gave in seconds instead of milliseconds. It
-// returns an error if ms lies in the interval [lowest, maxEpochSeconds).
-func checkMillis(parameter string, ms, lowest int64) error {
-	if ms < lowest || ms >= maxEpochSeconds {
-		return nil
-	}
-	return fault.New(fault.Invalid,
-		"the parameter %s must be in milliseconds since 1970, but %d would be in the year %d",
-		parameter, ms, time.UnixMilli(ms).UTC().Year()).
-		WithRemedy("if the value is in seconds since 1970, multiply it by 1000")
 }
