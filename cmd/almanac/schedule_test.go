@@ -1,9 +1,13 @@
 package main
 
 import (
+	"bytes"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/almanacdb/almanac/almanactest"
+	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
@@ -17,6 +21,53 @@ func TestScheduleNextPrintsRunsAcrossDaylightSaving(t *testing.T) {
 	}
 }
 
+func TestScheduleNextPrintsNotesToStderr(t *testing.T) {
+	next := []string{"schedule", "next", "--cron", "0 0 9 ? * 2", "--tz", "EST", "--from", "2027-07-01", "--count", "1"}
+	r := newShell(t).run(next...)
+	if r.out != "Tue 2027-07-06 09:00:00 EST\n" || strings.Count(r.err, "note: ") != 2 ||
+		!strings.Contains(r.err, "Quartz") || !strings.Contains(r.err, "America/New_York") {
+		t.Errorf("got %+v", r)
+	}
+	if r = newShell(t).run(append(next, "-o", "json")...); strings.Count(r.err, `{"note":"`) != 2 {
+		t.Errorf("got %+v", r)
+	}
+}
+
+func TestSchedulePutPrintsNotesAndTheNextThreeRuns(t *testing.T) {
+	node := almanactest.StartAt(t, time.Date(2090, 1, 1, 0, 0, 0, 0, time.UTC))
+	if _, err := node.Client().Events.CreateTopic(t.Context(), "t", client.TopicOptions{}); err != nil {
+		t.Fatal(err)
+	}
+	put := func(more ...string) result {
+		var out, errOut bytes.Buffer
+		code := run(t.Context(), &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open},
+			append([]string{
+				"schedule", "put", "t", "s", "--cron", "0 9 * * *", "--tz", "+05:30", "--endpoints", node.Endpoint(),
+			}, more...))
+		return result{code, out.String(), errOut.String()}
+	}
+	const runs = "  Sun 2090-01-01 09:00:00 IST\n  Mon 2090-01-02 09:00:00 IST\n  Tue 2090-01-03 09:00:00 IST\n"
+	for range 2 { // the second put changes nothing
+		if r := put(); r.code != 0 || !strings.HasPrefix(r.err, "note: ") || !strings.HasSuffix(r.err, runs) ||
+			strings.Count(r.out, "\n") != 2 || !strings.Contains(r.out, "Asia/Kolkata") {
+			t.Errorf("got %+v", r)
+		}
+	}
+	if r := put("-o", "json"); !strings.Contains(r.out, `"next_runs_ms":[3786924600000,3787011000000,3787097400000]`) {
+		t.Errorf("got %+v", r)
+	}
+	// The node applies the same rules to programs that use the API.
+	s, err := node.Client().Schedules.Put(t.Context(), "t", "s",
+		client.ScheduleDefinition{Cron: "0 9 * * *", TimeZone: "-0300"})
+	if err != nil || s.TimeZone != "Etc/GMT+3" {
+		t.Errorf("got %+v, %v", s, err)
+	}
+	_, err = node.Client().Schedules.Put(t.Context(), "t", "s", client.ScheduleDefinition{Cron: "30 6 * * ? *"})
+	if client.ReasonOf(err) != client.ReasonInvalid {
+		t.Errorf("a rule from AWS: %v", err)
+	}
+}
+
 func TestScheduleAndPushFlagsAreValidatedLocally(t *testing.T) {
 	s := newShell(t)
 	for line, want := range map[string]string{
@@ -26,6 +77,7 @@ func TestScheduleAndPushFlagsAreValidatedLocally(t *testing.T) {
 		"schedule|put|t|s|--cron|0 0 30 2 *":                "never matches",
 		"schedule|put|t|s|--cron|@daily|--tz|Mars/Base":     "unknown time zone",
 		"schedule|put|t|s|--cron|@daily|--tz|":              "--tz must not be empty",
+		"schedule|put|t|s|--cron|30 6 * * ? *":              "from AWS, write '30 6 * * *'",
 		"schedule|put|t|s|--every|500ms":                    "at least 1s",
 		"schedule|put|t|s|--every|1s|--catch-up|some":       "all or none",
 		"schedule|next|--cron|@daily|--count|0":             "--count must be",

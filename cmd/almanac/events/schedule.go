@@ -40,7 +40,9 @@ The run after it appears when its scheduled time has passed.`,
 const ruleHelp = `A cron rule has five fields: minute, hour, day of the month, month and day of the week. With six
 fields, the first is the second. A field is *, a value, a range such as mon-fri, a step such as
 */15, or a list of these. The names @hourly, @daily, @weekly, @monthly and @yearly also work.
-Quote the rule, so that the shell does not expand it.
+Quote the rule, so that the shell does not expand it. Sunday is 0 or 7. Only the two day fields
+may be ?, so a rule from AWS is rejected with its equivalent. If other cron programs read a rule
+differently, the command prints a note.
 
 If a daylight saving change skips a fixed hour, the run happens right after the gap. If it
 repeats the hour, the run happens once. A rule with * or */n as its hour follows the wall clock.`
@@ -54,16 +56,16 @@ type ruleFlags struct {
 func (f *ruleFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringVar(&f.cron, "cron", "", "cron rule, such as '0 9 * * mon-fri' or @hourly")
-	flags.StringVar(&f.zone, "tz", "", "time zone of the cron rule, such as Europe/Berlin (default: UTC)")
+	flags.StringVar(&f.zone, "tz", "", "time zone of the cron rule, such as Europe/Berlin or +05:30 (default: UTC)")
 	cli.SpanVar(flags, &f.every, "every", 0,
 		"run at the multiples of this interval since 1970, instead of by a cron rule; at least 1s")
 }
 
 // rule validates the flags, and returns the rule with its run times. The rule must have a run after
-// the time `from`.
-func (f *ruleFlags) rule(cmd *cobra.Command, from time.Time) (recur.Rule, *recur.Times, error) {
+// the time `from`. It prints the notes on a valid rule.
+func (f *ruleFlags) rule(a *cli.App, cmd *cobra.Command, from time.Time) (recur.Rule, *recur.Times, error) {
 	given := cmd.Flags().Changed
-	rule := recur.Rule{Cron: f.cron, Zone: f.zone, EveryMS: f.every.Milliseconds()}.Normalize()
+	rule := recur.Rule{Cron: f.cron, Zone: f.zone, EveryMS: f.every.Milliseconds()}
 	var err error
 	switch {
 	case given("cron") && given("every"):
@@ -81,7 +83,13 @@ func (f *ruleFlags) rule(cmd *cobra.Command, from time.Time) (recur.Rule, *recur
 		return rule, nil, err
 	}
 	times, err := recur.CompileRunning(rule, from.UnixMilli())
-	return rule, times, asUsage(err)
+	if err != nil {
+		return rule, nil, asUsage(err)
+	}
+	for _, note := range rule.Notes() {
+		a.Note(note)
+	}
+	return rule.Normalize(), times, nil
 }
 
 // asUsage converts a validation error of the server's code to a usage error.
@@ -104,7 +112,8 @@ func newSchedulePutCommand(a *cli.App) *cobra.Command {
 event with the given payload and headers; pass - to read the payload from stdin.
 
 The command changes nothing if the definition is the same, and never resumes a paused schedule.
-A deployment script can therefore repeat it.
+A deployment script can therefore repeat it. It prints the rule's next three runs to stderr, or
+with -o json in the field next_runs_ms.
 
 ` + ruleHelp + `
 
@@ -114,7 +123,7 @@ overdue. Older runs are skipped, unless you pass --catch-up all.`,
 almanac schedule put jobs cleanup '{"table":"sessions"}' --every 5m`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			rule, _, err := f.rule(cmd, time.Now())
+			rule, times, err := f.rule(a, cmd, time.Now())
 			if err != nil {
 				return err
 			}
@@ -135,10 +144,7 @@ almanac schedule put jobs cleanup '{"table":"sessions"}' --every 5m`,
 				if err != nil {
 					return err
 				}
-				if change.Created {
-					return reportChange(a, args[0], &change, "created")
-				}
-				return reportChange(a, args[0], &change, "updated")
+				return reportPut(a, args[0], &change, times)
 			})
 		},
 	}
@@ -148,6 +154,38 @@ almanac schedule put jobs cleanup '{"table":"sessions"}' --every 5m`,
 		"which runs to publish if they are more than 60 seconds overdue after an outage: none, or all (up to the "+
 			"newest 1,000)")
 	return cmd
+}
+
+// previewedRuns is the number of runs that `almanac schedule put` prints.
+const previewedRuns = 3
+
+// reportPut prints the result of a put, and the next runs of its rule, which reveal a rule that
+// does not mean what the user intended. As text they go to stderr, because scripts parse stdout.
+func reportPut(a *cli.App, topic string, c *client.ScheduleChange, times *recur.Times) error {
+	// The schedule's next run follows the cluster's clock, which on a development node is not ours.
+	run := time.Now().UnixMilli()
+	if !c.Next.IsZero() {
+		run = c.Next.UnixMilli() - 1
+	}
+	var runs []uint64
+	preview := "next runs of the rule:\n"
+	for run = times.Next(run); run != recur.Never && len(runs) < previewedRuns; run = times.Next(run) {
+		runs, preview = append(runs, uint64(run)), preview+"  "+runText(run, c.TimeZone)+"\n"
+	}
+	if a.JSON() {
+		return a.Details(changeRecord(topic, c).List("next_runs_ms", runs))
+	}
+	done := "updated"
+	if c.Created {
+		done = "created"
+	}
+	err := reportChange(a, topic, c, done)
+	fmt.Fprint(a.Err, preview)
+	return err
+}
+
+func changeRecord(topic string, c *client.ScheduleChange) *cli.Record {
+	return scheduleRecord(topic, &c.Schedule).Flag("changed", c.Changed)
 }
 
 // reportChange prints the result of a change. The argument `done` is the verb for a change that had
@@ -163,7 +201,7 @@ func reportChange(a *cli.App, topic string, c *client.ScheduleChange, done strin
 	case c.Paused && (done != "paused" || !c.Changed):
 		text += "; it is paused"
 	}
-	return a.Changed([]*cli.Record{scheduleRecord(topic, &c.Schedule).Flag("changed", c.Changed)}, "%s", text)
+	return a.Changed([]*cli.Record{changeRecord(topic, c)}, "%s", text)
 }
 
 // runText formats the time of a run in the schedule's own time zone.
@@ -300,7 +338,7 @@ func newScheduleNextCommand(a *cli.App) *cobra.Command {
 			if count < 1 || count > maxNextRuns {
 				return cli.Usagef("--count must be from 1 to %d", maxNextRuns)
 			}
-			rule, times, err := f.rule(cmd, time.Unix(0, 0))
+			rule, times, err := f.rule(a, cmd, time.Unix(0, 0))
 			if err != nil {
 				return err
 			}

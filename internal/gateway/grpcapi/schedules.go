@@ -59,7 +59,7 @@ func (s *schedulesServer) Put(
 func (s *schedulesServer) definitionOf(r *almanacv1.SchedulesPutRequest) (d timeline.Definition, err error) {
 	m := r.GetDefinition()
 	d = timeline.Definition{
-		Rule:    recur.Rule{Cron: m.GetCron(), Zone: m.GetTimeZone(), EveryMS: m.GetEveryMs()},
+		Rule:    recur.Rule{Cron: m.GetCron(), Zone: m.GetTimeZone(), EveryMS: m.GetEveryMs()}.Normalize(),
 		CatchUp: m.GetCatchUpAll(), Payload: m.GetPayload(),
 	}
 	for _, h := range m.GetHeaders() {
@@ -72,7 +72,6 @@ func (s *schedulesServer) definitionOf(r *almanacv1.SchedulesPutRequest) (d time
 	// A program may take its headers from a map, and their order must not make a repeated put a
 	// change.
 	slices.SortStableFunc(d.Headers, func(a, b timeline.Header) int { return cmp.Compare(a.Name, b.Name) })
-	d.Rule = d.Rule.Normalize()
 	_, err = recur.CompileRunning(d.Rule, s.now().UnixMilli())
 	return d, err
 }

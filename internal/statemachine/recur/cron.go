@@ -46,6 +46,7 @@ type field struct {
 
 const (
 	hourField    = 2
+	dayField     = 3
 	weekdayField = 5
 )
 

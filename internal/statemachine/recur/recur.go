@@ -6,6 +6,7 @@
 package recur
 
 import (
+	"cmp"
 	"encoding/binary"
 	"strings"
 	"time"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // Rule specifies when a schedule runs. Exactly one of Cron and EveryMS is set.
@@ -29,11 +31,14 @@ const (
 )
 
 // Normalize returns the canonical spelling of a rule, so that rules that differ only in white space
-// or in the name of UTC are equal.
+// or in the name of UTC are equal. It replaces a UTC offset with the IANA name of a zone that
+// always has that offset, because nodes of every release can evaluate such a name.
 func (r Rule) Normalize() Rule {
 	r.Cron = strings.Join(strings.Fields(r.Cron), " ")
 	if r.Zone = strings.TrimSpace(r.Zone); strings.EqualFold(r.Zone, "UTC") {
 		r.Zone = ""
+	} else if name, ok := zoneAtOffset(r.Zone); ok {
+		r.Zone = name
 	}
 	return r
 }
@@ -45,11 +50,16 @@ type Times struct {
 	zone    *time.Location
 }
 
-// Compile validates a rule. Its errors are of kind fault.Invalid.
+// Compile validates a rule. It must accept every rule that a release has stored, and keep its
+// meaning. Its errors are of kind fault.Invalid.
 func Compile(r Rule) (*Times, error) { return new(Cache).Compile(r) }
 
-// CompileRunning is like Compile, but also rejects a rule that has no run after nowMS.
+// CompileRunning is like Compile, but for a rule that a user submits. It also rejects a rule that
+// is written in another dialect, or has no run after nowMS.
 func CompileRunning(r Rule, nowMS int64) (*Times, error) {
+	if err := cmp.Or(checkQuestionMarks(r.Cron), checkOffset(r.Zone)); err != nil {
+		return nil, err
+	}
 	t, err := Compile(r)
 	if err == nil && t.Next(nowMS) == Never {
 		return nil, fault.New(fault.Invalid, "cron rule %q never matches between now and the end of %d",
@@ -82,7 +92,7 @@ func (c *Cache) Compile(r Rule) (t *Times, err error) {
 	if t.cron, err = cached(&c.crons, strings.ToLower(r.Cron), parseCron); err != nil {
 		return nil, err
 	}
-	if t.zone, err = cached(&c.zones, r.Zone, loadZone); err != nil {
+	if t.zone, err = cached(&c.zones, r.Zone, timetext.LoadZone); err != nil {
 		return nil, err
 	}
 	return t, nil
@@ -112,24 +122,6 @@ func compileInterval(r Rule) (*Times, error) {
 			WithRemedy("intervals count from 1970 in UTC; to follow a local clock, use a cron rule")
 	}
 	return &Times{everyMS: r.EveryMS}, nil
-}
-
-// maxZoneBytes exceeds the length of every IANA time zone name.
-const maxZoneBytes = 64
-
-func loadZone(name string) (*time.Location, error) {
-	// Some names that the operating system accepts select a different zone on each machine, such as
-	// Local, localtime and posixrules. Unlike IANA names, the last two start with a lowercase
-	// letter.
-	portable := name == "" || len(name) <= maxZoneBytes && name[0] >= 'A' && name[0] <= 'Z' && name != "Local" &&
-		!strings.Contains(name, "//") && !strings.Contains(name, ".")
-	if portable {
-		if zone, err := time.LoadLocation(name); err == nil {
-			return zone, nil
-		}
-	}
-	return nil, fault.New(fault.Invalid, "unknown time zone %.64q", name).
-		WithRemedy("use an IANA name with its exact capitalization, such as Europe/Berlin, America/New_York or UTC")
 }
 
 // AppendRule appends the encoding of a rule.
