@@ -49,7 +49,7 @@ func TestParametersAcceptTheFormatsOfFlags(t *testing.T) {
 	for _, at := range []string{
 		"2026-11-29 09:00:00+01:00", "2026-11-29 09:00:00 +0100 CET", "2026-11-29T09:00+01:00[Europe/Berlin]",
 		"Sun Nov 29 2026 09:00:00 GMT+0100 (Central European Standard Time)", "Sun Nov 29 08:00:00 GMT 2026",
-		"20261129T090000+0100",
+		"20261129T090000+0100", "2026-11-29 07:59:59.999001+00:00",
 	} {
 		for _, encoded := range []string{url.QueryEscape(at), strings.ReplaceAll(at, " ", "%20")} {
 			do(t, s, "POST", "/v1/topics/t/events?at="+encoded, "").wants(t, 200, "published")
@@ -58,7 +58,7 @@ func TestParametersAcceptTheFormatsOfFlags(t *testing.T) {
 			}
 		}
 	}
-	for _, delay := range []string{"PT36H", "P1DT12H", "1d12h", "1.5d", "36+hours"} {
+	for _, delay := range []string{"PT36H", "P1DT12H", "1d12h", "1.5d", "36+hours", "35h59m59.9991s"} {
 		do(t, s, "POST", "/v1/topics/t/events?in="+delay, "").wants(t, 200, "published")
 		if ms := f.published.GetDelayMs(); ms != 36*3_600_000 {
 			t.Errorf("%s is a delay of %d ms", delay, ms)

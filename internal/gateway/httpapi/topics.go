@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"strconv"
 	"strings"
+	"time"
 	"unicode/utf8"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -122,8 +123,12 @@ func parseDelay(v string) (ms int64, err error) {
 	if err != nil || d < 0 {
 		return 0, strconv.ErrSyntax
 	}
-	return d.Milliseconds(), nil
+	return d.Milliseconds() + partialMillis(d), nil
 }
+
+// partialMillis returns 1 if d has a fraction of a millisecond. Rounding up, as the Go client does,
+// keeps an event from being due early.
+func partialMillis(d time.Duration) int64 { return min(1, int64(d%time.Millisecond)) }
 
 // lostPlus matches the place of a UTC offset's "+", which URL decoding turns into a space unless
 // the client has percent-encoded it.
@@ -134,8 +139,8 @@ func parseInstant(v string) (ms int64, err error) {
 	t, err := timetext.ParseInstant(v)
 	if err != nil {
 		if restored, again := timetext.ParseInstant(lostPlus.ReplaceAllString(v, "$1+$2")); again == nil {
-			return restored.UnixMilli(), nil
+			t, err = restored, nil
 		}
 	}
-	return t.UnixMilli(), err
+	return t.UnixMilli() + partialMillis(time.Duration(t.Nanosecond())), err
 }
