@@ -61,7 +61,8 @@ func (s *groupsServer) Alter(
 		setPolicy(&g.Policy, r.Policy)
 		return s.setPush(&g.Push, r.Push)
 	})
-	if err == nil && pushed {
+	// A repeated request finds the target already removed, but must still wait for the sender.
+	if err == nil && (pushed || r.Push != nil) {
 		err = fault.Partial(s.pusher.Await(ctx, &group),
 			"the group was changed, but its events may still be pushed with the old settings", "repeat the request")
 	}

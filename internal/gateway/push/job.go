@@ -113,7 +113,8 @@ func (s *sender) attempt(retries, requests context.Context, j *job) (result obse
 		}
 		j.delivery.Event, j.unloaded = *event, false
 	}
-	if result, cause = s.tracedPost(requests, &j.delivery); result != observe.PushAcked && requests.Err() != nil {
+	if result, cause = s.tracedPost(requests, &j.delivery); result == noRequest ||
+		result != observe.PushAcked && requests.Err() != nil {
 		return noRequest, ""
 	}
 	s.observe(result)
@@ -161,7 +162,7 @@ func (s *sender) tracedPost(ctx context.Context, d *wire.Delivery) (observe.Push
 	}
 	defer span.End()
 	result, cause := s.post(trace.ContextWithSpan(ctx, span), d)
-	if result != observe.PushAcked {
+	if result != observe.PushAcked && result != noRequest {
 		spans.Fail(span, result.String())
 	}
 	return result, cause
@@ -178,5 +179,5 @@ func (s *sender) post(ctx context.Context, d *wire.Delivery) (observe.PushResult
 	// Receivers deduplicate by this ID. A message ID would not do, because it can be reused.
 	id := fmt.Sprintf("evt_%d_%d_%d_%d-%d", d.Partition.Topic, g.ID, d.Partition.Partition,
 		d.Event.Handle.DueMS, d.Event.Handle.Seq)
-	return s.poster.post(ctx, g.Push, id, body)
+	return s.poster.post(ctx, g.Push, id, body, func() bool { return s.mayPost(ctx, g.Push) })
 }

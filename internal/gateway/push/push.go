@@ -1,7 +1,6 @@
 // Package push delivers the events of consumer groups to HTTP endpoints (webhooks). The node that
 // leads a topic's first partition joins each of the topic's push groups as an ordinary member.
-// Ordering, retries and dead letters therefore work as for any other member, and correctness does
-// not depend on only one node pushing at a time.
+// Ordering, retries and dead letters therefore work as for any other member.
 package push
 
 import (
@@ -24,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Options configure a Pusher.
@@ -63,11 +63,15 @@ type assignment struct {
 // member is a sender together with the means to stop it.
 type member struct {
 	*sender
-	stop context.CancelFunc
+	tenure tenure
+	stop   context.CancelFunc
 }
 
 // leadership identifies the state of the groups of a topic whose first partition this node leads.
-type leadership struct{ term, groupsIndex uint64 }
+type leadership struct {
+	tenure
+	groupsIndex uint64
+}
 
 const (
 	// checkInterval is how often a node checks its own replicas for changes of leaders and groups.
@@ -85,9 +89,20 @@ const (
 func New(o Options) *Pusher {
 	p := &Pusher{opts: o, budget: newBudget(o.Memory), members: make(map[groupKey]*member)}
 	p.poster = newPoster(&p.opts.Network, o.Version)
-	o.Peers.Handle(wire.MethodPushStatus, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
-		var req wire.PushStatusRequest
-		if err := req.Decode(c.Body); err != nil {
+	o.Peers.Handle(wire.MethodPushStatus, p.handleStatus)
+	return p
+}
+
+// handleStatus serves Pusher.Status. A former leader must redirect the caller, because its stopped
+// sender says nothing about the sender of its successor.
+func (p *Pusher) handleStatus(_ base.NodeID, c *wire.Call, done rpc.Done) {
+	var req wire.PushStatusRequest
+	if err := req.Decode(c.Body); err != nil {
+		done(nil, err)
+		return
+	}
+	p.confirmLeader(c.Range, func(_ uint64, err error) {
+		if err != nil {
 			done(nil, err)
 			return
 		}
@@ -99,7 +114,6 @@ func New(o Options) *Pusher {
 		p.mu.Unlock()
 		done(status.Append(nil), nil)
 	})
-	return p
 }
 
 // Run starts and stops senders as leaders and groups change. It returns when ctx is done and all
@@ -127,7 +141,7 @@ func (p *Pusher) Run(ctx context.Context) {
 				wanted, loadedFor, loadedAt = loaded, led, time.Now()
 			}
 		}
-		p.reconcile(ctx, requests, &senders, wanted)
+		p.reconcile(ctx, requests, &senders, led, wanted)
 		select {
 		case <-ctx.Done():
 			return
@@ -141,7 +155,7 @@ func (p *Pusher) leaderships() map[base.TopicID]leadership {
 	led := make(map[base.TopicID]leadership)
 	for _, v := range p.opts.Store.Replicas() {
 		if d := v.Descriptor; v.Serving && d.Topic != 0 && d.Span.ContainsKey(firstPartition(d.Topic)) {
-			led[d.Topic] = leadership{v.Term, v.GroupsIndex}
+			led[d.Topic] = leadership{tenure{d.Range, v.Term}, v.GroupsIndex}
 		}
 	}
 	return led
@@ -180,27 +194,32 @@ func (p *Pusher) load(ctx context.Context, led map[base.TopicID]leadership) (map
 
 // reconcile makes the running senders match the assignments. A sender stays in p.members until its
 // last request has ended, so that its successor cannot exceed the limit of requests in flight.
-func (p *Pusher) reconcile(ctx, requests context.Context, senders *sync.WaitGroup, wanted map[groupKey]assignment) {
+func (p *Pusher) reconcile(
+	ctx, requests context.Context, senders *sync.WaitGroup, led map[base.TopicID]leadership,
+	wanted map[groupKey]assignment,
+) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for key, m := range p.members {
-		if a, ok := wanted[key]; ok {
+		if a, ok := wanted[key]; ok && m.tenure == led[key.topic].tenure {
 			m.update(a.group)
 		} else {
 			m.stop()
 		}
 	}
 	for key, a := range wanted {
-		if p.members[key] != nil {
+		l, leads := led[key.topic]
+		if !leads || p.members[key] != nil {
 			continue
 		}
 		running, stop := context.WithCancel(ctx)
 		s := &sender{
 			topic: a.topic.Name, settle: p.opts.Events.Settle, poster: p.poster, budget: p.budget,
 			observe: p.opts.Observe.Pushed, held: make(map[eventKey]*job),
+			confirm: func(ctx context.Context) error { return p.confirm(ctx, l.tenure) },
 		}
 		s.update(a.group)
-		p.members[key] = &member{s, stop}
+		p.members[key] = &member{s, l.tenure, stop}
 		senders.Go(func() {
 			defer stop()
 			p.serve(running, requests, s, &a)
@@ -239,6 +258,9 @@ func (p *Pusher) CheckURL(url string) error { return p.opts.Network.CheckURL(url
 // Await waits until the node that pushes a group's events has taken over the given version of the
 // group, or has stopped pushing. No later request then uses the earlier URL or secret.
 func (p *Pusher) Await(ctx context.Context, g *catalogue.Group) error {
+	if level := p.opts.Store.Level(); level > 0 && level < command.PushLevel {
+		return nil // no node pushes, and some could not respond
+	}
 	ctx, cancel := p.opts.Router.WithTimeout(ctx)
 	defer cancel()
 	for {

@@ -58,8 +58,11 @@ func (p *poster) close() {
 var errTimeout = fmt.Errorf("the target did not respond within %v", requestTimeout)
 
 // post sends one request. Unless the result is observe.PushAcked, it also returns the cause.
+//
+// Connecting can take seconds, in which the target may become outdated. post therefore calls
+// `allowed` just before it writes the request, and returns noRequest if the result is false.
 func (p *poster) post(
-	ctx context.Context, to catalogue.Push, id string, body []byte,
+	ctx context.Context, to catalogue.Push, id string, body []byte, allowed func() bool,
 ) (result observe.PushResult, cause string) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -67,10 +70,18 @@ func (p *poster) post(
 	// connection.
 	timer := time.AfterFunc(connectTimeout+2*requestTimeout, func() { cancel(errTimeout) })
 	defer timer.Stop()
-	var connected atomic.Bool
+	var connected, withheld atomic.Bool
 	request, err := p.newRequest(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GetConn: func(string) { connected.Store(false) },
-		GotConn: func(httptrace.GotConnInfo) { connected.Store(true); timer.Reset(requestTimeout) },
+		GotConn: func(c httptrace.GotConnInfo) {
+			if timer.Stop(); !allowed() {
+				withheld.Store(true)
+				cancel(nil)
+				_ = c.Conn.Close() // the transport would start to write despite the cancellation
+			}
+			connected.Store(true)
+			timer.Reset(requestTimeout)
+		},
 	}), to, id, body)
 	if err != nil {
 		return observe.PushUnavailable, describe(err)
@@ -81,6 +92,8 @@ func (p *poster) post(
 	}
 	response, err := transport.RoundTrip(request)
 	switch {
+	case err != nil && withheld.Load():
+		return noRequest, ""
 	case err != nil && !connected.Load():
 		return observe.PushUnavailable, "cannot connect: " + describe(err)
 	case err != nil:

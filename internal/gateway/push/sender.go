@@ -49,6 +49,7 @@ type sender struct {
 	poster  *poster
 	budget  *budget
 	observe func(observe.PushResult)
+	confirm func(context.Context) error // returns an error unless the sender's tenure continues
 
 	mu      sync.Mutex
 	group   catalogue.Group
@@ -204,6 +205,16 @@ func (s *sender) settings() catalogue.Group {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.group
+}
+
+// mayPost reports whether a request to the given target may start now.
+func (s *sender) mayPost(ctx context.Context, to catalogue.Push) bool {
+	if s.confirm(ctx) != nil {
+		return false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return !s.stopped && s.group.Push == to
 }
 
 func (s *sender) targetChanged() <-chan struct{} {

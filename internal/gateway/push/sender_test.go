@@ -45,6 +45,9 @@ type rig struct {
 	missed    bool
 	response  int           // the target's response; 0 refuses connections
 	delay     time.Duration // how long the target takes to respond
+	dialDelay time.Duration
+	deposed   bool
+	paths     []string // of the requests that have reached the target
 	attempts  []time.Duration
 	settled   []string
 	settledAt time.Duration
@@ -55,7 +58,7 @@ func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, 
 	r.sender = &sender{
 		sub: r, settle: r.record, poster: newPoster(&Network{Allow: Loopback, Dial: r.dial}, "test"),
 		budget: newBudget(admission.NewPool(32 << 20)), observe: func(observe.PushResult) {},
-		held: make(map[eventKey]*job),
+		held: make(map[eventKey]*job), confirm: r.confirmTenure,
 	}
 	for _, f := range adjust {
 		f(r)
@@ -140,7 +143,17 @@ func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timel
 	return nil, nil
 }
 
+func (r *rig) confirmTenure(context.Context) error {
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	if r.deposed {
+		return errors.New("not the leader")
+	}
+	return nil
+}
+
 func (r *rig) dial(context.Context, netip.AddrPort) (net.Conn, error) {
+	<-time.After(r.dialDelay)
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	r.attempts = append(r.attempts, time.Since(r.began))
@@ -153,6 +166,9 @@ func (r *rig) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 		defer theirs.Close()
 		if request, err := http.ReadRequest(bufio.NewReader(theirs)); err == nil {
 			_, _ = io.Copy(io.Discard, request.Body)
+			r.lock.Lock()
+			r.paths = append(r.paths, request.URL.Path)
+			r.lock.Unlock()
 			<-time.After(delay)
 			fmt.Fprintf(theirs, "HTTP/1.1 %d X\r\nConnection: close\r\n\r\n", status)
 		}
@@ -224,6 +240,31 @@ func TestSenderRetriesAtOnceWithANewTarget(t *testing.T) {
 			t.Errorf("the outage is still %+v", o)
 		}
 	})
+}
+
+func TestSenderWithholdsARequestThatBecameOutdatedWhileConnecting(t *testing.T) {
+	for name, test := range map[string]struct {
+		change func(r *rig, stop func())
+		want   []string
+	}{
+		"new URL": {
+			func(r *rig, _ func()) { r.update(catalogue.Group{Push: catalogue.Push{URL: "http://127.0.0.1/b"}}) },
+			[]string{"/b"},
+		},
+		"new leader": {func(r *rig, _ func()) { r.after(0, func() { r.deposed = true }) }, nil},
+		"pause":      {func(_ *rig, stop func()) { stop() }, nil},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			r, stop := startRig(t, 1, 200, func(r *rig) { r.dialDelay = 5 * time.Second })
+			r.after(time.Second, func() {})
+			test.change(r, stop)
+			r.after(time.Minute, func() {
+				if !slices.Equal(r.paths, test.want) {
+					t.Errorf("%s: the target has received %q, want %q", name, r.paths, test.want)
+				}
+			})
+		})
+	}
 }
 
 func TestSenderDropsCancelledAndSupersededDeliveries(t *testing.T) {

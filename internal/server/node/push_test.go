@@ -20,6 +20,9 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -233,5 +236,70 @@ func TestUnavailableTargetsDoNotStarveOtherGroups(t *testing.T) {
 	p.alter(&almanacv1.GroupPolicy{Paused: new(false)}, nil)
 	p.await("the ack", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
 		return g.GetLag() == 0 && g.GetDead() == 0
+	})
+}
+
+// A gateway may ask a former leader, which has no sender and must not respond for its successor.
+func TestPushUsesNewSettingsWhileTheLeaderChanges(t *testing.T) {
+	t.Parallel()
+	var outdated atomic.Int64
+	var received sync.Map
+	target := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		var e struct{ Payload string }
+		if json.NewDecoder(r.Body).Decode(&e) == nil {
+			if r.URL.RawQuery < e.Payload {
+				outdated.Add(1)
+			}
+			received.Store(e.Payload, true)
+		}
+	}))
+	t.Cleanup(target.Close)
+	nodes, c := chained(t)
+	ctx := poll.Context(t, 2*time.Minute)
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	must(c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}))
+	must(c.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+		Topic: "t", Group: "g", Push: &almanacv1.PushSettings{Url: &target.URL},
+	}))
+	var first base.RangeID
+	for round := range strings.SplitSeq("abcdef", "") {
+		lead := leaderOf(t, nodes, "t")
+		for _, v := range memberOf(nodes[lead]).store.Replicas() {
+			first = max(first, v.Descriptor.Range)
+		}
+		next := memberOf(nodes[(lead+1)%len(nodes)]).store.Node()
+		poll.Until(t, time.Minute, "the transfer", func(ctx context.Context) error {
+			return c.Cluster.TransferLeader(ctx, uint64(first), uint64(next))
+		})
+		must(c.Groups.Alter(ctx, &almanacv1.GroupsAlterRequest{
+			Topic: "t", Group: "g", Push: &almanacv1.PushSettings{Url: new(target.URL + "?" + round)},
+		}))
+		must(c.Events.Publish(ctx, "t", client.NewEvent{Payload: []byte(round)}))
+		poll.True(t, "the request", func() bool { _, ok := received.Load(round); return ok })
+	}
+	if n := outdated.Load(); n > 0 {
+		t.Errorf("%d events were pushed to a URL that was replaced before their publish", n)
+	}
+	poll.Until(t, time.Minute, "a redirect by two nodes", func(context.Context) string {
+		results := make(chan error, len(nodes))
+		for _, n := range nodes {
+			memberOf(nodes[0]).peers.Call(memberOf(n).store.Node(), wire.MethodPushStatus, first,
+				new(wire.PushStatusRequest).Append(nil), 10*time.Second, func(_ []byte, err error) { results <- err })
+		}
+		redirects := 0
+		for range nodes {
+			if fault.KindOf(<-results) == fault.NotLeader {
+				redirects++
+			}
+		}
+		if redirects != len(nodes)-1 {
+			return fmt.Sprint(redirects, " redirects")
+		}
+		return ""
 	})
 }
