@@ -27,18 +27,23 @@ import (
 )
 
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
-// adds schedules, push groups and key leases. A backup without them is written in format 1, so that
-// the previous release can still restore it.
-const Format = 2
+// adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs. A backup
+// has the lowest format that can describe it, so that earlier releases can restore it if possible.
+const Format = 3
 
 // format returns the lowest format version that can describe the backup.
 func (m *Manifest) format() int {
+	extended := func(record []byte) bool { return bytes.HasPrefix(record, []byte{catalogue.Extended}) }
+	format := 1
 	for _, o := range m.Owners {
-		if bytes.HasPrefix(o.Record, []byte{catalogue.Extended}) {
-			return 2
+		switch {
+		case slices.ContainsFunc(o.Groups, extended):
+			return 3
+		case extended(o.Record):
+			format = 2
 		}
 	}
-	return 1
+	return format
 }
 
 // Manifest describes the contents of a backup. It is written last, so an interrupted backup has no

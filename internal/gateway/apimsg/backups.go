@@ -96,7 +96,11 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 		m.Record = append([]byte{catalogue.Extended}, m.Record...)
 	}
 	for i := range o.Groups {
-		m.Groups = append(m.Groups, catalogue.GroupTable.Encode(&o.Groups[i]))
+		record := catalogue.GroupTable.Encode(&o.Groups[i])
+		if o.Groups[i].Push.Prefixes != "" {
+			record = append([]byte{catalogue.Extended}, record...)
+		}
+		m.Groups = append(m.Groups, record)
 	}
 	return m
 }

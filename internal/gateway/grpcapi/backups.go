@@ -72,7 +72,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 	o.Topic = &t
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
-		g, err = catalogue.GroupTable.Decode(m.GetGroups()[i])
+		g, err = catalogue.GroupTable.Decode(bytes.TrimPrefix(m.GetGroups()[i], []byte{catalogue.Extended}))
 		o.Groups = append(o.Groups, g)
 	}
 	return o, err

@@ -37,7 +37,7 @@ func (s *groupsServer) setPush(p *catalogue.Push, m *almanacv1.PushSettings) err
 		}
 		p.URL = m.GetUrl()
 	case m.Url != nil:
-		*p = catalogue.Push{}
+		p.URL, p.Secret = "", ""
 	}
 	switch {
 	case m.GetSecret() != "" && p.URL == "":

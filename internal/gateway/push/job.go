@@ -177,7 +177,7 @@ func (s *sender) post(ctx context.Context, d *wire.Delivery) (observe.PushResult
 		return observe.PushFailed, describe(err)
 	}
 	// Receivers deduplicate by this ID. A message ID would not do, because it can be reused.
-	id := fmt.Sprintf("evt_%d_%d_%d_%d-%d", d.Partition.Topic, g.ID, d.Partition.Partition,
+	id := fmt.Sprintf("evt_%s_%d_%d-%d", g.WebhookPrefix(d.Event.Revision), d.Partition.Partition,
 		d.Event.Handle.DueMS, d.Event.Handle.Seq)
 	return s.poster.post(ctx, g.Push, id, body, func() bool { return s.mayPost(ctx, g.Push) })
 }

@@ -153,9 +153,10 @@ func (p *Pusher) Run(ctx context.Context) {
 // leaderships returns the topics whose first partition this node leads.
 func (p *Pusher) leaderships() map[base.TopicID]leadership {
 	led := make(map[base.TopicID]leadership)
+	prefixes := p.opts.Store.Level() >= command.WebhookPrefixLevel
 	for _, v := range p.opts.Store.Replicas() {
 		if d := v.Descriptor; v.Serving && d.Topic != 0 && d.Span.ContainsKey(firstPartition(d.Topic)) {
-			led[d.Topic] = leadership{tenure{d.Range, v.Term}, v.GroupsIndex}
+			led[d.Topic] = leadership{tenure{d.Range, v.Term, prefixes}, v.GroupsIndex}
 		}
 	}
 	return led
@@ -232,7 +233,7 @@ func (p *Pusher) reconcile(
 
 // serve joins a group, and runs its sender until it stops or fails.
 func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignment) {
-	sub, err := p.opts.Events.Join(running, a.topic, a.group, events.Scope{CallerTraces: true})
+	sub, err := p.join(running, a)
 	if err == nil {
 		s.sub = sub
 		// The assignment may be older than the group's record, which Join has just read.
@@ -250,6 +251,18 @@ func (p *Pusher) serve(running, requests context.Context, s *sender, a *assignme
 	case <-running.Done():
 	case <-time.After(rejoinDelay):
 	}
+}
+
+// join joins a group. If the group lacks a random prefix for its webhook IDs, join first adds one.
+func (p *Pusher) join(ctx context.Context, a *assignment) (*events.Subscription, error) {
+	if p.opts.Events.LacksWebhookPrefix(a.group.Push) {
+		unchanged := func(*catalogue.Group) error { return nil }
+		groups := events.Groups{Gateway: p.opts.Events}
+		if _, err := groups.Alter(ctx, a.topic.Name, a.group.Name, unchanged); err != nil {
+			return nil, err
+		}
+	}
+	return p.opts.Events.Join(ctx, a.topic, a.group, events.Scope{CallerTraces: true})
 }
 
 // CheckURL returns an error if a URL is invalid, or if this node could never connect to it.

@@ -17,6 +17,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -46,6 +47,10 @@ func (o *Owner) Span() base.Span {
 		return o.Topic.Span()
 	}
 	return keys.KeyspaceSpan(o.Keyspace.ID)
+}
+
+func (o *Owner) hasWebhookPrefixes() bool {
+	return slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.Prefixes != "" })
 }
 
 // Reader reads spans of the catalogue at one timestamp, and returns a result for each.
@@ -291,6 +296,11 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return fault.New(fault.Unimplemented,
 			"%s %q has schedules, push groups or key leases, but not all nodes have reported that they support them",
 			t.Owner.kind(), t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
+	case t.Owner.hasWebhookPrefixes() && b.opts.Store.Level() < command.WebhookPrefixLevel:
+		return fault.New(fault.Unimplemented,
+			"topic %q has a push group that requires feature level %d, but the cluster has level %d",
+			t.Owner.Name(), command.WebhookPrefixLevel, b.opts.Store.Level()).
+			WithRemedy("upgrade all nodes to this version, and finalize the upgrade")
 	case now.Millis() <= from.Millis()+maxClockLeadMS:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,
@@ -505,7 +515,7 @@ func (b *Backups) Open(ctx context.Context, targets []Target) error {
 		if err := b.openRanges(ctx, t); err != nil {
 			return fmt.Errorf("cannot make the restored ranges of %q available for requests: %w", t.Name, err)
 		}
-		open.Owners = append(open.Owners, t.restored())
+		open.Owners = append(open.Owners, t.restored(b.opts.Store.Level()))
 	}
 	_, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{OpenRestored: open})
 	return err
@@ -534,8 +544,9 @@ func (b *Backups) openRanges(ctx context.Context, t *Target) (err error) {
 // restored builds the request that asks the placement service to give the target its final name.
 //
 // The request restores consumer groups in the paused state. Otherwise a group would immediately
-// receive duplicates of the events that its members acked after the backup.
-func (t *Target) restored() wire.Restored {
+// receive duplicates of the events that its members acked after the backup. `level` is the
+// cluster's feature level.
+func (t *Target) restored(level uint32) wire.Restored {
 	r := wire.Restored{Name: t.Name}
 	if t.Owner.Topic == nil {
 		r.Keyspace = base.KeyspaceID(t.ID)
@@ -548,6 +559,10 @@ func (t *Target) restored() wire.Restored {
 		// all partitions.
 		g.Policy.Version++
 		g.Ready = false
+		// Prefixes prove that the cluster has the level, even if this node has not learned it yet.
+		if g.Push.Prefixes != "" || g.Push.URL != "" && level >= command.WebhookPrefixLevel {
+			g.RenewWebhookPrefix(t.Restore.Backup, events.NewWebhookPrefix())
+		}
 		r.Groups = append(r.Groups, g)
 	}
 	return r

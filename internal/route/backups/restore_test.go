@@ -69,8 +69,34 @@ func TestTargetChecksTimeRecordsAndGroups(t *testing.T) {
 	}
 
 	target = Target{Owner: mails, Name: "mails", ID: 9}
-	if r := target.restored(); r.Topic != 9 || len(r.Groups) != 1 || !r.Groups[0].Policy.Paused || r.Groups[0].Ready {
+	if r := target.restored(command.Level); r.Topic != 9 || len(r.Groups) != 1 || !r.Groups[0].Policy.Paused ||
+		r.Groups[0].Ready || r.Groups[0].Push != (catalogue.Push{}) {
 		t.Errorf("%+v", r)
+	}
+}
+
+func TestTargetKeepsWebhookIDsOfAnEarlierRelease(t *testing.T) {
+	old := catalogue.Group{ID: 2, Topic: 7, Push: catalogue.Push{URL: "u"}}
+	restore := func(g catalogue.Group, backup base.Timestamp, level uint32) catalogue.Group {
+		target := Target{
+			Owner: Owner{Topic: &catalogue.Topic{ID: g.Topic}, Groups: []catalogue.Group{g}},
+			ID:    uint64(g.Topic) + 1, Restore: command.Restore{Backup: backup},
+		}
+		r := target.restored(level)
+		r.Groups[0].Topic = r.Topic // as placement does
+		return r.Groups[0]
+	}
+	if g := restore(old, 100, command.WebhookPrefixLevel-1); g.Push != old.Push {
+		t.Errorf("a cluster that can still roll back stores %+v", g.Push)
+	}
+	first := restore(old, 100, command.WebhookPrefixLevel)
+	second := restore(first, 200, command.WebhookPrefixLevel)
+	got := []string{second.WebhookPrefix(0), second.WebhookPrefix(100), second.WebhookPrefix(101)}
+	if want := []string{"7_2", "7_2", first.WebhookPrefix(200)}; !slices.Equal(got, want) {
+		t.Errorf("the prefixes are %q, want %q", got, want)
+	}
+	if later := second.WebhookPrefix(201); got[2] == got[1] || slices.Contains(got, later) {
+		t.Errorf("events from after the restores reuse a prefix: %q, %q", got, later)
 	}
 }
 

@@ -3,6 +3,7 @@ package events
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"math"
 	"slices"
 	"sync"
@@ -49,6 +50,9 @@ func (g *Gateway) EnsureGroup(
 	if err := cmp.Or(checkStart(ctx, g.router, t, &as.Start), g.checkPush(ctx, as.Push)); err != nil {
 		return group, false, err
 	}
+	if g.LacksWebhookPrefix(as.Push) {
+		as.Push.Prefixes = as.Push.Prefixes.With(0, NewWebhookPrefix())
+	}
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateGroup: &wire.CreateGroup{
 		Topic: t.ID, TopicName: t.Name, Name: name, Start: as.Start, Policy: as.Policy.WithDefaults(), Push: as.Push,
 	}})
@@ -71,6 +75,31 @@ func (g *Gateway) checkPush(ctx context.Context, p catalogue.Push) error {
 		return nil
 	}
 	return g.router.AwaitLevel(ctx, command.PushLevel, "push delivery")
+}
+
+// NewWebhookPrefix returns a random prefix for webhook IDs. See catalogue.WebhookPrefixes.
+func NewWebhookPrefix() string { return rand.Text() }
+
+// LacksWebhookPrefix reports whether a push target has no random prefix for its webhook IDs,
+// although the cluster supports one. Groups.Alter adds the prefix.
+func (g *Gateway) LacksWebhookPrefix(p catalogue.Push) bool {
+	return p.URL != "" && p.Prefixes == "" && g.store.Level() >= command.WebhookPrefixLevel
+}
+
+// addWebhookPrefix gives a group a random prefix if it lacks one. `before` is the group's push
+// target before the current change.
+func (g *Gateway) addWebhookPrefix(ctx context.Context, group *catalogue.Group, before catalogue.Push) error {
+	switch {
+	case g.LacksWebhookPrefix(before): // receivers may know the IDs of the existing events
+		now, err := g.router.FreshTimestamp(ctx)
+		if err != nil {
+			return err
+		}
+		group.RenewWebhookPrefix(now, NewWebhookPrefix())
+	case before.URL == "" && g.LacksWebhookPrefix(group.Push):
+		group.Push.Prefixes = group.Push.Prefixes.With(0, NewWebhookPrefix())
+	}
+	return nil
 }
 
 // checkStart validates the start position of a new group. In a topic with several partitions, a
@@ -217,10 +246,14 @@ func (g Groups) Alter(
 		if err := g.restoreCursors(ctx, t, group); err != nil {
 			return err
 		}
+		before := group.Push
 		if err := alter(&group); err != nil {
 			return err
 		}
 		if err := cmp.Or(group.Policy.Check(), g.checkPush(ctx, group.Push)); err != nil {
+			return err
+		}
+		if err := g.addWebhookPrefix(ctx, &group, before); err != nil {
 			return err
 		}
 		group, err = g.change(ctx, t, group)

@@ -23,6 +23,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -32,9 +33,10 @@ const pushSecret = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 // dead-letters an event after one failure, and has a short ack deadline.
 type pushed struct {
 	*client.Client
-	t   *testing.T
-	ctx context.Context
-	url string
+	t    *testing.T
+	ctx  context.Context
+	url  string
+	node *Node
 
 	mu  sync.Mutex
 	ids map[string][]string // the webhook IDs of the requests, by payload
@@ -63,7 +65,8 @@ func startPushed(t *testing.T, respond func(w http.ResponseWriter, r *http.Reque
 	}))
 	t.Cleanup(target.Close)
 	p.url = target.URL + "/hook"
-	p.Client = connect(t, start(t, testOptions(t.TempDir())))
+	p.node = start(t, testOptions(t.TempDir()))
+	p.Client = connect(t, p.node)
 	if _, err := p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{Partitions: 1}); err != nil {
 		t.Fatal(err)
 	}
@@ -302,4 +305,78 @@ func TestPushUsesNewSettingsWhileTheLeaderChanges(t *testing.T) {
 		}
 		return ""
 	})
+}
+
+// idOf waits for the n-th request with a payload, and returns its webhook ID.
+func (p *pushed) idOf(payload string, n int) string {
+	p.t.Helper()
+	poll.True(p.t, "a request for "+payload, func() bool { return len(p.requests()[payload]) >= n })
+	return p.requests()[payload][n-1]
+}
+
+// prefixOf returns a webhook ID without the event's partition and position.
+func prefixOf(id string) string {
+	parts := strings.Split(id, "_")
+	return strings.Join(parts[:len(parts)-2], "_")
+}
+
+func TestWebhookIDsDifferBetweenClusters(t *testing.T) {
+	t.Parallel()
+	prefixes := make(map[string]bool)
+	for range 2 {
+		p := startPushed(t, func(http.ResponseWriter, *http.Request, string) {})
+		if _, err := p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g2"}); err != nil {
+			t.Fatal(err)
+		}
+		p.publish("e")
+		_, err := p.Groups.Alter(p.ctx, &almanacv1.GroupsAlterRequest{
+			Topic: "t", Group: "g2", Push: &almanacv1.PushSettings{Url: &p.url, Secret: new(pushSecret)},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		prefixes[prefixOf(p.idOf("e", 1))], prefixes[prefixOf(p.idOf("e", 2))] = true, true
+	}
+	if len(prefixes) != 4 {
+		t.Errorf("four groups have the prefixes %v", prefixes)
+	}
+}
+
+func TestWebhookIDsSurviveTheUpgradeAndAGapInPushing(t *testing.T) {
+	t.Parallel()
+	p := startPushed(t, func(w http.ResponseWriter, _ *http.Request, _ string) {
+		w.WriteHeader(http.StatusServiceUnavailable)
+	})
+	p.alter(&almanacv1.GroupPolicy{Paused: new(true)}, nil)
+	p.publish("old")
+	// Write the group's record as the last release would have left it.
+	m := memberOf(p.node)
+	groups, err := events.Groups{Gateway: m.events}.List(p.ctx, "t")
+	if err != nil {
+		t.Fatal(err)
+	}
+	g := &groups[0]
+	g.Push.Prefixes, g.Policy.Paused, g.Ready = "", false, false
+	g.Policy.Version++
+	if _, err := m.router.CallPlacement(p.ctx, &wire.PlacementRequest{SetGroup: g}); err != nil {
+		t.Fatal(err)
+	}
+	p.await("the resume", func(*almanacv1.GroupsDescribeResponse, *almanacv1.GroupPartition) bool { return true })
+	oldID := p.idOf("old", 1)
+	p.publish("new")
+	newID := p.idOf("new", 1)
+	if want := fmt.Sprintf("evt_%d_%d", g.Topic, g.ID); prefixOf(oldID) != want || prefixOf(newID) == want {
+		t.Errorf("the IDs are %s before the upgrade, and %s after it", oldID, newID)
+	}
+	p.alter(nil, &almanacv1.PushSettings{Url: new("")})
+	p.await("the sender to leave", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetInFlight() == 0
+	})
+	before := p.requests()
+	p.alter(nil, &almanacv1.PushSettings{Url: &p.url, Secret: new(pushSecret)})
+	for payload, want := range map[string]string{"old": oldID, "new": newID} {
+		if got := p.idOf(payload, len(before[payload])+1); got != want {
+			t.Errorf("the ID %s has changed to %s", want, got)
+		}
+	}
 }

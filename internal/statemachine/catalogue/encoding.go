@@ -45,9 +45,10 @@ var (
 )
 
 // Extended precedes the record of a topic in a backup if the topic has schedules or push groups,
-// and that of a keyspace if it has key leases. Earlier releases read this byte as an unknown format
-// version, so they reject the restore before it starts, even if their own command line has written
-// the backup. TopicTable and KeyspaceTable must never use this version.
+// that of a keyspace if it has key leases, and that of a group if it has WebhookPrefixes. Releases
+// without these features read this byte as an unknown format version, so they reject the restore
+// before it starts, even if their own command line has written the backup. TopicTable,
+// KeyspaceTable and GroupTable must never use this version.
 const Extended = 128
 
 // Encode returns the value of a record.
@@ -229,10 +230,14 @@ const (
 	groupPushes
 )
 
-// AppendPush appends the encoding of a push target, or nothing if it is zero.
+// AppendPush appends the encoding of a push target, or nothing if it is zero. An empty URL and an
+// empty secret, which earlier releases never write, announce a target with prefixes.
 func AppendPush(b []byte, p *Push) []byte {
 	if *p == (Push{}) {
 		return b
+	}
+	if p.Prefixes != "" {
+		b = codec.AppendBytes(append(b, 0, 0), string(p.Prefixes))
 	}
 	return codec.AppendBytes(codec.AppendBytes(b, p.URL), p.Secret)
 }
@@ -240,7 +245,10 @@ func AppendPush(b []byte, p *Push) []byte {
 // ReadPush decodes a push target that is not zero.
 func ReadPush(r *codec.Reader) Push {
 	p := Push{URL: r.Text(), Secret: r.Text()}
-	if p == (Push{}) {
+	if p != (Push{}) {
+		return p
+	}
+	if p = (Push{Prefixes: WebhookPrefixes(r.Text()), URL: r.Text(), Secret: r.Text()}); p.Prefixes == "" {
 		r.Fail("the optional push target must not be empty when present")
 	}
 	return p

@@ -123,10 +123,13 @@ type Group struct {
 	Push    Push
 }
 
-// Push is the HTTP endpoint to which a group's events are pushed. It is zero for an ordinary group.
+// Push is the HTTP endpoint to which a group's events are pushed. Its URL is empty for an ordinary
+// group.
 type Push struct {
 	URL    string
 	Secret string // signs the requests; may be empty. Only backups return it to a client
+	// Prefixes outlives the URL, so that events keep their webhook IDs if pushing starts again.
+	Prefixes WebhookPrefixes
 }
 
 // Drain records a user's request to move replicas or leadership off a node.

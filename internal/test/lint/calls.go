@@ -95,6 +95,7 @@ var injectionExceptions = map[string]string{
 	"internal/network/ports time.Now":         "sockets operate in real time",
 	"internal/cluster/load math/rand/v2":      "a generator with a fixed seed samples keys",
 	"internal/route/router math/rand/v2":      "jitter between attempts",
+	"internal/route/events crypto/rand":       "webhook IDs must differ between clusters",
 	"internal/route/events math/rand/v2":      "to choose a partition for events without a key",
 	"internal/disk/statestore os":             "the disk layer opens files",
 	"internal/disk/pebbleengine os":           "the disk layer opens files",
