@@ -129,8 +129,8 @@ type PushResult uint8
 // These are the results of pushing an event.
 const (
 	PushAcked       PushResult = iota
-	PushFailed                 // the target rejected the event, or did not respond in time
-	PushUnavailable            // the target could not be reached, or asked for a later retry
+	PushFailed                 // the event was nacked
+	PushUnavailable            // the target seemed to be down, or asked for a later retry
 	PushResults                // the number of PushResult values
 )
 

@@ -2,6 +2,7 @@ package push
 
 import (
 	"context"
+	"sync"
 
 	"golang.org/x/sync/semaphore"
 
@@ -18,14 +19,42 @@ type budget struct {
 	pool         *admission.Pool
 	half         int
 	small, large *semaphore.Weighted
+
+	mu          sync.Mutex
+	parkingRoom int // how many more events the node's senders may park
 }
 
 // maxSmallBytes is the weight up to which an event counts as small.
 const maxSmallBytes = 32 << 10
 
+// parkedBytes estimates the memory of a parked event, including its goroutine.
+const parkedBytes = 8 << 10
+
 func newBudget(pool *admission.Pool) *budget {
 	half := pool.Limit() / 8
-	return &budget{pool, int(half), semaphore.NewWeighted(half), semaphore.NewWeighted(half)}
+	return &budget{
+		pool: pool, half: int(half), small: semaphore.NewWeighted(half), large: semaphore.NewWeighted(half),
+		parkingRoom: int(2 * half / parkedBytes),
+	}
+}
+
+// tryPark reserves room for one more parked event of a sender that already has `own`. Parked events
+// may take as much memory as requests, but are not charged to the pool, because they stay for hours.
+// A sender never gets more than it leaves, so that one outage does not take the room of all groups.
+func (b *budget) tryPark(own int) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if own >= b.parkingRoom {
+		return false
+	}
+	b.parkingRoom--
+	return true
+}
+
+func (b *budget) unpark() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.parkingRoom++
 }
 
 // cost returns the half that a request uses, and the bytes that it holds: its event, and the

@@ -48,7 +48,8 @@ func TestPosterDialsOnlyAllowedAddresses(t *testing.T) {
 	} {
 		var dialed []string
 		p := newPoster(fakeNetwork(&dialed, c.answer), "test")
-		result, cause := p.post(t.Context(), catalogue.Push{URL: c.url + "/?token=hidden"}, "id", nil, always)
+		v := p.post(t.Context(), catalogue.Push{URL: c.url + "/?token=hidden"}, "id", nil, always)
+		result, cause := v.result, v.cause
 		if got := strings.Join(dialed, " "); got != c.want || result != observe.PushUnavailable {
 			t.Errorf("%s at %s: dialed %q, want %q; %v: %s", c.url, c.answer, got, c.want, result, cause)
 		}
@@ -67,7 +68,7 @@ func TestPosterIsNotFooledByDNSRebinding(t *testing.T) {
 	}
 	p := newPoster(n, "test")
 	p.post(t.Context(), to, "id", nil, always)
-	_, cause := p.post(t.Context(), to, "id", nil, always)
+	cause := p.post(t.Context(), to, "id", nil, always).cause
 	if len(dialed) != 1 || dialed[0] != "93.184.216.34:443" || !strings.Contains(cause, "--push-allow") {
 		t.Errorf("dialed %q; the second attempt failed with %q", dialed, cause)
 	}

@@ -25,15 +25,11 @@ type job struct {
 	delivery wire.Delivery
 	unloaded bool // the event's contents were dropped, and must be read again
 
-	// since is when the target first was unavailable for this event, or zero. The sender's mutex
-	// guards it and `cause`.
-	since   time.Time
-	cause   string
-	counted int // the part of sender.bytes that belongs to this job; also guarded by that mutex
+	// The sender's mutex guards these fields.
+	failures failures
+	parked   bool // see sender.park
+	counted  int  // the part of sender.bytes that belongs to this job
 }
-
-// noRequest stands for the result of an attempt that ended without a verdict on the target.
-const noRequest = observe.PushResults
 
 // process pushes one event, and acks or nacks it.
 func (s *sender) process(retries, requests context.Context, j *job) {
@@ -60,30 +56,32 @@ func (s *sender) process(retries, requests context.Context, j *job) {
 	_, _ = s.settle(requests, []timeline.SettleBatch{b})
 }
 
-// push posts an event until the target accepts or rejects it, or has been unavailable for
-// maxOutage. It returns noRequest if the sender has stopped or the delivery has become obsolete.
+// push posts an event until it is to be acked or nacked. It returns noRequest if the sender has
+// stopped or the delivery has become obsolete.
 func (s *sender) push(retries, requests context.Context, j *job) (result observe.PushResult, cause string) {
-	for backoff, current := minBackoff, true; retries.Err() == nil; backoff = min(2*backoff, maxBackoff) {
+	for backoff, current := minBackoff, true; retries.Err() == nil; {
 		changed := s.targetChanged()
-		if result = noRequest; current {
-			result, cause = s.attempt(retries, requests, j)
+		v := verdict{result: noRequest}
+		if current {
+			v = s.attempt(retries, requests, j)
 		}
-		switch {
-		case result == observe.PushAcked || result == observe.PushFailed:
-			return result, cause
-		case result == observe.PushUnavailable && s.noteUnavailable(j, cause) >= maxOutage:
-			return result, truncate(fmt.Sprintf("the target was unavailable for %.0f hours: %s",
-				maxOutage.Hours(), cause))
+		if v.result == observe.PushAcked || v.result == observe.PushFailed {
+			return v.result, v.cause
 		}
 		if s.unload(retries, j); j.unloaded || j.weight <= maxKeptBytes {
 			s.uncount(j)
+		}
+		// An event whose turn came while the sender was throttled waits only for the end of that.
+		delay := s.throttleDelay()
+		if v.result != noRequest || delay == 0 {
+			delay, backoff = max(delay, v.retryAfter, backoff), min(2*backoff, maxBackoff)
 		}
 		select {
 		case <-retries.Done():
 			return noRequest, ""
 		case <-changed:
-			backoff = minBackoff / 2
-		case <-time.After(backoff):
+			backoff = minBackoff
+		case <-time.After(delay):
 		}
 		// The event may have been cancelled in the meantime, or the group reset. If the leader
 		// cannot be asked, wait: another node may already be pushing the group's events.
@@ -95,30 +93,47 @@ func (s *sender) push(retries, requests context.Context, j *job) (result observe
 	return noRequest, ""
 }
 
-// attempt sends one request, as soon as the node's memory budget allows.
-func (s *sender) attempt(retries, requests context.Context, j *job) (result observe.PushResult, cause string) {
+// attempt sends one request, as soon as the sender's limit and the node's memory budget allow.
+func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
+	none := verdict{result: noRequest}
+	select {
+	case s.slots <- struct{}{}:
+		defer func() { <-s.slots }()
+	case <-retries.Done():
+		return none
+	}
 	if !s.budget.tryAcquire(j.weight) {
 		if s.unload(retries, j); s.budget.acquire(retries, j.weight) != nil {
-			return noRequest, ""
+			return none
 		}
 	}
 	defer s.budget.release(j.weight)
+	if s.throttleDelay() > 0 {
+		return none
+	}
 	if j.unloaded {
 		event, err := s.sub.Reread(retries, &j.delivery)
 		if err != nil {
-			return noRequest, ""
+			return none
 		}
 		if event == nil {
-			return observe.PushFailed, "the event was deleted by retention while it waited for the target"
+			return verdict{
+				result: observe.PushFailed, cause: "the event was deleted by retention while it waited for the target",
+			}
 		}
 		j.delivery.Event, j.unloaded = *event, false
 	}
-	if result, cause = s.tracedPost(requests, &j.delivery); result == noRequest ||
-		result != observe.PushAcked && requests.Err() != nil {
-		return noRequest, ""
+	changed := s.targetChanged()
+	v := s.tracedPost(requests, &j.delivery)
+	if v.result == noRequest || v.result != observe.PushAcked && requests.Err() != nil {
+		return none
 	}
-	s.observe(result)
-	return result, cause
+	if changed != s.targetChanged() { // a former target must not slow down the new one
+		v.retryAfter = 0
+	}
+	v = s.judge(j, v)
+	s.observe(v.result)
+	return v
 }
 
 // maxKeptBytes is the weight up to which an event keeps its contents while it waits.
@@ -136,16 +151,6 @@ func (s *sender) unload(ctx context.Context, j *job) {
 	}
 }
 
-// noteUnavailable records a failed attempt, and returns how long the target has been unavailable.
-func (s *sender) noteUnavailable(j *job, cause string) time.Duration {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if j.cause = cause; j.since.IsZero() {
-		j.since = time.Now()
-	}
-	return time.Since(j.since)
-}
-
 // message is the body of a request.
 type message struct {
 	apimsg.DeliveryJSON
@@ -155,26 +160,26 @@ type message struct {
 
 // tracedPost calls post. If the delivery has a span, the span lasts as long as the request, and is
 // its parent.
-func (s *sender) tracedPost(ctx context.Context, d *wire.Delivery) (observe.PushResult, string) {
+func (s *sender) tracedPost(ctx context.Context, d *wire.Delivery) verdict {
 	span := s.sub.StartSpan(d)
 	if span == nil {
 		return s.post(ctx, d)
 	}
 	defer span.End()
-	result, cause := s.post(trace.ContextWithSpan(ctx, span), d)
-	if result != observe.PushAcked && result != noRequest {
-		spans.Fail(span, result.String())
+	v := s.post(trace.ContextWithSpan(ctx, span), d)
+	if v.result != observe.PushAcked && v.result != noRequest {
+		spans.Fail(span, v.result.String())
 	}
-	return result, cause
+	return v
 }
 
-func (s *sender) post(ctx context.Context, d *wire.Delivery) (observe.PushResult, string) {
+func (s *sender) post(ctx context.Context, d *wire.Delivery) verdict {
 	g := s.settings()
 	m := apimsg.Deliveries([]wire.Delivery{*d}).GetDeliveries().GetEvents()[0]
 	m.Id, m.DeadlineMs = apimsg.IDOf(d, g.ID).String(), requestTimeout.Milliseconds()
 	body, err := apimsg.JSONLine(message{apimsg.DeliveryJSONOf(m), s.topic, g.Name})
 	if err != nil {
-		return observe.PushFailed, describe(err)
+		return verdict{result: observe.PushFailed, cause: describe(err)}
 	}
 	// Receivers deduplicate by this ID. A message ID would not do, because it can be reused.
 	id := fmt.Sprintf("evt_%s_%d_%d-%d", g.WebhookPrefix(d.Event.Revision), d.Partition.Partition,

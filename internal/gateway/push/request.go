@@ -35,43 +35,70 @@ const (
 // poster sends the HTTP requests of a node. It uses bare transports, which neither follow redirects
 // nor read the proxy variables: both would bypass the address check.
 type poster struct {
-	plain, secure *http.Transport
+	plain, secure transports
 	userAgent     string
 }
 
+// transports holds the transports for one URL scheme.
+type transports struct {
+	pooled *http.Transport
+	fresh  *http.Transport // opens a new connection for each request
+}
+
 func newPoster(n *Network, version string) *poster {
-	transport := func(plain bool) *http.Transport {
-		return &http.Transport{
+	scheme := func(plain bool) transports {
+		pooled := &http.Transport{
 			DialContext: n.dialer(plain), TLSHandshakeTimeout: requestTimeout, DisableCompression: true,
 			MaxIdleConns: 256, MaxIdleConnsPerHost: 4 * maxInFlight, IdleConnTimeout: 30 * time.Second,
 			MaxResponseHeaderBytes: 64 << 10,
 		}
+		fresh := pooled.Clone()
+		fresh.DisableKeepAlives = true
+		return transports{pooled, fresh}
 	}
-	return &poster{plain: transport(true), secure: transport(false), userAgent: "Almanac/" + version}
+	return &poster{plain: scheme(true), secure: scheme(false), userAgent: "Almanac/" + version}
 }
 
 func (p *poster) close() {
-	p.plain.CloseIdleConnections()
-	p.secure.CloseIdleConnections()
+	p.plain.pooled.CloseIdleConnections()
+	p.secure.pooled.CloseIdleConnections()
 }
 
 var errTimeout = fmt.Errorf("the target did not respond within %v", requestTimeout)
 
-// post sends one request. Unless the result is observe.PushAcked, it also returns the cause.
+// post sends one request. If a pooled connection breaks, the target has probably closed it while it
+// was idle, so post repeats the request on a new connection.
 //
 // Connecting can take seconds, in which the target may become outdated. post therefore calls
 // `allowed` just before it writes the request, and returns noRequest if the result is false.
-func (p *poster) post(
-	ctx context.Context, to catalogue.Push, id string, body []byte, allowed func() bool,
-) (result observe.PushResult, cause string) {
-	ctx, cancel := context.WithCancelCause(ctx)
+func (p *poster) post(ctx context.Context, to catalogue.Push, id string, body []byte, allowed func() bool) verdict {
+	request, err := p.newRequest(ctx, to, id, body)
+	if err != nil {
+		return verdict{result: observe.PushUnavailable, cause: describe(err)}
+	}
+	via := p.secure
+	if request.URL.Scheme == "http" {
+		via = p.plain
+	}
+	v, stale := send(via.pooled, request, allowed)
+	if stale {
+		again := request.Clone(ctx)
+		again.Body = io.NopCloser(bytes.NewReader(body))
+		v, _ = send(via.fresh, again, allowed)
+	}
+	return v
+}
+
+// send makes one round trip. `stale` is set if the request met a broken connection from the pool.
+func send(transport *http.Transport, request *http.Request, allowed func() bool) (v verdict, stale bool) {
+	ctx, cancel := context.WithCancelCause(request.Context())
 	defer cancel(nil)
 	// The dialer and the TLS handshake have their own timeouts, so this timer restarts on
 	// connection.
 	timer := time.AfterFunc(connectTimeout+2*requestTimeout, func() { cancel(errTimeout) })
 	defer timer.Stop()
-	var connected, withheld atomic.Bool
-	request, err := p.newRequest(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+	var connected, reused, withheld atomic.Bool
+	response, err := transport.RoundTrip(request.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GetConn: func(string) { connected.Store(false) },
 		GotConn: func(c httptrace.GotConnInfo) {
 			if timer.Stop(); !allowed() {
@@ -80,31 +107,24 @@ func (p *poster) post(
 				_ = c.Conn.Close() // the transport would start to write despite the cancellation
 			}
 			connected.Store(true)
+			reused.Store(c.Reused || c.WasIdle)
 			timer.Reset(requestTimeout)
 		},
-	}), to, id, body)
-	if err != nil {
-		return observe.PushUnavailable, describe(err)
-	}
-	transport := p.secure
-	if request.URL.Scheme == "http" {
-		transport = p.plain
-	}
-	response, err := transport.RoundTrip(request)
+	})))
 	switch {
 	case err != nil && withheld.Load():
-		return noRequest, ""
+		return verdict{result: noRequest}, false
 	case err != nil && !connected.Load():
-		return observe.PushUnavailable, "cannot connect: " + describe(err)
+		return verdict{result: observe.PushUnavailable, cause: "cannot connect: " + describe(err)}, false
 	case err != nil:
-		return observe.PushFailed, describe(err)
+		return unanswered(err), reused.Load() && ctx.Err() == nil
 	}
 	defer response.Body.Close()
 	timer.Reset(bodyTimeout)
 	// After a 101 status, the body is the connection itself, which the context does not close.
 	defer context.AfterFunc(ctx, func() { _ = response.Body.Close() })()
 	text, _ := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes+1))
-	return classify(response.StatusCode, text)
+	return classify(response, text), false
 }
 
 func (p *poster) newRequest(ctx context.Context, to catalogue.Push, id string, body []byte) (*http.Request, error) {
@@ -130,23 +150,6 @@ func (p *poster) newRequest(ctx context.Context, to catalogue.Push, id string, b
 	signature, err := signer.Sign(id, now, body)
 	request.Header.Set(standardwebhooks.HeaderWebhookSignature, signature)
 	return request, err
-}
-
-func classify(status int, body []byte) (result observe.PushResult, cause string) {
-	switch status {
-	case http.StatusTooManyRequests, http.StatusBadGateway, http.StatusServiceUnavailable:
-		// This text is shown to users who may see the cluster but not the topic, so it omits the
-		// body.
-		return observe.PushUnavailable, fmt.Sprintf("HTTP %d %s", status, http.StatusText(status))
-	}
-	if status/100 == 2 {
-		return observe.PushAcked, ""
-	}
-	cause = fmt.Sprintf("HTTP %d", status)
-	if body = bytes.TrimSpace(body); len(body) > 0 {
-		cause += ": " + string(body)
-	}
-	return observe.PushFailed, truncate(cause)
 }
 
 // describe returns the text of an error without the URL, which may contain a credential.

@@ -15,13 +15,8 @@ import (
 )
 
 const (
-	// maxInFlight is the number of events that a sender holds at most, and so also of its requests.
+	// maxInFlight limits a sender's requests, and also its events that are not parked.
 	maxInFlight = 16
-
-	minBackoff = time.Second
-	maxBackoff = time.Minute
-	// maxOutage is how long a sender retries an event while the target is unavailable.
-	maxOutage = 6 * time.Hour
 
 	// Every extendInterval, a sender moves the ack deadlines of its events to `extension` from now.
 	// The difference allows for several extensions to be lost.
@@ -50,6 +45,7 @@ type sender struct {
 	budget  *budget
 	observe func(observe.PushResult)
 	confirm func(context.Context) error // returns an error unless the sender's tenure continues
+	slots   chan struct{}               // holds one element for each request in flight
 
 	mu      sync.Mutex
 	group   catalogue.Group
@@ -60,6 +56,11 @@ type sender struct {
 	credit  int // deliveries that were requested and have not arrived
 	bytes   int // sum of job.counted over the active jobs
 	largest int // weight of the largest recent event; 0 before the first
+
+	acks           uint64 // number of events that the target has accepted
+	parked         int    // active jobs that are parked
+	parking        parking
+	throttledUntil time.Time
 }
 
 type eventKey struct {
@@ -77,7 +78,7 @@ func (s *sender) update(g catalogue.Group) {
 	}
 	if s.changed != nil && g.Push != s.group.Push {
 		close(s.changed)
-		s.changed = nil
+		s.changed, s.throttledUntil = nil, time.Time{}
 	}
 	if s.changed == nil {
 		s.changed = make(chan struct{})
@@ -91,7 +92,8 @@ func (s *sender) run(running, requests context.Context) error {
 	holding, abandonAll := context.WithCancel(requests)
 	var jobs, keeper sync.WaitGroup
 	finished := make(chan struct{})
-	keeper.Go(func() { s.keepDeadlines(finished) })
+	s.slots = make(chan struct{}, maxInFlight)
+	keeper.Go(func() { s.maintain(finished) })
 	defer func() {
 		s.markStopped()
 		s.sub.SetDemand(0)
@@ -136,7 +138,7 @@ func (s *sender) requestMore() {
 	if s.bytes == 0 {
 		room = max(room, 1)
 	}
-	if n := min(room, maxInFlight-s.active) - s.credit; n > 0 && !s.stopped {
+	if n := min(room, maxInFlight-s.active+s.parked) - s.credit; n > 0 && !s.stopped {
 		s.credit += n
 		s.sub.Grant(n)
 	}
@@ -148,7 +150,7 @@ func (s *sender) hold(j *job) {
 	// A new leader delivers the unacked events again. Only the newest delivery is retried.
 	if older := s.held[j.key]; older != nil {
 		older.abandon()
-		j.since, j.cause = older.since, older.cause
+		j.failures = older.failures
 	}
 	s.held[j.key], j.counted = j, j.weight
 	s.active, s.credit, s.bytes = s.active+1, s.credit-1, s.bytes+j.weight
@@ -166,6 +168,10 @@ func (s *sender) release(j *job) (newest bool) {
 		delete(s.held, j.key)
 	}
 	s.active, s.bytes = s.active-1, s.bytes-j.counted
+	if j.parked {
+		s.parked--
+		s.budget.unpark()
+	}
 	s.mu.Unlock()
 	s.requestMore()
 	return newest
@@ -184,20 +190,24 @@ func (s *sender) extend(j *job) {
 	s.sub.Extend(j.key.partition, []base.Position{j.key.position}, extension)
 }
 
-func (s *sender) keepDeadlines(finished <-chan struct{}) {
-	ticker := time.NewTicker(extendInterval)
-	defer ticker.Stop()
+// maintain periodically extends the ack deadlines of the sender's events, and parks stuck ones.
+func (s *sender) maintain(finished <-chan struct{}) {
+	extensions, rounds := time.NewTicker(extendInterval), time.NewTicker(minBackoff)
+	defer extensions.Stop()
+	defer rounds.Stop()
 	for {
 		select {
 		case <-finished:
 			return
-		case <-ticker.C:
+		case <-rounds.C:
+			s.park()
+		case <-extensions.C:
+			s.mu.Lock()
+			for _, j := range s.held {
+				s.extend(j)
+			}
+			s.mu.Unlock()
 		}
-		s.mu.Lock()
-		for _, j := range s.held {
-			s.extend(j)
-		}
-		s.mu.Unlock()
 	}
 }
 
@@ -242,8 +252,8 @@ func (s *sender) status() wire.PushStatus {
 	defer s.mu.Unlock()
 	o := wire.PushStatus{Running: !s.stopped, Version: s.group.Policy.Version}
 	for _, j := range s.held {
-		if ms := j.since.UnixMilli(); !j.since.IsZero() && (o.SinceMS == 0 || ms < o.SinceMS) {
-			o.SinceMS, o.Cause = ms, j.cause
+		if ms := j.failures.since.UnixMilli(); j.failures.count > 0 && (o.SinceMS == 0 || ms < o.SinceMS) {
+			o.SinceMS, o.Cause = ms, j.failures.cause
 		}
 	}
 	return o

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -27,6 +28,12 @@ import (
 )
 
 const testSecret = "whsec_MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
+
+// These are responses of a rig's target that are not HTTP.
+const (
+	hangUp  = -1
+	garbage = -2
+)
 
 // rig runs a sender in simulated time, between a scripted subscription and a scripted target. The
 // tests in package node use real ones.
@@ -46,11 +53,15 @@ type rig struct {
 	response  int           // the target's response; 0 refuses connections
 	delay     time.Duration // how long the target takes to respond
 	dialDelay time.Duration
-	deposed   bool
-	paths     []string // of the requests that have reached the target
-	attempts  []time.Duration
-	settled   []string
-	settledAt time.Duration
+	// respond, if set, replaces `response` and `delay`. It is called with the lock held, and also
+	// returns header lines.
+	respond               func(seq uint64) (status int, headers string, delay time.Duration)
+	requests, maxRequests int // in flight
+	deposed               bool
+	paths                 []string // of the requests that have reached the target
+	attempts              []time.Duration
+	settled               []string
+	settledAt             time.Duration
 }
 
 func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, stop func()) {
@@ -74,6 +85,9 @@ func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, 
 		<-time.After(time.Hour) // lets the target's delays end
 		if used := r.budget.pool.Used(); used != 0 {
 			t.Errorf("%d bytes are still charged", used)
+		}
+		if want := newBudget(r.budget.pool).parkingRoom; r.budget.parkingRoom != want {
+			t.Errorf("there is room for %d parked events, want %d", r.budget.parkingRoom, want)
 		}
 	})
 	return r, stop
@@ -102,9 +116,8 @@ func (r *rig) Grant(n int) {
 	defer r.lock.Unlock()
 	for r.granted += n; r.granted > 0 && r.backlog > 0; r.granted, r.backlog = r.granted-1, r.backlog-1 {
 		r.sequence++
-		r.arrived <- wire.Delivery{
-			Attempt: 1, Event: timeline.Event{Position: base.Position{DueMS: 1, Seq: r.sequence}, Payload: r.payload},
-		}
+		at := base.Position{DueMS: 1, Seq: r.sequence}
+		r.arrived <- wire.Delivery{Attempt: 1, Event: timeline.Event{Position: at, Handle: at, Payload: r.payload}}
 	}
 }
 
@@ -128,7 +141,7 @@ func (r *rig) InFlight(context.Context, *wire.Delivery) (bool, error) {
 func (r *rig) StartSpan(*wire.Delivery) trace.Span { return nil }
 
 func (r *rig) Reread(_ context.Context, d *wire.Delivery) (*timeline.Event, error) {
-	return &timeline.Event{Position: d.Event.Position, Payload: r.payload}, nil
+	return &timeline.Event{Position: d.Event.Position, Handle: d.Event.Position, Payload: r.payload}, nil
 }
 
 func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
@@ -164,13 +177,30 @@ func (r *rig) dial(context.Context, netip.AddrPort) (net.Conn, error) {
 	ours, theirs := net.Pipe()
 	go func() {
 		defer theirs.Close()
-		if request, err := http.ReadRequest(bufio.NewReader(theirs)); err == nil {
-			_, _ = io.Copy(io.Discard, request.Body)
-			r.lock.Lock()
-			r.paths = append(r.paths, request.URL.Path)
-			r.lock.Unlock()
-			<-time.After(delay)
-			fmt.Fprintf(theirs, "HTTP/1.1 %d X\r\nConnection: close\r\n\r\n", status)
+		request, err := http.ReadRequest(bufio.NewReader(theirs))
+		if err != nil {
+			return
+		}
+		_, _ = io.Copy(io.Discard, request.Body)
+		_, text, _ := strings.Cut(request.Header.Get("webhook-id"), "-")
+		seq, _ := strconv.ParseUint(text, 10, 64)
+		headers := ""
+		r.lock.Lock()
+		r.paths, r.requests = append(r.paths, request.URL.Path), r.requests+1
+		if r.maxRequests = max(r.maxRequests, r.requests); r.respond != nil {
+			status, headers, delay = r.respond(seq)
+		}
+		r.lock.Unlock()
+		<-time.After(delay)
+		r.lock.Lock()
+		r.requests--
+		r.lock.Unlock()
+		switch status {
+		case hangUp:
+		case garbage:
+			fmt.Fprint(theirs, "private\r\n\r\n")
+		default:
+			fmt.Fprintf(theirs, "HTTP/1.1 %d X\r\n%sConnection: close\r\n\r\n", status, headers)
 		}
 	}()
 	return ours, nil
@@ -191,19 +221,8 @@ func TestSenderAcksOnlyAfterTheResponse(t *testing.T) {
 	})
 }
 
-func TestSenderNacksAfterTenSeconds(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r, _ := startRig(t, 1, 200, func(r *rig) { r.delay = time.Minute })
-		r.after(time.Minute, func() {
-			if !slices.Equal(r.settled, []string{errTimeout.Error()}) || r.settledAt != 10*time.Second {
-				t.Errorf("the results are %q after %v", r.settled, r.settledAt)
-			}
-		})
-	})
-}
-
 func TestSenderRetriesAnOutageForSixHours(t *testing.T) {
-	for _, status := range []int{0, 429, 502, 503} {
+	for _, status := range []int{0, hangUp, garbage, 302, 404, 405, 408, 429, 502, 503, 504, 522, 530, 599} {
 		synctest.Test(t, func(t *testing.T) {
 			r, _ := startRig(t, 1, status)
 			r.after(maxOutage-time.Second, func() {
@@ -214,7 +233,8 @@ func TestSenderRetriesAnOutageForSixHours(t *testing.T) {
 					t.Errorf("status %d: the attempts came at %s", status, got)
 				}
 			})
-			if o := r.status(); o.SinceMS != r.began.UnixMilli() || o.Cause == "" {
+			if o := r.status(); o.SinceMS != r.began.UnixMilli() || o.Cause == "" ||
+				strings.Contains(o.Cause, "private") {
 				t.Errorf("status %d: the outage is %+v", status, o)
 			}
 			r.after(2*maxBackoff, func() {
@@ -299,7 +319,7 @@ func TestSenderChargesMemoryOnlyDuringRequests(t *testing.T) {
 		})
 		r.after(0, func() { r.delay = 0 })
 		r.after(time.Minute+time.Second/2, func() {
-			if used := r.budget.pool.Used(); used != 0 || r.sequence != maxInFlight {
+			if used := r.budget.pool.Used(); used != 0 || r.sequence < maxInFlight {
 				t.Errorf("%d waiting events are charged with %d bytes", r.sequence, used)
 			}
 		})

@@ -120,12 +120,6 @@ func TestPushSettlesEveryKindOfResponse(t *testing.T) {
 	p := startPushed(t, func(w http.ResponseWriter, r *http.Request, payload string) {
 		code, how, _ := strings.Cut(payload, " ")
 		status, _ := strconv.Atoi(code)
-		if status == 0 {
-			conn, _, _ := http.NewResponseController(w).Hijack()
-			_, _ = io.WriteString(conn, how)
-			_ = conn.Close()
-			return
-		}
 		w.Header().Set("Location", "/elsewhere")
 		w.WriteHeader(status)
 		_, err := io.WriteString(w, "the reason\xff")
@@ -138,8 +132,8 @@ func TestPushSettlesEveryKindOfResponse(t *testing.T) {
 		}
 	})
 	wantDead := map[string]string{
-		"307": "HTTP 307: the reason", "404": "HTTP 404: the reason", "500 endless": "HTTP 500: the reasonxxx",
-		"504 stalled": "HTTP 504: the reason", "0": "EOF", "0 not HTTP\r\n\r\n": "malformed",
+		"308": "HTTP 308: the reason", "400": "HTTP 400: the reason", "500 endless": "HTTP 500: the reasonxxx",
+		"422 stalled": "HTTP 422: the reason",
 	}
 	payloads := append(slices.Collect(maps.Keys(wantDead)), "200", "204", "202 endless", "200 stalled")
 	p.publish(payloads...)

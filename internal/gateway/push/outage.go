@@ -1,0 +1,105 @@
+package push
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/observe"
+)
+
+// One failed request cannot show whether the target is down or fails only for that event. A sender
+// assumes an outage, and takes the acks of other events as evidence to the contrary.
+
+const (
+	minBackoff = time.Second
+	maxBackoff = time.Minute
+	// maxOutage is how long a sender retries an event while the target is unavailable.
+	maxOutage = 6 * time.Hour
+	// maxStrikes is the number of strikes after which a sender blames the event for a failure. One
+	// is too few, because a target with several backends may be partly down.
+	maxStrikes = 5
+	// maxParked is the number of events that a sender parks at most.
+	maxParked = 1024
+)
+
+// failures is the history of an event's attempts that found the target unavailable.
+type failures struct {
+	since   time.Time // when the first attempt failed
+	cause   string    // of the last attempt
+	count   int
+	acks    uint64 // sender.acks at the last attempt
+	strikes int    // retries that failed although the target had acked another event meanwhile
+}
+
+// judge records the verdict on an attempt. It turns the verdict into a nack if the event should no
+// longer wait for the target.
+func (s *sender) judge(j *job, v verdict) verdict {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if v.result == observe.PushAcked {
+		s.acks++
+	}
+	if v.result != observe.PushUnavailable {
+		return v
+	}
+	f := &j.failures
+	if f.count == 0 {
+		f.since = time.Now()
+	} else if s.acks > f.acks {
+		f.strikes++
+	}
+	f.cause, f.count, f.acks = v.cause, f.count+1, s.acks
+	blamed := f.strikes >= maxStrikes
+	if until := time.Now().Add(v.retryAfter); v.throttled && !blamed && until.After(s.throttledUntil) {
+		s.throttledUntil = until
+	}
+	switch {
+	case blamed && v.suspicion != "":
+		return verdict{result: observe.PushFailed, cause: v.suspicion}
+	case time.Since(f.since) >= maxOutage:
+		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(
+			"the target was unavailable for %.0f hours: %s", maxOutage.Hours(), v.cause))}
+	}
+	return v
+}
+
+// throttleDelay returns how much longer the target has asked for no requests at all.
+func (s *sender) throttleDelay() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return max(time.Until(s.throttledUntil), 0)
+}
+
+// parking limits how often a sender parks events.
+type parking struct {
+	at    time.Time // when the sender last parked events
+	acks  uint64    // sender.acks at that time
+	delay time.Duration
+}
+
+// park prevents head-of-line blocking by events that keep failing. A parked event is still retried,
+// but no longer counts against maxInFlight, so the sender takes another one.
+//
+// The new events also probe the target. While it acks none of them, the delay between two rounds
+// doubles, so that an outage does not draw the whole backlog into memory.
+func (s *sender) park() {
+	defer s.requestMore()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	last := s.parking
+	if s.acks > last.acks {
+		last.delay = 0
+	}
+	if time.Since(last.at) < last.delay {
+		return
+	}
+	for _, j := range s.held {
+		// A single failure is no reason to send more events to a target that has asked for a pause.
+		f := &j.failures
+		stuck := f.count > 1 || f.count == 1 && s.acks > f.acks
+		if stuck && !j.parked && s.parked < maxParked && s.budget.tryPark(s.parked) {
+			j.parked, s.parked = true, s.parked+1
+			s.parking = parking{time.Now(), s.acks, min(max(2*last.delay, minBackoff), maxBackoff)}
+		}
+	}
+}

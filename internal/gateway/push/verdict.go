@@ -1,0 +1,107 @@
+package push
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/observe"
+)
+
+// verdict is what one attempt says about the event and the target.
+type verdict struct {
+	result observe.PushResult
+	// cause says why the event was not acked. If the target is unavailable, users who may see the
+	// cluster but not the topic can read it, so it must not quote the response.
+	cause string
+	// suspicion is set if the target seems unavailable, but the event itself might have caused the
+	// failure. It is the error to record if that turns out to be so.
+	suspicion  string
+	retryAfter time.Duration // how long the target has asked the sender to wait
+	throttled  bool          // that wait applies to all events
+}
+
+// noRequest stands for the result of an attempt that ended without a verdict on the target.
+const noRequest = observe.PushResults
+
+// maxRetryAfter limits the wait that a target can ask for.
+const maxRetryAfter = time.Hour
+
+// classify judges a response. `body` is the start of its body.
+func classify(r *http.Response, body []byte) verdict {
+	status := r.StatusCode
+	if status/100 == 2 {
+		return verdict{result: observe.PushAcked}
+	}
+	detail := fmt.Sprintf("HTTP %d", status)
+	if body = bytes.TrimSpace(body); len(body) > 0 {
+		detail = truncate(detail + ": " + string(body))
+	}
+	v := verdict{
+		result: observe.PushUnavailable, retryAfter: retryAfter(r.Header),
+		cause: strings.TrimSpace(fmt.Sprintf("HTTP %d %s", status, http.StatusText(status))),
+	}
+	switch {
+	case status == http.StatusTooManyRequests:
+		v.throttled = true
+	case status == http.StatusBadGateway, status == http.StatusServiceUnavailable, v.retryAfter > 0:
+	case mayComeFromProxy(r):
+		v.suspicion = detail
+	default:
+		return verdict{result: observe.PushFailed, cause: detail}
+	}
+	return v
+}
+
+// statusClientClosed is the status with which some proxies report a request that they gave up.
+const statusClientClosed = 499
+
+// mayComeFromProxy reports whether proxies send such a response while their service is down.
+func mayComeFromProxy(r *http.Response) bool {
+	switch r.StatusCode {
+	case http.StatusFound, http.StatusSeeOther, http.StatusTemporaryRedirect, // to a maintenance page
+		http.StatusMethodNotAllowed, // by a static maintenance page
+		http.StatusNotFound,         // the proxy has dropped the route with its last backend
+		http.StatusRequestTimeout, http.StatusMisdirectedRequest, http.StatusTooEarly, statusClientClosed:
+		return true
+	}
+	// Applications report their own errors with 500, and vendors have invented many higher codes.
+	// With any status, a proxy may declare in Proxy-Status (RFC 9209) that it has met an error.
+	return r.StatusCode > http.StatusInternalServerError ||
+		strings.Contains(strings.Join(r.Header.Values("Proxy-Status"), ","), "error=")
+}
+
+// unanswered judges a request that got a connection, but no valid response. A TCP proxy behaves
+// like that while its service is down, and so does a service that the event has crashed.
+func unanswered(err error) verdict {
+	v := verdict{
+		result: observe.PushUnavailable, cause: "the connection ended without a valid response",
+		suspicion: describe(err),
+	}
+	if errors.Is(err, errTimeout) {
+		v.cause = v.suspicion
+	}
+	return v
+}
+
+// retryAfter returns the wait that a response asks for, or 0 if it has no valid Retry-After.
+func retryAfter(h http.Header) time.Duration {
+	text := h.Get("Retry-After")
+	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil || errors.Is(err, strconv.ErrRange) {
+		return min(time.Duration(seconds)*time.Second, maxRetryAfter)
+	}
+	until, err := http.ParseTime(text)
+	if err != nil {
+		return 0
+	}
+	// The date refers to the target's clock, which may differ from ours.
+	now, err := http.ParseTime(h.Get("Date"))
+	if err != nil {
+		now = time.Now()
+	}
+	return min(max(until.Sub(now), 0), maxRetryAfter)
+}
