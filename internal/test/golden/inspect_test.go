@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
@@ -311,5 +312,29 @@ func (a *inspector) format9(ctx context.Context) {
 	}
 	for _, token := range tokens {
 		a.note("token %s", text(token))
+	}
+}
+
+func (a *inspector) format10(ctx context.Context) {
+	a.format9(ctx)
+	for _, name := range []string{"interval", "rule"} {
+		s, err := a.c.Schedules.Get(ctx, "scheduled", name)
+		if err != nil {
+			a.t.Fatal(err)
+		}
+		a.note("schedule %s: %q in %q, every %v, payload %q, paused %t",
+			name, s.Cron, s.TimeZone, s.Every, s.Payload, s.Paused)
+	}
+	leases := etcdserverpb.NewLeaseClient(a.c.Conn())
+	list, err := leases.LeaseLeases(ctx, &etcdserverpb.LeaseLeasesRequest{})
+	if err != nil {
+		a.t.Fatal(err)
+	}
+	for _, l := range list.Leases {
+		r, err := leases.LeaseTimeToLive(ctx, &etcdserverpb.LeaseTimeToLiveRequest{ID: l.ID, Keys: true})
+		if err != nil {
+			a.t.Fatal(err)
+		}
+		a.note("lease %d of %d s with the keys %q", r.ID, r.GrantedTTL, r.Keys)
 	}
 }

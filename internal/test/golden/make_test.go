@@ -44,6 +44,7 @@ var releases = []release{
 	{name: "2026-12-20", commit: "12568b1", scenario: (*scenario).format8, inspect: (*inspector).everything},
 	{name: "2026-12-25", commit: "e2b8bb57", scenario: (*scenario).format9, inspect: (*inspector).format9},
 	{name: "2026-12-25-converted", commit: "e2b8bb57", from: "2026-11-28-sparse"},
+	{name: "2026-12-29", commit: "d69513a0", scenario: (*scenario).format10, inspect: (*inspector).format10},
 }
 
 // origin returns the release that wrote the data and the expected results.
@@ -359,6 +360,35 @@ func (s *scenario) format9() {
 		&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "billing", User: "ann"}})
 	s.must(err)
 	s.end()
+}
+
+// format10 adds a key lease, a quota, schedules and a push group.
+func (s *scenario) format10() {
+	const century = 100 * 365 * 24 * 3600
+	lease, err := s.etcd.Grant(s.ctx(), century)
+	s.must(err)
+	_, err = s.c.Keyspaces.Create(s.ctx(), &almanacv1.KeyspacesCreateRequest{Name: "limited", QuotaBytes: 1 << 30})
+	s.must(err)
+	_, err = s.c.Events.CreateTopic(s.ctx(), "scheduled", client.TopicOptions{Partitions: 2})
+	s.must(err)
+	_, err = s.c.Groups.Create(s.ctx(), &almanacv1.GroupsCreateRequest{
+		Topic: "scheduled", Group: "pushed", Policy: &almanacv1.GroupPolicy{Paused: new(true)},
+		Push: &almanacv1.PushSettings{Url: new("http://127.0.0.1:1/never-called")},
+	})
+	s.must(err)
+	// The schedules are paused, because their runs would make the results depend on the date.
+	for name, d := range map[string]client.ScheduleDefinition{
+		"interval": {Every: 10_000 * time.Hour},
+		"rule":     {Cron: "0 9 29 2 *", TimeZone: "Europe/Berlin", Payload: []byte("leap day")},
+	} {
+		_, err = s.c.Schedules.Put(s.ctx(), "scheduled", name, d)
+		s.must(err)
+		_, err = s.c.Schedules.SetPaused(s.ctx(), "scheduled", name, true)
+		s.must(err)
+	}
+	s.format9()
+	_, err = s.etcd.Put(s.ctx(), "leased", "for a century", clientv3.WithLease(lease.ID))
+	s.must(err)
 }
 
 const annsPassword = "correct horse"
