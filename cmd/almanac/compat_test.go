@@ -75,7 +75,7 @@ func TestCommandLineAndHTTPStayCompatible(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, missing := range now.Missing(withBenchDefaultsResolved(before)) {
+	for _, missing := range now.Missing(before) {
 		t.Errorf("the last release had %s", missing)
 	}
 }
@@ -87,28 +87,6 @@ func withAllFlagsShown(root *cobra.Command) *cobra.Command {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) { f.Hidden = false })
 	})
 	return root
-}
-
-// withBenchDefaultsResolved returns the stored list with two defaults of the bench commands
-// restated per command. In the stored release these commands share their flag descriptions, so
-// package compat recorded the defaults of `bench timer` for all of them: "1; timer: 100" for
-// --batch, and 10000 for --count, which the other commands never had.
-func withBenchDefaultsResolved(stored compat.List) (resolved compat.List) {
-	const batch, count = "--batch=int(1;timer:100)", "--count=int(10000)"
-	byCommand := map[string]*strings.Replacer{
-		"almanac bench kv":    strings.NewReplacer(batch, "--batch=int(1)", count, "--count=int()"),
-		"almanac bench event": strings.NewReplacer(batch, "--batch=int(1)", count, "--count=int()"),
-		// depends on --shape
-		"almanac bench txn":   strings.NewReplacer(batch, "--batch=int()", count, "--count=int()"),
-		"almanac bench timer": strings.NewReplacer(batch, "--batch=int(100)"),
-	}
-	for _, line := range stored {
-		if name, _, _ := strings.Cut(line, "\t"); byCommand[name] != nil && strings.Contains(line, batch) {
-			line = byCommand[name].Replace(line)
-		}
-		resolved = append(resolved, line)
-	}
-	return resolved
 }
 
 // TestNodeSettingsStayCompatible checks that every flag of `almanac start` in the last release can

@@ -40,7 +40,7 @@ func filesIn(t *testing.T, dir string) map[string]string {
 }
 
 // An encrypted location reveals no data and can be restored. Without the key, neither this version
-// nor the last release changes it.
+// nor release 2026-12-25 changes it.
 func TestEncryptedBackup(t *testing.T) {
 	t.Parallel()
 	c := start(t, 1)
@@ -71,7 +71,7 @@ func TestEncryptedBackup(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for _, program := range []string{binary, proctest.BuildRelease(t, release)} {
+	for _, program := range []string{binary, proctest.BuildRelease(t, level3)} {
 		for _, command := range []string{
 			"backup create", "backup list", "backup verify", "backup prune --keep 0s", "restore",
 		} {

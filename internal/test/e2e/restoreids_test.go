@@ -201,7 +201,7 @@ func TestRestoreRejectsWaitingGuardsOnPreviousRelease(t *testing.T) {
 	c.ok("keyspace", "create", "orders")
 	c.scheduleGuarded("mail", "orders")
 	old := &cluster{t: t, Cluster: proctest.NewCluster(t, localcluster.Options{
-		Binary: proctest.BuildRelease(t, release), Dir: t.TempDir(), Nodes: 1, Memory: "256MiB",
+		Binary: proctest.BuildRelease(t, level3), Dir: t.TempDir(), Nodes: 1, Memory: "256MiB",
 	})}
 	old.Form()
 	poll.Until(t, 10*time.Second, "the restore to be rejected", func(context.Context) string {

@@ -137,20 +137,20 @@ func TestBackupRestoresSchedulesAndPausedPushGroups(t *testing.T) {
 func TestSchedulesAndPushWaitForTheUpgrade(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)
-	before, r, dir := proctest.BuildRelease(t, release), newRunReceiver(t), t.TempDir()
+	before, r, dir := proctest.BuildRelease(t, level3), newRunReceiver(t), t.TempDir()
 	source := start(t, 1)
 	source.pushEverySecond(newRunReceiver(t))
 	source.mustRun("group", "delete", "t", "--group", "g")
 	source.mustRun("backup", "create", dir)
 	if a := run(t, time.Minute, "", before, "--endpoints", source.Endpoints(), "restore", dir, "--topic",
 		"t=old"); a.code == 0 || !strings.Contains(a.err, "format 2") {
-		t.Errorf("the last release does not refuse the backup: %+v", a)
+		t.Errorf("release 2026-12-25 does not refuse the backup: %+v", a)
 	}
-	// The last release writes format 1, and must still not start a restore of such a backup.
+	// That release writes format 1, and must still not start a restore of such a backup.
 	unmarked := t.TempDir()
 	if a := run(t, time.Minute, "", before, "--endpoints", source.Endpoints(), "backup", "create",
 		unmarked); a.code != 0 {
-		t.Fatalf("the last release cannot create a backup: %+v", a)
+		t.Fatalf("release 2026-12-25 cannot create a backup: %+v", a)
 	}
 
 	c := layOut(t, 3)
@@ -160,7 +160,7 @@ func TestSchedulesAndPushWaitForTheUpgrade(t *testing.T) {
 	c.Form()
 	if a := run(t, time.Minute, "", before, "--endpoints", c.Endpoints(), "restore", unmarked, "--topic", "t=old",
 		"--dry-run"); a.code == 0 || !strings.Contains(a.err, "unimplemented") {
-		t.Errorf("the last release does not refuse its own backup of schedules: %+v", a)
+		t.Errorf("release 2026-12-25 does not refuse its own backup of schedules: %+v", a)
 	}
 	upgrade := func(n int) {
 		c.Terminate(c.Nodes[n])

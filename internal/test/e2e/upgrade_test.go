@@ -14,8 +14,13 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-// release is the commit of the last release, from which every cluster can be upgraded.
-const release = "e2b8bb57"
+const (
+	// release is the commit of the last release, from which every cluster can be upgraded.
+	release = "d69513a0"
+	// level3 is the commit of the last release with feature level 3. Tests use it for the gates of
+	// level 4, and can be deleted together with those gates.
+	level3 = "e2b8bb57"
+)
 
 // TestUpgrade performs the rolling upgrade that docs/operating/upgrades.md describes, while clients
 // read, write, publish and subscribe. Both old and new nodes act as leaders, with followers of both

@@ -356,7 +356,7 @@ func TestWatchesAndLeasesWaitForTheUpgrade(t *testing.T) {
 	t.Parallel()
 	tier.NeedProcesses(t)
 	c := layOut(t, 3)
-	before := proctest.BuildRelease(t, release)
+	before := proctest.BuildRelease(t, level3)
 	for _, n := range c.Nodes {
 		runs(n, before)
 	}
