@@ -86,6 +86,9 @@ func readEvents(
 	case req.Count != nil:
 		reply.Steps, err = timeline.ReadCount(snapshot, sizes, req.Topic, req.From, req.To, clockMS, req.Count)
 		return reply, err
+	case req.NextSeqs:
+		reply.NextSeqs, err = timeline.ReadNextSeqs(snapshot, req.Topic, req.From, req.To)
+		return reply, err
 	case req.Schedules != nil:
 		reply.Schedules, err = timeline.ReadSchedules(snapshot, req.Topic, req.From, req.To, clockMS, req.Schedules)
 		return reply, err

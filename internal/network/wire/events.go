@@ -29,6 +29,9 @@ type EventRead struct {
 	At base.Timestamp
 	// Schedules asks for schedules. The field requires feature level command.ScheduleLevel.
 	Schedules *timeline.ScheduleQuery
+	// NextSeqs asks for each partition's next sequence number. The field requires feature level
+	// command.NextSeqLevel.
+	NextSeqs bool
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -49,6 +52,7 @@ type EventReadReply struct {
 	DeadLetters *timeline.DeadLetterPage
 	Resets      []timeline.ResetEffect // the preview that EventRead.Reset asked for, with one entry per partition
 	Schedules   []timeline.FoundSchedule
+	NextSeqs    []uint64 // one for each partition, starting with EventRead.From
 }
 
 // Scans reports whether the query may read many events.
@@ -76,9 +80,10 @@ func (x *EventRead) Append(b []byte) []byte {
 		return append(binary.AppendVarint(appendFilter(b, &c.Filter), c.StepMS), flags(c.Exact, c.Outcomes))
 	})
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
-	b = appendSome(b, x.DeadLetters, func(b []byte, l *DeadLetters) []byte {
-		return appendInts(codec.AppendNumbers(b, uint64(l.Group), l.From), l.Limit)
-	})
+	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs))
+	if l := x.DeadLetters; l != nil {
+		b = appendInts(codec.AppendNumbers(b, uint64(l.Group), l.From), l.Limit)
+	}
 	if x.At > 0 || x.Schedules != nil {
 		b = binary.AppendUvarint(b, uint64(x.At))
 	}
@@ -103,9 +108,10 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	x.DeadLetters = readSome(&d, func(d *codec.Reader, l *DeadLetters) {
-		l.Group, l.From, l.Limit = base.GroupID(d.Uvarint()), d.Uvarint(), int(d.Varint())
-	})
+	hasDeadLetters := false
+	if readFlags(&d, &hasDeadLetters, &x.NextSeqs); hasDeadLetters {
+		x.DeadLetters = &DeadLetters{Group: base.GroupID(d.Uvarint()), From: d.Uvarint(), Limit: int(d.Varint())}
+	}
 	if d.Len() > 0 {
 		if x.At = base.Timestamp(d.Uvarint()); x.At == 0 && d.Len() == 0 {
 			d.Fail("the optional read timestamp must not be 0 when it is the last field")
@@ -141,10 +147,13 @@ func (x *EventReadReply) Append(b []byte) []byte {
 		return codec.AppendNumbers(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Cursor),
 			e.Again, e.Skipped)
 	})
-	b = appendSome(codec.AppendList(b, x.Status, appendStatus), x.DeadLetters,
-		func(b []byte, p *timeline.DeadLetterPage) []byte {
-			return binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendDeadLetter), p.Next)
-		})
+	b = append(codec.AppendList(b, x.Status, appendStatus), flags(x.DeadLetters != nil, len(x.NextSeqs) > 0))
+	if p := x.DeadLetters; p != nil {
+		b = binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendDeadLetter), p.Next)
+	}
+	if len(x.NextSeqs) > 0 {
+		b = codec.AppendList(b, x.NextSeqs, func(b []byte, n *uint64) []byte { return binary.AppendUvarint(b, *n) })
+	}
 	if len(x.Schedules) == 0 {
 		return b
 	}
@@ -179,9 +188,15 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	x.DeadLetters = readSome(&d, func(d *codec.Reader, p *timeline.DeadLetterPage) {
-		p.DeadLetters, p.Next = codec.List(d, 16, readDeadLetter), d.Uvarint()
-	})
+	var hasDeadLetters, hasNextSeqs bool
+	if readFlags(&d, &hasDeadLetters, &hasNextSeqs); hasDeadLetters {
+		x.DeadLetters = &timeline.DeadLetterPage{DeadLetters: codec.List(&d, 16, readDeadLetter), Next: d.Uvarint()}
+	}
+	if hasNextSeqs {
+		if x.NextSeqs = codec.List(&d, 1, func(d *codec.Reader, n *uint64) { *n = d.Uvarint() }); len(x.NextSeqs) == 0 {
+			d.Fail("the optional list of sequence numbers must not be empty when present")
+		}
+	}
 	if d.Len() > 0 {
 		x.Schedules = codec.List(&d, 14, func(d *codec.Reader, s *timeline.FoundSchedule) {
 			s.Schedule, s.PendingMS = timeline.ReadSchedule(d, d.Text()), d.Varint()
@@ -193,8 +208,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 	return d.End("EventReadReply")
 }
 
-// flags packs two booleans into a byte. A node understands the second boolean only if its feature
-// level is at least command.OutcomesLevel.
+// flags packs two booleans into a byte. The second one extends a byte that earlier releases read as
+// a single boolean, so it may be true only at the feature level of its field.
 func flags(first, second bool) (b byte) {
 	if first {
 		b = 1

@@ -22,6 +22,9 @@ var level4 = []string{
 	"PlacementRequest.Merge", "PlacementRequest.Automatic", "Keyspace.FullBytes",
 }
 
+// level5 are the fields that feature level 5 added.
+var level5 = []string{"EventRead.NextSeqs", "EventReadReply.NextSeqs"}
+
 // The encoding of messages is the same in all releases that use the same version of the peer
 // protocol.
 func TestBodyEncodingsAreStable(t *testing.T) {
@@ -29,7 +32,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	for name, gen := range bodyGens() {
 		b := fresh(gen.Example(0))
 		if name != "PlacementRequest" {
-			fuzztest.Fill(b, level4...)
+			fuzztest.Fill(b, slices.Concat(level4, level5)...)
 			encodings[name] = b.Append(nil)
 			continue
 		}
@@ -47,7 +50,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	for name, b := range map[string]Body{
 		"EventRead.Schedules": new(EventRead), "EventReadReply.Schedules": new(EventReadReply),
 	} {
-		fuzztest.Fill(b)
+		fuzztest.Fill(b, level5...)
 		encodings[name] = b.Append(nil)
 	}
 	open := new(SessionOpen)
@@ -67,6 +70,8 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"HeartbeatReply.Quotas":      &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k"}}}},
 		"Replica.Uncounted":          &Heartbeat{Replicas: []allocator.Replica{{Uncounted: true}}},
 		"Replica.Restoring":          &Heartbeat{Replicas: []allocator.Replica{{Restoring: true}}},
+		"EventRead.NextSeqs":         &EventRead{NextSeqs: true},
+		"EventReadReply.NextSeqs":    &EventReadReply{NextSeqs: []uint64{0, 300}},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {
 		encodings[name] = b.Append(nil)

@@ -43,6 +43,19 @@ func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {
 	return s, err == nil, err
 }
 
+// ReadNextSeqs returns the sequence number that the next event gets, for each of the partitions
+// [from, to) of a topic.
+func ReadNextSeqs(r storage.Reader, t base.TopicID, from, to base.Partition) (next []uint64, err error) {
+	for p := from; p < to; p++ {
+		meta, _, err := newPartition(base.PartitionID{Topic: t, Partition: p}).readMeta(r)
+		if err != nil {
+			return nil, err
+		}
+		next = append(next, meta.NextSeq)
+	}
+	return next, nil
+}
+
 // firstUnder finds the first key that starts with the given prefix, and returns the rest of that
 // key. It returns nil if there is no such key.
 func firstUnder(r storage.Reader, prefix []byte) (suffix []byte, err error) {
