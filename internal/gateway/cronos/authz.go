@@ -17,7 +17,7 @@ var rules = map[string]auth.Rule{
 	},
 	cronosdb.EventService_PublishBatch_FullMethodName: publishBatchRule,
 	cronosdb.EventService_Subscribe_FullMethodName:    onTopic(rbac.Subscribe),
-	cronosdb.EventService_Replay_FullMethodName:       onTopic(rbac.Subscribe),
+	cronosdb.EventService_Replay_FullMethodName:       onOptionalTopic(rbac.Subscribe),
 	cronosdb.EventService_Ack_FullMethodName:          auth.Authenticated, // the handler authorizes each ack
 
 	cronosdb.PartitionService_ListPartitions_FullMethodName:     onOptionalTopic(rbac.See),

@@ -5,6 +5,7 @@ import (
 	"math"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -14,7 +15,10 @@ import (
 // Replay implements cronosdb.EventServiceServer.
 func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventService_ReplayServer) error {
 	return s.serveStream(client, func(ctx context.Context) error {
-		what, err := s.replayOf(ctx, r)
+		if isProbe(r) {
+			return nil
+		}
+		partition, err := s.checkReplay(ctx, r)
 		if err != nil {
 			return err
 		}
@@ -23,7 +27,7 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 		if err := memory.Hold(4 * timeline.MaxPageBytes); err != nil { // for one page of events
 			return err
 		}
-		return s.events.Replay(ctx, r.Topic, events.Mark{}, what, func(found []timeline.Listed, _ events.Mark) error {
+		return s.replay(ctx, r, partition, func(found []timeline.Listed, _ events.Mark) error {
 			for i := range found {
 				e := eventOf(r.Topic, found[i].Partition, &found[i].Event)
 				if err := client.Send(&cronosdb.ReplayEvent{Event: e, ReplayOffset: e.Offset}); err != nil {
@@ -35,27 +39,51 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 	})
 }
 
-func (s *eventServer) replayOf(ctx context.Context, r *cronosdb.ReplayRequest) (what events.Replay, err error) {
+// isProbe reports whether a request only tests that the method exists. CronosDB's Go client asks
+// for the first event of a partition that it has listed without a topic.
+func isProbe(r *cronosdb.ReplayRequest) bool {
+	return r.Topic == "" && r.Count == 1 && r.StartOffset == 0 && r.StartTs == 0 && r.EndTs == 0
+}
+
+// checkReplay validates a request, and returns its partition, or nil for all partitions.
+func (s *eventServer) checkReplay(ctx context.Context, r *cronosdb.ReplayRequest) (*base.Partition, error) {
 	switch {
 	case r.StartTs < 0 || r.EndTs < 0 || r.Count < 0:
-		return what, fault.New(fault.Invalid, "start_ts, end_ts and count must not be negative")
+		return nil, fault.New(fault.Invalid, "start_ts, end_ts and count must not be negative")
 	case r.EndTs != 0 && r.EndTs < r.StartTs:
-		return what, fault.New(fault.Invalid, "end_ts must not be before start_ts")
+		return nil, fault.New(fault.Invalid, "end_ts must not be before start_ts")
 	case !(r.Speed >= 0) || math.IsInf(r.Speed, 0):
-		return what, fault.New(fault.Invalid, "speed must be finite and not negative").
+		return nil, fault.New(fault.Invalid, "speed must be finite and not negative").
 			WithRemedy("use 1 for the original pace of the events, or 0 for full speed")
 	}
 	if err := catalogue.CheckName("topic", r.Topic); err != nil {
-		return what, err
+		return nil, err
 	}
 	topic, err := s.events.Topic(ctx, r.Topic)
 	if err != nil {
-		return what, err
+		return nil, err
 	}
-	what = events.Replay{Count: int(r.Count), Speed: r.Speed, FromSeq: uint64(max(r.StartOffset, 0))}
-	if what.FromMS = r.StartTs; r.EndTs != 0 && r.EndTs != math.MaxInt64 {
-		what.ToMS = r.EndTs + 1
+	return partitionOf(&topic, r.PartitionId)
+}
+
+// replay selects events either by due time or by offset. A time bound overrides start_offset and
+// count, because CronosDB's Go client sends a count of 1 with every time range.
+func (s *eventServer) replay(
+	ctx context.Context, r *cronosdb.ReplayRequest, p *base.Partition, send func([]timeline.Listed, events.Mark) error,
+) error {
+	stored := events.Stored{Partition: p, Speed: r.Speed}
+	if r.StartTs == 0 && r.EndTs == 0 {
+		if stored.FromSeq = uint64(max(r.StartOffset, 0)); r.Count > 0 {
+			stored.ToSeq = stored.FromSeq + uint64(r.Count)
+		}
+		return s.events.ReplayStored(ctx, r.Topic, stored, send)
 	}
-	what.Partition, err = partitionOf(&topic, r.PartitionId)
-	return what, err
+	if stored.FromMS = r.StartTs; r.EndTs != 0 && r.EndTs != math.MaxInt64 {
+		stored.ToMS = r.EndTs + 1
+	}
+	if r.EndTs > s.opts.Now().UnixMilli() {
+		return s.events.ReplayStored(ctx, r.Topic, stored, send)
+	}
+	past := timeline.Filter{FromMS: stored.FromMS, ToMS: stored.ToMS}
+	return s.events.Replay(ctx, r.Topic, events.Mark{}, events.Replay{Filter: past, Partition: p, Speed: r.Speed}, send)
 }

@@ -3,11 +3,8 @@ package events
 import (
 	"cmp"
 	"context"
-	"errors"
 	"maps"
-	"math"
 	"slices"
-	"sort"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -22,7 +19,6 @@ type Replay struct {
 	timeline.Filter                 // the filter's States field is ignored
 	Partition       *base.Partition // the partition to replay; nil means all
 	Count           int             // maximum number of events; 0 means no limit
-	FromSeq         uint64          // omit the events with a lower sequence number
 	// playback speed; 1 keeps the original intervals between events, and 0 means no delays
 	Speed float64
 	bare  bool // omit ordering keys, headers and payloads
@@ -41,35 +37,7 @@ func (g *Gateway) Replay(
 	if l.States = timeline.Due; l.ToMS == 0 || l.ToMS > from.EndMS {
 		l.ToMS = from.EndMS
 	}
-	if r.Speed > 0 {
-		p := pace{clock: g.store.Clock(), speed: r.Speed, found: found}
-		found = func(events []timeline.Listed, next Mark) error { return p.pass(ctx, events, next) }
-	}
-	if r.FromSeq > 0 {
-		l.Events, found = 0, fromSequence(r.FromSeq, cmp.Or(r.Count, math.MaxInt), found)
-	}
-	if err := g.List(ctx, topic, r.Partition, from, l, found); err != errCountReached {
-		return err
-	}
-	return nil
-}
-
-var errCountReached = errors.New("the replay has found the requested number of events")
-
-// fromSequence passes up to `count` events to the callback `found`, and omits those whose sequence
-// numbers are below `first`.
-func fromSequence(
-	first uint64, count int, found func([]timeline.Listed, Mark) error,
-) func([]timeline.Listed, Mark) error {
-	return func(events []timeline.Listed, next Mark) error {
-		events = slices.DeleteFunc(events, func(e timeline.Listed) bool { return e.Position.Seq < first })
-		if len(events) < count {
-			count -= len(events)
-			return found(events, next)
-		}
-		next.Place = timeline.EndOfList
-		return cmp.Or(found(events[:count], next), errCountReached)
-	}
+	return g.List(ctx, topic, r.Partition, from, l, g.paced(ctx, r.Speed, found))
 }
 
 // Replay redelivers the selected events to a consumer group, even if the group has already finished
@@ -139,6 +107,17 @@ type pace struct {
 	firstMS int64      // due time of the first event
 }
 
+// paced returns a callback that forwards events to `found` at the given replay speed.
+func (g *Gateway) paced(
+	ctx context.Context, speed float64, found func([]timeline.Listed, Mark) error,
+) func([]timeline.Listed, Mark) error {
+	if speed <= 0 {
+		return found
+	}
+	p := pace{clock: g.store.Clock(), speed: speed, found: found}
+	return func(events []timeline.Listed, next Mark) error { return p.pass(ctx, events, next) }
+}
+
 func (p *pace) pass(ctx context.Context, events []timeline.Listed, next Mark) error {
 	if p.began == 0 && len(events) > 0 {
 		p.began, p.firstMS = p.clock.Mono(), events[0].Position.DueMS
@@ -147,8 +126,8 @@ func (p *pace) pass(ctx context.Context, events []timeline.Listed, next Mark) er
 		if err := sleep(ctx, p.until(&events[0])); err != nil {
 			return err
 		}
-		n := 1 + sort.Search(len(events)-1, func(i int) bool { return p.until(&events[i+1]) > 0 })
-		if n == len(events) {
+		n := 1 + slices.IndexFunc(events[1:], func(e timeline.Listed) bool { return p.until(&e) > 0 })
+		if n == 0 {
 			break
 		}
 		behind := next
@@ -162,8 +141,11 @@ func (p *pace) pass(ctx context.Context, events []timeline.Listed, next Mark) er
 }
 
 // until returns how long to wait before replaying the event e. The result is negative if the event
-// is already late.
+// is already late. A pending event is not delayed, because it may be due years ahead.
 func (p *pace) until(e *timeline.Listed) time.Duration {
+	if e.State == timeline.Pending {
+		return 0
+	}
 	after := float64(e.Position.DueMS-p.firstMS) / p.speed * float64(time.Millisecond)
 	return time.Duration(min(after, float64(maxPause))) - p.clock.Mono().Sub(p.began)
 }

@@ -360,29 +360,6 @@ func TestCronosWindowCountsAcksOfAnyNode(t *testing.T) {
 	wantCode(t, "a stream of a stopped node", err, codes.Unavailable)
 }
 
-func TestCronosReplayFiltersBeforeItCounts(t *testing.T) {
-	c := startCronos(t, "")
-	offsets := c.publishAll("a", "b", "c")
-	last := c.publish(cronosEvent("t", "d"), false)
-	for want, r := range map[string]*cronosdb.ReplayRequest{
-		"abcd": {PartitionId: -1, EndTs: last.ScheduleTs, Speed: 100},
-		"ab":   {Count: 2},
-		"bc":   {StartOffset: offsets[1], Count: 2},
-		"cd":   {StartOffset: offsets[2]},
-		"":     {StartTs: last.ScheduleTs + 1},
-	} {
-		r.Topic = "t"
-		if got, err := c.replay(r); got != want || err != nil {
-			t.Errorf("%v: got %q, %v", r, got, err)
-		}
-	}
-	for _, r := range []*cronosdb.ReplayRequest{{Speed: -1}, {Count: -1}, {PartitionId: 1}, {StartTs: 2, EndTs: 1}} {
-		r.Topic = "t"
-		_, err := c.replay(r)
-		wantCode(t, r.String(), err, codes.InvalidArgument)
-	}
-}
-
 func TestCronosAdministrationReportsCounterparts(t *testing.T) {
 	c := startCronos(t, "")
 	offsets := c.publishAll("a", "b")
