@@ -8,7 +8,6 @@ import (
 	"math"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -29,12 +28,7 @@ type subscription struct {
 	*events.Subscription
 	server *Server
 	client cronosdb.EventService_SubscribeServer
-	// The stream acks the events below skipSeq that were due at skipMS, instead of delivering them.
-	// Partitions are ordered by due time, so an event with a low offset may be due much later.
-	skipSeq uint64
-	skipMS  int64
-	// generations has the group's first generation in each partition, which a reset replaces.
-	generations map[base.Partition]uint64
+	skip   *skip // nil unless the stream has created its group at a positive offset
 }
 
 // Subscribe implements cronosdb.EventServiceServer. It reads only the first request, so deliveries
@@ -98,21 +92,23 @@ func (s *eventServer) subscribe(ctx context.Context, r *cronosdb.SubscribeReques
 	if r.StartOffset == latestOffset {
 		start.Rule = timeline.StartLatest
 	}
+	scope := events.Scope{Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow)}
+	scope.Partition, _ = partitionOf(&topic, r.PartitionId) // ensureTopic has checked it
+	skip, err := s.newSkip(ctx, &topic, scope.Partition, r.StartOffset)
+	if err != nil {
+		return nil, err
+	}
 	group, created, err := s.events.EnsureGroup(ctx, &topic, r.ConsumerGroup, events.NewGroup{Start: start})
 	if err != nil {
 		return nil, err
 	}
 	sub := &subscription{server: s.Server}
-	if created && r.StartOffset > 0 {
-		now, err := s.opts.Timestamp(ctx)
-		if err != nil {
+	if created && skip != nil {
+		if err := s.limitSkip(ctx, skip); err != nil {
 			return nil, err
 		}
-		sub.skipSeq, sub.skipMS = uint64(r.StartOffset), now.Millis()
-		sub.generations = make(map[base.Partition]uint64)
+		sub.skip = skip
 	}
-	scope := events.Scope{Window: min(cmp.Or(int(r.MaxBufferSize), defaultWindow), maxWindow)}
-	scope.Partition, _ = partitionOf(&topic, r.PartitionId) // ensureTopic has checked it
 	if sub.Subscription, err = s.events.Join(ctx, topic, group, scope); err != nil {
 		return nil, err
 	}
@@ -131,7 +127,7 @@ func (s *subscription) deliver(ctx context.Context) error {
 	var skipped []timeline.SettleBatch
 	sent := batch[:0]
 	for _, d := range batch {
-		if s.skips(&d) {
+		if s.skip != nil && s.skip.covers(&d) {
 			skipped = addAck(skipped, &group, &d)
 		} else if err := s.client.Send(&cronosdb.Delivery{
 			Event:      eventOf(topic, d.Partition.Partition, &d.Event),
@@ -151,19 +147,6 @@ func (s *subscription) deliver(ctx context.Context) error {
 	}
 	s.Grant(len(batch))
 	return nil
-}
-
-// skips reports whether an event precedes the start offset. An event that a user has replayed, or
-// that returns after a reset of the group, does not.
-func (s *subscription) skips(d *wire.Delivery) bool {
-	if at := d.Event.Position; at.Seq >= s.skipSeq || at.DueMS > s.skipMS || d.Replayed {
-		return false
-	}
-	first, known := s.generations[d.Partition.Partition]
-	if !known {
-		s.generations[d.Partition.Partition] = d.Generation
-	}
-	return !known || first == d.Generation
 }
 
 // addAck adds the ack of a delivery to a list of batches.

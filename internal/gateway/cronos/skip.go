@@ -1,0 +1,86 @@
+package cronos
+
+import (
+	"context"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// skip implements a positive start offset. It selects the events that a stream acks instead of
+// delivering them.
+//
+// A partition is ordered by due time, so a low offset does not prove that the client has seen an
+// event. The client normally continues after the last event that it received, which has the start
+// offset minus one. Replays and deliveries are in order of due time, so it has also received the
+// lower offsets that were due no later than that event. The stream skips only those.
+type skip struct {
+	topic     string
+	partition base.Partition
+	offset    uint64 // the skipped events have lower offsets
+	untilMS   int64  // the skipped events are due at or before this time
+	// beyondEnd is set if the start offset minus one has not been assigned yet. Such an offset is
+	// the end of a longer topic, and does not come from an event.
+	beyondEnd  bool
+	generation *uint64 // the group's first generation, which a reset replaces
+}
+
+// newSkip returns nil if a start offset skips nothing. That includes a subscription to several
+// partitions, because each has its own offsets. The caller must create the group afterwards, so
+// that events which are published to an existing group are never skipped.
+func (s *eventServer) newSkip(
+	ctx context.Context, t *catalogue.Topic, only *base.Partition, offset int64,
+) (*skip, error) {
+	if offset <= 0 || only == nil && t.Partitions > 1 {
+		return nil, nil
+	}
+	k := &skip{topic: t.Name}
+	if only != nil {
+		k.partition = *only
+	}
+	next, err := s.events.NextSeqs(ctx, k.topic, &k.partition)
+	if err != nil {
+		return nil, err
+	}
+	k.offset, k.beyondEnd = min(uint64(offset), next[k.partition]), uint64(offset) > next[k.partition]
+	return k, nil
+}
+
+// limitSkip sets untilMS to the due time of the event before the start offset, but not later than
+// now. It scans the partition, so the caller uses it only for a new group.
+func (s *eventServer) limitSkip(ctx context.Context, k *skip) error {
+	now, err := s.opts.Timestamp(ctx)
+	if k.untilMS = now.Millis(); err != nil || k.beyondEnd {
+		return err
+	}
+	var lastMS int64
+	err = s.events.Scan(ctx, k.topic, &k.partition, func(e *timeline.Listed) bool {
+		switch at := e.Position; {
+		case at.Seq == k.offset-1:
+			lastMS = at.DueMS
+			return false
+		case at.Seq == k.offset: // a client that seeks to a time starts at this event
+			k.untilMS = min(k.untilMS, at.DueMS)
+		case at.Seq < k.offset:
+			// The last event may have been deleted. It was not due before this one was published.
+			lastMS = max(lastMS, e.Revision.Millis())
+		}
+		return true
+	})
+	k.untilMS = min(k.untilMS, lastMS)
+	return err
+}
+
+// covers reports whether the stream skips a delivery. It does not skip an event that a user has
+// replayed, or that returns after a reset of the group.
+func (k *skip) covers(d *wire.Delivery) bool {
+	if at := d.Event.Position; at.Seq >= k.offset || at.DueMS > k.untilMS || d.Replayed {
+		return false
+	}
+	if k.generation == nil {
+		k.generation = new(d.Generation)
+	}
+	return *k.generation == d.Generation
+}
