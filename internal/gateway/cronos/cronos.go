@@ -40,6 +40,8 @@ type Options struct {
 	Limits        Limits
 	// TimerResolution is the granularity of the node's timers for due events.
 	TimerResolution time.Duration
+	// NodeID, if set, is the name under which the node reports itself as every partition's leader.
+	NodeID string
 }
 
 // Limits are the node's limits, which apply in addition to CronosDB's.

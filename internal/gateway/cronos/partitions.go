@@ -25,7 +25,7 @@ type partitionServer struct {
 
 // layout describes the live nodes.
 type layout struct {
-	addresses []string // for clients
+	names     []string // the client addresses, or only Options.NodeID if that is set
 	freeBytes uint64   // on the fullest disk
 }
 
@@ -54,7 +54,7 @@ func (s *Server) layout(ctx context.Context) (l layout, err error) {
 		if l, err = s.readLayout(ctx); err != nil {
 			return l, err
 		}
-		if len(l.addresses) > 0 {
+		if len(l.names) > 0 {
 			break
 		}
 		if time.Now().After(deadline) {
@@ -79,11 +79,15 @@ func (s *Server) readLayout(ctx context.Context) (l layout, err error) {
 	}
 	for i := range reply.Reports {
 		if r := &reply.Reports[i]; r.Alive {
-			if free := r.Heartbeat.Capacity.DiskFree; len(l.addresses) == 0 || free < l.freeBytes {
+			if free := r.Heartbeat.Capacity.DiskFree; len(l.names) == 0 || free < l.freeBytes {
 				l.freeBytes = free
 			}
-			l.addresses = append(l.addresses, r.Node.Address)
+			l.names = append(l.names, r.Node.Address)
 		}
+	}
+	// A node does not know the names of the others, but it can serve all partitions itself.
+	if s.opts.NodeID != "" && len(l.names) > 0 {
+		l.names = []string{s.opts.NodeID}
 	}
 	return l, nil
 }
@@ -91,8 +95,8 @@ func (s *Server) readLayout(ctx context.Context) (l layout, err error) {
 // describe names the nodes in rotation, which spreads the clients. Any node serves any partition.
 func (l layout) describe(topic string, id int32) *cronosdb.PartitionInfo {
 	p := &cronosdb.PartitionInfo{PartitionId: id, Topic: topic}
-	for i := range min(3, len(l.addresses)) {
-		p.ReplicaIds = append(p.ReplicaIds, l.addresses[(int(id)+i)%len(l.addresses)])
+	for i := range min(3, len(l.names)) {
+		p.ReplicaIds = append(p.ReplicaIds, l.names[(int(id)+i)%len(l.names)])
 	}
 	p.LeaderId = p.ReplicaIds[0]
 	return p
@@ -119,11 +123,13 @@ func (s *partitionServer) ListPartitions(
 	return response, nil
 }
 
-// count sums up the events of the partitions with an ID in all topics.
-func (s *partitionServer) count(ctx context.Context, id int32, c timeline.Count) (sum timeline.Step, err error) {
+// eachTopic concurrently calls `read` for each topic that has a partition with the given ID.
+func (s *partitionServer) eachTopic(
+	ctx context.Context, id int32, read func(ctx context.Context, topic string, p *base.Partition) error,
+) error {
 	topics, err := s.events.Topics(ctx)
 	if err != nil {
-		return sum, err
+		return err
 	}
 	topics = slices.DeleteFunc(topics, func(t catalogue.Topic) bool { return uint32(id) >= t.Partitions })
 	if len(topics) == 0 {
@@ -132,51 +138,81 @@ func (s *partitionServer) count(ctx context.Context, id int32, c timeline.Count)
 			err = fault.New(fault.NotFound, "partition %d does not exist, because the cluster setting %s is %d", id,
 				allocator.CronosPartitionsSetting, n)
 		}
-		return sum, err
+		return err
 	}
-	var mu sync.Mutex
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(parallelTopics)
 	for i := range topics {
 		group.Go(func() error {
-			steps, err := s.events.CountIn(ctx, topics[i].Name, new(base.Partition(id)), &c)
-			if fault.KindOf(err) == fault.NotFound { // the topic was just deleted
-				return nil
+			if err := read(ctx, topics[i].Name, new(base.Partition(id))); fault.KindOf(err) != fault.NotFound {
+				return err
 			}
-			mu.Lock()
-			defer mu.Unlock()
-			for _, step := range steps {
-				sum.Events += step.Events
-				sum.Bytes += step.Bytes
-				sum.Waiting += step.Waiting
-			}
-			return err
+			return nil // the topic was just deleted
 		})
 	}
-	err = group.Wait()
+	return group.Wait()
+}
+
+// count sums up the events of the partitions with an ID in all topics.
+func (s *partitionServer) count(ctx context.Context, id int32, c timeline.Count) (sum timeline.Step, err error) {
+	var mu sync.Mutex
+	err = s.eachTopic(ctx, id, func(ctx context.Context, topic string, p *base.Partition) error {
+		steps, err := s.events.CountIn(ctx, topic, p, &c)
+		mu.Lock()
+		defer mu.Unlock()
+		for _, step := range steps {
+			sum.Events += step.Events
+			sum.Bytes += step.Bytes
+			sum.Waiting += step.Waiting
+		}
+		return err
+	})
 	return sum, err
 }
 
-// stored returns the totals of a partition's events, and the layout of the cluster.
-func (s *partitionServer) stored(ctx context.Context, id int32) (timeline.Step, layout, error) {
-	sum, err := s.count(ctx, id, timeline.Count{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}})
-	if err != nil {
-		return sum, layout{}, s.Status(ctx, err)
+// lastOffset returns the highest offset that any topic has assigned in the partition with an ID, or
+// -1 if there is none. A client that starts after it is therefore at the end of every topic.
+func (s *partitionServer) lastOffset(ctx context.Context, id int32) (int64, error) {
+	var mu sync.Mutex
+	var highest uint64
+	err := s.eachTopic(ctx, id, func(ctx context.Context, topic string, p *base.Partition) error {
+		next, err := s.events.NextSeqs(ctx, topic, p)
+		mu.Lock()
+		defer mu.Unlock()
+		highest = max(highest, next[*p])
+		return err
+	})
+	return int64(highest) - 1, err
+}
+
+// partitionStatus describes the partitions with an ID in all topics, and the cluster's nodes.
+type partitionStatus struct {
+	layout
+	stored     timeline.Step
+	lastOffset int64
+}
+
+func (s *partitionServer) status(ctx context.Context, id int32) (p partitionStatus, err error) {
+	p.stored, err = s.count(ctx, id, timeline.Count{Filter: timeline.Filter{States: timeline.Pending | timeline.Due}})
+	if err == nil {
+		p.lastOffset, err = s.lastOffset(ctx, id)
 	}
-	l, err := s.layout(ctx)
-	return sum, l, s.Status(ctx, err)
+	if err == nil {
+		p.layout, err = s.layout(ctx)
+	}
+	return p, s.Status(ctx, err)
 }
 
 // GetPartition implements cronosdb.PartitionServiceServer.
 func (s *partitionServer) GetPartition(
 	ctx context.Context, r *cronosdb.GetPartitionRequest,
 ) (*cronosdb.PartitionInfo, error) {
-	sum, l, err := s.stored(ctx, r.PartitionId)
+	status, err := s.status(ctx, r.PartitionId)
 	if err != nil {
 		return nil, err
 	}
-	p := l.describe("", r.PartitionId)
-	p.DiskUsageBytes = int64(sum.Bytes)
+	p := status.describe("", r.PartitionId)
+	p.DiskUsageBytes, p.LastOffset, p.HighWatermark = int64(status.stored.Bytes), status.lastOffset, status.lastOffset
 	return p, nil
 }
 
@@ -184,10 +220,10 @@ func (s *partitionServer) GetPartition(
 func (s *partitionServer) GetWALStatus(
 	ctx context.Context, r *cronosdb.GetWALStatusRequest,
 ) (*cronosdb.WALStatus, error) {
-	sum, l, err := s.stored(ctx, r.PartitionId)
+	status, err := s.status(ctx, r.PartitionId)
 	return &cronosdb.WALStatus{
-		PartitionId: r.PartitionId, IndexEntries: int64(sum.Events), TotalSizeBytes: int64(sum.Bytes),
-		AvailableSpaceBytes: int64(l.freeBytes),
+		PartitionId: r.PartitionId, LastOffset: status.lastOffset, IndexEntries: int64(status.stored.Events),
+		TotalSizeBytes: int64(status.stored.Bytes), AvailableSpaceBytes: int64(status.freeBytes),
 	}, err
 }
 

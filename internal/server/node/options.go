@@ -60,6 +60,10 @@ type Options struct {
 	// from 1 ms to 1 s.
 	TimerResolution time.Duration
 
+	// CronosNodeID is the node's name in CronosDB's API. If it is empty, that API names nodes by
+	// their client addresses.
+	CronosNodeID string
+
 	MaxClockOffset time.Duration // default 500 ms
 	// RoundsOnly disables read leases. The node then confirms each read by exchanging a round of
 	// messages with other replicas. Unlike leases, such a round is safe even if the node's clock
@@ -189,6 +193,11 @@ func (o *Options) Validate() error {
 	}
 	if err := catalogue.CheckLocality(o.Locality); err != nil {
 		return err
+	}
+	if o.CronosNodeID != "" {
+		if err := catalogue.CheckName("the --cronos-node-id", o.CronosNodeID); err != nil {
+			return err
+		}
 	}
 	if o.MaxClockOffset < 0 {
 		return fault.New(fault.Invalid, "--max-clock-offset must not be negative, got %s",

@@ -126,7 +126,7 @@ func newServers(m *member) *servers {
 	s.cronos = cronos.New(cronos.Options{
 		Events: m.events, Placement: m.router.CallPlacement, Timestamp: m.router.FreshTimestamp,
 		Settle: s.gateway.Settle, Status: s.gateway.Status, Authorizer: m.authorizer, MemoryLimiter: limiter,
-		Now: m.clock.wall, Metrics: n.admin, TimerResolution: o.TimerResolution,
+		Now: m.clock.wall, Metrics: n.admin, TimerResolution: o.TimerResolution, NodeID: o.CronosNodeID,
 		Limits: cronos.Limits{
 			PayloadBytes: limits.PayloadBytes, BatchBytes: limits.RequestBytes, BatchEvents: limits.PublishEvents,
 			MaxScheduleAhead: limits.MaxScheduleAhead,

@@ -1,0 +1,212 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/almanacdb/almanac/api/cronosdb"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// publishAt publishes an event to the topic t.
+func (c *cronosClient) publishAt(id string, due time.Time) *cronosdb.PublishResponse {
+	c.Helper()
+	e := cronosEvent("t", id)
+	e.ScheduleTs = due.UnixMilli()
+	return c.publish(e, false)
+}
+
+// publishWithReminder publishes "first", "reminder", "a" and "b" to the topic t, with the offsets
+// 0 to 3. The reminder is due last, and has fallen due when the function returns.
+func (c *cronosClient) publishWithReminder() {
+	c.Helper()
+	var reminderMS int64
+	c.publishAll("first")
+	for delay := 500 * time.Millisecond; ; delay *= 2 {
+		batch := []*cronosdb.Event{cronosEvent("t", "reminder"), cronosEvent("t", "a"), cronosEvent("t", "b")}
+		reminderMS = time.Now().Add(delay).UnixMilli()
+		batch[0].ScheduleTs = reminderMS
+		_, err := c.PublishBatch(c.ctx, &cronosdb.PublishBatchRequest{Events: batch})
+		c.check(err)
+		if c.replayIDs(&cronosdb.ReplayRequest{EndTs: reminderMS - 1}) == "firstab" {
+			break
+		}
+		// The batch took longer than the delay, so its events have the same due time.
+		c.check(c.own.Events.DeleteTopic(c.ctx, "t"))
+		c.publishAll("first")
+	}
+	poll.True(c.T, "the reminder's due time", func() bool {
+		return c.replayIDs(&cronosdb.ReplayRequest{StartTs: reminderMS}) == "reminder"
+	})
+}
+
+// replayIDs replays the topic t, and returns the concatenated message IDs.
+func (c *cronosClient) replayIDs(r *cronosdb.ReplayRequest) string {
+	c.Helper()
+	r.Topic = "t"
+	ids, err := c.replay(r)
+	c.check(err)
+	return ids
+}
+
+// wantFromOffset checks the first deliveries of a new group of the topic t.
+func (c *cronosClient) wantFromOffset(group string, offset int64, ids ...string) {
+	c.Helper()
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: group, Topic: "t", StartOffset: offset})
+	for _, id := range ids {
+		c.wantDelivery(next, id)
+	}
+}
+
+func (c *cronosClient) lastOffset() int64 {
+	c.Helper()
+	p, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
+	c.check(err)
+	log, err := c.GetWALStatus(c.ctx, &cronosdb.GetWALStatusRequest{})
+	if c.check(err); p.HighWatermark != p.LastOffset || log.LastOffset != p.LastOffset {
+		c.Errorf("the last offsets differ: %v and %v", p, log)
+	}
+	return p.LastOffset
+}
+
+func TestCronosReplaySelectsByTimeOrByOffset(t *testing.T) {
+	c := startCronos(t, "")
+	hour := time.Now().Add(time.Hour)
+	c.publishAt("y", hour.Add(time.Hour))
+	c.publishAt("x", hour)
+	c.publishAll("a", "b")
+	last := c.publish(cronosEvent("t", "c"), false)
+	poll.True(t, "the due time", func() bool {
+		return c.replayIDs(&cronosdb.ReplayRequest{StartTs: 1}) == "abc"
+	})
+	for _, test := range []struct {
+		r    *cronosdb.ReplayRequest
+		want string
+	}{
+		{&cronosdb.ReplayRequest{StartTs: 1, Count: 1}, "abc"},
+		{&cronosdb.ReplayRequest{EndTs: last.ScheduleTs, Count: 1, StartOffset: 4}, "abc"},
+		{&cronosdb.ReplayRequest{EndTs: last.ScheduleTs, PartitionId: -1, Speed: 100}, "abc"},
+		{&cronosdb.ReplayRequest{StartTs: last.ScheduleTs + 1}, ""},
+		{&cronosdb.ReplayRequest{EndTs: hour.UnixMilli(), Count: 1}, "abcx"},
+		{&cronosdb.ReplayRequest{StartTs: hour.UnixMilli(), EndTs: math.MaxInt64}, "xy"},
+		{&cronosdb.ReplayRequest{}, "abcxy"},
+		{&cronosdb.ReplayRequest{Speed: 1}, "abcxy"},
+		{&cronosdb.ReplayRequest{Count: 1}, "y"},
+		{&cronosdb.ReplayRequest{StartOffset: 1, Count: 2}, "ax"},
+		{&cronosdb.ReplayRequest{StartOffset: 3, PartitionId: -1}, "bc"},
+		{&cronosdb.ReplayRequest{StartOffset: 4, Count: math.MaxInt64}, "c"},
+		{&cronosdb.ReplayRequest{StartOffset: 5}, ""},
+	} {
+		if got := c.replayIDs(test.r); got != test.want {
+			t.Errorf("%v: got %q, want %q", test.r, got, test.want)
+		}
+	}
+	for _, r := range []*cronosdb.ReplayRequest{{Speed: -1}, {Count: -1}, {PartitionId: 1}, {StartTs: 2, EndTs: 1}} {
+		r.Topic = "t"
+		_, err := c.replay(r)
+		wantCode(t, r.String(), err, codes.InvalidArgument)
+	}
+}
+
+func TestCronosReplayAcceptsTheProbeWithoutATopic(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, map[string][]string{"ann": {"subscribe:mail"}})
+	c := newCronosClient(t, s.Node)
+	c.ctx = s.as("root")
+	c.publish(cronosEvent("secret", "a"), false)
+	c.ctx = s.as("ann")
+	if ids, err := c.replay(&cronosdb.ReplayRequest{Count: 1}); ids != "" || err != nil {
+		t.Errorf("got %q, %v", ids, err)
+	}
+	_, err := c.replay(&cronosdb.ReplayRequest{Count: 2})
+	wantCode(t, "another replay without a topic", err, codes.InvalidArgument)
+}
+
+func TestCronosStartOffsetDeliversWhatAReplayOmitted(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishWithReminder()
+	c.publishAll("new")
+	c.wantFromOffset("after b", 4, "reminder", "new")
+	c.publishAll("newest")
+	c.wantFromOffset("after new", 5, "newest")
+}
+
+// A client that seeks to a time subscribes at the offset of the first event from that time on.
+func TestCronosStartOffsetDeliversEverythingAfterItsEvent(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishWithReminder()
+	c.publishAll("new")
+	c.wantFromOffset("g", 2, "a", "b", "reminder", "new")
+}
+
+func TestCronosStartOffsetLosesNothingIfTheLastEventIsDeleted(t *testing.T) {
+	c := startCronos(t, "")
+	reminder := c.publishAt("reminder", time.Now().Add(time.Second))
+	last := c.publishAt("cancelled", time.Now().Add(time.Hour))
+	_, err := c.own.Events.Cancel(c.ctx, "t", client.EventRef{MessageID: "cancelled"})
+	c.check(err)
+	if reminder.ScheduleTs <= time.Now().UnixMilli() {
+		t.Skip("this machine was too slow to see the event pending")
+	}
+	poll.True(t, "the reminder's due time", func() bool {
+		return c.replayIDs(&cronosdb.ReplayRequest{StartTs: 1}) == "reminder"
+	})
+	c.publishAll("new")
+	c.wantFromOffset("g", last.Offset+1, "reminder", "new")
+}
+
+func TestCronosStartOffsetSkipsNothingInSeveralPartitions(t *testing.T) {
+	c := startCronos(t, "2")
+	c.publishAll("a")
+	next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: "g", Topic: "t", PartitionId: -1, StartOffset: 1})
+	c.wantDelivery(next, "a")
+}
+
+func TestCronosLastOffsetIsTheEndOfEveryTopic(t *testing.T) {
+	c := startCronos(t, "")
+	if got := c.lastOffset(); got != -1 {
+		t.Errorf("without events, the last offset is %d", got)
+	}
+	c.publishAll("a", "b", "c")
+	for i, longer := range []int{0, 10} {
+		for j := range longer {
+			c.publish(cronosEvent("longer", fmt.Sprint(j)), false)
+		}
+		last, group := c.lastOffset(), fmt.Sprint("g", i)
+		if want := int64(max(2, longer-1)); last != want {
+			t.Fatalf("the last offset is %d, want %d", last, want)
+		}
+		next := c.subscribe(&cronosdb.SubscribeRequest{ConsumerGroup: group, Topic: "t", StartOffset: last + 1})
+		poll.Until(t, 10*time.Second, "the group", func(ctx context.Context) error {
+			_, err := c.GetConsumerGroup(ctx, &cronosdb.GetConsumerGroupRequest{GroupId: group})
+			return err
+		})
+		c.publishAll(group)
+		c.wantDelivery(next, group)
+	}
+}
+
+func TestCronosNodeIDNamesEveryLeader(t *testing.T) {
+	t.Parallel()
+	o := testOptions(t.TempDir())
+	if o.CronosNodeID = "node\n1"; o.Validate() == nil {
+		t.Error("a name with a line break is valid")
+	}
+	o.CronosNodeID = "node1"
+	c := newCronosClient(t, start(t, o))
+	list, err := c.ListPartitions(c.ctx, &cronosdb.ListPartitionsRequest{})
+	c.check(err)
+	one, err := c.GetPartition(c.ctx, &cronosdb.GetPartitionRequest{})
+	c.check(err)
+	for _, p := range []*cronosdb.PartitionInfo{list.Partitions[0], one} {
+		if p.LeaderId != "node1" || fmt.Sprint(p.ReplicaIds) != "[node1]" {
+			t.Error(p)
+		}
+	}
+}
