@@ -434,7 +434,7 @@ type SubscribeRequest struct {
 	// -1 means all partitions.
 	PartitionId int32 `protobuf:"varint,3,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
 	// Where a new group starts: 0 is the earliest event, and -1 the latest. A positive offset skips
-	// the events below it that are already due.
+	// the due events below it, up to the due time of the event before it in the partition.
 	StartOffset int64 `protobuf:"varint,4,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
 	// The most events that may be unacknowledged; 0 means 1,000. It is capped at 10,000.
 	MaxBufferSize int32 `protobuf:"varint,5,opt,name=max_buffer_size,json=maxBufferSize,proto3" json:"max_buffer_size,omitempty"`
@@ -740,12 +740,13 @@ type ReplayRequest struct {
 	Topic string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// -1 means all partitions.
 	PartitionId int32 `protobuf:"varint,2,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
-	// The first and the last due time to include; 0 means no bound.
+	// The first and the last due time to include. An end_ts of 0 means now. If both are 0, the
+	// replay selects by offset.
 	StartTs int64 `protobuf:"varint,3,opt,name=start_ts,json=startTs,proto3" json:"start_ts,omitempty"`
 	EndTs   int64 `protobuf:"varint,4,opt,name=end_ts,json=endTs,proto3" json:"end_ts,omitempty"`
-	// Omits the events with a lower offset.
+	// The first offset to include. A replay by time ignores it.
 	StartOffset int64 `protobuf:"varint,5,opt,name=start_offset,json=startOffset,proto3" json:"start_offset,omitempty"`
-	// The most events to send; 0 means all.
+	// The number of offsets to include; 0 means all. A replay by time ignores it.
 	Count int64 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`
 	// Ignored.
 	ConsumerGroup string `protobuf:"bytes,7,opt,name=consumer_group,json=consumerGroup,proto3" json:"consumer_group,omitempty"`
@@ -951,14 +952,17 @@ type PartitionInfo struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	PartitionId int32                  `protobuf:"varint,1,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
 	Topic       string                 `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
-	// The client address of a live node. Any node serves any partition.
+	// The responding node's --cronos-node-id, or else the client address of a live node. Any node
+	// serves any partition.
 	LeaderId string `protobuf:"bytes,3,opt,name=leader_id,json=leaderId,proto3" json:"leader_id,omitempty"`
-	// The client addresses of up to three live nodes, starting with leader_id.
+	// Up to three live nodes, starting with leader_id.
 	ReplicaIds []string `protobuf:"bytes,4,rep,name=replica_ids,json=replicaIds,proto3" json:"replica_ids,omitempty"`
-	// The fields 5 to 7 are always 0.
+	// The same as last_offset.
 	HighWatermark int64 `protobuf:"varint,5,opt,name=high_watermark,json=highWatermark,proto3" json:"high_watermark,omitempty"`
-	LastOffset    int64 `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
-	SegmentCount  int32 `protobuf:"varint,7,opt,name=segment_count,json=segmentCount,proto3" json:"segment_count,omitempty"`
+	// The highest offset in any topic, or -1 if there is none. Only GetPartition sets it.
+	LastOffset int64 `protobuf:"varint,6,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
+	// Always 0.
+	SegmentCount int32 `protobuf:"varint,7,opt,name=segment_count,json=segmentCount,proto3" json:"segment_count,omitempty"`
 	// The size of the events before compression. Only GetPartition sets it.
 	DiskUsageBytes int64 `protobuf:"varint,8,opt,name=disk_usage_bytes,json=diskUsageBytes,proto3" json:"disk_usage_bytes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -1186,10 +1190,11 @@ func (x *GetWALStatusRequest) GetPartitionId() int32 {
 type WALStatus struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	PartitionId int32                  `protobuf:"varint,1,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
-	// The fields 2 to 4, 6 and 7 are never set.
+	// The fields 2, 3, 6 and 7 are never set.
 	SegmentFiles []string `protobuf:"bytes,2,rep,name=segment_files,json=segmentFiles,proto3" json:"segment_files,omitempty"`
 	FirstOffset  int64    `protobuf:"varint,3,opt,name=first_offset,json=firstOffset,proto3" json:"first_offset,omitempty"`
-	LastOffset   int64    `protobuf:"varint,4,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
+	// The highest offset in any topic, or -1 if there is none.
+	LastOffset int64 `protobuf:"varint,4,opt,name=last_offset,json=lastOffset,proto3" json:"last_offset,omitempty"`
 	// The number of stored events.
 	IndexEntries    int64 `protobuf:"varint,5,opt,name=index_entries,json=indexEntries,proto3" json:"index_entries,omitempty"`
 	OldestSegmentTs int64 `protobuf:"varint,6,opt,name=oldest_segment_ts,json=oldestSegmentTs,proto3" json:"oldest_segment_ts,omitempty"`

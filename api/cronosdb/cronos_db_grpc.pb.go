@@ -44,7 +44,7 @@ type EventServiceClient interface {
 	Subscribe(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubscribeRequest, Delivery], error)
 	// Ack settles deliveries of any node. It responds to each request, in order.
 	Ack(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AckRequest, AckResponse], error)
-	// Replay sends the events that are already due, in order of due time.
+	// Replay sends the stored events of a time range or an offset range, in order of due time.
 	Replay(ctx context.Context, in *ReplayRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReplayEvent], error)
 }
 
@@ -135,7 +135,7 @@ type EventServiceServer interface {
 	Subscribe(grpc.BidiStreamingServer[SubscribeRequest, Delivery]) error
 	// Ack settles deliveries of any node. It responds to each request, in order.
 	Ack(grpc.BidiStreamingServer[AckRequest, AckResponse]) error
-	// Replay sends the events that are already due, in order of due time.
+	// Replay sends the stored events of a time range or an offset range, in order of due time.
 	Replay(*ReplayRequest, grpc.ServerStreamingServer[ReplayEvent]) error
 	mustEmbedUnimplementedEventServiceServer()
 }
