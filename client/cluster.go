@@ -13,7 +13,15 @@ import (
 
 // Cluster administers the cluster and reports its state. Its methods use the protobuf messages of
 // the API.
-type Cluster struct{ c *Client }
+type Cluster struct {
+	c         *Client
+	lastKnown bool
+}
+
+// LastKnown returns a Cluster whose methods Nodes, Ranges and RangeOf need no quorum. They return
+// the responding node's last known state, which may be stale. Nodes and ranges then have the state
+// "unknown", and no leaders, counts or sizes. A node is alive if the responding node can reach it.
+func (k *Cluster) LastKnown() *Cluster { return &Cluster{c: k.c, lastKnown: true} }
 
 // Init bootstraps a new cluster. The node at the current endpoint becomes its first node.
 func (k *Cluster) Init(ctx context.Context) (*almanacv1.InitResponse, error) {
@@ -78,8 +86,8 @@ func (k *Cluster) Overview(ctx context.Context) (*almanacv1.OverviewResponse, er
 
 // Nodes returns all nodes, sorted by ID.
 func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
-	response := new(almanacv1.NodesResponse)
-	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Nodes_FullMethodName, &almanacv1.NodesRequest{}, response)
+	request, response := &almanacv1.NodesRequest{LastKnown: k.lastKnown}, new(almanacv1.NodesResponse)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Nodes_FullMethodName, request, response)
 	if err != nil {
 		return nil, err
 	}
@@ -90,7 +98,7 @@ func (k *Cluster) Nodes(ctx context.Context) ([]*almanacv1.Node, error) {
 // ranges.
 func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almanacv1.RangeInfo, error) {
 	var list []*almanacv1.RangeInfo
-	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic}
+	request := &almanacv1.RangesRequest{Keyspace: keyspace, Topic: topic, LastKnown: k.lastKnown}
 	for {
 		response := new(almanacv1.RangesResponse)
 		if err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response); err != nil {
@@ -107,7 +115,7 @@ func (k *Cluster) Ranges(ctx context.Context, keyspace, topic string) ([]*almana
 func (k *Cluster) RangeOf(ctx context.Context, keyspace string, key []byte) (*almanacv1.RangeInfo, error) {
 	response := new(almanacv1.RangesResponse)
 	// Key must not be nil, because a nil key would select all ranges.
-	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...)}
+	request := &almanacv1.RangesRequest{Keyspace: keyspace, Key: append([]byte{}, key...), LastKnown: k.lastKnown}
 	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Ranges_FullMethodName, request, response)
 	if err != nil {
 		return nil, err

@@ -1178,7 +1178,11 @@ type NodesRequest struct {
 	// For pagination: return only nodes with a higher ID. Pass the last ID of the previous page.
 	After uint64 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
 	// Maximum number of nodes to return; 0 means no limit.
-	Limit         uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit uint32 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Return the last known nodes, which needs no quorum. The list may be stale. Each node has the
+	// state "unknown" and no counts or sizes, and `alive` reports whether the responding node can
+	// reach it.
+	LastKnown     bool `protobuf:"varint,3,opt,name=last_known,json=lastKnown,proto3" json:"last_known,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1225,6 +1229,13 @@ func (x *NodesRequest) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *NodesRequest) GetLastKnown() bool {
+	if x != nil {
+		return x.LastKnown
+	}
+	return false
 }
 
 // NodesResponse is the response to NodesRequest.
@@ -1877,7 +1888,11 @@ type RangesRequest struct {
 	RangeIds []uint64 `protobuf:"varint,6,rep,packed,name=range_ids,json=rangeIds,proto3" json:"range_ids,omitempty"`
 	// Maximum number of ranges to return; 0 means as many as fit into one response. It cannot be
 	// combined with largest or range_ids.
-	Limit         uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Return the last known ranges, which needs no quorum. The list may be stale. Each range has the
+	// state "unknown", and no leader, sizes or load. If no replica of the system range responds, the
+	// list contains only the system range.
+	LastKnown     bool `protobuf:"varint,8,opt,name=last_known,json=lastKnown,proto3" json:"last_known,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1959,6 +1974,13 @@ func (x *RangesRequest) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *RangesRequest) GetLastKnown() bool {
+	if x != nil {
+		return x.LastKnown
+	}
+	return false
 }
 
 // RangesResponse is the response to RangesRequest.
@@ -4526,10 +4548,12 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\vnext_due_ms\x18\x04 \x01(\x03R\tnextDueMs\x12\x18\n" +
 	"\awaiting\x18\x05 \x01(\x04R\awaiting\x12\x1b\n" +
 	"\toldest_ms\x18\x06 \x01(\x03R\boldestMs\x12\x12\n" +
-	"\x04dead\x18\a \x01(\x04R\x04dead\":\n" +
+	"\x04dead\x18\a \x01(\x04R\x04dead\"Y\n" +
 	"\fNodesRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\"M\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1d\n" +
+	"\n" +
+	"last_known\x18\x03 \x01(\bR\tlastKnown\"M\n" +
 	"\rNodesResponse\x12&\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x10.almanac.v1.NodeR\x05nodes\x12\x14\n" +
 	"\x05total\x18\x02 \x01(\rR\x05total\"\xcb\x03\n" +
@@ -4570,7 +4594,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\fLeaveRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"5\n" +
 	"\rLeaveResponse\x12$\n" +
-	"\x04node\x18\x01 \x01(\v2\x10.almanac.v1.NodeR\x04node\"\xc1\x01\n" +
+	"\x04node\x18\x01 \x01(\v2\x10.almanac.v1.NodeR\x04node\"\xe0\x01\n" +
 	"\rRangesRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x15\n" +
@@ -4578,7 +4602,9 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x04page\x18\x04 \x01(\fR\x04page\x12\x18\n" +
 	"\alargest\x18\x05 \x01(\rR\alargest\x12\x1b\n" +
 	"\trange_ids\x18\x06 \x03(\x04R\brangeIds\x12\x14\n" +
-	"\x05limit\x18\a \x01(\rR\x05limitB\x06\n" +
+	"\x05limit\x18\a \x01(\rR\x05limit\x12\x1d\n" +
+	"\n" +
+	"last_known\x18\b \x01(\bR\tlastKnownB\x06\n" +
 	"\x04_key\"S\n" +
 	"\x0eRangesResponse\x12-\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x15.almanac.v1.RangeInfoR\x06ranges\x12\x12\n" +

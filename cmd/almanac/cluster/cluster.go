@@ -37,9 +37,10 @@ Each range has replicas on several nodes, and one replica is the range's leader.
 }
 
 func newStatusCommand(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	var check bool
+	cmd := &cobra.Command{
 		Use:     "status",
-		Example: "almanac cluster status",
+		Example: "almanac cluster status\nalmanac cluster status --check",
 		Short:   "Show a summary of the cluster's health",
 		Long: `Show a summary of the cluster's health. The summary includes:
   - the number of live nodes
@@ -53,10 +54,17 @@ func newStatusCommand(a *cli.App) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return a.Details(statusRecord(s))
+				if err := a.Details(statusRecord(s)); err != nil || !check || len(s.GetProblems()) == 0 {
+					return err
+				}
+				return &client.Error{
+					Reason: "unhealthy", Message: "the cluster has problems", Remedy: "see the problems in the output",
+				}
 			})
 		},
 	}
+	cmd.Flags().BoolVar(&check, "check", false, "exit with 1 if the cluster has any problem")
+	return cmd
 }
 
 func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
@@ -126,57 +134,47 @@ The size columns are:
 
 The keyspace's history setting determines how long old versions are kept.
 
-The column OPS/S shows the operations per second that the range's leader serves.`,
+The column OPS/S shows the operations per second that the range's leader serves.
+
+If the cluster has no quorum, the command prints the last known ranges, marked as stale, and then
+fails.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if by != "key" && by != "bytes" && by != "load" {
 				return cli.Usagef("--by must be key, bytes or load, not %q", by)
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				ranges, err := rangesOf(cmd.Context(), c, keyspace, topic, args)
-				if err != nil {
-					return err
-				}
-				if node != 0 {
-					ranges = slices.DeleteFunc(ranges, func(g *almanacv1.RangeInfo) bool {
-						return !slices.Contains(g.GetReplicas(), node) && !slices.Contains(g.GetLearners(), node)
+				return showCurrentOrStale(c, func(from *client.Cluster, stale bool) error {
+					ranges, err := rangesOf(cmd.Context(), from, keyspace, topic, args)
+					if err != nil {
+						return err
+					}
+					if node != 0 {
+						ranges = slices.DeleteFunc(ranges, func(g *almanacv1.RangeInfo) bool {
+							return !slices.Contains(g.GetReplicas(), node) && !slices.Contains(g.GetLearners(), node)
+						})
+					}
+					slices.SortStableFunc(ranges, func(a, b *almanacv1.RangeInfo) int {
+						switch by {
+						case "bytes":
+							return cmp.Compare(b.GetBytes(), a.GetBytes())
+						case "load":
+							return cmp.Compare(b.GetOpsPerS(), a.GetOpsPerS())
+						}
+						return 0
 					})
-				}
-				slices.SortStableFunc(ranges, func(a, b *almanacv1.RangeInfo) int {
-					switch by {
-					case "bytes":
-						return cmp.Compare(b.GetBytes(), a.GetBytes())
-					case "load":
-						return cmp.Compare(b.GetOpsPerS(), a.GetOpsPerS())
+					if limit > 0 {
+						ranges = ranges[:min(limit, len(ranges))]
 					}
-					return 0
+					records := make([]*cli.Record, len(ranges))
+					for i, g := range ranges {
+						records[i] = rangeRecord(g, stale)
+					}
+					if len(args) > 0 && len(records) > 0 {
+						return a.Details(records[0].Texts("why", ranges[0].GetWhy(), "; "))
+					}
+					return a.List(records)
 				})
-				if limit > 0 {
-					ranges = ranges[:min(limit, len(ranges))]
-				}
-				records := make([]*cli.Record, len(ranges))
-				for i, g := range ranges {
-					r := &cli.Record{}
-					r.Num("range_id", int64(g.GetRangeId())).Named("range").Str("keyspace", g.GetKeyspace()).
-						Str("topic", g.GetTopic())
-					r.Bytes("start", g.GetStart()).Bytes("end", g.GetEnd())
-					r.Num("span_epoch", int64(g.GetSpanEpoch())).Num("config_epoch", int64(g.GetConfigEpoch()))
-					r.Str("state", g.GetState()).Str("protocol", g.GetProtocol()).List("replicas", g.GetReplicas()).
-						List("learners", g.GetLearners()).Node("leader", g.GetLeader())
-					r.Num("bytes", int64(g.GetBytes())).As("size", cli.ByteCount(g.GetBytes()))
-					r.Num("live_bytes", int64(g.GetLiveBytes())).As("live", cli.ByteCount(g.GetLiveBytes()))
-					r.Num("old_bytes", int64(g.GetOldBytes())).As("old", cli.ByteCount(g.GetOldBytes()))
-					r.Num("ops_per_s", int64(g.GetOpsPerS())).Named("ops/s")
-					next := ""
-					if g.GetNextDueMs() != 0 {
-						next = cli.ClockText(g.GetNextDueMs(), time.Local)
-					}
-					records[i] = r.Num("next_due_ms", g.GetNextDueMs()).As("next event due", next)
-				}
-				if len(args) > 0 && len(records) > 0 {
-					return a.Details(records[0].Texts("why", ranges[0].GetWhy(), "; "))
-				}
-				return a.List(records)
 			})
 		},
 	}
@@ -187,6 +185,28 @@ The column OPS/S shows the operations per second that the range's leader serves.
 		"sort order: \"key\" (by start key), \"bytes\" (largest first) or \"load\" (busiest first)")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of ranges to list; 0 means all")
 	return cmd
+}
+
+func rangeRecord(g *almanacv1.RangeInfo, stale bool) *cli.Record {
+	r := &cli.Record{}
+	r.Num("range_id", int64(g.GetRangeId())).Named("range").Str("keyspace", g.GetKeyspace()).Str("topic", g.GetTopic())
+	r.Bytes("start", g.GetStart()).Bytes("end", g.GetEnd())
+	r.Num("span_epoch", int64(g.GetSpanEpoch())).Num("config_epoch", int64(g.GetConfigEpoch()))
+	r.Str("state", g.GetState()).Str("protocol", g.GetProtocol()).List("replicas", g.GetReplicas()).
+		List("learners", g.GetLearners())
+	if stale {
+		return r.Flag("stale", true)
+	}
+	r.Node("leader", g.GetLeader())
+	r.Num("bytes", int64(g.GetBytes())).As("size", cli.ByteCount(g.GetBytes()))
+	r.Num("live_bytes", int64(g.GetLiveBytes())).As("live", cli.ByteCount(g.GetLiveBytes()))
+	r.Num("old_bytes", int64(g.GetOldBytes())).As("old", cli.ByteCount(g.GetOldBytes()))
+	r.Num("ops_per_s", int64(g.GetOpsPerS())).Named("ops/s")
+	next := ""
+	if g.GetNextDueMs() != 0 {
+		next = cli.ClockText(g.GetNextDueMs(), time.Local)
+	}
+	return r.Num("next_due_ms", g.GetNextDueMs()).As("next event due", next)
 }
 
 func newRoutingCommand(a *cli.App) *cobra.Command {
@@ -221,12 +241,12 @@ func newRoutingCommand(a *cli.App) *cobra.Command {
 }
 
 func rangesOf(
-	ctx context.Context, c *client.Client, keyspace, topic string, key []string,
+	ctx context.Context, from *client.Cluster, keyspace, topic string, key []string,
 ) ([]*almanacv1.RangeInfo, error) {
 	if len(key) == 0 {
-		return c.Cluster.Ranges(ctx, keyspace, topic)
+		return from.Ranges(ctx, keyspace, topic)
 	}
-	g, err := c.Cluster.RangeOf(ctx, keyspace, []byte(key[0]))
+	g, err := from.RangeOf(ctx, keyspace, []byte(key[0]))
 	return []*almanacv1.RangeInfo{g}, err
 }
 

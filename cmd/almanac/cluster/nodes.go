@@ -25,31 +25,42 @@ func newNodesCommand(a *cli.App) *cobra.Command {
   suspect   the node has been unresponsive for 3 seconds
   down      the node has been unresponsive for longer than the cluster setting "down-after"
   draining  the node is transferring its replicas or its leader roles to other nodes
-  drained   the node has finished draining`,
+  drained   the node has finished draining
+
+If the cluster has no quorum, the command prints the last known nodes, marked as stale, and then
+fails. The column ALIVE then shows whether the responding node can reach each node.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				nodes, err := c.Cluster.Nodes(cmd.Context())
-				if err != nil {
-					return err
-				}
-				records := make([]*cli.Record, len(nodes))
-				for i, n := range nodes {
-					r := &cli.Record{}
-					r.Num("node_id", int64(n.GetNodeId())).Named("node").Str("address", n.GetAddress()).
-						Str("peer", n.GetPeerAddress())
-					r.Flag("alive", n.GetAlive()).Str("state", n.GetState()).Str("locality", n.GetLocality())
-					r.Num("ranges", int64(n.GetRanges())).Num("leaders", int64(n.GetLeaders())).
-						Num("heads", int64(n.GetHeads())).Num("tails", int64(n.GetTails())).
-						Num("replicas", int64(n.GetReplicas())).Num("learners", int64(n.GetLearners()))
-					r.Num("bytes", int64(n.GetBytes())).As("size", cli.ByteCount(n.GetBytes()))
-					r.Num("free_bytes", int64(n.GetFreeBytes())).As("free", cli.ByteCount(n.GetFreeBytes()))
-					records[i] = r.Str("version", n.GetVersion())
-				}
-				return a.List(records)
+				return showCurrentOrStale(c, func(from *client.Cluster, stale bool) error {
+					nodes, err := from.Nodes(cmd.Context())
+					if err != nil {
+						return err
+					}
+					records := make([]*cli.Record, len(nodes))
+					for i, n := range nodes {
+						records[i] = nodeListRecord(n, stale)
+					}
+					return a.List(records)
+				})
 			})
 		},
 	}
+}
+
+func nodeListRecord(n *almanacv1.Node, stale bool) *cli.Record {
+	r := &cli.Record{}
+	r.Num("node_id", int64(n.GetNodeId())).Named("node").Str("address", n.GetAddress()).Str("peer", n.GetPeerAddress())
+	r.Flag("alive", n.GetAlive()).Str("state", n.GetState()).Str("locality", n.GetLocality())
+	if stale {
+		return r.Str("version", n.GetVersion()).Flag("stale", true)
+	}
+	r.Num("ranges", int64(n.GetRanges())).Num("leaders", int64(n.GetLeaders())).
+		Num("heads", int64(n.GetHeads())).Num("tails", int64(n.GetTails())).
+		Num("replicas", int64(n.GetReplicas())).Num("learners", int64(n.GetLearners()))
+	r.Num("bytes", int64(n.GetBytes())).As("size", cli.ByteCount(n.GetBytes()))
+	r.Num("free_bytes", int64(n.GetFreeBytes())).As("free", cli.ByteCount(n.GetFreeBytes()))
+	return r.Str("version", n.GetVersion())
 }
 
 func newJoinCommand(a *cli.App) *cobra.Command {

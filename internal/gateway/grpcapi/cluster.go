@@ -59,13 +59,13 @@ func (s *clusterServer) Overview(
 
 // Nodes implements almanacv1.ClusterServer.
 func (s *clusterServer) Nodes(ctx context.Context, r *almanacv1.NodesRequest) (*almanacv1.NodesResponse, error) {
-	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	reports, err := s.nodeReports(ctx, r.LastKnown)
 	if err != nil {
 		return nil, s.status(err)
 	}
 	resp := &almanacv1.NodesResponse{}
-	for i := range reply.Reports {
-		resp.Nodes = append(resp.Nodes, apimsg.Node(&reply.Reports[i]))
+	for i := range reports {
+		resp.Nodes = append(resp.Nodes, apimsg.Node(&reports[i]))
 	}
 	slices.SortFunc(resp.Nodes, func(a, b *almanacv1.Node) int { return cmp.Compare(a.NodeId, b.NodeId) })
 	resp.Total = uint32(len(resp.Nodes))
@@ -74,10 +74,43 @@ func (s *clusterServer) Nodes(ctx context.Context, r *almanacv1.NodesRequest) (*
 	return resp, nil
 }
 
+func (s *clusterServer) nodeReports(ctx context.Context, lastKnown bool) ([]wire.NodeReport, error) {
+	if lastKnown {
+		return s.lastKnownNodes(ctx), nil
+	}
+	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
+	if err != nil {
+		return nil, err
+	}
+	return reply.Reports, nil
+}
+
+// rangeSource supplies the records from which Ranges builds its response.
+type rangeSource interface {
+	keyspace(ctx context.Context, name string) (*catalogue.Keyspace, error)
+	topic(ctx context.Context, name string) (catalogue.Topic, error)
+	view(ctx context.Context, records base.Span, limit int64) (*view, error)
+}
+
+// currentRanges is the rangeSource that reads linearizably, and therefore needs a quorum.
+type currentRanges struct{ *clusterServer }
+
+func (s currentRanges) keyspace(ctx context.Context, name string) (*catalogue.Keyspace, error) {
+	return keyspaceNamed(ctx, s.catalogue, name)
+}
+
+func (s currentRanges) topic(ctx context.Context, name string) (catalogue.Topic, error) {
+	return s.events.Topic(ctx, name)
+}
+
 // Ranges implements almanacv1.ClusterServer.
 func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) (*almanacv1.RangesResponse, error) {
 	if r.Largest > 0 || len(r.RangeIds) > 0 {
 		return s.largest(ctx, r)
+	}
+	var source rangeSource = currentRanges{s}
+	if r.LastKnown {
+		source = s.lastKnownCatalogue(ctx)
 	}
 	records, limit := catalogue.RangesSpan(), int64(maxRangesPerPage)
 	if r.Limit > 0 {
@@ -85,7 +118,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	}
 	var keyspace base.KeyspaceID
 	if r.Keyspace != "" || r.Key != nil {
-		k, err := keyspaceNamed(ctx, s.catalogue, cmp.Or(r.Keyspace, "default"))
+		k, err := source.keyspace(ctx, cmp.Or(r.Keyspace, "default"))
 		if err != nil {
 			return nil, s.status(err)
 		}
@@ -93,7 +126,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	}
 	var wanted base.TopicID
 	if r.Topic != "" {
-		t, err := s.events.Topic(ctx, r.Topic)
+		t, err := source.topic(ctx, r.Topic)
 		if err != nil {
 			return nil, s.status(err)
 		}
@@ -109,7 +142,7 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 	if len(r.Page) > 0 {
 		records.Start = slices.MaxFunc([][]byte{records.Start, catalogue.RangesAfter(r.Page).Start}, bytes.Compare)
 	}
-	v, err := s.view(ctx, records, limit)
+	v, err := source.view(ctx, records, limit)
 	if err != nil {
 		return nil, s.status(err)
 	}
@@ -127,7 +160,9 @@ func (s *clusterServer) Ranges(ctx context.Context, r *almanacv1.RangesRequest) 
 			info := v.info(d)
 			info.Start, info.End = s.visibleKey(ctx, info.Keyspace, info.Start), s.visibleKey(ctx,
 				info.Keyspace, info.End)
-			if owned != nil {
+			if r.LastKnown {
+				info.State, info.TargetReplicas = unknownState, 0
+			} else if owned != nil {
 				if info.Why, err = s.explainPlacement(ctx, v, d); err != nil {
 					return nil, s.status(err)
 				}
@@ -149,7 +184,9 @@ func (s *clusterServer) largest(ctx context.Context, r *almanacv1.RangesRequest)
 			"the fields \"largest\" and \"range_ids\" can each select at most %d ranges",
 			maxSortedRanges).WithRemedy("request fewer ranges"))
 	}
-	page := &almanacv1.RangesRequest{Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page}
+	page := &almanacv1.RangesRequest{
+		Keyspace: r.Keyspace, Topic: r.Topic, Key: r.Key, Page: r.Page, LastKnown: r.LastKnown,
+	}
 	limit, resp := cmp.Or(int(r.Largest), maxSortedRanges), &almanacv1.RangesResponse{}
 	for {
 		part, err := s.Ranges(ctx, page)
@@ -287,16 +324,14 @@ type leaderReport struct {
 // span `records`, their leaders, and all topics and keyspaces. The argument `limit` is the maximum
 // number of ranges; 0 means no limit.
 func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
-	v := &view{leaders: make(map[base.RangeID]leaderReport)}
-	var err error
-	if v.ranges, err = s.catalogue.Ranges(ctx, records, limit); err != nil {
+	ranges, err := s.catalogue.Ranges(ctx, records, limit)
+	if err != nil {
 		return nil, err
 	}
-	if n := len(v.ranges); limit > 0 && n == int(limit) {
-		last := v.ranges[n-1].Span
-		records.End, v.next = append(catalogue.RangeKey(last), 0), last.End
+	v := newView(ranges, limit)
+	if v.next != nil {
+		records.End = append(catalogue.RangeKey(base.Span{End: v.next}), 0)
 	}
-	slices.SortFunc(v.ranges, func(a, b base.RangeDescriptor) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
 	reply, err := s.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Reports: true, Of: records})
 	if err != nil {
 		return nil, err
@@ -309,6 +344,17 @@ func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64
 	return v, err
 }
 
+// newView returns a view without reports and owners. The ranges are one page of the catalogue,
+// which is full if it has `limit` ranges.
+func newView(ranges []base.RangeDescriptor, limit int64) *view {
+	v := &view{ranges: ranges, leaders: make(map[base.RangeID]leaderReport)}
+	if n := len(ranges); limit > 0 && n == int(limit) {
+		v.next = ranges[n-1].Span.End
+	}
+	slices.SortFunc(v.ranges, func(a, b base.RangeDescriptor) int { return bytes.Compare(a.Span.Start, b.Span.Start) })
+	return v
+}
+
 func (s *clusterServer) owners(ctx context.Context) (o owners, err error) {
 	topics, err := s.events.Topics(ctx)
 	if err != nil {
@@ -318,14 +364,18 @@ func (s *clusterServer) owners(ctx context.Context) (o owners, err error) {
 	if err != nil {
 		return o, err
 	}
-	o = owners{make(map[base.TopicID]catalogue.Topic), make(map[base.KeyspaceID]catalogue.Keyspace)}
+	return newOwners(topics, keyspaces), nil
+}
+
+func newOwners(topics []catalogue.Topic, keyspaces []catalogue.Keyspace) owners {
+	o := owners{make(map[base.TopicID]catalogue.Topic), make(map[base.KeyspaceID]catalogue.Keyspace)}
 	for _, t := range topics {
 		o.topics[t.ID] = t
 	}
 	for _, k := range keyspaces {
 		o.keyspaces[k.ID] = k
 	}
-	return o, nil
+	return o
 }
 
 func keyspaceNamed(ctx context.Context, c Catalogue, name string) (*catalogue.Keyspace, error) {
