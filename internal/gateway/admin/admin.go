@@ -103,6 +103,7 @@ func New(o Options) *Server {
 	s.registry.MustRegister(
 		collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+		healthState{s},
 		state{s},
 	)
 	s.http = &http.Server{
@@ -141,13 +142,19 @@ func (s *Server) AccessControlEnabled() bool {
 }
 
 // requireGrant wraps the handler `next`, so that it serves only callers with the given permission.
-func (s *Server) requireGrant(need rbac.Grant, next http.Handler) http.Handler {
+// If the node cannot confirm the caller's permissions, the handler `public` responds instead,
+// unless it is nil.
+func (s *Server) requireGrant(need rbac.Grant, next, public http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch g := s.authorizer.Load(); {
 		case g != nil:
 			ctx := auth.WithHeader(r.Context(), r.Header)
 			if err := g.Authorize(ctx, r.URL.Path, auth.Always(need), nil); err != nil {
-				writeText(w, deniedStatus(err), explain(err))
+				if public != nil && fault.KindOf(err) == fault.Unavailable {
+					public.ServeHTTP(w, r)
+				} else {
+					writeText(w, deniedStatus(err), explain(err))
+				}
 				return
 			}
 			g.BeginAudit(ctx, r.URL.Path, []rbac.Grant{need}).End(nil, nil, nil)
@@ -199,16 +206,23 @@ func (s *Server) routes() http.Handler {
 		"": pprof.Index, "profile": pprof.Profile, "trace": pprof.Trace,
 	} {
 		// Profiles can reveal user data, so they require the admin permission.
-		mux.Handle("GET /debug/pprof/"+path, s.requireGrant(rbac.OnCluster(rbac.Admin), profile))
+		mux.Handle("GET /debug/pprof/"+path, s.requireGrant(rbac.OnCluster(rbac.Admin), profile, nil))
 	}
-	mux.Handle("GET /metrics", s.requireGrant(rbac.OnCluster(rbac.View),
-		promhttp.HandlerFor(s.registry, promhttp.HandlerOpts{
-			ErrorLog:            slog.NewLogLogger(s.opts.Logger.Handler(), slog.LevelWarn),
-			ErrorHandling:       promhttp.ContinueOnError,
-			MaxRequestsInFlight: 4,
-			Timeout:             20 * time.Second,
-		})))
+	// A node without a quorum cannot confirm permissions, and that is when the alerts must fire.
+	public := prometheus.NewRegistry()
+	public.MustRegister(healthState{s})
+	mux.Handle("GET /metrics",
+		s.requireGrant(rbac.OnCluster(rbac.View), s.metricsHandler(s.registry), s.metricsHandler(public)))
 	return mux
+}
+
+func (s *Server) metricsHandler(of prometheus.Gatherer) http.Handler {
+	return promhttp.HandlerFor(of, promhttp.HandlerOpts{
+		ErrorLog:            slog.NewLogLogger(s.opts.Logger.Handler(), slog.LevelWarn),
+		ErrorHandling:       promhttp.ContinueOnError,
+		MaxRequestsInFlight: 4,
+		Timeout:             20 * time.Second,
+	})
 }
 
 // withAPI routes API requests to the handler set by SetAPI. It passes all other requests to the

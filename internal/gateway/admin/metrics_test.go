@@ -222,7 +222,7 @@ func TestSummary(t *testing.T) {
 	ahead.Applied.Index, ahead.Commit = 9, 8
 	got := summarize([]*replica.Visible{follower, led, elected, ahead}, 3000)
 	want := summary{
-		held: 4, led: 2, serving: 1, leaderless: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000,
+		held: 4, led: 2, serving: 1, applyLag: 20, uncommitted: 5, old: 70, sessions: 3, overdueMS: 2000,
 		dispatch: led.Dispatch,
 	}
 	if got != want {

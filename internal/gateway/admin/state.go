@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"slices"
 	"strconv"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -22,9 +23,49 @@ type state struct{ *Server }
 // Describe implements prometheus.Collector.
 func (s state) Describe(ch chan<- *prometheus.Desc) {
 	for _, m := range table {
-		if m.desc != nil {
+		if m.desc != nil && !slices.Contains(healthMetrics, m) {
 			ch <- m.desc
 		}
+	}
+}
+
+// healthState is the collector of the metrics that reveal no more than the health checks and the
+// index page, which need no credentials.
+type healthState struct{ *Server }
+
+var healthMetrics = []*metric{nodeInfo, nodeUp, nodeMember, nodeDiskScarce, rangesLeaderless, oraclePhase}
+
+// Describe implements prometheus.Collector.
+func (s healthState) Describe(ch chan<- *prometheus.Desc) {
+	for _, m := range healthMetrics {
+		ch <- m.desc
+	}
+}
+
+// Collect implements prometheus.Collector.
+func (s healthState) Collect(metrics chan<- prometheus.Metric) {
+	ch, m := sink(metrics), s.joined()
+	ch.put(nodeInfo, 1, s.opts.Version)
+	ch.put(nodeUp, boolValue(s.opts.Failed() == nil))
+	ch.put(nodeMember, boolValue(m != nil))
+	if s.opts.Disk != nil {
+		ch.put(nodeDiskScarce, boolValue(s.disk().LowDisk()))
+	}
+	if m == nil {
+		return
+	}
+	leaderless, phase := 0, oracle.Idle
+	for _, v := range m.Replicas() {
+		if v.Leader == 0 {
+			leaderless++
+		}
+		if v.Oracle != nil {
+			phase = v.Oracle.Phase
+		}
+	}
+	ch.put(rangesLeaderless, float64(leaderless))
+	for p := oracle.Idle; p <= oracle.Issuing; p++ {
+		ch.put(oraclePhase, boolValue(p == phase), p.String())
 	}
 }
 
@@ -49,8 +90,6 @@ func boolValue(b bool) float64 {
 // Collect implements prometheus.Collector.
 func (s state) Collect(metrics chan<- prometheus.Metric) {
 	ch := sink(metrics)
-	ch.put(nodeInfo, 1, s.opts.Version)
-	ch.put(nodeUp, boolValue(s.opts.Failed() == nil))
 	ch.put(nodeMemoryLimit, float64(s.opts.Memory))
 	if s.opts.Parts != nil {
 		for _, p := range s.opts.Parts() {
@@ -64,7 +103,6 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 		c := s.disk()
 		ch.put(nodeDiskSize, float64(c.DiskTotal))
 		ch.put(nodeDiskFree, float64(c.DiskFree))
-		ch.put(nodeDiskScarce, boolValue(c.LowDisk()))
 	}
 	if s.opts.LogDropped != nil {
 		ch.put(nodeLogDropped, float64(s.opts.LogDropped()))
@@ -79,7 +117,6 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 		ch.put(stateBytes, float64(s.opts.StoreBytes()))
 	}
 	m := s.joined()
-	ch.put(nodeMember, boolValue(m != nil))
 	if m == nil {
 		return
 	}
@@ -88,7 +125,6 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	ch.put(rangesHeld, float64(sum.held))
 	ch.put(rangesLed, float64(sum.led))
 	ch.put(rangesServing, float64(sum.serving))
-	ch.put(rangesLeaderless, float64(sum.leaderless))
 	ch.put(rangesApplyLag, float64(sum.applyLag))
 	ch.put(rangesUncommitted, float64(sum.uncommitted))
 	ch.put(historyBytes, float64(sum.old))
@@ -157,19 +193,19 @@ func (s state) collectBacklogs(ch sink, m Member, load *dispatch.Load) {
 
 // summary aggregates the status of all replicas on a node.
 type summary struct {
-	held, led, serving, leaderless int
-	applyLag, uncommitted          uint64                // in log entries; the maximum over all replicas
-	dirty                          int                   // log entries that chain replicas have not applied yet
-	roles                          [base.RoleOut + 1]int // number of chain replicas in each role
-	old                            int64                 // bytes of old versions of keys
-	locks                          uint64                // number of transaction locks
-	keyLeases                      int
-	lockedMS                       int64 // age of the oldest lock
-	lockWaiters                    int   // commands in lock wait queues
-	sessions                       int
-	dispatch                       dispatch.Load
-	overdueMS                      int64
-	oracle                         *oracle.Status // nil if the oracle runs on another node
+	held, led, serving    int
+	applyLag, uncommitted uint64                // in log entries; the maximum over all replicas
+	dirty                 int                   // log entries that chain replicas have not applied yet
+	roles                 [base.RoleOut + 1]int // number of chain replicas in each role
+	old                   int64                 // bytes of old versions of keys
+	locks                 uint64                // number of transaction locks
+	keyLeases             int
+	lockedMS              int64 // age of the oldest lock
+	lockWaiters           int   // commands in lock wait queues
+	sessions              int
+	dispatch              dispatch.Load
+	overdueMS             int64
+	oracle                *oracle.Status // nil if the oracle runs on another node
 }
 
 // openEvents counts the events whose guard is waiting to be evaluated. A guard is a condition on
@@ -193,9 +229,6 @@ func openEvents(m Member, replicas []*replica.Visible) (n int) {
 func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 	s.held = len(replicas)
 	for _, v := range replicas {
-		if v.Leader == 0 {
-			s.leaderless++
-		}
 		if v.Place.Epoch != 0 { // the replica uses chain replication
 			s.dirty += v.Clean.Dirty()
 			role := v.Place.Role
@@ -238,13 +271,6 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 }
 
 func collectOracle(ch sink, o *oracle.Status) {
-	var now oracle.Phase // the zero value is oracle.Idle
-	if o != nil {
-		now = o.Phase
-	}
-	for p := oracle.Idle; p <= oracle.Issuing; p++ {
-		ch.put(oraclePhase, boolValue(p == now), p.String())
-	}
 	if o == nil {
 		return
 	}

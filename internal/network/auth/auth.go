@@ -269,7 +269,7 @@ func (g *Authorizer) checkStale(r *accessState) error {
 	if r.rootOnly || g.opts.Mono() >= clock.Mono(r.until.Load()) {
 		return fault.New(fault.Unavailable,
 			"this node cannot confirm that its cached permissions are current, so it serves only the user root").
-			WithRemedy("check that a majority of the nodes is running: almanac cluster status")
+			WithRemedy("check that a majority of the nodes is running; root can do so with `almanac cluster nodes`")
 	}
 	return nil
 }

@@ -350,7 +350,7 @@ func TestAuthenticationDuringOutage(t *testing.T) {
 		{"ann", ann, http.StatusServiceUnavailable},
 		{"anonymous", "", http.StatusServiceUnavailable},
 	} {
-		if code, _ := s.request("GET", "/metrics", "", "Authorization", "Bearer "+x.token); code != x.want {
+		if code, _ := s.request("GET", "/debug/pprof/", "", "Authorization", "Bearer "+x.token); code != x.want {
 			t.Errorf("%s without a quorum: status %d, want %d", x.name, code, x.want)
 		}
 	}
