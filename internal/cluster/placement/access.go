@@ -73,11 +73,17 @@ type permissionsReport struct {
 // node stopped sending heartbeats before the change.
 func (t *owners) awaitPermissions(r *request, change uint64, ends clock.Mono) {
 	var lagging []base.NodeID
+	// While access control stays disabled, a dead node has nothing to enforce. Live nodes must
+	// still confirm, so that they accept new credentials.
+	skipDead := ends == never && !t.view.Catalogue.Rules.On && t.view.Complete(t.now)
 	last := t.now // when the old permissions will have expired on every node
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		known, until := t.permissions[n.Node], ends
 		if ends != never { // the previous leader may have renewed the node's permissions until this term began
 			until = min(ends, max(known.reportedAt, t.view.Since).Add(wire.PermissionsValidity))
+		}
+		if skipDead && !t.view.Alive(n.Node, t.now) {
+			continue
 		}
 		if known.change < change && until > t.now {
 			lagging, last = append(lagging, n.Node), max(last, until)

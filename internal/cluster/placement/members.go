@@ -55,6 +55,7 @@ func (t *planner) plan() {
 	t.chains.execute(append(steps, pass.ProtocolChanges()...))
 	t.chains.endLogs(pass.Endings())
 	t.owners.resumeDeletions()
+	t.removeReplaced()
 	t.operators.endMoves(pass.Ended())
 	t.sizes.splitLarge(pass.Large())
 	t.sizes.splitHot(pass.Hot())

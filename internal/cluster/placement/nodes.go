@@ -29,6 +29,7 @@ func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 		return fault.New(fault.NotFound, "the cluster has no node %d",
 			req.Node).WithRemedy("see `almanac cluster nodes`")
 	}
+	respond := func(err error) { r.respond(&wire.PlacementReply{Reports: t.reports(base.Span{})}, err) }
 	ops := []mvcc.Op{remove(base.PointSpan(catalogue.DrainKey(req.Node)))}
 	switch req.Do {
 	case wire.DrainNode, wire.DrainLeaders:
@@ -46,13 +47,32 @@ func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 		if err := t.view.MayRemove(req.Node, t.now); err != nil {
 			return err
 		}
-		ops = append(ops, remove(base.PointSpan(catalogue.NodeKey(req.Node))))
+		t.removeNode(req.Node, respond)
+		return nil
 	}
-	t.write(ops, func(_ base.Timestamp, err error) {
-		if err == nil && t.removed(req.Node) {
-			t.view.Forget(req.Node)
-		}
-		r.respond(&wire.PlacementReply{Reports: t.reports(base.Span{})}, err)
-	})
+	t.write(ops, func(_ base.Timestamp, err error) { respond(err) })
 	return nil
+}
+
+// removeNode deletes a node's records from the catalogue, and then forgets its reports.
+func (t *term) removeNode(id base.NodeID, done func(error)) {
+	ops := []mvcc.Op{remove(base.PointSpan(catalogue.DrainKey(id))), remove(base.PointSpan(catalogue.NodeKey(id)))}
+	t.write(ops, func(_ base.Timestamp, err error) {
+		if err == nil {
+			t.view.Forget(id)
+		}
+		done(err)
+	})
+}
+
+// removeReplaced removes a node that a new node has replaced. Its record would otherwise count as
+// an unreachable node forever, and would delay permission changes and upgrades.
+func (t *term) removeReplaced() {
+	if t.writing { // a later planning pass retries
+		return
+	}
+	if id := t.view.Replaced(); id != 0 {
+		t.opts.Logger.Info("removing a node, because a new node has taken its address and its ranges", "node", id)
+		t.removeNode(id, func(error) {})
+	}
 }

@@ -248,7 +248,9 @@ func TestRegister(t *testing.T) {
 		r, err := p.do(&wire.PlacementRequest{
 			Register: &base.NodeDescriptor{Peer: "e:1", Address: "e:10", Instance: instance},
 		})
-		if err != nil || r.Node != 6 || r.Nodes[5].Instance != instance {
+		if err != nil || r.Node != 6 || !slices.ContainsFunc(r.Nodes, func(n base.NodeDescriptor) bool {
+			return n.Node == 6 && n.Instance == instance
+		}) {
 			t.Errorf("%+v, %v", r, err)
 		}
 	}

@@ -16,6 +16,9 @@ import (
 type Directory struct {
 	mu    sync.RWMutex
 	nodes map[base.NodeID]base.NodeDescriptor
+	// members is the placement service's latest list of nodes, or nil if none has arrived. The map
+	// `nodes` also keeps removed nodes, so that placement can tell them to exit.
+	members map[base.NodeID]bool
 }
 
 // NewDirectory returns a directory that contains the nodes from all the given lists.
@@ -81,6 +84,28 @@ func (d *Directory) List() []base.NodeDescriptor {
 	return slices.SortedFunc(maps.Values(d.nodes), func(a, b base.NodeDescriptor) int {
 		return cmp.Compare(a.Node, b.Node)
 	})
+}
+
+// SetMembers records the placement service's list of all nodes. It ignores an empty list, which
+// means that the list has not changed.
+func (d *Directory) SetMembers(list []base.NodeDescriptor) {
+	if len(list) == 0 {
+		return
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.members = make(map[base.NodeID]bool, len(list))
+	for _, n := range list {
+		d.members[n.Node] = true
+	}
+}
+
+// Members is like List, but omits the nodes that are known to have been removed.
+func (d *Directory) Members() []base.NodeDescriptor {
+	list := d.List()
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return slices.DeleteFunc(list, func(n base.NodeDescriptor) bool { return d.members != nil && !d.members[n.Node] })
 }
 
 // Peer returns a node's peer address, and whether it is known.

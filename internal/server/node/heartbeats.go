@@ -74,6 +74,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			return err
 		}
 		h.learn(reply.Nodes)
+		h.directory.SetMembers(reply.Nodes)
 		h.connected()
 		system = reply.System
 		// If this fails, the next heartbeat retries it.

@@ -25,7 +25,7 @@ func (s status) Status() diagnosis.NodeStatus {
 		RSSBytes:  rssBytes(),
 		HeapBytes: heapState().objects,
 		System:    s.systemRange(),
-		Nodes:     s.directory.List(),
+		Nodes:     s.directory.Members(),
 		Recovered: s.txns.Recovered(),
 	}
 	for _, v := range s.store.Replicas() {
@@ -140,10 +140,8 @@ func (s etcdStatus) othersFull(ctx context.Context) (full []base.NodeID) {
 
 // Members implements etcd.Node.
 func (s etcdStatus) Members(ctx context.Context, linearizable bool) ([]base.NodeDescriptor, error) {
-	if !linearizable {
-		if known := s.node.self.Identity().Known; len(known) > 0 {
-			return known, nil
-		}
+	if !linearizable && len(s.node.self.Identity().Known) > 0 {
+		return s.directory.Members(), nil
 	}
 	reply, err := s.router.CallPlacement(ctx, &wire.PlacementRequest{Reports: true})
 	if err != nil {

@@ -103,6 +103,17 @@ func (v *View) gone(id base.NodeID, now clock.Mono) bool {
 	return now.Sub(lastHeard) > v.DownAfter
 }
 
+// Replaced returns a node whose address a new node has taken over, and that is no longer a member
+// of any range. It returns 0 if there is none.
+func (v *View) Replaced() base.NodeID {
+	for _, n := range v.Catalogue.Nodes.All() {
+		if n.Peer == "" && v.tallies[n.Node].replicas == 0 {
+			return n.Node
+		}
+	}
+	return 0
+}
+
 // mayLead reports whether a node is eligible to receive range leadership.
 func (v *View) mayLead(id base.NodeID, now clock.Mono) bool {
 	return v.Alive(id, now) && !v.Nodes[id].Stopping && !v.Nodes[id].Capacity.LowDisk() && v.drain(id) == nil
