@@ -309,6 +309,7 @@ func TestHarmfulOpenTelemetryVariablesAreRejected(t *testing.T) {
 		"OTEL_EXPORTER_OTLP_HEADERS":     "Authorization: Bearer secret",
 		"OTEL_BSP_SCHEDULE_DELAY":        "0",
 		"OTEL_BSP_MAX_EXPORT_BATCH_SIZE": "-1",
+		"OTEL_METRIC_EXPORT_INTERVAL":    "9999999999999",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Setenv(name, value)

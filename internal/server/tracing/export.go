@@ -3,6 +3,9 @@ package tracing
 import (
 	"context"
 	"log/slog"
+	"os"
+	"reflect"
+	"strconv"
 	"sync/atomic"
 	"time"
 
@@ -27,21 +30,45 @@ func newCollectorLink(running context.Context, logger *slog.Logger) *collectorLi
 	return &collectorLink{running: running, logger: logger, failures: rate.Sometimes{Interval: time.Minute}}
 }
 
-// run calls an export function, and reports whether it succeeded.
-func (l *collectorLink) run(ctx context.Context, export func(context.Context) error) bool {
+// run calls an export function, and logs and returns its error.
+func (l *collectorLink) run(ctx context.Context, export func(context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(l.running, cancel)()
 	err := export(ctx)
 	if err != nil {
 		l.failures.Do(func() {
+			message := "cannot export to the OpenTelemetry collector; check --otlp-endpoint"
+			if _, partial := rejectedItems(err); partial {
+				message = "the OpenTelemetry collector accepted an export with a warning"
+			}
 			// The error can quote the collector's whole response.
 			text := err.Error()
-			l.logger.Warn("cannot export to the OpenTelemetry collector; check --otlp-endpoint",
-				"err", text[:min(len(text), 500)])
+			l.logger.Warn(message, "err", text[:min(len(text), 500)])
 		})
 	}
-	return err == nil
+	return err
+}
+
+// rejectedItems reports whether err is a partial success of OTLP, and how many items the collector
+// has rejected. The exporters do not export that error's type, so it takes reflection to read it.
+func rejectedItems(err error) (n int64, partial bool) {
+	switch e := err.(type) {
+	case interface{ Unwrap() error }:
+		return rejectedItems(e.Unwrap())
+	case interface{ Unwrap() []error }:
+		for _, cause := range e.Unwrap() {
+			if n, partial := rejectedItems(cause); partial {
+				return n, true
+			}
+		}
+	}
+	if v := reflect.ValueOf(err); v.Kind() == reflect.Struct {
+		if field := v.FieldByName("RejectedItems"); field.CanInt() {
+			return field.Int(), true
+		}
+	}
+	return 0, false
 }
 
 // spanQueue is the SDK's batch processor with a count of the spans that it loses. It drops a span
@@ -54,7 +81,13 @@ type spanQueue struct {
 
 func newSpanQueue(e sdktrace.SpanExporter, l *collectorLink, dropped func(int)) *spanQueue {
 	q := &spanQueue{dropped: dropped}
-	q.SpanProcessor = sdktrace.NewBatchSpanProcessor(spanSender{e, l, q}, sdktrace.WithMaxQueueSize(maxQueuedSpans))
+	// Set the batch size too, because the SDK would derive it from OTEL_BSP_MAX_QUEUE_SIZE.
+	batchSize, err := strconv.Atoi(os.Getenv("OTEL_BSP_MAX_EXPORT_BATCH_SIZE"))
+	if err != nil {
+		batchSize = sdktrace.DefaultMaxExportBatchSize
+	}
+	q.SpanProcessor = sdktrace.NewBatchSpanProcessor(spanSender{e, l, q},
+		sdktrace.WithMaxQueueSize(maxQueuedSpans), sdktrace.WithMaxExportBatchSize(min(batchSize, maxQueuedSpans)))
 	return q
 }
 
@@ -77,7 +110,10 @@ type spanSender struct {
 // ExportSpans implements sdktrace.SpanExporter.
 func (s spanSender) ExportSpans(ctx context.Context, batch []sdktrace.ReadOnlySpan) error {
 	s.queue.queued.Add(-int64(len(batch)))
-	if !s.link.run(ctx, func(ctx context.Context) error { return s.SpanExporter.ExportSpans(ctx, batch) }) {
+	err := s.link.run(ctx, func(ctx context.Context) error { return s.SpanExporter.ExportSpans(ctx, batch) })
+	if n, partial := rejectedItems(err); partial {
+		s.queue.dropped(int(min(max(n, 0), int64(len(batch)))))
+	} else if err != nil {
 		s.queue.dropped(len(batch))
 	}
 	return nil
@@ -90,6 +126,6 @@ type metricSender struct {
 
 // Export implements sdkmetric.Exporter.
 func (s metricSender) Export(ctx context.Context, m *metricdata.ResourceMetrics) error {
-	s.link.run(ctx, func(ctx context.Context) error { return s.Exporter.Export(ctx, m) })
+	_ = s.link.run(ctx, func(ctx context.Context) error { return s.Exporter.Export(ctx, m) }) // run has logged it
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
 	"net/url"
 	"os"
 	"slices"
@@ -33,6 +34,9 @@ import (
 
 // shutdownTimeout is how long a stopping node waits for its last export.
 const shutdownTimeout = time.Second
+
+// maxIntervalMS is the longest interval that the SDK can convert to a duration without an overflow.
+const maxIntervalMS = math.MaxInt64 / int64(time.Millisecond)
 
 // Options configure an Exporter.
 type Options struct {
@@ -75,6 +79,11 @@ func CheckEnvironment() error {
 			if n, err := strconv.Atoi(text); err != nil || n <= 0 {
 				return fault.New(fault.Invalid, "%s must be a positive whole number", name)
 			}
+		}
+	}
+	for _, name := range []string{"OTEL_BSP_SCHEDULE_DELAY", "OTEL_METRIC_EXPORT_INTERVAL"} {
+		if ms, err := strconv.ParseInt(os.Getenv(name), 10, 64); err == nil && ms > maxIntervalMS {
+			return fault.New(fault.Invalid, "%s must be at most %d milliseconds", name, maxIntervalMS)
 		}
 	}
 	for _, signal := range []string{"", "TRACES_", "METRICS_"} {
