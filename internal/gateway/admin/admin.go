@@ -53,8 +53,6 @@ type Options struct {
 	// CertificateExpiry returns when the node's certificate expires, or the zero time if the node
 	// has no certificate.
 	CertificateExpiry func() time.Time
-	// StoreBytes returns the size of the state store on disk.
-	StoreBytes func() uint64
 	// SlowRequest is the duration above which a call is logged. 0 turns that log off.
 	SlowRequest time.Duration
 }

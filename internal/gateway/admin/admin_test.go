@@ -54,6 +54,7 @@ func (c *cluster) WatchStats() watch.Stats      { return watch.Stats{} }
 func (c *cluster) Reads() store.Reads           { return c.reads }
 
 func (c *cluster) LastBackup() (base.Timestamp, bool) { return 0, true }
+func (c *cluster) StateBytes() (uint64, error)        { return 40, nil }
 
 // OpenEvents has two for each range.
 func (c *cluster) OpenEvents(_ base.RangeID, fn func(store.OpenEvent) bool) error {

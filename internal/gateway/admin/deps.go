@@ -23,6 +23,8 @@ type Member interface {
 	// LastBackup returns the timestamp of the cluster's last successful backup, if this node knows
 	// it.
 	LastBackup() (at base.Timestamp, known bool)
+	// StateBytes estimates the size of the state store's files.
+	StateBytes() (uint64, error)
 	// Reads returns statistics about the reads that this node's replicas have served.
 	Reads() store.Reads
 	// WatchStats returns statistics about the watches that this node serves.

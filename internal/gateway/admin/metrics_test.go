@@ -79,7 +79,6 @@ func exercised(m Member) *Server {
 			return []MemoryPart{{Name: "requests", Budget: 10, Used: 1, Counted: true}}
 		},
 		Disk:              func() (uint64, uint64) { return 100, 60 },
-		StoreBytes:        func() uint64 { return 40 },
 		LogDropped:        func() uint64 { return 3 },
 		AuditLost:         func() uint64 { return 4 },
 		CertificateExpiry: func() time.Time { return time.Unix(5, 0) },

@@ -113,12 +113,12 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	if s.opts.CertificateExpiry != nil {
 		ch.put(nodeCertificate, float64(max(s.opts.CertificateExpiry().Unix(), 0)))
 	}
-	if s.opts.StoreBytes != nil {
-		ch.put(stateBytes, float64(s.opts.StoreBytes()))
-	}
 	m := s.joined()
 	if m == nil {
 		return
+	}
+	if size, err := m.StateBytes(); err == nil { // other components report a failure of the store
+		ch.put(stateBytes, float64(size))
 	}
 	replicas := m.Replicas()
 	sum := summarize(replicas, oracleNow(m).Milliseconds())
