@@ -39,7 +39,7 @@ func newBudget(pool *admission.Pool) *budget {
 }
 
 // tryPark reserves room for one more parked event of a sender that already has `own`. Parked events
-// may take as much memory as requests, but are not charged to the pool, because they stay for hours.
+// may take as much memory as requests, but are not charged to the pool, as they stay for hours.
 // A sender never gets more than it leaves, so that one outage does not take the room of all groups.
 func (b *budget) tryPark(own int) bool {
 	b.mu.Lock()

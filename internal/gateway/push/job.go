@@ -131,7 +131,7 @@ func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 	if changed != s.targetChanged() { // a former target must not slow down the new one
 		v.retryAfter = 0
 	}
-	v = s.judge(j, v)
+	v = s.noteAttempt(j, v)
 	s.observe(v.result)
 	return v
 }

@@ -31,9 +31,9 @@ type failures struct {
 	strikes int    // retries that failed although the target had acked another event meanwhile
 }
 
-// judge records the verdict on an attempt. It turns the verdict into a nack if the event should no
-// longer wait for the target.
-func (s *sender) judge(j *job, v verdict) verdict {
+// noteAttempt records the verdict on an attempt. It turns the verdict into a nack if the event should
+// no longer wait for the target.
+func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if v.result == observe.PushAcked {

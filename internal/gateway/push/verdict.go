@@ -31,7 +31,7 @@ const noRequest = observe.PushResults
 // maxRetryAfter limits the wait that a target can ask for.
 const maxRetryAfter = time.Hour
 
-// classify judges a response. `body` is the start of its body.
+// classify returns the verdict on a response. `body` is the start of its body.
 func classify(r *http.Response, body []byte) verdict {
 	status := r.StatusCode
 	if status/100 == 2 {
@@ -75,8 +75,8 @@ func mayComeFromProxy(r *http.Response) bool {
 		strings.Contains(strings.Join(r.Header.Values("Proxy-Status"), ","), "error=")
 }
 
-// unanswered judges a request that got a connection, but no valid response. A TCP proxy behaves
-// like that while its service is down, and so does a service that the event has crashed.
+// unanswered returns the verdict on a request that got a connection, but no valid response. A TCP
+// proxy does that while its service is down, and so does a service that the event has crashed.
 func unanswered(err error) verdict {
 	v := verdict{
 		result: observe.PushUnavailable, cause: "the connection ended without a valid response",
