@@ -31,8 +31,8 @@ type failures struct {
 	strikes int    // retries that failed although the target had acked another event meanwhile
 }
 
-// noteAttempt records the verdict on an attempt. It turns the verdict into a nack if the event should
-// no longer wait for the target.
+// noteAttempt records the verdict on an attempt. It turns the verdict into a nack if the event
+// should no longer wait for the target.
 func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
