@@ -146,7 +146,7 @@ func (s *Store) evaluate(
 	if at == 0 {
 		reply.At = v.LastTimestamp // read at this timestamp, so that later writes are not seen
 		if local {
-			reply.At = max(reply.At, v.ClosedTimestamp)
+			reply.At = max(reply.At, v.ClosedTimestamp.Floor())
 		}
 	}
 	from := storage.Reader(s.opts.Engine)
@@ -216,8 +216,8 @@ func (s *Store) checkLocks(
 	end = func() {}
 	switch {
 	case at != 0: // at a fixed timestamp only locked keys can still change, so no engine snapshot is needed
-	case local && v.ClosedTimestamp >= v.GCThreshold:
-		reply.At = v.ClosedTimestamp
+	case local && v.ClosedTimestamp.Floor() >= v.GCThreshold:
+		reply.At = v.ClosedTimestamp.Floor() // the closed timestamp is just below a lock's, so it is not aligned (T5)
 		return end, nil
 		// A read of the newest versions needs the range's last timestamp, the locks and the
 		// versions. All three must come from one engine snapshot. A transaction's commit timestamp

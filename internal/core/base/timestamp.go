@@ -19,6 +19,12 @@ const MaxTimestamp = Timestamp(1<<63 - 1)
 // clients do not round a revision.
 const TimestampStep = 128
 
+// Floor returns the highest multiple of TimestampStep that is not above t.
+func (t Timestamp) Floor() Timestamp { return t &^ (TimestampStep - 1) }
+
+// Ceil returns the lowest multiple of TimestampStep that is not below t.
+func (t Timestamp) Ceil() Timestamp { return (t + TimestampStep - 1).Floor() }
+
 // TimestampAt returns the lowest timestamp within the millisecond ms, which is counted from 1970.
 func TimestampAt(ms int64) Timestamp { return Timestamp(ms) << LogicalBits }
 

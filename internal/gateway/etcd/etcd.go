@@ -129,7 +129,7 @@ func (s *Server) header(revision base.Timestamp) *pb.ResponseHeader {
 // revision of its range's last write. That can be 0, which would start a watch at the current time,
 // or can precede the keyspace's name, before which no client has written a key.
 func (s *Server) readHeader(revision base.Timestamp) *pb.ResponseHeader {
-	return s.header(max(revision, s.keyspaceSince, 1))
+	return s.header(max(revision, s.keyspaceSince, base.TimestampStep))
 }
 
 // withTimeout applies the server's request timeout to ctx.

@@ -376,7 +376,9 @@ func (w *watchStream) send(u *watch.Update) error {
 
 // startsAfter reports whether a client that resumed after the given revision would receive changes
 // from before the watch's start. As in etcd, such progress is not reported.
-func (x *watcher) startsAfter(revision base.Timestamp) bool { return x.From > revision+1 }
+func (x *watcher) startsAfter(revision base.Timestamp) bool {
+	return x.From > revision+base.TimestampStep
+}
 
 func (w *watchStream) sendProgress(u *watch.Update) (err error) {
 	for _, x := range w.byID {

@@ -162,7 +162,7 @@ func TestGarbageEndsOnlyItsStream(t *testing.T) {
 func TestWatchHeadersNameDeliveredRevisions(t *testing.T) {
 	r, _ := newClusterRig(t, "m")
 	past, w, a := r.put("a", "1"), openWatch(r.ctx(), t, r.conn), []byte("a")
-	if got := w.create(&pb.WatchCreateRequest{Key: a, StartRevision: past}); got.Header.Revision != past-1 {
+	if got := w.create(&pb.WatchCreateRequest{Key: a, StartRevision: past}); got.Header.Revision != past-128 {
 		t.Errorf("a watch from %d was created at %d", past, got.Header.Revision)
 	}
 	if got := w.recv(); len(got.Events) != 1 || got.Header.Revision < past {

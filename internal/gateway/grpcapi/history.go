@@ -55,7 +55,7 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 	if err != nil {
 		return nil, err
 	}
-	resp := &almanacv1.HistoryResponse{More: res.More, CompleteSince: uint64(reply.GCThreshold)}
+	resp := &almanacv1.HistoryResponse{More: res.More, CompleteSince: uint64(reply.GCThreshold.Ceil())}
 	for i := range res.KVs {
 		kv := &res.KVs[i]
 		v := &almanacv1.KeyVersion{

@@ -201,8 +201,9 @@ func (s *keyspacesServer) Compact(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	now, err := s.keys.Compact(ctx, id, base.Timestamp(r.Revision))
-	return &almanacv1.KeyspacesCompactResponse{Revision: cmp.Or(r.Revision, uint64(now))}, s.status(err)
+	at := base.Timestamp(r.Revision)
+	now, err := s.keys.Compact(ctx, id, at)
+	return &almanacv1.KeyspacesCompactResponse{Revision: uint64(cmp.Or(at, now).Ceil())}, s.status(err)
 }
 
 func (s *keyspacesServer) describe(ctx context.Context, name string) (*almanacv1.Keyspace, error) {

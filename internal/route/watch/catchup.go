@@ -263,7 +263,7 @@ func (p *part) received(reply *wire.Changes, err error) {
 	case err != nil:
 		w.fail(err, 0)
 	case reply.Oldest != 0, w.From > 1 && w.From < w.Since:
-		oldest := max(reply.Oldest, w.Since)
+		oldest := max(reply.Oldest, w.Since).Ceil()
 		w.fail(fault.New(fault.Compacted,
 			"the watch needs revision %d, which precedes the keyspace's history; "+
 				"the oldest revision to watch from is %d", uint64(p.next.At), uint64(oldest)).

@@ -24,7 +24,7 @@ type Update struct {
 	// modified.
 	Changes []*feed.Change
 	// UpTo is a revision up to which the watch, or every watch of the stream, has received all
-	// changes. The client can resume after it.
+	// changes. The client can resume after it. See Watch.upTo for its alignment.
 	UpTo base.Timestamp
 	// Requests is the number of calls of RequestProgress to which a progress report responds.
 	Requests int
@@ -169,7 +169,7 @@ func (s *Stream) next() (Update, bool) {
 func (s *Stream) nextOf(w *Watch, maxBytes int) (Update, bool) {
 	before, continues := w.delivered, s.fragmented == w
 	u, bytes := w.take(maxBytes)
-	if continues && len(u.Changes) == 0 && u.UpTo == before {
+	if continues && len(u.Changes) == 0 && w.delivered == before {
 		return Update{}, false
 	}
 	if s.fragmented = nil; u.Partial {

@@ -59,6 +59,7 @@ type Watch struct {
 	discardedBytes int            // see part.discard
 	newest         base.Timestamp // the highest revision that was ever queued
 	delivered      base.Timestamp // the caller has received every change up to this revision
+	lastSent       base.Timestamp // the highest revision whose changes the caller has received in full
 
 	ready     bool // the watch is in Stream.ready
 	postponed bool // the watch is in Hub.postponed
@@ -94,14 +95,20 @@ func (s *Stream) Watch(r Request) (*Watch, base.Timestamp, error) {
 	if past {
 		w.delivered = r.From - 1
 	}
-	s.watches, s.reported = append(s.watches, w), max(s.reported, w.delivered)
+	s.watches, s.reported = append(s.watches, w), max(s.reported, w.upTo())
 	h.watches++
 	p := w.newPart(r.Span, feed.After(w.delivered))
 	p.isNew = past
 	h.place(p)
 	w.pursueProgress()
-	return w, w.delivered, nil
+	return w, w.upTo(), nil
 }
+
+// upTo returns the revision after which the client can resume. It is aligned (T5), because a client
+// that holds it in a float could otherwise round it up to a revision that it has not received. The
+// exception is an unaligned revision of an old release that the watch has sent, which the client
+// would otherwise receive again.
+func (w *Watch) upTo() base.Timestamp { return max(w.delivered.Floor(), w.lastSent) }
 
 func (w *Watch) newPart(span base.Span, next feed.Position) *part {
 	h := w.stream.hub
@@ -184,7 +191,7 @@ func (w *Watch) end() {
 func (w *Watch) fail(err error, oldest base.Timestamp) {
 	interrupted := w.stream.fragmented == w
 	w.end()
-	w.failure = &Update{Watch: w, UpTo: w.delivered, Err: err, Oldest: oldest}
+	w.failure = &Update{Watch: w, UpTo: w.upTo(), Err: err, Oldest: oldest}
 	w.stream.failures++
 	if interrupted { // the client must not take another watch's update for the next fragment
 		w.ready, w.stream.ready = true, slices.Insert(w.stream.ready, 0, w)
@@ -388,7 +395,9 @@ func (w *Watch) take(maxBytes int) (u Update, bytes int) {
 	}
 	w.countUnsent(-bytes)
 	w.advance(end.At - 1)
-	u.UpTo = w.delivered
-	u.Partial = revision > w.delivered
+	if u.Partial = revision > w.delivered; !u.Partial {
+		w.lastSent = max(w.lastSent, revision)
+	}
+	u.UpTo = w.upTo()
 	return u, bytes
 }

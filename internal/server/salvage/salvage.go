@@ -80,6 +80,7 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 	for _, r := range c.replicas {
 		snapshot.At = max(snapshot.At, r.state.Bound, r.state.LastTimestamp, r.state.Clock)
 	}
+	snapshot.At = snapshot.At.Ceil()
 	s.Report.Ranges = append(s.Report.Ranges, system.describe("the catalogue of keyspaces, topics, groups and users"))
 	var omitted []base.Span
 	for i := range owners {

@@ -58,6 +58,7 @@ type Cluster struct {
 
 	level  uint32
 	stores [2]*store.Store
+	states [2]*memengine.Engine
 	peers  [2]*rpc.Peers
 	delay  atomic.Pointer[delay]
 	logs   [2]sync.RWMutex // log commits take the read lock, so HoldLog can block them
@@ -184,6 +185,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 	}
 	now, net := clock.NewSystem(), &link{cluster: c, from: id}
 	peers := rpc.New(rpc.Options{Node: id, Clock: now, Transport: net})
+	c.states[id-1] = memengine.New(memengine.Options{})
 	s, err := store.Open(store.Options{
 		Machines: store.Machines{
 			base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
@@ -198,7 +200,7 @@ func (c *Cluster) start(t testing.TB, id base.NodeID, system base.RangeDescripto
 		Tick:        20 * time.Millisecond,
 		Peers:       peers,
 		Log:         logs,
-		Engine:      memengine.New(memengine.Options{}),
+		Engine:      c.states[id-1],
 		Transport:   net,
 		Logger:      slog.New(slog.DiscardHandler),
 		Fatal:       func(err error) { t.Errorf("node %d reported a fatal error: %v", id, err) },
@@ -248,6 +250,22 @@ func (c *Cluster) RouterWithTimeout(timeout time.Duration) *router.Router {
 
 // Store returns the store of a node, which is 0 or 1.
 func (c *Cluster) Store(node int) *store.Store { return c.stores[node] }
+
+// WriteAt stores the result of one operation on a key at a past timestamp, bypassing the log. It
+// imitates the data of old releases, whose timestamps were not aligned.
+func (c *Cluster) WriteAt(t testing.TB, at base.Timestamp, op mvcc.Op) {
+	t.Helper()
+	i := slices.IndexFunc(c.Ranges, func(d base.RangeDescriptor) bool { return d.Span.Contains(op.Span) })
+	batch := c.states[c.Ranges[i].Replicas[0].Node-1].NewBatch(true)
+	defer batch.Close()
+	_, _, err := mvcc.Apply(batch, mvcc.OneOp(op), mvcc.Commit{At: at})
+	if err == nil {
+		err = batch.Commit(false)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
 
 // Backups returns a backup coordinator that runs on the first node.
 func (c *Cluster) Backups() *backups.Backups {
