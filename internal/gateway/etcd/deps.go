@@ -51,6 +51,7 @@ type Keys interface {
 
 // Watches serves the watches of the node.
 type Watches interface {
+	Prepare(ctx context.Context, r *watch.Request) error
 	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
 	NewStream(wake func()) *watch.Stream
 }

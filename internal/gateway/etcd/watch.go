@@ -163,16 +163,12 @@ func (w *watchStream) prepareProgress(requests chan<- func() error) (func() erro
 	if w.count.Load() == 0 {
 		return nil, nil // as in etcd, there is no response
 	}
-	now, err := w.freshTimestamp()
-	return func() error { w.updates.RequestProgress(now); return nil }, err
-}
-
-func (w *watchStream) freshTimestamp() (now base.Timestamp, err error) {
-	err = retryOnStream(w.ctx, func(ctx context.Context) (err error) {
+	var now base.Timestamp
+	err := retryOnStream(w.ctx, func(ctx context.Context) (err error) {
 		now, err = w.watches.FreshTimestamp(ctx)
 		return err
 	})
-	return now, err
+	return func() error { w.updates.RequestProgress(now); return nil }, err
 }
 
 // prepareCreate does the steps of creating a watch that may block.
@@ -210,7 +206,7 @@ func (w *watchStream) prepareCreate(r *pb.WatchCreateRequest) (execute func() er
 		NoPuts:    slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT),
 		NoDeletes: slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
 	}
-	req.Now, err = w.freshTimestamp()
+	err = retryOnStream(w.ctx, func(ctx context.Context) error { return w.watches.Prepare(ctx, &req) })
 	x := &watcher{id: r.WatchId, needs: needs, notify: r.ProgressNotify}
 	return func() error { return w.create(x, req) }, err
 }

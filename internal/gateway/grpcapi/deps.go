@@ -62,7 +62,7 @@ type Keys interface {
 
 // Watches serves the watches of the node.
 type Watches interface {
-	FreshTimestamp(ctx context.Context) (base.Timestamp, error)
+	Prepare(ctx context.Context, r *watch.Request) error
 	NewStream(wake func()) *watch.Stream
 }
 

@@ -94,7 +94,7 @@ func (s *kvServer) watchRequest(ctx context.Context, r *almanacv1.WatchRequest) 
 		req.Span, err = in.span(watchRange(r))
 	}
 	if err == nil {
-		req.Now, err = s.watches.FreshTimestamp(ctx)
+		err = s.watches.Prepare(ctx, &req)
 	}
 	return req, err
 }

@@ -72,11 +72,12 @@ func (r *Router) Range(
 	if err != nil {
 		return nil, 0, err
 	}
-	// Clients start a watch at the revision of a read, which fails below the GC threshold. If the
+	// Clients start a watch at the revision of a read, which fails below the GC threshold. It also
+	// fails before the keyspace's creation, and a range without writes has the revision 0. If the
 	// range has no quorum, the read still succeeds, at the old revision.
 	threshold := reply.GCThreshold
 	if local && at == 0 { // a follower may not have applied this node's last compaction yet
-		threshold = max(threshold, base.Timestamp(r.compacted.Load()))
+		threshold = max(threshold, base.Timestamp(r.compacted.Load()), 1)
 	}
 	if reply.At < threshold {
 		if closed := r.closeRange(ctx, reads[0].Span); closed >= threshold {

@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -15,7 +16,8 @@ import (
 // stale entry cannot send a request to the wrong keyspace, because IDs are never reused. A request
 // with the ID of a deleted keyspace simply finds no range.
 type keyspaceNames struct {
-	router *Router
+	router       *Router
+	defaultSince atomic.Uint64 // see DefaultKeyspaceSince; 0 until it has been read
 
 	mu     sync.RWMutex
 	asOf   base.Timestamp // time of the latest catalogue change that this node knows of
@@ -81,7 +83,8 @@ func (c *keyspaceNames) Keyspace(ctx context.Context, name string) (base.Keyspac
 }
 
 // KeyspaceSince is like Keyspace, but also returns the timestamp at which the keyspace got its
-// name. At earlier timestamps the name referred to another keyspace, or to none.
+// name. At earlier timestamps the name referred to another keyspace, or to none. For the default
+// keyspace it returns 0, so that local reads need no quorum; see DefaultKeyspaceSince.
 func (c *keyspaceNames) KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error) {
 	if k, ok := c.cached(name); ok {
 		return k.id, k.since, nil
@@ -101,6 +104,19 @@ func (c *keyspaceNames) KeyspaceSince(ctx context.Context, name string) (base.Ke
 			WithRemedy("use another keyspace; `almanac keyspace list` shows them")
 	}
 	return list[0].ID, kvs[0].CreateRevision, nil
+}
+
+// DefaultKeyspaceSince returns the timestamp at which the default keyspace was created, together
+// with the cluster.
+func (c *keyspaceNames) DefaultKeyspaceSince(ctx context.Context) (base.Timestamp, error) {
+	if c.defaultSince.Load() == 0 {
+		_, kvs, err := c.load(ctx, base.PointSpan(catalogue.KeyspaceKey("default")), true)
+		if err != nil {
+			return 0, err
+		}
+		c.defaultSince.Store(uint64(kvs[0].CreateRevision))
+	}
+	return base.Timestamp(c.defaultSince.Load()), nil
 }
 
 // Keyspaces returns all keyspaces, sorted by name.

@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
@@ -77,7 +78,19 @@ type Stats struct {
 	Position base.Timestamp
 }
 
-// FreshTimestamp fetches a timestamp for Request.Now or Stream.RequestProgress.
+// Prepare does the steps of starting a watch that may block. It sets r.Now, and r.Since if the
+// watch is in the default keyspace.
+func (h *Hub) Prepare(ctx context.Context, r *Request) (err error) {
+	if keys.KeyspaceSpan(base.DefaultKeyspace).Contains(r.Span) {
+		if r.Since, err = h.opts.Router.DefaultKeyspaceSince(ctx); err != nil {
+			return err
+		}
+	}
+	r.Now, err = h.FreshTimestamp(ctx)
+	return err
+}
+
+// FreshTimestamp fetches a timestamp for Stream.RequestProgress.
 func (h *Hub) FreshTimestamp(ctx context.Context) (base.Timestamp, error) {
 	return h.opts.Router.FreshTimestamp(ctx)
 }

@@ -6,7 +6,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/feed"
 )
@@ -32,8 +31,8 @@ type Request struct {
 	// Now.
 	From base.Timestamp
 	// Since is when the keyspace got its name. A client that starts earlier may know the keys of a
-	// deleted keyspace with that name, so its watch fails, unless it asks for all history with From
-	// 1.
+	// deleted keyspace with that name, or of an earlier cluster at this address. Its watch
+	// therefore fails, unless it asks for all history with From 1.
 	Since base.Timestamp
 	// Resumed is set if the client continues an earlier watch. Like a running watch, it then
 	// survives a compaction for as long as the versions are stored.
@@ -88,9 +87,6 @@ func (s *Stream) Watch(r Request) (*Watch, base.Timestamp, error) {
 			WithRemedy("cancel watches, use another node, or give the node more memory with --memory")
 	}
 	w := &Watch{Request: r, stream: s, index: len(s.watches), memory: memory, delivered: r.Now}
-	if keys.KeyspaceSpan(base.DefaultKeyspace).Contains(r.Span) { // it cannot be deleted
-		w.Since = 0
-	}
 	past := r.From != 0 && r.From <= r.Now
 	if past {
 		w.delivered = r.From - 1
