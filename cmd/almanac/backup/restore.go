@@ -13,6 +13,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/disk/archive"
 )
 
@@ -127,7 +128,7 @@ func (r *restoreFlags) run(ctx context.Context, a *cli.App, from *archive.Archiv
 	}
 	targets, err := r.targets(m)
 	if err == nil && r.at != "" {
-		err = setRestoreRevision(targets, r.at)
+		err = setRestoreRevision(targets, r.at, m.Revision)
 	}
 	if err != nil {
 		return err
@@ -185,11 +186,18 @@ func (t *target) kind() string {
 }
 
 // setRestoreRevision sets the point in time to which the given keyspaces are restored. The argument
-// `when` is a time or a revision.
-func setRestoreRevision(targets []target, when string) error {
+// `when` is a time or a revision, and `latest` is the revision of the backup.
+func setRestoreRevision(targets []target, when string, latest uint64) error {
 	at, err := cli.ParseRevision(when)
 	if err != nil {
 		return err
+	}
+	// A number that was printed from a float must include the write that it came from. A number
+	// above its revision already does, so it stays exact, unless it would pass the backup's end.
+	if aligned, _ := base.Timestamp(at).PrintedFrom(); uint64(aligned) == latest {
+		at = latest
+	} else if at != latest {
+		at = max(at, uint64(aligned))
 	}
 	found := false
 	for _, t := range targets {

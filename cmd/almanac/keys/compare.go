@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 )
 
 // comparison is one condition on a key. It is used in the `if` statements of a script and in event
@@ -96,6 +97,9 @@ func (c *comparison) holds(kv *client.KeyValue) bool {
 	has := map[string]uint64{
 		"version": uint64(kv.Version), "create": kv.CreateRevision, "mod": kv.ModRevision,
 	}[c.target]
+	if aligned, _ := base.Timestamp(c.number).PrintedFrom(); uint64(aligned) == has {
+		return relates(0) // jq or JavaScript has printed the key's revision with other last digits
+	}
 	return relates(cmp.Compare(has, c.number))
 }
 

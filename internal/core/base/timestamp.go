@@ -25,6 +25,20 @@ func (t Timestamp) Floor() Timestamp { return t &^ (TimestampStep - 1) }
 // Ceil returns the lowest multiple of TimestampStep that is not below t.
 func (t Timestamp) Ceil() Timestamp { return (t + TimestampStep - 1).Floor() }
 
+// PrintedFrom returns the aligned timestamp that a program may have printed as t, and whether there
+// is one. JavaScript and jq hold a revision in a float, and print only the digits that identify the
+// float, followed by zeros. A revision plus or minus one is odd, so it is never taken for such a
+// number, but an unaligned revision of an old release can be.
+func (t Timestamp) PrintedFrom() (Timestamp, bool) {
+	if t%TimestampStep == 0 || t%10 != 0 || t > MaxTimestamp {
+		return t, false
+	}
+	if held := Timestamp(float64(t)); held%TimestampStep == 0 && held <= MaxTimestamp {
+		return held, true
+	}
+	return t, false
+}
+
 // TimestampAt returns the lowest timestamp within the millisecond ms, which is counted from 1970.
 func TimestampAt(ms int64) Timestamp { return Timestamp(ms) << LogicalBits }
 

@@ -6,6 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/leases"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -15,6 +16,8 @@ import (
 // ownership of their arguments, and the caller owns the results. All errors are of type
 // *fault.Error.
 type Keys interface {
+	router.RevisionResolver
+
 	// KeyspaceSince returns the ID of the named keyspace, and the revision at which it got that
 	// name.
 	KeyspaceSince(ctx context.Context, name string) (base.KeyspaceID, base.Timestamp, error)

@@ -297,3 +297,7 @@ func (r *rig) get(key string, opts ...clientv3.OpOption) *clientv3.GetResponse {
 	}
 	return resp
 }
+
+func (*fakeKeys) ResolveRevision(_ context.Context, n base.Timestamp, _ base.Span) (base.Timestamp, error) {
+	return n, nil
+}

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -31,6 +32,13 @@ func (k *kvServer) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResp
 	read.Range.At = lowerRevision(r.Revision)
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
+	// A list in progress proves that its revision is aligned, which spares each page a scan.
+	if at, printed := read.Range.At.PrintedFrom(); printed && s.remainders.has(at, read.Span) {
+		read.Range.At = at
+	}
+	if err := router.ResolveRead(bounded, s.keys, read.Span, &read.Range); err != nil {
+		return nil, readStatus(ctx, err)
+	}
 	evaluate := s.read
 	if read.Range.InOrder() && !read.Span.IsPoint() {
 		evaluate = s.readPage
@@ -102,6 +110,9 @@ func (k *kvServer) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, 
 	if !writes(txn) {
 		bounded, cancel := s.withTimeout(ctx)
 		defer cancel()
+		if err := router.ResolveTxn(bounded, s.keys, txn); err != nil {
+			return nil, readStatus(ctx, err)
+		}
 		result, revision, err := s.readTxn(bounded, txn, serializable(r))
 		if err != nil {
 			return nil, readStatus(ctx, err)
@@ -142,6 +153,9 @@ func (s *Server) commit(
 	}
 	bounded, cancel := s.withTimeout(ctx)
 	defer cancel()
+	if err := router.ResolveTxn(bounded, s.keys, txn); err != nil {
+		return nil, nil, StatusOf(ctx, err)
+	}
 	if txn.UsesLeases() {
 		user, err := s.authorizer.LeaseUser(ctx, s.keyspaceName)
 		if err != nil {

@@ -120,6 +120,13 @@ func (c *remainders) pageBytes(at base.Timestamp, span base.Span) int64 {
 	return 0
 }
 
+// has reports whether a list of the span is in progress at the revision.
+func (c *remainders) has(at base.Timestamp, span base.Span) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.index(at, span.End) >= 0
+}
+
 func (c *remainders) index(at base.Timestamp, end []byte) int {
 	return slices.IndexFunc(c.list, func(r remainder) bool { return r.at == at && bytes.Equal(r.end, end) })
 }

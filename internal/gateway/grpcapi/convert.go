@@ -33,7 +33,8 @@ func (s *keyResolver) resolve(ctx context.Context, name string) (space, error) {
 // example because it was deleted and recreated. If `snapshot` is 0, resolveAt skips the check.
 func (s *keyResolver) resolveAt(ctx context.Context, name string, snapshot uint64) (space, error) {
 	id, since, err := s.keys.KeyspaceSince(ctx, name)
-	if err == nil && snapshot != 0 && uint64(since) > snapshot {
+	aligned, _ := base.Timestamp(snapshot).PrintedFrom()
+	if err == nil && snapshot != 0 && uint64(since) > snapshot && since != aligned {
 		err = fault.New(fault.Conflict, "keyspace %q was created at revision %d, after the snapshot at revision %d",
 			name, uint64(since), snapshot).WithRemedy("restart with a new snapshot")
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -22,6 +23,7 @@ import (
 
 // Keys is the part of the router that the KV, Transactions and Keyspaces services use.
 type Keys interface {
+	router.RevisionResolver
 	// Keyspace returns the ID of a keyspace by name. An empty name means the default keyspace.
 	Keyspace(ctx context.Context, name string) (base.KeyspaceID, error)
 	// KeyspaceSince is like Keyspace, but also returns the timestamp at which the keyspace received

@@ -513,3 +513,7 @@ func (s *subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 type noBackups struct{ Backups }
 
 func (noBackups) LastSuccess(context.Context) (base.Timestamp, error) { return 0, nil }
+
+func (*routes) ResolveRevision(_ context.Context, n base.Timestamp, _ base.Span) (base.Timestamp, error) {
+	return n, nil
+}

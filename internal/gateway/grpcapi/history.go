@@ -48,7 +48,11 @@ func (s *kvServer) history(ctx context.Context, r *almanacv1.HistoryRequest) (*a
 	}
 	req := wire.ReadRequest{Newest: r.BeforeRevision == 0, Reads: []wire.Read{{Span: in.point(r.Key), Options: o}}}
 	if r.BeforeRevision > 0 {
-		req.At = base.Timestamp(r.BeforeRevision) - 1
+		before, err := s.keys.ResolveRevision(ctx, base.Timestamp(r.BeforeRevision), req.Reads[0].Span)
+		if err != nil {
+			return nil, err
+		}
+		req.At = before - 1
 	}
 	reply, err := s.keys.Read(ctx, req)
 	res, _, err := singleResult(&reply, err)

@@ -201,8 +201,8 @@ func (s *keyspacesServer) Compact(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	at := base.Timestamp(r.Revision)
-	now, err := s.keys.Compact(ctx, id, at)
+	now, err := s.keys.Compact(ctx, id, base.Timestamp(r.Revision))
+	at, _ := base.Timestamp(r.Revision).PrintedFrom()
 	return &almanacv1.KeyspacesCompactResponse{Revision: uint64(cmp.Or(at, now).Ceil())}, s.status(err)
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
@@ -76,6 +77,9 @@ func (s *kvServer) get(ctx context.Context, r *almanacv1.GetRequest) (*almanacv1
 		return nil, err
 	}
 	req.Reads = []wire.Read{{Span: in.point(r.Key)}}
+	if req.At, err = s.keys.ResolveRevision(ctx, req.At, req.Reads[0].Span); err != nil {
+		return nil, err
+	}
 	reply, err := s.keys.Read(ctx, req)
 	return getResponse(&req, &reply, err)
 }
@@ -126,6 +130,9 @@ func (s *kvServer) scan(ctx context.Context, r *almanacv1.RangeRequest) (*almana
 		return nil, err
 	}
 	req.Reads = []wire.Read{{Span: op.Span, Options: op.Range}}
+	if req.At, err = s.keys.ResolveRevision(ctx, req.At, op.Span); err != nil {
+		return nil, err
+	}
 	reply, err := s.keys.Read(ctx, req)
 	if err == nil && req.Newest && reply.At < max(1, reply.GCThreshold) {
 		// A read in Newest mode returns the revision of the range's last write. That revision is
@@ -171,6 +178,9 @@ func (s *kvServer) put(ctx context.Context, r *almanacv1.PutRequest) (*almanacv1
 		return nil, err
 	}
 	txn, by, err := in.putTxn(r)
+	if err == nil {
+		err = router.ResolveCompares(ctx, s.keys, txn.Compares)
+	}
 	if err == nil && r.Lease != 0 {
 		err = s.restrictLeases(ctx, r.Keyspace, txn)
 	}
@@ -197,7 +207,8 @@ func (s *kvServer) beginPut(
 	ctx context.Context, timeout time.Duration, r *almanacv1.PutRequest, done func(*almanacv1.PutResponse, error),
 ) bool {
 	id, known := s.keys.KnownKeyspace(r.Keyspace)
-	if !known || r.Lease != 0 { // a lease may be in another range
+	_, printed := base.Timestamp(r.IfRevision).PrintedFrom()
+	if !known || r.Lease != 0 || printed { // a lease may be in another range, and a printed revision needs a read
 		return false
 	}
 	txn, by, err := space{s.keyResolver, id}.putTxn(r)
@@ -304,6 +315,9 @@ func (s *kvServer) txn(ctx context.Context, r *almanacv1.TxnRequest) (*almanacv1
 		return nil, err
 	}
 	if err := s.restrictLeases(ctx, r.Keyspace, txn); err != nil {
+		return nil, err
+	}
+	if err := router.ResolveTxn(ctx, s.keys, txn); err != nil {
 		return nil, err
 	}
 	if isReadOnly(txn) {

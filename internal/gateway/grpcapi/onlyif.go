@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
@@ -40,6 +41,9 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 		if g.Compares[i], err = in.compare(c); err != nil {
 			return nil, fault.As(err)
 		}
+	}
+	if err := router.ResolveCompares(ctx, s.keys, g.Compares); err != nil {
+		return nil, fault.As(err)
 	}
 	return g.Append(nil), nil
 }

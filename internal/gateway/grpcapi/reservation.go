@@ -61,7 +61,7 @@ func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.Tur
 		First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot()),
 	}
 	if reservation.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
-		reservation.Reads, err = s.readSet(ctx, r.GetReads(), reservation.Snapshot)
+		reservation.Reads, reservation.Snapshot, err = s.readSet(ctx, r.GetReads(), reservation.Snapshot)
 	}
 	return reservation, err
 }

@@ -39,6 +39,10 @@ func (s *kvServer) scanAll(
 	if err != nil {
 		return err
 	}
+	revision, err := s.keys.ResolveRevision(ctx, base.Timestamp(r.Revision), span)
+	if err != nil {
+		return err
+	}
 	chunk := min(int(r.ChunkBytes), maxChunkBytes)
 	if chunk == 0 {
 		chunk = defaultChunkBytes
@@ -53,9 +57,7 @@ func (s *kvServer) scanAll(
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error {
 		defer close(chunks)
-		o := mvcc.RangeOptions{
-			At: base.Timestamp(r.Revision), Bytes: int64(chunk), KeysOnly: r.KeysOnly, Reverse: r.Reverse,
-		}
+		o := mvcc.RangeOptions{At: revision, Bytes: int64(chunk), KeysOnly: r.KeysOnly, Reverse: r.Reverse}
 		return s.keys.Scan(ctx, span, o, func(at base.Timestamp, kvs []mvcc.KeyValue) error {
 			select {
 			case chunks <- scanChunk{at, kvs}:

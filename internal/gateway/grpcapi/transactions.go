@@ -101,7 +101,7 @@ func (s *transactionsServer) updateOf(
 	}
 	u := &mvcc.Update{Snapshot: base.Timestamp(r.Snapshot)}
 	var err error
-	if u.Reads, err = s.readSet(ctx, r.Reads, u.Snapshot); err != nil {
+	if u.Reads, u.Snapshot, err = s.readSet(ctx, r.Reads, u.Snapshot); err != nil {
 		return nil, nil, err
 	}
 	var eventItems []eventItem
@@ -140,26 +140,32 @@ func (s *transactionsServer) updateOf(
 
 // spans converts range requests to key spans that include the keyspace prefix.
 func (s *transactionsServer) spans(ctx context.Context, all []*almanacv1.RangeRequest) ([]base.Span, error) {
-	return s.readSet(ctx, all, 0)
+	list, _, err := s.readSet(ctx, all, 0)
+	return list, err
 }
 
-// readSet returns the key spans that a transaction has read at its snapshot. It fails with a
-// conflict if a keyspace was deleted and recreated after the snapshot. Without this check, the
-// commit would be validated against the new keyspace, which the transaction never read.
+// readSet returns the key spans that a transaction has read at its snapshot, and the resolved
+// snapshot. It fails with a conflict if a keyspace was deleted and recreated after the snapshot.
+// Without this check, the commit would be validated against the new keyspace, which the transaction
+// never read.
 func (s *transactionsServer) readSet(
 	ctx context.Context, all []*almanacv1.RangeRequest, snapshot base.Timestamp,
-) ([]base.Span, error) {
+) ([]base.Span, base.Timestamp, error) {
 	list := make([]base.Span, len(all))
+	resolved, _ := snapshot.PrintedFrom()
 	for i, r := range all {
 		in, err := s.resolveAt(ctx, r.GetKeyspace(), uint64(snapshot))
 		if err == nil {
 			list[i], err = in.span(r)
 		}
+		if err == nil && resolved != snapshot { // one span can show that the number is exact
+			resolved, err = s.keys.ResolveRevision(ctx, snapshot, list[i])
+		}
 		if err != nil {
-			return nil, err
+			return nil, 0, err
 		}
 	}
-	return list, nil
+	return list, resolved, nil
 }
 
 var errMisplaced = fault.New(fault.Invalid,

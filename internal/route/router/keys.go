@@ -134,7 +134,10 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, at base.Timest
 	if err != nil {
 		return 0, err
 	}
-	if at = cmp.Or(at, fresh); at > fresh {
+	// The revision that a printed number came from must stay readable. If the number is a revision
+	// of an old release instead, the compaction merely keeps a few more versions.
+	aligned, _ := at.PrintedFrom()
+	if at = cmp.Or(min(at, aligned), fresh); at > fresh {
 		return fresh, futureRevision(at, fresh)
 	}
 	key := catalogue.GCThresholdKey(ks)

@@ -78,9 +78,12 @@ type Stats struct {
 	Position base.Timestamp
 }
 
-// Prepare does the steps of starting a watch that may block. It sets r.Now, and r.Since if the
-// watch is in the default keyspace.
+// Prepare does the steps of starting a watch that may block. It resolves r.From and sets r.Now. For
+// a watch in the default keyspace, it also sets r.Since.
 func (h *Hub) Prepare(ctx context.Context, r *Request) (err error) {
+	if r.From, err = h.opts.Router.ResolveRevision(ctx, r.From, r.Span); err != nil {
+		return err
+	}
 	if keys.KeyspaceSpan(base.DefaultKeyspace).Contains(r.Span) {
 		if r.Since, err = h.opts.Router.DefaultKeyspaceSince(ctx); err != nil {
 			return err

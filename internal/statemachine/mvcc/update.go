@@ -148,7 +148,13 @@ func (r *reader) changed(span base.Span, since, upTo base.Timestamp) (key []byte
 	if empty(span) {
 		return nil, 0, nil
 	}
-	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
+	var it storage.Iterator
+	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
+	if filter, ok := r.r.(storage.VersionFilter); ok && upTo < base.MaxTimestamp {
+		it, err = filter.NewVersionIter(lower, upper, since, upTo)
+	} else {
+		it, err = r.r.NewIter(lower, upper)
+	}
 	if err != nil {
 		return nil, 0, err
 	}
