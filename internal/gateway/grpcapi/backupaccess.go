@@ -79,7 +79,7 @@ func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) er
 				deleted = append(deleted, &u)
 			}
 		default:
-			if err := to.AddUser(b, &u); err != nil {
+			if err := to.RestoreUser(b, &u); err != nil {
 				return err
 			}
 		}
@@ -88,9 +88,9 @@ func restoreUsers(b *rbac.Snapshot, to *wire.ChangeAccess, users []rbac.User) er
 	return nil
 }
 
-// sameUser reports whether two user records are equal, ignoring when their credentials were last
-// revoked.
+// sameUser reports whether two user records are equal, ignoring their incarnations and when their
+// credentials were last revoked.
 func sameUser(a, b rbac.User) bool {
-	b.Since, b.SinceMS = a.Since, a.SinceMS
+	b.Since, b.SinceMS, b.Incarnation = a.Since, a.SinceMS, a.Incarnation
 	return bytes.Equal(catalogue.UserTable.Encode(&a), catalogue.UserTable.Encode(&b))
 }

@@ -132,21 +132,24 @@ func (g *Authorizer) authenticate(r *accessState, v *credentials) (*rbac.Caller,
 	if c, ok := r.callers.Load(key); ok {
 		return c.(*rbac.Caller), nil
 	}
-	c := &rbac.Caller{User: rbac.Anonymous}
+	var c *rbac.Caller
 	switch {
 	case v.token != "":
 		t, err := r.records.Bearer(sha256.Sum256([]byte(v.token)))
 		if err != nil {
 			return nil, err
 		}
-		c.User, c.Credential, c.ExpiresMS = t.User, "token "+t.Name, t.ExpiresMS
+		c = r.records.Caller(t.User)
+		c.Credential, c.ExpiresMS = "token "+t.Name, t.ExpiresMS
 		if len(t.Grants) > 0 {
 			c.Restriction = rbac.NewPermissions(t.Grants...)
 		}
 	case v.commonName != "":
-		c.User, c.Credential = v.commonName, "certificate"
+		c = r.records.Caller(v.commonName)
+		c.Credential = "certificate"
+	default:
+		c = r.records.Caller(rbac.Anonymous)
 	}
-	c.Permissions = r.records.Permissions(c.User)
 	if v.token != "" || r.records.Users[c.User] != nil || c.User == rbac.Root || c.User == rbac.Anonymous {
 		r.callers.Store(key, c) // only known users and tokens are cached, which bounds the cache's size
 	}

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"strconv"
 
 	"google.golang.org/grpc"
 
@@ -36,9 +37,19 @@ func (g *Authorizer) LeaseUser(ctx context.Context, keyspace string) (LeaseUser,
 	case c == nil || err != nil:
 		return LeaseUser{}, err
 	case c.May(rbac.OnKeyspace(rbac.Write, keyspace)) == nil:
-		return LeaseUser{Name: c.User}, nil
+		return LeaseUser{Name: leaseOwner(c)}, nil
 	}
-	return LeaseUser{Name: c.User, Owner: c.User}, nil
+	owner := leaseOwner(c)
+	return LeaseUser{Name: owner, Owner: owner}, nil
+}
+
+// leaseOwner returns the name under which a caller owns leases. User names contain no slash, so the
+// result is never the name of another user.
+func leaseOwner(c *rbac.Caller) string {
+	if c.Incarnation == 0 {
+		return c.User
+	}
+	return c.User + "/" + strconv.FormatInt(c.Incarnation, 10)
 }
 
 // AuditLeaseError records a denied call if err reports that the caller may not use a key lease. A

@@ -78,10 +78,7 @@ func (g *Authorizer) verifyLogin(b *rbac.Snapshot, token string) (*rbac.Caller, 
 		return nil, fault.New(fault.Unauthenticated, "the login token has expired, was revoked or is invalid").
 			WithRemedy("log in again")
 	}
-	return &rbac.Caller{
-		User:        claims.Subject,
-		Credential:  "login",
-		Permissions: b.Permissions(claims.Subject),
-		ExpiresMS:   claims.ExpiresAt.UnixMilli(),
-	}, nil
+	c := b.Caller(claims.Subject)
+	c.Credential, c.ExpiresMS = "login", claims.ExpiresAt.UnixMilli()
+	return c, nil
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -34,11 +35,22 @@ type ChangeAccess struct {
 }
 
 // AddUser creates a user. If a deleted user had the same name, that user's credentials stay
-// invalid.
+// invalid, and the new user does not own that user's key leases.
+func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
+	if was := b.DeletedUsers[u.Name]; was != nil && u.Name != rbac.Root {
+		u.Incarnation = was.SinceMS
+	}
+	return x.RestoreUser(b, u)
+}
+
+// RestoreUser is like AddUser, but the user keeps its incarnation, and thus its key leases.
 //
 // The user "root" is special, because it exists even without a record. When a record is added for
 // root, its valid credentials stay valid, and its revoked ones stay revoked.
-func (x *ChangeAccess) AddUser(b *rbac.Snapshot, u *rbac.User) error {
+func (x *ChangeAccess) RestoreUser(b *rbac.Snapshot, u *rbac.User) error {
+	if b.Level < command.IncarnationLevel {
+		u.Incarnation = 0
+	}
 	if u.Name == rbac.Root && !b.Taken(u.Name) {
 		was, _ := b.User(u.Name)
 		u.Since, u.SinceMS = was.Since, was.SinceMS

@@ -82,7 +82,9 @@ func (r *Router) Access(ctx context.Context) (*rbac.Snapshot, error) {
 			return nil, err
 		}
 	}
-	return all.AccessSnapshot(), nil
+	snapshot := all.AccessSnapshot()
+	snapshot.Level = r.store.Level()
+	return snapshot, nil
 }
 
 // placementTimeout is the timeout of a catalogue change whose context has no earlier deadline. It

@@ -32,12 +32,15 @@ func AppendUser(b []byte, u *User) []byte {
 	b = appendGrants(codec.AppendBytes(b, u.Name), u.Grants)
 	b = codec.AppendList(b, u.Roles, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
 	b = codec.AppendBytes(binary.AppendUvarint(b, u.Since), u.Password)
-	limited := u.Rates != Rates{}
-	if u.SinceMS != 0 || limited {
+	withRates := u.Rates != Rates{} || u.Incarnation != 0
+	if u.SinceMS != 0 || withRates {
 		b = codec.AppendBool(binary.AppendVarint(b, u.SinceMS), u.Deleted)
 	}
-	if limited {
+	if withRates {
 		b = codec.AppendNumbers(b, u.Rates.Requests, u.Rates.Bytes)
+	}
+	if u.Incarnation != 0 {
+		b = binary.AppendVarint(b, u.Incarnation)
 	}
 	return b
 }
@@ -55,8 +58,14 @@ func ReadUser(d *codec.Reader, u *User) {
 		}
 		return
 	}
-	if u.Rates = (Rates{Requests: d.Uvarint(), Bytes: d.Uvarint()}); u.Rates == (Rates{}) {
-		d.Fail("the optional rate limits must not both be 0 when present")
+	if u.Rates = (Rates{Requests: d.Uvarint(), Bytes: d.Uvarint()}); d.Len() == 0 {
+		if u.Rates == (Rates{}) {
+			d.Fail("the optional rate limits must not both be 0 when they are the last fields")
+		}
+		return
+	}
+	if u.Incarnation = d.Varint(); u.Incarnation == 0 {
+		d.Fail("the optional incarnation must not be 0 when present")
 	}
 }
 

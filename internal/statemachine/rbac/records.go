@@ -65,6 +65,10 @@ type User struct {
 	// user gets the same name.
 	Deleted bool
 	Rates   Rates
+	// Incarnation distinguishes the user from deleted users of the same name. It is the time of the
+	// last such deletion, in ms since 1970, or 0. Unlike SinceMS it never changes, also not in a
+	// restore.
+	Incarnation int64
 }
 
 // Rates are the limits that each node applies to a user, per second. 0 means no limit.
@@ -149,6 +153,8 @@ type Snapshot struct {
 	// AsOfMS is the time at which the records were read, in ms since 1970. It is set when a caller
 	// reads the records as the first step of changing them.
 	AsOfMS int64
+	// Level is the cluster's feature level. It too is set only for a caller that may change them.
+	Level uint32
 }
 
 // NewSnapshot returns a Snapshot that indexes the given records.
@@ -192,6 +198,12 @@ func (b *Snapshot) User(name string) (User, bool) {
 		root.Since, root.SinceMS = was.Since, was.SinceMS
 	}
 	return root, true
+}
+
+// Caller returns a caller who has the permissions of a user.
+func (b *Snapshot) Caller(user string) *Caller {
+	u, _ := b.User(user)
+	return &Caller{User: user, Incarnation: u.Incarnation, Permissions: b.Permissions(user)}
 }
 
 // Taken reports whether a user with this name already exists. The built-in user root counts as
@@ -287,6 +299,7 @@ func (b *Snapshot) Certified(user string, madeMS int64) error {
 // Caller describes the user who makes a call, and that user's permissions.
 type Caller struct {
 	User        string
+	Incarnation int64  // see User.Incarnation
 	Credential  string // how the user authenticated, for display; empty for an unauthenticated caller
 	Permissions *Permissions
 	Restriction *Permissions // the grants to which the caller's token is restricted; nil if there is no restriction
