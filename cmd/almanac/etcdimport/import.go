@@ -50,6 +50,11 @@ func (im *importer) header(ctx context.Context, c *cluster) (*pb.ResponseHeader,
 // prepare reads the source's leases, and chooses the revision to copy. The leases come first,
 // because they have no history and expire while their holders are stopped.
 func (im *importer) prepare(ctx context.Context) (err error) {
+	// Only the import's last step needs the permission `manage`, so try it before anything is
+	// written. A compaction at revision 0 is authorized like any other, but changes nothing.
+	if err := im.compact(ctx, 0); err != nil {
+		return err
+	}
 	if im.leases, err = readLeases(ctx, im.source, im.target); err != nil {
 		return err
 	}
@@ -258,14 +263,23 @@ func (im *importer) write(ctx context.Context, ops []*pb.RequestOp) error {
 	return nil
 }
 
+// compact compacts the target, unless its history already begins at the revision or later.
+func (im *importer) compact(ctx context.Context, revision int64) error {
+	_, err := call(ctx, im.target, im.target.kv.Compact, &pb.CompactionRequest{Revision: revision})
+	if errors.Is(err, rpctypes.ErrGRPCCompacted) {
+		return nil
+	}
+	return err
+}
+
 // finish compacts the target. A watch that resumed at one of etcd's revisions would otherwise miss
 // the deletions that preceded the import.
 func (im *importer) finish(ctx context.Context) error {
 	now, err := im.header(ctx, im.target)
 	if err == nil {
-		_, err = call(ctx, im.target, im.target.kv.Compact, &pb.CompactionRequest{Revision: now.GetRevision()})
+		err = im.compact(ctx, now.GetRevision())
 	}
-	if err != nil && !errors.Is(err, rpctypes.ErrGRPCCompacted) { // a retry finds the compaction done
+	if err != nil {
 		return err
 	}
 	// The copy is complete, so it does not matter if the source is gone by now.
