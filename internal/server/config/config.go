@@ -88,6 +88,8 @@ func Flags(f *pflag.FlagSet) {
 		"how far in the future an event may be scheduled; the default is 100 years")
 	span(f, "timer-resolution", time.Millisecond, "granularity of event and retry timers, from 1ms to 1s. A coarser "+
 		"value reduces timer overhead, but can delay each event by up to this duration")
+	f.String("cronos-node-id", "",
+		"name, such as node1, under which this node reports itself as the leader of all partitions in CronosDB's API")
 	f.Int("metrics-groups", 100,
 		"maximum number of consumer groups that get their own metrics. The groups with the highest lag are chosen")
 	f.String("push-allow", "",
@@ -231,6 +233,7 @@ func build(k *koanf.Koanf) (*Config, error) {
 			RoundsOnly:      !setting(s, "leases", strconv.ParseBool, "use true or false"),
 			DownAfter:       s.duration("down-after"),
 			TimerResolution: s.duration("timer-resolution"),
+			CronosNodeID:    s.text("cronos-node-id"),
 			MetricsGroups:   setting(s, "metrics-groups", strconv.Atoi, "use an integer"),
 			OTLPEndpoint:    s.text("otlp-endpoint"),
 			OTLPMetrics:     setting(s, "otlp-metrics", strconv.ParseBool, "use true or false"),
