@@ -9,7 +9,7 @@ import (
 )
 
 const (
-	// followerTimeout is how long the log is kept for a follower that acknowledges no further entry.
+	// followerTimeout is how long the log is kept for a follower that makes no progress.
 	followerTimeout = time.Second
 	// recipientTimeout replaces followerTimeout from a snapshot until its recipient has caught up.
 	// The recipient must first install the snapshot, and giving up on it wastes the whole transfer.
