@@ -59,13 +59,13 @@ func (d *Dir) checkOldLog() error {
 		WithRemedy("mount or copy the log store there, then start the node again")
 }
 
-// Upgrade writes the current format number to the FORMAT file, so that earlier releases reject the
-// directory. Call Upgrade before opening the journal.
+// Upgrade raises the number in the FORMAT file to Format, so that releases before that format reject
+// the directory. Call Upgrade before opening the journal.
 //
 // If the directory's format requires an old log store and that store is missing, Upgrade changes
 // nothing and returns a Corrupt error.
 func (d *Dir) Upgrade() error {
-	if err := d.checkOldLog(); err != nil || d.format == Format {
+	if err := d.checkOldLog(); err != nil || d.format >= Format {
 		return err
 	}
 	if err := d.writeFormat(); err != nil {
@@ -73,6 +73,25 @@ func (d *Dir) Upgrade() error {
 	}
 	d.format = Format
 	return nil
+}
+
+// Finalize converts the directory to FinalFormat, after which the previous release refuses to open
+// it. It replaces one file atomically, so a crash leaves either format. It is idempotent, and safe
+// for concurrent use.
+func (d *Dir) Finalize() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.format == FinalFormat {
+		return nil
+	}
+	if d.closed { // another process may own the directory by now
+		return fault.New(fault.Stopped, "the node is shutting down")
+	}
+	err := d.writeFile(formatFile, formatText(FinalFormat))
+	if err == nil {
+		d.format = FinalFormat
+	}
+	return err
 }
 
 // ReplaceLog installs a converted log store, called the journal, and deletes the old Pebble log

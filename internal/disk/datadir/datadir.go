@@ -9,24 +9,29 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
-// Format is the version of the data directory format that this binary reads and writes. The format
-// defines the files in the directory, and the keys and records of the log store and the state
-// store. The version never decreases.
+// A format defines the files in a data directory, and the keys and records of the log store and the
+// state store. The format of a directory never decreases.
 //
-// Increment Format with every change that an older binary would misread. Also provide a conversion
-// from every released format; so far these are 1, 8 and 9 (see convert.go). Each record starts with
-// its own format version, so an old record needs no conversion as long as its decoder still
-// supports it.
-//
-// The commands in a range's log are versioned separately. The range's feature level determines
-// which commands it accepts (K12).
-const Format = 10
+// Each release that adds a feature level also adds a format, so that earlier releases refuse to
+// start once the level is in use. Provide a conversion from every released format; so far these are
+// 1, 8, 9 and 10 (see convert.go). Each record starts with its own format version, so an old record
+// needs no conversion as long as its decoder still supports it.
+const (
+	// Format is the format of the previous release. A directory has it until Dir.Finalize is called,
+	// so that the node can be rolled back. That includes a new directory, because its node may join
+	// a cluster whose upgrade is not finalized. Until then, the journal and Pebble must also write
+	// only what the previous release can read.
+	Format = 10
+	// FinalFormat is the newest format that this binary supports.
+	FinalFormat = 11
+)
 
 const (
 	lockFile     = "LOCK"
@@ -39,9 +44,12 @@ const (
 
 // Dir is an open data directory, which this process has locked for exclusive use.
 type Dir struct {
-	path   string
-	lock   *os.File
+	path string
+	lock *os.File
+
+	mu     sync.Mutex // guards format and closed once the node is running
 	format uint64
+	closed bool
 }
 
 // Open opens and locks a data directory, and creates the directory if it does not exist. Its errors
@@ -90,7 +98,12 @@ func (d *Dir) State() string { return filepath.Join(d.path, "state") }
 func Certs(dir string) string { return filepath.Join(dir, certsDir) }
 
 // Close unlocks the directory. Close the stores in it first.
-func (d *Dir) Close() error { return d.lock.Close() }
+func (d *Dir) Close() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.closed = true
+	return d.lock.Close()
+}
 
 func ioFault(err error, format string, args ...any) error {
 	f := fault.Wrap(fault.Internal, err, format, args...).
@@ -164,10 +177,10 @@ func (d *Dir) checkFormat() error {
 			WithRemedy(
 				"copy %s from another node that runs the same version; the rest of the directory has not been read",
 				filepath.Join(d.path, formatFile))
-	case n > Format:
+	case n > FinalFormat:
 		return fault.New(fault.Unimplemented,
 			"data directory %s has format %d according to its FORMAT file, but this binary supports only formats "+
-				"up to %d", d.path, n, Format).
+				"up to %d", d.path, n, FinalFormat).
 			WithRemedy("run the version of Almanac that last used the directory, or a newer one; if no version has " +
 				"that format, the " +
 				"FORMAT file is corrupt: copy it from another node")

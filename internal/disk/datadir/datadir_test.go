@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"errors"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -45,6 +46,28 @@ func TestCreateAndReopen(t *testing.T) {
 	}
 	d.Close()
 	mustOpen(t, path).Close()
+}
+
+func TestFinalizeRaisesTheFormatPermanently(t *testing.T) {
+	path := t.TempDir()
+	want := func(format uint64) {
+		t.Helper()
+		if b, err := os.ReadFile(filepath.Join(path, formatFile)); string(b) != formatText(format) {
+			t.Errorf("FORMAT is %q, %v; want format %d", b, err, format)
+		}
+	}
+	d := mustOpen(t, path)
+	if d.Close(); d.Finalize() == nil {
+		t.Error("a closed directory was converted")
+	}
+	want(Format)
+	for range 2 {
+		d = mustOpen(t, path)
+		if err := errors.Join(d.Upgrade(), d.Finalize(), d.Upgrade(), d.Close()); err != nil {
+			t.Fatal(err)
+		}
+		want(FinalFormat)
+	}
 }
 
 // TestOpenRejectsSecondProcess runs itself in a second process while the first holds the

@@ -8,7 +8,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/journal"
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
@@ -25,9 +24,8 @@ func downgrade(t *testing.T, dir string) {
 		t.Fatal(err)
 	}
 	format := filepath.Join(dir, "FORMAT")
-	b, err := os.ReadFile(format)
-	b = []byte(strings.Replace(string(b), fmt.Sprint(datadir.Format), "8", 1))
-	if err := errors.Join(err, copyAll(from, to), to.Close(), from.Close(), os.RemoveAll(filepath.Join(dir, "journal")),
+	b := []byte("almanac data directory, format 8\n")
+	if err := errors.Join(copyAll(from, to), to.Close(), from.Close(), os.RemoveAll(filepath.Join(dir, "journal")),
 		os.WriteFile(format, b, 0o600)); err != nil {
 		t.Fatal(err)
 	}

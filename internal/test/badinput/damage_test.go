@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -140,13 +141,13 @@ func TestCorruptFormatFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	format := func(version string) string {
-		return strings.Replace(string(sound), strconv.Itoa(datadir.Format), version, 1)
+		return regexp.MustCompile(`\d+`).ReplaceAllString(string(sound), version)
 	}
 	for name, test := range map[string]struct {
 		content string
 		kind    fault.Kind
 	}{
-		"newer": {format(strconv.Itoa(datadir.Format + 1)), fault.Unimplemented},
+		"newer": {format(strconv.Itoa(datadir.FinalFormat + 1)), fault.Unimplemented},
 		"older": {format("7"), fault.Unimplemented},
 		// it asks for a conversion of what is no old data
 		"first":   {format(strconv.Itoa(datadir.FirstFormat)), fault.Corrupt},
