@@ -283,7 +283,8 @@ type server struct {
 	auth  *authenticator
 
 	load       readLoad
-	avoidUntil atomic.Int64 // routing skips this server until this time, in Unix nanoseconds
+	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
+	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds
 
 	opening sync.Mutex // held while mux is replaced
 	// mux is the shared stream. If it is nil or broken, the next call opens a new stream.
@@ -308,6 +309,9 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 				ctx context.Context, method string, r, reply any, conn *grpc.ClientConn, call grpc.UnaryInvoker,
 				o ...grpc.CallOption,
 			) error {
+				if e := s.checkLevel(ctx, r); e != nil {
+					return e
+				}
 				ctx, err := opts.auth.attachToken(ctx, method, conn)
 				if err != nil {
 					return err
@@ -320,15 +324,15 @@ func newServer(address string, requests *requestIDs, opts Options) (*server, err
 				ctx context.Context, d *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer,
 				o ...grpc.CallOption,
 			) (grpc.ClientStream, error) {
-				ctx, err := opts.auth.attachToken(ctx, method, conn)
+				withToken, err := opts.auth.attachToken(ctx, method, conn)
 				if err != nil {
 					return nil, err
 				}
-				stream, err := open(withRecvLimit(ctx, o), d, conn, method, o...)
+				stream, err := open(withRecvLimit(withToken, o), d, conn, method, o...)
 				if err != nil {
 					return nil, err
 				}
-				return opts.auth.watch(method, stream), nil
+				return &levelStream{ClientStream: opts.auth.watch(method, stream), ctx: ctx, server: s}, nil
 			}),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(), // the client has its own retry logic

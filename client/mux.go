@@ -129,6 +129,9 @@ func remaining(deadline time.Time) time.Duration {
 // timeout and trace context, and encodes the call before it returns. The caller must pass the
 // result to mux.wait or mux.abandon.
 func (m *mux) begin(ctx context.Context, left time.Duration, call *almanacv1.StreamCall) (*flight, *Error) {
+	if e := m.server.checkLevel(ctx, call); e != nil {
+		return nil, e
+	}
 	f, ok := m.flights.Get().(*flight)
 	if !ok {
 		f = &flight{done: make(chan struct{}, 1)}

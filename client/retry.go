@@ -33,7 +33,7 @@ const (
 // mayRetry reports whether the client may retry a call of this class that failed with e.
 func (k retryClass) mayRetry(e *Error) bool {
 	if e.Reason == ReasonDeadline || e.Reason == ReasonCancelled || e.Reason == ReasonClosed ||
-		e.Reason == ReasonUnauthenticated || e.ended != nil {
+		e.Reason == ReasonUnauthenticated || e.Reason == ReasonUnimplemented || e.ended != nil {
 		return false
 	}
 	if e.notSent {

@@ -345,7 +345,9 @@ type StatusResponse struct {
 	Problems []string `protobuf:"bytes,11,rep,name=problems,proto3" json:"problems,omitempty"`
 	// The time of the snapshot in the last successful backup, in milliseconds since 1970. It is 0 if
 	// the cluster has recorded no backup, and unset if the node cannot read the record.
-	LastBackupMs  *int64 `protobuf:"varint,12,opt,name=last_backup_ms,json=lastBackupMs,proto3,oneof" json:"last_backup_ms,omitempty"`
+	LastBackupMs *int64 `protobuf:"varint,12,opt,name=last_backup_ms,json=lastBackupMs,proto3,oneof" json:"last_backup_ms,omitempty"`
+	// The state of the upgrade to the responding node's release; unset if the node does not know it.
+	Upgrade       *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -464,6 +466,81 @@ func (x *StatusResponse) GetLastBackupMs() int64 {
 	return 0
 }
 
+func (x *StatusResponse) GetUpgrade() *Upgrade {
+	if x != nil {
+		return x.Upgrade
+	}
+	return nil
+}
+
+// Upgrade is the state of a rolling upgrade.
+type Upgrade struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One of these:
+	//   - "pending": the cluster keeps the previous release's features, and can be rolled back.
+	//   - "finalizing": a rollback is no longer possible, but some node has yet to be converted.
+	//   - "finalized": all features are enabled. A new cluster starts in this state.
+	State string `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	// The nodes that ran an earlier release when they last reported.
+	OldNodeIds []uint64 `protobuf:"varint,2,rep,packed,name=old_node_ids,json=oldNodeIds,proto3" json:"old_node_ids,omitempty"`
+	// When the cluster finalizes by itself, in milliseconds since 1970. It is 0 while any node runs an
+	// earlier release, or if the setting finalize-after is off.
+	FinalizeAtMs  int64 `protobuf:"varint,3,opt,name=finalize_at_ms,json=finalizeAtMs,proto3" json:"finalize_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Upgrade) Reset() {
+	*x = Upgrade{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Upgrade) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Upgrade) ProtoMessage() {}
+
+func (x *Upgrade) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Upgrade.ProtoReflect.Descriptor instead.
+func (*Upgrade) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Upgrade) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *Upgrade) GetOldNodeIds() []uint64 {
+	if x != nil {
+		return x.OldNodeIds
+	}
+	return nil
+}
+
+func (x *Upgrade) GetFinalizeAtMs() int64 {
+	if x != nil {
+		return x.FinalizeAtMs
+	}
+	return 0
+}
+
 // NodeStatus is the state of the responding node.
 type NodeStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -490,7 +567,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[6]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -502,7 +579,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[6]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -515,7 +592,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *NodeStatus) GetNodeId() uint64 {
@@ -583,7 +660,7 @@ type OverviewRequest struct {
 
 func (x *OverviewRequest) Reset() {
 	*x = OverviewRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[7]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -595,7 +672,7 @@ func (x *OverviewRequest) String() string {
 func (*OverviewRequest) ProtoMessage() {}
 
 func (x *OverviewRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[7]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -608,7 +685,7 @@ func (x *OverviewRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OverviewRequest.ProtoReflect.Descriptor instead.
 func (*OverviewRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{8}
 }
 
 // OverviewResponse is the response to OverviewRequest.
@@ -649,7 +726,7 @@ type OverviewResponse struct {
 
 func (x *OverviewResponse) Reset() {
 	*x = OverviewResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[8]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -661,7 +738,7 @@ func (x *OverviewResponse) String() string {
 func (*OverviewResponse) ProtoMessage() {}
 
 func (x *OverviewResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[8]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -674,7 +751,7 @@ func (x *OverviewResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OverviewResponse.ProtoReflect.Descriptor instead.
 func (*OverviewResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{8}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *OverviewResponse) GetMadeMs() int64 {
@@ -774,7 +851,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[9]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -786,7 +863,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[9]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -799,7 +876,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{9}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Problem) GetText() string {
@@ -854,7 +931,7 @@ type NodeOverview struct {
 
 func (x *NodeOverview) Reset() {
 	*x = NodeOverview{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[10]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -866,7 +943,7 @@ func (x *NodeOverview) String() string {
 func (*NodeOverview) ProtoMessage() {}
 
 func (x *NodeOverview) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[10]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -879,7 +956,7 @@ func (x *NodeOverview) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeOverview.ProtoReflect.Descriptor instead.
 func (*NodeOverview) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *NodeOverview) GetNode() *Node {
@@ -927,7 +1004,7 @@ type GroupOverview struct {
 
 func (x *GroupOverview) Reset() {
 	*x = GroupOverview{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[11]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -939,7 +1016,7 @@ func (x *GroupOverview) String() string {
 func (*GroupOverview) ProtoMessage() {}
 
 func (x *GroupOverview) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[11]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -952,7 +1029,7 @@ func (x *GroupOverview) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupOverview.ProtoReflect.Descriptor instead.
 func (*GroupOverview) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GroupOverview) GetTopic() string {
@@ -1021,7 +1098,7 @@ type Series struct {
 
 func (x *Series) Reset() {
 	*x = Series{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[12]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1033,7 +1110,7 @@ func (x *Series) String() string {
 func (*Series) ProtoMessage() {}
 
 func (x *Series) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[12]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1046,7 +1123,7 @@ func (x *Series) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Series.ProtoReflect.Descriptor instead.
 func (*Series) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Series) GetMetric() string {
@@ -1095,7 +1172,7 @@ type TopicOverview struct {
 
 func (x *TopicOverview) Reset() {
 	*x = TopicOverview{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[13]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1107,7 +1184,7 @@ func (x *TopicOverview) String() string {
 func (*TopicOverview) ProtoMessage() {}
 
 func (x *TopicOverview) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[13]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1120,7 +1197,7 @@ func (x *TopicOverview) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicOverview.ProtoReflect.Descriptor instead.
 func (*TopicOverview) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TopicOverview) GetName() string {
@@ -1189,7 +1266,7 @@ type NodesRequest struct {
 
 func (x *NodesRequest) Reset() {
 	*x = NodesRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[14]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1201,7 +1278,7 @@ func (x *NodesRequest) String() string {
 func (*NodesRequest) ProtoMessage() {}
 
 func (x *NodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[14]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1214,7 +1291,7 @@ func (x *NodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesRequest.ProtoReflect.Descriptor instead.
 func (*NodesRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *NodesRequest) GetAfter() uint64 {
@@ -1251,7 +1328,7 @@ type NodesResponse struct {
 
 func (x *NodesResponse) Reset() {
 	*x = NodesResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[15]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1263,7 +1340,7 @@ func (x *NodesResponse) String() string {
 func (*NodesResponse) ProtoMessage() {}
 
 func (x *NodesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[15]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1276,7 +1353,7 @@ func (x *NodesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodesResponse.ProtoReflect.Descriptor instead.
 func (*NodesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NodesResponse) GetNodes() []*Node {
@@ -1340,7 +1417,7 @@ type Node struct {
 
 func (x *Node) Reset() {
 	*x = Node{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[16]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1352,7 +1429,7 @@ func (x *Node) String() string {
 func (*Node) ProtoMessage() {}
 
 func (x *Node) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[16]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1365,7 +1442,7 @@ func (x *Node) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Node.ProtoReflect.Descriptor instead.
 func (*Node) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Node) GetNodeId() uint64 {
@@ -1501,7 +1578,7 @@ type DrainRequest struct {
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[17]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1513,7 +1590,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[17]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1526,7 +1603,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DrainRequest) GetNodeId() uint64 {
@@ -1555,7 +1632,7 @@ type DrainResponse struct {
 
 func (x *DrainResponse) Reset() {
 	*x = DrainResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[18]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1644,7 @@ func (x *DrainResponse) String() string {
 func (*DrainResponse) ProtoMessage() {}
 
 func (x *DrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[18]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1657,7 @@ func (x *DrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainResponse.ProtoReflect.Descriptor instead.
 func (*DrainResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DrainResponse) GetNode() *Node {
@@ -1601,7 +1678,7 @@ type UndrainRequest struct {
 
 func (x *UndrainRequest) Reset() {
 	*x = UndrainRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[19]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1613,7 +1690,7 @@ func (x *UndrainRequest) String() string {
 func (*UndrainRequest) ProtoMessage() {}
 
 func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[19]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1626,7 +1703,7 @@ func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainRequest.ProtoReflect.Descriptor instead.
 func (*UndrainRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UndrainRequest) GetNodeId() uint64 {
@@ -1647,7 +1724,7 @@ type UndrainResponse struct {
 
 func (x *UndrainResponse) Reset() {
 	*x = UndrainResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[20]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +1736,7 @@ func (x *UndrainResponse) String() string {
 func (*UndrainResponse) ProtoMessage() {}
 
 func (x *UndrainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[20]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +1749,7 @@ func (x *UndrainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainResponse.ProtoReflect.Descriptor instead.
 func (*UndrainResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UndrainResponse) GetNode() *Node {
@@ -1693,7 +1770,7 @@ type RemoveRequest struct {
 
 func (x *RemoveRequest) Reset() {
 	*x = RemoveRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[21]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1782,7 @@ func (x *RemoveRequest) String() string {
 func (*RemoveRequest) ProtoMessage() {}
 
 func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[21]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1795,7 @@ func (x *RemoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveRequest.ProtoReflect.Descriptor instead.
 func (*RemoveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RemoveRequest) GetNodeId() uint64 {
@@ -1739,7 +1816,7 @@ type RemoveResponse struct {
 
 func (x *RemoveResponse) Reset() {
 	*x = RemoveResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[22]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1828,7 @@ func (x *RemoveResponse) String() string {
 func (*RemoveResponse) ProtoMessage() {}
 
 func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[22]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1841,7 @@ func (x *RemoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveResponse.ProtoReflect.Descriptor instead.
 func (*RemoveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RemoveResponse) GetNode() *Node {
@@ -1786,7 +1863,7 @@ type LeaveRequest struct {
 
 func (x *LeaveRequest) Reset() {
 	*x = LeaveRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[23]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1798,7 +1875,7 @@ func (x *LeaveRequest) String() string {
 func (*LeaveRequest) ProtoMessage() {}
 
 func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[23]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1811,7 +1888,7 @@ func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
 func (*LeaveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *LeaveRequest) GetNodeId() uint64 {
@@ -1833,7 +1910,7 @@ type LeaveResponse struct {
 
 func (x *LeaveResponse) Reset() {
 	*x = LeaveResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[24]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1845,7 +1922,7 @@ func (x *LeaveResponse) String() string {
 func (*LeaveResponse) ProtoMessage() {}
 
 func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[24]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1858,7 +1935,7 @@ func (x *LeaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveResponse.ProtoReflect.Descriptor instead.
 func (*LeaveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *LeaveResponse) GetNode() *Node {
@@ -1899,7 +1976,7 @@ type RangesRequest struct {
 
 func (x *RangesRequest) Reset() {
 	*x = RangesRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[25]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1911,7 +1988,7 @@ func (x *RangesRequest) String() string {
 func (*RangesRequest) ProtoMessage() {}
 
 func (x *RangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[25]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1924,7 +2001,7 @@ func (x *RangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangesRequest.ProtoReflect.Descriptor instead.
 func (*RangesRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RangesRequest) GetKeyspace() string {
@@ -1996,7 +2073,7 @@ type RangesResponse struct {
 
 func (x *RangesResponse) Reset() {
 	*x = RangesResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[26]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2008,7 +2085,7 @@ func (x *RangesResponse) String() string {
 func (*RangesResponse) ProtoMessage() {}
 
 func (x *RangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[26]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2021,7 +2098,7 @@ func (x *RangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangesResponse.ProtoReflect.Descriptor instead.
 func (*RangesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RangesResponse) GetRanges() []*RangeInfo {
@@ -2094,7 +2171,7 @@ type RangeInfo struct {
 
 func (x *RangeInfo) Reset() {
 	*x = RangeInfo{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[27]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2106,7 +2183,7 @@ func (x *RangeInfo) String() string {
 func (*RangeInfo) ProtoMessage() {}
 
 func (x *RangeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[27]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2119,7 +2196,7 @@ func (x *RangeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeInfo.ProtoReflect.Descriptor instead.
 func (*RangeInfo) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RangeInfo) GetRangeId() uint64 {
@@ -2267,7 +2344,7 @@ type RoutesRequest struct {
 
 func (x *RoutesRequest) Reset() {
 	*x = RoutesRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[28]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2279,7 +2356,7 @@ func (x *RoutesRequest) String() string {
 func (*RoutesRequest) ProtoMessage() {}
 
 func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[28]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2292,7 +2369,7 @@ func (x *RoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesRequest.ProtoReflect.Descriptor instead.
 func (*RoutesRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RoutesRequest) GetKeyspace() string {
@@ -2320,7 +2397,7 @@ type RoutesResponse struct {
 
 func (x *RoutesResponse) Reset() {
 	*x = RoutesResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[29]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2332,7 +2409,7 @@ func (x *RoutesResponse) String() string {
 func (*RoutesResponse) ProtoMessage() {}
 
 func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[29]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2345,7 +2422,7 @@ func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesResponse.ProtoReflect.Descriptor instead.
 func (*RoutesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RoutesResponse) GetChanged() []*Route {
@@ -2394,7 +2471,7 @@ type SplitRequest struct {
 
 func (x *SplitRequest) Reset() {
 	*x = SplitRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2406,7 +2483,7 @@ func (x *SplitRequest) String() string {
 func (*SplitRequest) ProtoMessage() {}
 
 func (x *SplitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2419,7 +2496,7 @@ func (x *SplitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRequest.ProtoReflect.Descriptor instead.
 func (*SplitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SplitRequest) GetKeyspace() string {
@@ -2465,7 +2542,7 @@ type SplitResponse struct {
 
 func (x *SplitResponse) Reset() {
 	*x = SplitResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2477,7 +2554,7 @@ func (x *SplitResponse) String() string {
 func (*SplitResponse) ProtoMessage() {}
 
 func (x *SplitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2490,7 +2567,7 @@ func (x *SplitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitResponse.ProtoReflect.Descriptor instead.
 func (*SplitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SplitResponse) GetRangeId() uint64 {
@@ -2530,7 +2607,7 @@ type MergeRequest struct {
 
 func (x *MergeRequest) Reset() {
 	*x = MergeRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2542,7 +2619,7 @@ func (x *MergeRequest) String() string {
 func (*MergeRequest) ProtoMessage() {}
 
 func (x *MergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2555,7 +2632,7 @@ func (x *MergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRequest.ProtoReflect.Descriptor instead.
 func (*MergeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MergeRequest) GetKeyspace() string {
@@ -2594,7 +2671,7 @@ type MergeResponse struct {
 
 func (x *MergeResponse) Reset() {
 	*x = MergeResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2606,7 +2683,7 @@ func (x *MergeResponse) String() string {
 func (*MergeResponse) ProtoMessage() {}
 
 func (x *MergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2619,7 +2696,7 @@ func (x *MergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeResponse.ProtoReflect.Descriptor instead.
 func (*MergeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MergeResponse) GetRangeId() uint64 {
@@ -2658,7 +2735,7 @@ type MoveRequest struct {
 
 func (x *MoveRequest) Reset() {
 	*x = MoveRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2670,7 +2747,7 @@ func (x *MoveRequest) String() string {
 func (*MoveRequest) ProtoMessage() {}
 
 func (x *MoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2683,7 +2760,7 @@ func (x *MoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveRequest.ProtoReflect.Descriptor instead.
 func (*MoveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MoveRequest) GetRangeId() uint64 {
@@ -2718,7 +2795,7 @@ type MoveResponse struct {
 
 func (x *MoveResponse) Reset() {
 	*x = MoveResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2730,7 +2807,7 @@ func (x *MoveResponse) String() string {
 func (*MoveResponse) ProtoMessage() {}
 
 func (x *MoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2743,7 +2820,7 @@ func (x *MoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveResponse.ProtoReflect.Descriptor instead.
 func (*MoveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MoveResponse) GetOperatorId() uint64 {
@@ -2766,7 +2843,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2778,7 +2855,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2791,7 +2868,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2817,7 +2894,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2829,7 +2906,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2842,7 +2919,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 // OperatorsRequest asks for operators.
@@ -2859,7 +2936,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2871,7 +2948,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2884,7 +2961,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *OperatorsRequest) GetAll() bool {
@@ -2914,7 +2991,7 @@ type OperatorsResponse struct {
 
 func (x *OperatorsResponse) Reset() {
 	*x = OperatorsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2926,7 +3003,7 @@ func (x *OperatorsResponse) String() string {
 func (*OperatorsResponse) ProtoMessage() {}
 
 func (x *OperatorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2939,7 +3016,7 @@ func (x *OperatorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsResponse.ProtoReflect.Descriptor instead.
 func (*OperatorsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *OperatorsResponse) GetOperators() []*Operator {
@@ -2993,7 +3070,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3005,7 +3082,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3018,7 +3095,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -3109,7 +3186,7 @@ type LocksRequest struct {
 
 func (x *LocksRequest) Reset() {
 	*x = LocksRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3121,7 +3198,7 @@ func (x *LocksRequest) String() string {
 func (*LocksRequest) ProtoMessage() {}
 
 func (x *LocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3134,7 +3211,7 @@ func (x *LocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocksRequest.ProtoReflect.Descriptor instead.
 func (*LocksRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LocksRequest) GetKeyspace() string {
@@ -3181,7 +3258,7 @@ type LocksResponse struct {
 
 func (x *LocksResponse) Reset() {
 	*x = LocksResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3193,7 +3270,7 @@ func (x *LocksResponse) String() string {
 func (*LocksResponse) ProtoMessage() {}
 
 func (x *LocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3206,7 +3283,7 @@ func (x *LocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocksResponse.ProtoReflect.Descriptor instead.
 func (*LocksResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LocksResponse) GetLocks() []*Lock {
@@ -3266,7 +3343,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3355,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3368,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Lock) GetRangeId() uint64 {
@@ -3368,7 +3445,7 @@ type CancelOperatorRequest struct {
 
 func (x *CancelOperatorRequest) Reset() {
 	*x = CancelOperatorRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3380,7 +3457,7 @@ func (x *CancelOperatorRequest) String() string {
 func (*CancelOperatorRequest) ProtoMessage() {}
 
 func (x *CancelOperatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3393,7 +3470,7 @@ func (x *CancelOperatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperatorRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperatorRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CancelOperatorRequest) GetId() uint64 {
@@ -3412,7 +3489,7 @@ type CancelOperatorResponse struct {
 
 func (x *CancelOperatorResponse) Reset() {
 	*x = CancelOperatorResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3424,7 +3501,7 @@ func (x *CancelOperatorResponse) String() string {
 func (*CancelOperatorResponse) ProtoMessage() {}
 
 func (x *CancelOperatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3437,7 +3514,7 @@ func (x *CancelOperatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperatorResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperatorResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 // ChainsRequest asks for chains. With no filter, all are returned.
@@ -3457,7 +3534,7 @@ type ChainsRequest struct {
 
 func (x *ChainsRequest) Reset() {
 	*x = ChainsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3469,7 +3546,7 @@ func (x *ChainsRequest) String() string {
 func (*ChainsRequest) ProtoMessage() {}
 
 func (x *ChainsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3482,7 +3559,7 @@ func (x *ChainsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainsRequest.ProtoReflect.Descriptor instead.
 func (*ChainsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ChainsRequest) GetRangeId() uint64 {
@@ -3527,7 +3604,7 @@ type ChainsResponse struct {
 
 func (x *ChainsResponse) Reset() {
 	*x = ChainsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3539,7 +3616,7 @@ func (x *ChainsResponse) String() string {
 func (*ChainsResponse) ProtoMessage() {}
 
 func (x *ChainsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3552,7 +3629,7 @@ func (x *ChainsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainsResponse.ProtoReflect.Descriptor instead.
 func (*ChainsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ChainsResponse) GetChains() []*Chain {
@@ -3612,7 +3689,7 @@ type Chain struct {
 
 func (x *Chain) Reset() {
 	*x = Chain{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3624,7 +3701,7 @@ func (x *Chain) String() string {
 func (*Chain) ProtoMessage() {}
 
 func (x *Chain) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3637,7 +3714,7 @@ func (x *Chain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Chain.ProtoReflect.Descriptor instead.
 func (*Chain) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Chain) GetRangeId() uint64 {
@@ -3775,7 +3852,7 @@ type ChainMember struct {
 
 func (x *ChainMember) Reset() {
 	*x = ChainMember{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +3864,7 @@ func (x *ChainMember) String() string {
 func (*ChainMember) ProtoMessage() {}
 
 func (x *ChainMember) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +3877,7 @@ func (x *ChainMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainMember.ProtoReflect.Descriptor instead.
 func (*ChainMember) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ChainMember) GetNodeId() uint64 {
@@ -3937,7 +4014,7 @@ type ChangeChainRequest struct {
 
 func (x *ChangeChainRequest) Reset() {
 	*x = ChangeChainRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3949,7 +4026,7 @@ func (x *ChangeChainRequest) String() string {
 func (*ChangeChainRequest) ProtoMessage() {}
 
 func (x *ChangeChainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3962,7 +4039,7 @@ func (x *ChangeChainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeChainRequest.ProtoReflect.Descriptor instead.
 func (*ChangeChainRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ChangeChainRequest) GetRangeId() uint64 {
@@ -4101,7 +4178,7 @@ type ChainOrder struct {
 
 func (x *ChainOrder) Reset() {
 	*x = ChainOrder{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4113,7 +4190,7 @@ func (x *ChainOrder) String() string {
 func (*ChainOrder) ProtoMessage() {}
 
 func (x *ChainOrder) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4126,7 +4203,7 @@ func (x *ChainOrder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainOrder.ProtoReflect.Descriptor instead.
 func (*ChainOrder) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ChainOrder) GetNodeIds() []uint64 {
@@ -4150,7 +4227,7 @@ type ChangeChainResponse struct {
 
 func (x *ChangeChainResponse) Reset() {
 	*x = ChangeChainResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4162,7 +4239,7 @@ func (x *ChangeChainResponse) String() string {
 func (*ChangeChainResponse) ProtoMessage() {}
 
 func (x *ChangeChainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4175,7 +4252,7 @@ func (x *ChangeChainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeChainResponse.ProtoReflect.Descriptor instead.
 func (*ChangeChainResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ChangeChainResponse) GetChain() *Chain {
@@ -4201,7 +4278,7 @@ type SettingsRequest struct {
 
 func (x *SettingsRequest) Reset() {
 	*x = SettingsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4213,7 +4290,7 @@ func (x *SettingsRequest) String() string {
 func (*SettingsRequest) ProtoMessage() {}
 
 func (x *SettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4226,7 +4303,7 @@ func (x *SettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettingsRequest.ProtoReflect.Descriptor instead.
 func (*SettingsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 // SettingsResponse is the response to SettingsRequest.
@@ -4240,7 +4317,7 @@ type SettingsResponse struct {
 
 func (x *SettingsResponse) Reset() {
 	*x = SettingsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4252,7 +4329,7 @@ func (x *SettingsResponse) String() string {
 func (*SettingsResponse) ProtoMessage() {}
 
 func (x *SettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4265,7 +4342,7 @@ func (x *SettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettingsResponse.ProtoReflect.Descriptor instead.
 func (*SettingsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *SettingsResponse) GetSettings() []*Setting {
@@ -4292,7 +4369,7 @@ type Setting struct {
 
 func (x *Setting) Reset() {
 	*x = Setting{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4304,7 +4381,7 @@ func (x *Setting) String() string {
 func (*Setting) ProtoMessage() {}
 
 func (x *Setting) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4317,7 +4394,7 @@ func (x *Setting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Setting.ProtoReflect.Descriptor instead.
 func (*Setting) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Setting) GetName() string {
@@ -4361,7 +4438,7 @@ type SetRequest struct {
 
 func (x *SetRequest) Reset() {
 	*x = SetRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4373,7 +4450,7 @@ func (x *SetRequest) String() string {
 func (*SetRequest) ProtoMessage() {}
 
 func (x *SetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4386,7 +4463,7 @@ func (x *SetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRequest.ProtoReflect.Descriptor instead.
 func (*SetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{56}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetRequest) GetName() string {
@@ -4414,7 +4491,7 @@ type SetResponse struct {
 
 func (x *SetResponse) Reset() {
 	*x = SetResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4426,7 +4503,7 @@ func (x *SetResponse) String() string {
 func (*SetResponse) ProtoMessage() {}
 
 func (x *SetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4439,7 +4516,7 @@ func (x *SetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResponse.ProtoReflect.Descriptor instead.
 func (*SetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetResponse) GetSetting() *Setting {
@@ -4449,12 +4526,188 @@ func (x *SetResponse) GetSetting() *Setting {
 	return nil
 }
 
+// FinalizeRequest asks to finalize the upgrade.
+type FinalizeRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeRequest) Reset() {
+	*x = FinalizeRequest{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeRequest) ProtoMessage() {}
+
+func (x *FinalizeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeRequest.ProtoReflect.Descriptor instead.
+func (*FinalizeRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{59}
+}
+
+// FinalizeResponse is the response to FinalizeRequest.
+type FinalizeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the upgrade had already been finalized.
+	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinalizeResponse) Reset() {
+	*x = FinalizeResponse{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[60]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinalizeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinalizeResponse) ProtoMessage() {}
+
+func (x *FinalizeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[60]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinalizeResponse.ProtoReflect.Descriptor instead.
+func (*FinalizeResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{60}
+}
+
+func (x *FinalizeResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// LevelRequest asks for the cluster's feature level.
+type LevelRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The level that the caller needs. A node learns of a new level with a short delay, so it waits
+	// up to two seconds before it reports a lower one.
+	AtLeast       uint32 `protobuf:"varint,1,opt,name=at_least,json=atLeast,proto3" json:"at_least,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LevelRequest) Reset() {
+	*x = LevelRequest{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[61]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LevelRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LevelRequest) ProtoMessage() {}
+
+func (x *LevelRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[61]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LevelRequest.ProtoReflect.Descriptor instead.
+func (*LevelRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{61}
+}
+
+func (x *LevelRequest) GetAtLeast() uint32 {
+	if x != nil {
+		return x.AtLeast
+	}
+	return 0
+}
+
+// LevelResponse is the response to LevelRequest.
+type LevelResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The feature level.
+	Level         uint32 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LevelResponse) Reset() {
+	*x = LevelResponse{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[62]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LevelResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LevelResponse) ProtoMessage() {}
+
+func (x *LevelResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[62]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LevelResponse.ProtoReflect.Descriptor instead.
+func (*LevelResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{62}
+}
+
+func (x *LevelResponse) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
+}
+
 var File_almanac_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/cluster.proto\x12\n" +
-	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/groups.proto\"%\n" +
+	"almanac.v1\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/groups.proto\x1a\x16almanac/v1/level.proto\"%\n" +
 	"\vInitRequest\x12\x16\n" +
 	"\x06expect\x18\x01 \x01(\rR\x06expect\"F\n" +
 	"\fInitResponse\x12\x1d\n" +
@@ -4467,7 +4720,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x0f\n" +
-	"\rStatusRequest\"\xe6\x03\n" +
+	"\rStatusRequest\"\x95\x04\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4484,8 +4737,14 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\n" +
 	" \x01(\v2\x16.almanac.v1.NodeStatusR\x04node\x12\x1a\n" +
 	"\bproblems\x18\v \x03(\tR\bproblems\x12)\n" +
-	"\x0elast_backup_ms\x18\f \x01(\x03H\x00R\flastBackupMs\x88\x01\x01B\x11\n" +
-	"\x0f_last_backup_ms\"\xf7\x01\n" +
+	"\x0elast_backup_ms\x18\f \x01(\x03H\x00R\flastBackupMs\x88\x01\x01\x12-\n" +
+	"\aupgrade\x18\r \x01(\v2\x13.almanac.v1.UpgradeR\aupgradeB\x11\n" +
+	"\x0f_last_backup_ms\"g\n" +
+	"\aUpgrade\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\tR\x05state\x12 \n" +
+	"\fold_node_ids\x18\x02 \x03(\x04R\n" +
+	"oldNodeIds\x12$\n" +
+	"\x0efinalize_at_ms\x18\x03 \x01(\x03R\ffinalizeAtMs\"\xf7\x01\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
@@ -4548,12 +4807,12 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\vnext_due_ms\x18\x04 \x01(\x03R\tnextDueMs\x12\x18\n" +
 	"\awaiting\x18\x05 \x01(\x04R\awaiting\x12\x1b\n" +
 	"\toldest_ms\x18\x06 \x01(\x03R\boldestMs\x12\x12\n" +
-	"\x04dead\x18\a \x01(\x04R\x04dead\"Y\n" +
+	"\x04dead\x18\a \x01(\x04R\x04dead\"a\n" +
 	"\fNodesRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1d\n" +
+	"\x05limit\x18\x02 \x01(\rR\x05limit\x12%\n" +
 	"\n" +
-	"last_known\x18\x03 \x01(\bR\tlastKnown\"M\n" +
+	"last_known\x18\x03 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\tlastKnown\"M\n" +
 	"\rNodesResponse\x12&\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x10.almanac.v1.NodeR\x05nodes\x12\x14\n" +
 	"\x05total\x18\x02 \x01(\rR\x05total\"\xcb\x03\n" +
@@ -4594,7 +4853,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\fLeaveRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"5\n" +
 	"\rLeaveResponse\x12$\n" +
-	"\x04node\x18\x01 \x01(\v2\x10.almanac.v1.NodeR\x04node\"\xe0\x01\n" +
+	"\x04node\x18\x01 \x01(\v2\x10.almanac.v1.NodeR\x04node\"\xe8\x01\n" +
 	"\rRangesRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x15\n" +
@@ -4602,9 +4861,9 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x04page\x18\x04 \x01(\fR\x04page\x12\x18\n" +
 	"\alargest\x18\x05 \x01(\rR\alargest\x12\x1b\n" +
 	"\trange_ids\x18\x06 \x03(\x04R\brangeIds\x12\x14\n" +
-	"\x05limit\x18\a \x01(\rR\x05limit\x12\x1d\n" +
+	"\x05limit\x18\a \x01(\rR\x05limit\x12%\n" +
 	"\n" +
-	"last_known\x18\b \x01(\bR\tlastKnownB\x06\n" +
+	"last_known\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\tlastKnownB\x06\n" +
 	"\x04_key\"S\n" +
 	"\x0eRangesResponse\x12-\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x15.almanac.v1.RangeInfoR\x06ranges\x12\x12\n" +
@@ -4779,12 +5038,19 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\"<\n" +
 	"\vSetResponse\x12-\n" +
-	"\asetting\x18\x01 \x01(\v2\x13.almanac.v1.SettingR\asetting*{\n" +
+	"\asetting\x18\x01 \x01(\v2\x13.almanac.v1.SettingR\asetting\"\x11\n" +
+	"\x0fFinalizeRequest\",\n" +
+	"\x10FinalizeResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\")\n" +
+	"\fLevelRequest\x12\x19\n" +
+	"\bat_least\x18\x01 \x01(\rR\aatLeast\"%\n" +
+	"\rLevelResponse\x12\x14\n" +
+	"\x05level\x18\x01 \x01(\rR\x05level*{\n" +
 	"\vOracleState\x12\x1c\n" +
 	"\x18ORACLE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ORACLE_STATE_READY\x10\x01\x12\x18\n" +
 	"\x14ORACLE_STATE_WAITING\x10\x02\x12\x1c\n" +
-	"\x18ORACLE_STATE_UNAVAILABLE\x10\x032\xcb\v\n" +
+	"\x18ORACLE_STATE_UNAVAILABLE\x10\x032\xd0\f\n" +
 	"\aCluster\x129\n" +
 	"\x04Init\x12\x17.almanac.v1.InitRequest\x1a\x18.almanac.v1.InitResponse\x129\n" +
 	"\x04Join\x12\x17.almanac.v1.JoinRequest\x1a\x18.almanac.v1.JoinResponse\x12?\n" +
@@ -4807,7 +5073,9 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\vChangeChain\x12\x1e.almanac.v1.ChangeChainRequest\x1a\x1f.almanac.v1.ChangeChainResponse\x12<\n" +
 	"\x05Locks\x12\x18.almanac.v1.LocksRequest\x1a\x19.almanac.v1.LocksResponse\x12E\n" +
 	"\bSettings\x12\x1b.almanac.v1.SettingsRequest\x1a\x1c.almanac.v1.SettingsResponse\x126\n" +
-	"\x03Set\x12\x16.almanac.v1.SetRequest\x1a\x17.almanac.v1.SetResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\x03Set\x12\x16.almanac.v1.SetRequest\x1a\x17.almanac.v1.SetResponse\x12E\n" +
+	"\bFinalize\x12\x1b.almanac.v1.FinalizeRequest\x1a\x1c.almanac.v1.FinalizeResponse\x12<\n" +
+	"\x05Level\x12\x18.almanac.v1.LevelRequest\x1a\x19.almanac.v1.LevelResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_cluster_proto_rawDescOnce sync.Once
@@ -4822,7 +5090,7 @@ func file_almanac_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
+var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
 var file_almanac_v1_cluster_proto_goTypes = []any{
 	(OracleState)(0),               // 0: almanac.v1.OracleState
 	(*InitRequest)(nil),            // 1: almanac.v1.InitRequest
@@ -4831,143 +5099,153 @@ var file_almanac_v1_cluster_proto_goTypes = []any{
 	(*JoinResponse)(nil),           // 4: almanac.v1.JoinResponse
 	(*StatusRequest)(nil),          // 5: almanac.v1.StatusRequest
 	(*StatusResponse)(nil),         // 6: almanac.v1.StatusResponse
-	(*NodeStatus)(nil),             // 7: almanac.v1.NodeStatus
-	(*OverviewRequest)(nil),        // 8: almanac.v1.OverviewRequest
-	(*OverviewResponse)(nil),       // 9: almanac.v1.OverviewResponse
-	(*Problem)(nil),                // 10: almanac.v1.Problem
-	(*NodeOverview)(nil),           // 11: almanac.v1.NodeOverview
-	(*GroupOverview)(nil),          // 12: almanac.v1.GroupOverview
-	(*Series)(nil),                 // 13: almanac.v1.Series
-	(*TopicOverview)(nil),          // 14: almanac.v1.TopicOverview
-	(*NodesRequest)(nil),           // 15: almanac.v1.NodesRequest
-	(*NodesResponse)(nil),          // 16: almanac.v1.NodesResponse
-	(*Node)(nil),                   // 17: almanac.v1.Node
-	(*DrainRequest)(nil),           // 18: almanac.v1.DrainRequest
-	(*DrainResponse)(nil),          // 19: almanac.v1.DrainResponse
-	(*UndrainRequest)(nil),         // 20: almanac.v1.UndrainRequest
-	(*UndrainResponse)(nil),        // 21: almanac.v1.UndrainResponse
-	(*RemoveRequest)(nil),          // 22: almanac.v1.RemoveRequest
-	(*RemoveResponse)(nil),         // 23: almanac.v1.RemoveResponse
-	(*LeaveRequest)(nil),           // 24: almanac.v1.LeaveRequest
-	(*LeaveResponse)(nil),          // 25: almanac.v1.LeaveResponse
-	(*RangesRequest)(nil),          // 26: almanac.v1.RangesRequest
-	(*RangesResponse)(nil),         // 27: almanac.v1.RangesResponse
-	(*RangeInfo)(nil),              // 28: almanac.v1.RangeInfo
-	(*RoutesRequest)(nil),          // 29: almanac.v1.RoutesRequest
-	(*RoutesResponse)(nil),         // 30: almanac.v1.RoutesResponse
-	(*SplitRequest)(nil),           // 31: almanac.v1.SplitRequest
-	(*SplitResponse)(nil),          // 32: almanac.v1.SplitResponse
-	(*MergeRequest)(nil),           // 33: almanac.v1.MergeRequest
-	(*MergeResponse)(nil),          // 34: almanac.v1.MergeResponse
-	(*MoveRequest)(nil),            // 35: almanac.v1.MoveRequest
-	(*MoveResponse)(nil),           // 36: almanac.v1.MoveResponse
-	(*TransferLeaderRequest)(nil),  // 37: almanac.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 38: almanac.v1.TransferLeaderResponse
-	(*OperatorsRequest)(nil),       // 39: almanac.v1.OperatorsRequest
-	(*OperatorsResponse)(nil),      // 40: almanac.v1.OperatorsResponse
-	(*Operator)(nil),               // 41: almanac.v1.Operator
-	(*LocksRequest)(nil),           // 42: almanac.v1.LocksRequest
-	(*LocksResponse)(nil),          // 43: almanac.v1.LocksResponse
-	(*Lock)(nil),                   // 44: almanac.v1.Lock
-	(*CancelOperatorRequest)(nil),  // 45: almanac.v1.CancelOperatorRequest
-	(*CancelOperatorResponse)(nil), // 46: almanac.v1.CancelOperatorResponse
-	(*ChainsRequest)(nil),          // 47: almanac.v1.ChainsRequest
-	(*ChainsResponse)(nil),         // 48: almanac.v1.ChainsResponse
-	(*Chain)(nil),                  // 49: almanac.v1.Chain
-	(*ChainMember)(nil),            // 50: almanac.v1.ChainMember
-	(*ChangeChainRequest)(nil),     // 51: almanac.v1.ChangeChainRequest
-	(*ChainOrder)(nil),             // 52: almanac.v1.ChainOrder
-	(*ChangeChainResponse)(nil),    // 53: almanac.v1.ChangeChainResponse
-	(*SettingsRequest)(nil),        // 54: almanac.v1.SettingsRequest
-	(*SettingsResponse)(nil),       // 55: almanac.v1.SettingsResponse
-	(*Setting)(nil),                // 56: almanac.v1.Setting
-	(*SetRequest)(nil),             // 57: almanac.v1.SetRequest
-	(*SetResponse)(nil),            // 58: almanac.v1.SetResponse
-	nil,                            // 59: almanac.v1.NodeOverview.NowEntry
-	(*EventCount)(nil),             // 60: almanac.v1.EventCount
-	(GroupState)(0),                // 61: almanac.v1.GroupState
-	(*Route)(nil),                  // 62: almanac.v1.Route
+	(*Upgrade)(nil),                // 7: almanac.v1.Upgrade
+	(*NodeStatus)(nil),             // 8: almanac.v1.NodeStatus
+	(*OverviewRequest)(nil),        // 9: almanac.v1.OverviewRequest
+	(*OverviewResponse)(nil),       // 10: almanac.v1.OverviewResponse
+	(*Problem)(nil),                // 11: almanac.v1.Problem
+	(*NodeOverview)(nil),           // 12: almanac.v1.NodeOverview
+	(*GroupOverview)(nil),          // 13: almanac.v1.GroupOverview
+	(*Series)(nil),                 // 14: almanac.v1.Series
+	(*TopicOverview)(nil),          // 15: almanac.v1.TopicOverview
+	(*NodesRequest)(nil),           // 16: almanac.v1.NodesRequest
+	(*NodesResponse)(nil),          // 17: almanac.v1.NodesResponse
+	(*Node)(nil),                   // 18: almanac.v1.Node
+	(*DrainRequest)(nil),           // 19: almanac.v1.DrainRequest
+	(*DrainResponse)(nil),          // 20: almanac.v1.DrainResponse
+	(*UndrainRequest)(nil),         // 21: almanac.v1.UndrainRequest
+	(*UndrainResponse)(nil),        // 22: almanac.v1.UndrainResponse
+	(*RemoveRequest)(nil),          // 23: almanac.v1.RemoveRequest
+	(*RemoveResponse)(nil),         // 24: almanac.v1.RemoveResponse
+	(*LeaveRequest)(nil),           // 25: almanac.v1.LeaveRequest
+	(*LeaveResponse)(nil),          // 26: almanac.v1.LeaveResponse
+	(*RangesRequest)(nil),          // 27: almanac.v1.RangesRequest
+	(*RangesResponse)(nil),         // 28: almanac.v1.RangesResponse
+	(*RangeInfo)(nil),              // 29: almanac.v1.RangeInfo
+	(*RoutesRequest)(nil),          // 30: almanac.v1.RoutesRequest
+	(*RoutesResponse)(nil),         // 31: almanac.v1.RoutesResponse
+	(*SplitRequest)(nil),           // 32: almanac.v1.SplitRequest
+	(*SplitResponse)(nil),          // 33: almanac.v1.SplitResponse
+	(*MergeRequest)(nil),           // 34: almanac.v1.MergeRequest
+	(*MergeResponse)(nil),          // 35: almanac.v1.MergeResponse
+	(*MoveRequest)(nil),            // 36: almanac.v1.MoveRequest
+	(*MoveResponse)(nil),           // 37: almanac.v1.MoveResponse
+	(*TransferLeaderRequest)(nil),  // 38: almanac.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 39: almanac.v1.TransferLeaderResponse
+	(*OperatorsRequest)(nil),       // 40: almanac.v1.OperatorsRequest
+	(*OperatorsResponse)(nil),      // 41: almanac.v1.OperatorsResponse
+	(*Operator)(nil),               // 42: almanac.v1.Operator
+	(*LocksRequest)(nil),           // 43: almanac.v1.LocksRequest
+	(*LocksResponse)(nil),          // 44: almanac.v1.LocksResponse
+	(*Lock)(nil),                   // 45: almanac.v1.Lock
+	(*CancelOperatorRequest)(nil),  // 46: almanac.v1.CancelOperatorRequest
+	(*CancelOperatorResponse)(nil), // 47: almanac.v1.CancelOperatorResponse
+	(*ChainsRequest)(nil),          // 48: almanac.v1.ChainsRequest
+	(*ChainsResponse)(nil),         // 49: almanac.v1.ChainsResponse
+	(*Chain)(nil),                  // 50: almanac.v1.Chain
+	(*ChainMember)(nil),            // 51: almanac.v1.ChainMember
+	(*ChangeChainRequest)(nil),     // 52: almanac.v1.ChangeChainRequest
+	(*ChainOrder)(nil),             // 53: almanac.v1.ChainOrder
+	(*ChangeChainResponse)(nil),    // 54: almanac.v1.ChangeChainResponse
+	(*SettingsRequest)(nil),        // 55: almanac.v1.SettingsRequest
+	(*SettingsResponse)(nil),       // 56: almanac.v1.SettingsResponse
+	(*Setting)(nil),                // 57: almanac.v1.Setting
+	(*SetRequest)(nil),             // 58: almanac.v1.SetRequest
+	(*SetResponse)(nil),            // 59: almanac.v1.SetResponse
+	(*FinalizeRequest)(nil),        // 60: almanac.v1.FinalizeRequest
+	(*FinalizeResponse)(nil),       // 61: almanac.v1.FinalizeResponse
+	(*LevelRequest)(nil),           // 62: almanac.v1.LevelRequest
+	(*LevelResponse)(nil),          // 63: almanac.v1.LevelResponse
+	nil,                            // 64: almanac.v1.NodeOverview.NowEntry
+	(*EventCount)(nil),             // 65: almanac.v1.EventCount
+	(GroupState)(0),                // 66: almanac.v1.GroupState
+	(*Route)(nil),                  // 67: almanac.v1.Route
 }
 var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.StatusResponse.oracle:type_name -> almanac.v1.OracleState
-	7,  // 1: almanac.v1.StatusResponse.node:type_name -> almanac.v1.NodeStatus
-	6,  // 2: almanac.v1.OverviewResponse.status:type_name -> almanac.v1.StatusResponse
-	10, // 3: almanac.v1.OverviewResponse.problems:type_name -> almanac.v1.Problem
-	11, // 4: almanac.v1.OverviewResponse.nodes:type_name -> almanac.v1.NodeOverview
-	12, // 5: almanac.v1.OverviewResponse.groups:type_name -> almanac.v1.GroupOverview
-	13, // 6: almanac.v1.OverviewResponse.series:type_name -> almanac.v1.Series
-	14, // 7: almanac.v1.OverviewResponse.topics:type_name -> almanac.v1.TopicOverview
-	60, // 8: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
-	60, // 9: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
-	17, // 10: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
-	59, // 11: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
-	61, // 12: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
-	60, // 13: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
-	17, // 14: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
-	17, // 15: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
-	17, // 16: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
-	17, // 17: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
-	17, // 18: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
-	28, // 19: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
-	62, // 20: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
-	17, // 21: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
-	41, // 22: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
-	44, // 23: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
-	49, // 24: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
-	50, // 25: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
-	52, // 26: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
-	49, // 27: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
-	56, // 28: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
-	56, // 29: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
-	1,  // 30: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
-	3,  // 31: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
-	5,  // 32: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
-	8,  // 33: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
-	15, // 34: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
-	26, // 35: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
-	29, // 36: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
-	31, // 37: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
-	33, // 38: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
-	18, // 39: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
-	20, // 40: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
-	22, // 41: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
-	24, // 42: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
-	35, // 43: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
-	37, // 44: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
-	39, // 45: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
-	45, // 46: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
-	47, // 47: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
-	51, // 48: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
-	42, // 49: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
-	54, // 50: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
-	57, // 51: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
-	2,  // 52: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
-	4,  // 53: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
-	6,  // 54: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
-	9,  // 55: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
-	16, // 56: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
-	27, // 57: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
-	30, // 58: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
-	32, // 59: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
-	34, // 60: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
-	19, // 61: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
-	21, // 62: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
-	23, // 63: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
-	25, // 64: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
-	36, // 65: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
-	38, // 66: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
-	40, // 67: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
-	46, // 68: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
-	48, // 69: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
-	53, // 70: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
-	43, // 71: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
-	55, // 72: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
-	58, // 73: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
-	52, // [52:74] is the sub-list for method output_type
-	30, // [30:52] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	8,  // 1: almanac.v1.StatusResponse.node:type_name -> almanac.v1.NodeStatus
+	7,  // 2: almanac.v1.StatusResponse.upgrade:type_name -> almanac.v1.Upgrade
+	6,  // 3: almanac.v1.OverviewResponse.status:type_name -> almanac.v1.StatusResponse
+	11, // 4: almanac.v1.OverviewResponse.problems:type_name -> almanac.v1.Problem
+	12, // 5: almanac.v1.OverviewResponse.nodes:type_name -> almanac.v1.NodeOverview
+	13, // 6: almanac.v1.OverviewResponse.groups:type_name -> almanac.v1.GroupOverview
+	14, // 7: almanac.v1.OverviewResponse.series:type_name -> almanac.v1.Series
+	15, // 8: almanac.v1.OverviewResponse.topics:type_name -> almanac.v1.TopicOverview
+	65, // 9: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
+	65, // 10: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
+	18, // 11: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
+	64, // 12: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
+	66, // 13: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
+	65, // 14: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
+	18, // 15: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
+	18, // 16: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
+	18, // 17: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
+	18, // 18: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
+	18, // 19: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
+	29, // 20: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
+	67, // 21: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
+	18, // 22: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
+	42, // 23: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
+	45, // 24: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
+	50, // 25: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
+	51, // 26: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
+	53, // 27: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
+	50, // 28: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
+	57, // 29: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
+	57, // 30: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
+	1,  // 31: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
+	3,  // 32: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
+	5,  // 33: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
+	9,  // 34: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
+	16, // 35: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
+	27, // 36: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
+	30, // 37: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
+	32, // 38: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
+	34, // 39: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
+	19, // 40: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
+	21, // 41: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
+	23, // 42: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
+	25, // 43: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
+	36, // 44: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
+	38, // 45: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
+	40, // 46: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
+	46, // 47: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
+	48, // 48: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
+	52, // 49: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
+	43, // 50: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
+	55, // 51: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
+	58, // 52: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
+	60, // 53: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
+	62, // 54: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
+	2,  // 55: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
+	4,  // 56: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
+	6,  // 57: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
+	10, // 58: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
+	17, // 59: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
+	28, // 60: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
+	31, // 61: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
+	33, // 62: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
+	35, // 63: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
+	20, // 64: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
+	22, // 65: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
+	24, // 66: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
+	26, // 67: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
+	37, // 68: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
+	39, // 69: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
+	41, // 70: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
+	47, // 71: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
+	49, // 72: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
+	54, // 73: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
+	44, // 74: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
+	56, // 75: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
+	59, // 76: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
+	61, // 77: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
+	63, // 78: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
+	55, // [55:79] is the sub-list for method output_type
+	31, // [31:55] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_cluster_proto_init() }
@@ -4978,9 +5256,10 @@ func file_almanac_v1_cluster_proto_init() {
 	file_almanac_v1_error_proto_init()
 	file_almanac_v1_events_proto_init()
 	file_almanac_v1_groups_proto_init()
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
-	file_almanac_v1_cluster_proto_msgTypes[25].OneofWrappers = []any{}
-	file_almanac_v1_cluster_proto_msgTypes[50].OneofWrappers = []any{
+	file_almanac_v1_cluster_proto_msgTypes[26].OneofWrappers = []any{}
+	file_almanac_v1_cluster_proto_msgTypes[51].OneofWrappers = []any{
 		(*ChangeChainRequest_Reorder)(nil),
 		(*ChangeChainRequest_Add)(nil),
 		(*ChangeChainRequest_Remove)(nil),
@@ -4993,7 +5272,7 @@ func file_almanac_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_cluster_proto_rawDesc), len(file_almanac_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   59,
+			NumMessages:   64,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

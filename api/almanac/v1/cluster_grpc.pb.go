@@ -41,6 +41,8 @@ const (
 	Cluster_Locks_FullMethodName          = "/almanac.v1.Cluster/Locks"
 	Cluster_Settings_FullMethodName       = "/almanac.v1.Cluster/Settings"
 	Cluster_Set_FullMethodName            = "/almanac.v1.Cluster/Set"
+	Cluster_Finalize_FullMethodName       = "/almanac.v1.Cluster/Finalize"
+	Cluster_Level_FullMethodName          = "/almanac.v1.Cluster/Level"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -119,6 +121,13 @@ type ClusterClient interface {
 	Settings(ctx context.Context, in *SettingsRequest, opts ...grpc.CallOption) (*SettingsResponse, error)
 	// Set changes a cluster-wide setting.
 	Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*SetResponse, error)
+	// Finalize finalizes a rolling upgrade. It enables the features of the new release, and rules out
+	// a rollback. It returns when every node has converted its data directory, and fails with the
+	// names of the nodes that are down or run an earlier release. It is idempotent.
+	Finalize(ctx context.Context, in *FinalizeRequest, opts ...grpc.CallOption) (*FinalizeResponse, error)
+	// Level returns the cluster's feature level, which never falls. A client calls it before it sets
+	// a field that has the option `level`. Releases with a level below 5 lack this call.
+	Level(ctx context.Context, in *LevelRequest, opts ...grpc.CallOption) (*LevelResponse, error)
 }
 
 type clusterClient struct {
@@ -358,6 +367,26 @@ func (c *clusterClient) Set(ctx context.Context, in *SetRequest, opts ...grpc.Ca
 	return out, nil
 }
 
+func (c *clusterClient) Finalize(ctx context.Context, in *FinalizeRequest, opts ...grpc.CallOption) (*FinalizeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinalizeResponse)
+	err := c.cc.Invoke(ctx, Cluster_Finalize_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) Level(ctx context.Context, in *LevelRequest, opts ...grpc.CallOption) (*LevelResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LevelResponse)
+	err := c.cc.Invoke(ctx, Cluster_Level_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -434,6 +463,13 @@ type ClusterServer interface {
 	Settings(context.Context, *SettingsRequest) (*SettingsResponse, error)
 	// Set changes a cluster-wide setting.
 	Set(context.Context, *SetRequest) (*SetResponse, error)
+	// Finalize finalizes a rolling upgrade. It enables the features of the new release, and rules out
+	// a rollback. It returns when every node has converted its data directory, and fails with the
+	// names of the nodes that are down or run an earlier release. It is idempotent.
+	Finalize(context.Context, *FinalizeRequest) (*FinalizeResponse, error)
+	// Level returns the cluster's feature level, which never falls. A client calls it before it sets
+	// a field that has the option `level`. Releases with a level below 5 lack this call.
+	Level(context.Context, *LevelRequest) (*LevelResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -509,6 +545,12 @@ func (UnimplementedClusterServer) Settings(context.Context, *SettingsRequest) (*
 }
 func (UnimplementedClusterServer) Set(context.Context, *SetRequest) (*SetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Set not implemented")
+}
+func (UnimplementedClusterServer) Finalize(context.Context, *FinalizeRequest) (*FinalizeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Finalize not implemented")
+}
+func (UnimplementedClusterServer) Level(context.Context, *LevelRequest) (*LevelResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Level not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -920,6 +962,42 @@ func _Cluster_Set_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_Finalize_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinalizeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Finalize(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Finalize_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Finalize(ctx, req.(*FinalizeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_Level_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LevelRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Level(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Level_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Level(ctx, req.(*LevelRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1010,6 +1088,14 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Set",
 			Handler:    _Cluster_Set_Handler,
+		},
+		{
+			MethodName: "Finalize",
+			Handler:    _Cluster_Finalize_Handler,
+		},
+		{
+			MethodName: "Level",
+			Handler:    _Cluster_Level_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -32,7 +32,8 @@ Each range has replicas on several nodes, and one replica is the range's leader.
 	cluster.AddCommand(newStatusCommand(a), newNodesCommand(a), newRangesCommand(a), newChainsCommand(a),
 		newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a), newMergeCommand(a),
 		newJoinCommand(a), newDrainCommand(a), newUndrainCommand(a), newRemoveCommand(a), newLeaveCommand(a),
-		newMoveCommand(a), newTransferCommand(a), newOperatorsCommand(a), newSettingsCommand(a), newSetCommand(a))
+		newMoveCommand(a), newTransferCommand(a), newOperatorsCommand(a), newSettingsCommand(a), newSetCommand(a),
+		newFinalizeCommand(a))
 	return cluster
 }
 
@@ -87,6 +88,7 @@ func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
 	default:
 		r.Num("last_backup_ms", ms).As("last backup", cli.ClockText(ms, time.Local))
 	}
+	addUpgrade(r, s.GetUpgrade())
 	n := s.GetNode()
 	r.Node("node_id", n.GetNodeId()).Named("answered by node").Str("version", n.GetVersion())
 	r.Num("uptime_ms", n.GetUptimeMs()).As("uptime", cli.SpanText(time.Duration(n.GetUptimeMs())*time.Millisecond))

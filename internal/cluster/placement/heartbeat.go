@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
-	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // heartbeat handles a node's heartbeat, and keeps the node's catalogue record up to date. A
@@ -38,7 +37,7 @@ func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 		t.waiting = append(t.waiting, r)
 		return nil
 	}
-	t.write([]mvcc.Op{put(catalogue.NodeKey(from), catalogue.NodeTable.Encode(&report.Node))},
+	t.write(append(restartDelay(known), put(catalogue.NodeKey(from), catalogue.NodeTable.Encode(&report.Node))),
 		func(_ base.Timestamp, err error) {
 			if err != nil {
 				r.respond(nil, err)

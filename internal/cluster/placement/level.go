@@ -4,6 +4,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/invariant"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -22,11 +23,18 @@ func supported(nodes []*catalogue.Node, level uint32) uint32 {
 }
 
 // raiseLevel raises the cluster's feature level to the highest level that all nodes support (K12).
-// The cluster's level is stored as the level of the system range.
+// It takes the step to this release's level only when the upgrade has been finalized. The cluster's
+// level is stored as the level of the system range.
 func (t *term) raiseLevel() {
 	all := supported(t.view.Catalogue.Nodes.All(), command.Level)
 	v := t.opts.Store.Replica(base.SystemRange)
-	if v == nil || all <= v.Level || v.Level == 0 && all >= command.TwophaseLevel && t.splitDefault() {
+	if v == nil {
+		return
+	}
+	if all > max(v.Level, command.ReleasedLevel) && !t.converted(v.LastTimestamp) {
+		all = command.ReleasedLevel
+	}
+	if all <= v.Level || v.Level == 0 && all >= command.TwophaseLevel && t.splitDefault() {
 		return
 	}
 	env, err := command.Encode(command.Header{Kind: command.KindRaiseFeature}, &command.RaiseFeature{Level: all})
@@ -38,6 +46,24 @@ func (t *term) raiseLevel() {
 			t.opts.Logger.Debug("could not raise the cluster's feature level; will retry", "err", err)
 		}
 	})
+}
+
+// converted reports whether all nodes have converted their data directories. A gateway writes that
+// record, so the term's copy of the catalogue does not have it.
+func (t *term) converted(at base.Timestamp) bool {
+	read := []wire.Read{{Span: base.PointSpan(catalogue.ConvertedKey(command.Level))}}
+	reply, err := t.opts.Store.ReadLocal(nil, base.SystemRange, read, at)
+	return err == nil && len(reply.Results[0].KVs) > 0
+}
+
+// restartDelay returns the operations that must accompany a change or the removal of a node's
+// record. If the node has been running an earlier release, they restart the delay after which the
+// upgrade is finalized.
+func restartDelay(was *catalogue.Node) []mvcc.Op {
+	if was.Level == 0 || was.Level >= command.Level {
+		return nil
+	}
+	return []mvcc.Op{put(catalogue.NodeUpgradedKey(), nil)}
 }
 
 // splitDefault enables automatic splitting for the `default` keyspace of a new cluster, and then
@@ -89,19 +115,23 @@ func (t *owners) supportsProtocol(p base.Protocol, r *request) (bool, error) {
 // levelReached reports whether the cluster has reached a feature level. Once it has, all nodes that
 // join later must support that level too.
 //
-// If some node is too old for the level, levelReached returns an error that names the feature
-// `what`. If the cluster is about to reach the level, levelReached returns false and resubmits the
-// request r after a short delay.
+// If some node is too old for the level, or the level is held until the upgrade is finalized,
+// levelReached returns an error that names the feature `what`. If the cluster is about to reach the
+// level, levelReached returns false and resubmits the request r after a short delay.
 func (t *owners) levelReached(level uint32, what string, r *request) (bool, error) {
-	if v := t.opts.Store.Replica(base.SystemRange); v != nil && v.Level >= level {
+	v := t.opts.Store.Replica(base.SystemRange)
+	if v != nil && v.Level >= level {
 		return true, nil
 	}
 	for _, n := range t.view.Catalogue.Nodes.All() {
 		if n.Level > 0 && n.Level < level {
 			return false, fault.New(fault.Unimplemented, "node %d runs a version of Almanac that does not support %s",
 				n.Node, what).
-				WithRemedy("upgrade all nodes before you use this feature")
+				WithRemedy("%s", command.LevelRemedy(level))
 		}
+	}
+	if v != nil && level > command.ReleasedLevel && !t.converted(v.LastTimestamp) {
+		return false, command.NotEnabled(level, what)
 	}
 	t.after(resubmitDelay, func() { t.submit(r) })
 	return false, nil

@@ -136,3 +136,41 @@ func TestDefaultSplitsInNewClusters(t *testing.T) {
 		})
 	})
 }
+
+// After an upgrade, the level stays at that of the previous release until all nodes have converted
+// their directories. A request for a new feature fails meanwhile, instead of waiting forever.
+func TestLevelIsHeldUntilTheUpgradeIsFinalized(t *testing.T) {
+	t.Parallel()
+	p := found(t, nowhere{})
+	p.serving(t, base.SystemRange)
+	write := func(ops ...mvcc.Op) {
+		env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1}, &mvcc.Txn{Then: ops})
+		if err != nil {
+			t.Fatal(err)
+		}
+		written := make(chan error, 1)
+		p.opts.Store.Propose(1, base.SystemRange, env, p.opts.Store.Clock().Mono().Add(20*time.Second),
+			func(_ command.Result, err error) { written <- err })
+		if err := <-written; err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, r := range p.opts.Bootstrap.Records() { // as an earlier release has formed the cluster
+		write(put(r.Key, r.Value))
+	}
+	p.Start()
+	t.Cleanup(p.Close)
+	level := func() uint32 { return p.opts.Store.Replica(base.SystemRange).Level }
+	poll.True(t, "the level of the previous release", func() bool { return level() >= command.ReleasedLevel })
+	err := in(p, func() error {
+		p.term.raiseLevel()
+		_, err := p.term.owners.levelReached(command.Level, "novelties", &request{done: func([]byte, error) {}})
+		return err
+	})
+	write(put(catalogue.FinalizeAfterKey(), nil)) // follows any command that raiseLevel has proposed
+	if err == nil || !strings.Contains(fault.As(err).Remedy, "cluster finalize") || level() != command.ReleasedLevel {
+		t.Fatalf("at level %d, a new feature fails with %v", level(), err)
+	}
+	write(put(catalogue.ConvertedKey(command.Level), nil))
+	poll.True(t, "the level of this release", func() bool { return level() == command.Level })
+}

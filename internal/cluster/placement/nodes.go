@@ -57,7 +57,7 @@ func (t *operators) orderNode(r *request, req *wire.NodeOrder) error {
 // removeNode deletes a node's records from the catalogue, and then forgets its reports.
 func (t *term) removeNode(id base.NodeID, done func(error)) {
 	ops := []mvcc.Op{remove(base.PointSpan(catalogue.DrainKey(id))), remove(base.PointSpan(catalogue.NodeKey(id)))}
-	t.write(ops, func(_ base.Timestamp, err error) {
+	t.write(append(ops, restartDelay(t.view.Catalogue.Node(id))...), func(_ base.Timestamp, err error) {
 		if err == nil {
 			t.view.Forget(id)
 		}

@@ -91,6 +91,8 @@ func (p *Placement) begin(number uint64) {
 	for _, r := range p.opts.Bootstrap.Records() {
 		takeOver.Then = append(takeOver.Then, put(r.Key, r.Value))
 	}
+	// A new cluster has no release to return to.
+	takeOver.Then = append(takeOver.Then, put(catalogue.ConvertedKey(command.Level), nil))
 	if p.opts.Closed {
 		takeOver.Then = append(takeOver.Then,
 			put(catalogue.RulesKey(), catalogue.RulesTable.Encode(&rbac.Rules{On: true, Changes: 1})))

@@ -53,6 +53,8 @@ func (c *cluster) Replicas() []*replica.Visible { return c.replicas }
 func (c *cluster) WatchStats() watch.Stats      { return watch.Stats{} }
 func (c *cluster) Reads() store.Reads           { return c.reads }
 
+func (c *cluster) Level() uint32 { return 4 }
+
 func (c *cluster) LastBackup() (base.Timestamp, bool) { return 0, true }
 func (c *cluster) StateBytes() (uint64, error)        { return 40, nil }
 

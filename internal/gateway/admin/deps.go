@@ -23,6 +23,8 @@ type Member interface {
 	// LastBackup returns the timestamp of the cluster's last successful backup, if this node knows
 	// it.
 	LastBackup() (at base.Timestamp, known bool)
+	// Level returns the cluster's feature level, or 0 if this node has not learned it yet.
+	Level() uint32
 	// StateBytes estimates the size of the state store's files.
 	StateBytes() (uint64, error)
 	// Reads returns statistics about the reads that this node's replicas have served.

@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // state is a Prometheus collector. It reads the node's current state at each scrape, and reports it
@@ -143,6 +144,9 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	}
 	s.collectBacklogs(ch, m, &sum.dispatch)
 	collectOracle(ch, sum.oracle)
+	if level := m.Level(); level > 0 {
+		ch.put(upgradeFinalized, boolValue(level >= command.Level))
+	}
 	if at, known := m.LastBackup(); known {
 		ch.put(backupLastSuccess, float64(at.Millis())/1000)
 	}

@@ -97,6 +97,8 @@ var (
 		"Lines that could not be written to the audit log (`--audit`).")
 	nodeCertificate = read("almanac_node_certificate_end_seconds", gauge, "seconds", nil,
 		"Expiry time of the node's certificate, as a Unix time. 0 if the node does not use TLS.")
+	upgradeFinalized = read("almanac_upgrade_finalized", gauge, "", nil,
+		"1 if the cluster has enabled all features of this node's release, and 0 until the upgrade is finalized.")
 	backupLastSuccess = read("almanac_backup_last_success_timestamp_seconds", gauge, "seconds", nil,
 		"Unix time of the snapshot in the cluster's last successful backup; 0 if there is none. Only the leader of "+
 			"the system range reports it.")

@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/upgrade"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -26,6 +27,7 @@ type Inspector struct {
 	Groups    Groups
 	Timeline  Timeline
 	Backups   Backups
+	Upgrades  Upgrades
 	Now       func() time.Time
 	// Stopping is a context that is cancelled when the node shuts down. It is used for work that
 	// several callers share, such as the data collection for Inspector.Overview.
@@ -86,6 +88,24 @@ type Timeline interface {
 // Backups reports the timestamp of the last successful backup, which is 0 if there is none.
 type Backups interface {
 	LastSuccess(ctx context.Context) (base.Timestamp, error)
+}
+
+// Upgrades reports the state of the upgrade to this release.
+type Upgrades interface {
+	State(ctx context.Context) (upgrade.State, error)
+}
+
+// upgradeState returns the state of the upgrade as an API message, or nil if it is unknown.
+func (s *Inspector) upgradeState(ctx context.Context) *almanacv1.Upgrade {
+	state, err := s.Upgrades.State(ctx)
+	if err != nil {
+		return nil
+	}
+	u := &almanacv1.Upgrade{State: string(state.Stage), FinalizeAtMs: state.DueMS}
+	for _, id := range state.OldNodes {
+		u.OldNodeIds = append(u.OldNodeIds, uint64(id))
+	}
+	return u
 }
 
 // NodeStatus describes the process of a node. Unknown values are zero.

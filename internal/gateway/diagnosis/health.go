@@ -84,6 +84,7 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	} else {
 		state.found = found
 		groups.Go(func() { s.inspectGroups(ctx, state) })
+		resp.Upgrade = s.upgradeState(ctx)
 		if at, err := s.Backups.LastSuccess(ctx); err == nil {
 			resp.LastBackupMs = new(at.Millis())
 		}

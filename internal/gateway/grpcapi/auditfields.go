@@ -61,6 +61,7 @@ var auditFields = map[string]auth.AuditFields{
 	almanacv1.Cluster_TransferLeader_FullMethodName: {"range_id", "node_id"},
 	almanacv1.Cluster_CancelOperator_FullMethodName: {"id"},
 	almanacv1.Cluster_Set_FullMethodName:            {"name", "value"},
+	almanacv1.Cluster_Finalize_FullMethodName:       {},
 	almanacv1.Cluster_ChangeChain_FullMethodName: {
 		"range_id", "reorder.node_ids", "add", "remove", "recover", "discard", "accept_data_loss", "dry_run", "add_at",
 	},

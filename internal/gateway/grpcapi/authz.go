@@ -212,6 +212,8 @@ var rules = map[string]auth.Rule{
 	almanacv1.Cluster_CancelOperator_FullMethodName: needsAdmin,
 	almanacv1.Cluster_ChangeChain_FullMethodName:    needsAdmin,
 	almanacv1.Cluster_Set_FullMethodName:            needsAdmin,
+	almanacv1.Cluster_Finalize_FullMethodName:       needsAdmin,
+	almanacv1.Cluster_Level_FullMethodName:          auth.Always(),
 	almanacv1.Cluster_Status_FullMethodName:         needsView,
 	almanacv1.Cluster_Overview_FullMethodName:       needsView,
 	almanacv1.Cluster_Nodes_FullMethodName:          needsView,

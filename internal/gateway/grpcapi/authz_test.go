@@ -181,7 +181,7 @@ func TestEveryMethodIsMeteredOrExempt(t *testing.T) {
 			"ListRoles CreateToken DeleteToken ListTokens",
 		"Backups": "Begin Chunk End Load",
 		"Cluster": "Init Join Status Overview Nodes Ranges Routes Split Merge Drain Undrain Remove Leave Move " +
-			"TransferLeader Operators CancelOperator Chains ChangeChain Locks Settings Set",
+			"TransferLeader Operators CancelOperator Chains ChangeChain Locks Settings Set Finalize Level",
 		"DeadLetters": "Redrive Purge",
 		"Events":      "CreateTopic ListTopics DescribeTopic AlterTopic DeleteTopic Settle",
 		"Groups":      "Create Alter List Describe LastHour Reset Delete",

@@ -29,6 +29,7 @@ type clusterServer struct {
 	catalogue    Catalogue
 	node         Node
 	bootstrapper Bootstrapper
+	upgrades     Upgrades
 	authorizer   *auth.Authorizer
 	inspector    *diagnosis.Inspector
 	stopping     context.Context

@@ -22,6 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/route/upgrade"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -317,7 +318,7 @@ func (r *routes) view() *allocator.View {
 
 // with answers every service's requests by r.
 func with(r *routes, o Options) Options {
-	o.Backups = noBackups{}
+	o.Backups, o.Upgrades = noBackups{}, finalized{}
 	o.Keys, o.Events, o.Catalogue = r, r, r
 	return o
 }
@@ -507,6 +508,13 @@ func (s *subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 			return []wire.Delivery{d}, nil
 		}
 	}
+}
+
+// finalized stands for a cluster that has never been upgraded.
+type finalized struct{ Upgrades }
+
+func (finalized) State(context.Context) (upgrade.State, error) {
+	return upgrade.State{Stage: upgrade.Finalized}, nil
 }
 
 // noBackups stands for a cluster that has never been backed up.

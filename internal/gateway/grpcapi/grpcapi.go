@@ -96,6 +96,7 @@ type Options struct {
 	Cluster      base.ClusterID
 	Node         Node
 	Bootstrapper Bootstrapper
+	Upgrades     Upgrades
 	Limits       Limits
 	// MemoryLimiter applies admission control to the calls on streams. If it is nil, all calls are
 	// admitted.
@@ -191,6 +192,7 @@ func New(o Options) *Server {
 		catalogue:    o.Catalogue,
 		node:         o.Node,
 		bootstrapper: o.Bootstrapper,
+		upgrades:     o.Upgrades,
 		authorizer:   o.Authorizer,
 		stopping:     stopping,
 	}
@@ -202,6 +204,7 @@ func New(o Options) *Server {
 		Groups:    o.Groups,
 		Timeline:  o.Timeline,
 		Backups:   o.Backups,
+		Upgrades:  o.Upgrades,
 		Now:       time.Now,
 		Stopping:  stopping,
 	}

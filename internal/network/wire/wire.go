@@ -102,6 +102,11 @@ const (
 
 	MethodConfirmFreeze Method = 39 // body: ConfirmFreeze; reply: empty
 	MethodLoadSplitKey  Method = 40 // no body; reply: the logical key that divides the range's load
+
+	// The body of these two methods is one byte, the feature level that is being finalized. Their
+	// replies are empty.
+	MethodConfirmRelease Method = 50
+	MethodConvert        Method = 51
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

@@ -300,7 +300,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return fault.New(fault.Unimplemented,
 			"topic %q has a push group that requires feature level %d, but the cluster has level %d",
 			t.Owner.Name(), command.WebhookPrefixLevel, b.opts.Store.Level()).
-			WithRemedy("upgrade all nodes to this version, and finalize the upgrade")
+			WithRemedy("%s", command.LevelRemedy(command.WebhookPrefixLevel))
 	case now.Millis() <= from.Millis()+maxClockLeadMS:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,

@@ -6,13 +6,14 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // levelTimeout is how long a request waits for the cluster's feature level. A node that has just
 // started learns the level from its first heartbeats.
 const levelTimeout = 2 * time.Second
 
-// AwaitLevel returns an error unless all nodes support the given feature level.
+// AwaitLevel returns an error unless the cluster has reached the given feature level.
 func (r *Router) AwaitLevel(ctx context.Context, level uint32, feature string) error {
 	const interval = 20 * time.Millisecond
 	for waited := time.Duration(0); r.store.Level() < level; waited += interval {
@@ -22,8 +23,7 @@ func (r *Router) AwaitLevel(ctx context.Context, level uint32, feature string) e
 			return fault.New(fault.Unavailable, "this node does not know yet whether all nodes support %s", feature).
 				WithRemedy("check `almanac cluster status`, and retry")
 		default:
-			return fault.New(fault.Unimplemented, "not all nodes have reported that they support %s", feature).
-				WithRemedy("upgrade all nodes to this version")
+			return command.NotEnabled(level, feature)
 		}
 		select {
 		case <-ctx.Done():

@@ -107,7 +107,7 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	}
 	if r.store.Level() > 0 && r.store.Level() < level {
 		return nil, fault.New(fault.Unavailable, "not all nodes have reported that they support %s", what).
-			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
+			WithRemedy("retry shortly; if the error persists, %s", command.LevelRemedy(level))
 	}
 	timeout := placementTimeout
 	if req.ChangeAccess != nil {

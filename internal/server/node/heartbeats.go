@@ -73,6 +73,12 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			h.node.failure.set(err)
 			return err
 		}
+		// A finalization has converted the nodes that existed then. This converts all later ones.
+		if reply.Level >= command.Level {
+			if err := h.node.stores.dir.Finalize(); err != nil { // the next heartbeat retries
+				h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
+			}
+		}
 		h.learn(reply.Nodes)
 		h.directory.SetMembers(reply.Nodes)
 		h.connected()

@@ -59,7 +59,7 @@ func TestNodeWithoutCatalogueListsSystemRange(t *testing.T) {
 	second := start(t, o)
 	poll.True(t, "the second node's membership", func() bool { return memberOf(second) != nil })
 	put(t, connect(t, second), "a", "1") // a new node serves only after its first heartbeat
-	stop(first) // a cluster of two nodes keeps only one replica of each range
+	stop(first)                          // a cluster of two nodes keeps only one replica of each range
 
 	wantLastKnownNodes(t, second, 2)
 	ranges, err := connect(t, second).Cluster.LastKnown().Ranges(poll.Context(t, 20*time.Second), "", "")

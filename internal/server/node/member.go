@@ -34,6 +34,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/leases"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
+	"github.com/almanacdb/almanac/internal/route/upgrade"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
@@ -57,6 +58,7 @@ type member struct {
 	events     *events.Gateway
 	pusher     *push.Pusher
 	backups    *backups.Backups
+	upgrades   *upgrade.Upgrades
 	authorizer *auth.Authorizer
 	stats      *statsServer
 	servers    *servers
@@ -141,6 +143,9 @@ func newMember(n *Node) (m *member, err error) {
 	m.backups = backups.New(backups.Options{
 		Router: m.router, Store: m.store, Peers: m.peers, Events: m.events, Number: rand.Uint64,
 	})
+	m.upgrades = upgrade.New(upgrade.Options{
+		Router: m.router, Store: m.store, Peers: m.peers, Logger: n.opts.Logger, Convert: n.stores.dir.Finalize,
+	})
 	m.authorizer = auth.New(auth.Options{
 		Mono:        m.clock.Mono,
 		OracleMS:    func() int64 { return cmp.Or(m.store.Timestamps().OracleTime(), m.clock.WallMS()) },
@@ -200,6 +205,7 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { n.bootstrapper.FindMoved(ctx, h.learn) })
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
+	n.work.Go(func() { m.upgrades.Run(ctx) })
 	pushing, stopPushing := context.WithCancel(ctx)
 	var pusher sync.WaitGroup
 	pusher.Go(func() { m.pusher.Run(pushing) })

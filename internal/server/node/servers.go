@@ -89,6 +89,7 @@ func newServers(m *member) *servers {
 		Cluster:         n.self.Identity().Bootstrap.Cluster,
 		Node:            status{m},
 		Bootstrapper:    n.bootstrapper,
+		Upgrades:        m.upgrades,
 		LargeEventDelay: n.opts.LargeEventDelay,
 		Limits: grpcapi.Limits{
 			KeyBytes: l.KeyBytes, RequestBytes: l.BatchBytes, PayloadBytes: l.PayloadBytes,

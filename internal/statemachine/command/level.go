@@ -11,6 +11,10 @@ import (
 // must also record the new level for that command in the table `kinds`.
 const Level = 5
 
+// ReleasedLevel is the feature level of the previous release. An upgraded cluster stays at this
+// level until the upgrade is finalized.
+const ReleasedLevel = 4
+
 // ChainLevel is the feature level that introduced chain replication.
 const ChainLevel = 2
 
@@ -130,4 +134,22 @@ func Supports(level uint32, what string) error {
 	return fault.New(fault.Unimplemented,
 		"%s requires feature level %d, but this version of Almanac supports only levels up to %d", what, level, Level).
 		WithRemedy("run a newer version on this node")
+}
+
+// NotEnabled returns the error for a feature whose level the cluster has not reached.
+func NotEnabled(level uint32, feature string) *fault.Error {
+	if level > ReleasedLevel {
+		return fault.New(fault.Unimplemented, "the cluster does not support %s until its upgrade is finalized", feature).
+			WithRemedy("%s", LevelRemedy(level))
+	}
+	return fault.New(fault.Unimplemented, "not all nodes have reported that they support %s", feature).
+		WithRemedy("%s", LevelRemedy(level))
+}
+
+// LevelRemedy tells an operator how to raise the cluster to a feature level.
+func LevelRemedy(level uint32) string {
+	if level > ReleasedLevel {
+		return "upgrade all nodes to this version, and then run `almanac cluster finalize`"
+	}
+	return "upgrade all nodes to this version"
 }

@@ -32,7 +32,7 @@ func TestMain(m *testing.M) {
 }
 
 // TestNodesOpenDataOfEveryRelease starts current nodes on the directories of every release. They
-// must return the same results as that release did, and then accept writes.
+// must return the same results as that release did, and accept writes after the finalization.
 func TestNodesOpenDataOfEveryRelease(t *testing.T) {
 	for _, r := range releases {
 		for _, nodes := range []int{1, 3} {
@@ -56,6 +56,9 @@ func TestNodesOpenDataOfEveryRelease(t *testing.T) {
 					return ""
 				})
 				compare(t, strings.Split(strings.TrimSuffix(string(want), "\n"), "\n"), a.lines)
+				if r, err := a.c.Cluster.Finalize(poll.Context(t, 20*time.Second)); err != nil || !r.GetChanged() {
+					t.Fatalf("the finalization returned %v, %v", r, err)
+				}
 				use(t, a.c)
 			})
 		}

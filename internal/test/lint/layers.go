@@ -84,6 +84,7 @@ var siblingImports = map[string][]string{
 	"route/events":  {"router"},
 	"route/txn":     {"router"},
 	"route/watch":   {"router"},
+	"route/upgrade": {"router"},
 	"route/leases":  {"router"},
 	"route/backups": {"router", "events"},
 

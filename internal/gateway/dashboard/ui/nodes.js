@@ -18,8 +18,17 @@ poll(async () => {
   oracleNodeID = s.oracleNodeId;
   render($('#up'), up === all ? (up === 1 ? 'The node is up' : `All ${int(up)} nodes are up`) : `${int(up)} of ${plural(+all, 'node')} ${up === 1 ? 'is' : 'are'} up`);
   render($('#about'), `${plural(s.ranges ?? 0, 'range')}, ${s.rangesBelowTarget ? `of which ${int(s.rangesBelowTarget)} ${+s.rangesBelowTarget === 1 ? 'is' : 'are'} under-replicated` : 'fully replicated'}. `
-    + (versions.length === 1 ? `Version: ${versions[0]}.` : `Mixed versions: ${versions.join(' and ')}.`) + describeBackup(s.lastBackupMs));
+    + (versions.length === 1 ? `Version: ${versions[0]}.` : `Mixed versions: ${versions.join(' and ')}.`) + describeUpgrade(s.upgrade) + describeBackup(s.lastBackupMs));
 });
+
+// describeUpgrade returns a sentence about the upgrade, or nothing if its state is unknown.
+function describeUpgrade(u) {
+  if (!u) return '';
+  if (u.state === 'finalized') return ' All features of this release are enabled.';
+  if (u.state === 'finalizing') return ' The upgrade is being finalized, which waits until all nodes run the new release.';
+  const left = u.finalizeAtMs - now();
+  return ' The upgrade is not finalized, so a rollback is possible' + (left > 0 ? ` for another ${formatDuration(left)}.` : '.');
+}
 
 // describeBackup returns a sentence about the last backup, or nothing if its time is unknown.
 function describeBackup(ms) {

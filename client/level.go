@@ -1,0 +1,95 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// levelTimeout limits the call that asks for the cluster's feature level.
+const levelTimeout = 5 * time.Second
+
+// checkLevel returns an error if a request sets a field that a node of the cluster might ignore.
+//
+// It is not enough that this server knows the field, because the server could be rolled back before
+// the request arrives. The cluster's feature level, in contrast, never falls.
+func (s *server) checkLevel(ctx context.Context, request any) *Error {
+	m, ok := request.(proto.Message)
+	if !ok {
+		return nil
+	}
+	needed, field := almanacv1.RequiredLevel(m)
+	if needed <= s.level.Load() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, levelTimeout)
+	defer cancel()
+	response := new(almanacv1.LevelResponse)
+	e := s.unary(ctx, almanacv1.Cluster_Level_FullMethodName, &almanacv1.LevelRequest{AtLeast: needed}, response)
+	if e == nil && response.Level >= needed {
+		s.level.Store(response.Level)
+		return nil
+	}
+	if e == nil || e.Reason == ReasonUnimplemented { // releases up to level 4 lack the call
+		e = &Error{
+			Reason:  ReasonUnimplemented,
+			Message: fmt.Sprintf("the cluster does not support the field %s yet, which needs feature level %d", field, needed),
+			Remedy:  remedyFinalize,
+		}
+	}
+	e.notSent, e.lost = true, false
+	return e
+}
+
+const remedyFinalize = "upgrade all nodes, and then run `almanac cluster finalize`"
+
+// levelStream checks the level of each message that it sends, and ends at the first that fails.
+type levelStream struct {
+	grpc.ClientStream
+	ctx    context.Context
+	server *server
+	failed atomic.Pointer[Error]
+}
+
+// SendMsg implements grpc.ClientStream.
+func (s *levelStream) SendMsg(m any) error {
+	if e := s.server.checkLevel(s.ctx, m); e != nil {
+		s.failed.Store(e)
+		_ = s.CloseSend() // the server then ends the stream, which wakes the receiver
+		return e
+	}
+	return s.ClientStream.SendMsg(m)
+}
+
+// RecvMsg implements grpc.ClientStream.
+func (s *levelStream) RecvMsg(m any) error {
+	err := s.ClientStream.RecvMsg(m)
+	if e := s.failed.Load(); err != nil && e != nil {
+		return e
+	}
+	return err
+}
+
+// Finalize finalizes a rolling upgrade, which enables the new release's features and rules out a
+// rollback. It returns when every node has converted its data directory. It is idempotent.
+func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
+	response := new(almanacv1.FinalizeResponse)
+	err := k.c.unary(ctx, rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{}, response)
+	if ReasonOf(err) == ReasonUnimplemented {
+		return nil, &Error{
+			Reason:  ReasonInvalid,
+			Message: "cannot finalize the upgrade: the node at " + k.c.current().address + " still runs the old release",
+			Remedy:  remedyFinalize,
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return response, nil
+}
