@@ -60,6 +60,17 @@ func (r *runReceiver) runsOf(topic string) (runs []int64) {
 	return runs
 }
 
+// wantEverySecond checks that each second has had exactly one run, under one webhook ID.
+func (r *runReceiver) wantEverySecond(t *testing.T, topic string) {
+	t.Helper()
+	runs := r.runsOf(topic)
+	for i, run := range runs {
+		if run != runs[0]+int64(i)*1000 {
+			t.Fatalf("a run is missing or duplicated: %v", runs)
+		}
+	}
+}
+
 // awaitNewRun waits for a run that is scheduled for a later time than now.
 func (r *runReceiver) awaitNewRun(t *testing.T, topic string) {
 	t.Helper()
@@ -107,12 +118,7 @@ func TestScheduleRunsOnceWhileNodesAreKilled(t *testing.T) {
 	if out := c.mustRun("event", "list", "t"); out != "" {
 		t.Errorf("a paused schedule has the pending event %s", out)
 	}
-	runs := r.runsOf("t")
-	for i, run := range runs {
-		if run != runs[0]+int64(i)*1000 {
-			t.Fatalf("a run is missing or duplicated: %v", runs)
-		}
-	}
+	r.wantEverySecond(t, "t")
 	const want = `{"topic":"t","name":"s","rule":"* * * * * *","tz":"Europe/Berlin","paused":true,"next_ms":0}` + "\n"
 	if got := c.mustRun("schedule", "list", "t", "-o", "json"); got != want {
 		t.Errorf("the list is %s", got)

@@ -1,0 +1,325 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/almanacdb/almanac/api/cronosdb"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/bank"
+	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+// upgrading is a cluster of the last release under a load that uses every feature of that release.
+// A change that adds a record, a command or a message must add its feature here: to startLoad or
+// useChangedFeatures if it works before the upgrade is finalized, and otherwise to newFeatures.
+type upgrading struct {
+	*cluster
+	old    string // the binary of the last release
+	keys   *keyLoad
+	events *eventLoad
+	bank   *bank.Bank
+	runs   *runReceiver
+	etcd   *clientv3.Client
+	lease  clientv3.LeaseID
+	leased int // the number of keys that carry the lease
+	// check stops the load, and fails if anything that was acknowledged is missing.
+	check func()
+}
+
+// newFeatures returns commands that must fail until the upgrade is finalized, and then succeed.
+func newFeatures(t *testing.T) [][]string {
+	source, withWebhookPrefixes := start(t, 1), t.TempDir()
+	source.mustRun("cluster", "finalize") // waits for the feature level
+	source.pushEverySecond(newRunReceiver(t))
+	source.mustRun("backup", "create", withWebhookPrefixes, "--no-throttle")
+	source.Terminate(source.Nodes[0])
+	return [][]string{{"restore", withWebhookPrefixes, "--topic", "t=from-a-new-cluster", "--no-throttle"}}
+}
+
+// useChangedFeatures makes the calls that write or send something else after the finalization.
+func (u *upgrading) useChangedFeatures() {
+	for _, command := range []string{
+		"user add ann", "user delete ann", "user add ann", "user list", "user delete ann",
+		"schedule put other yearly --cron @yearly", "schedule pause other yearly", "schedule delete other yearly",
+	} {
+		u.mustRun(strings.Fields(command)...)
+	}
+	for _, n := range u.Nodes {
+		conn := u.NewClient(client.Options{Endpoints: []string{n.Address}}).Conn()
+		retried(u.t, "the last offset", func(ctx context.Context) (*cronosdb.PartitionInfo, error) {
+			return cronosdb.NewPartitionServiceClient(conn).GetPartition(ctx, &cronosdb.GetPartitionRequest{})
+		})
+	}
+}
+
+func startOldCluster(t *testing.T, nodes int) *upgrading {
+	tier.NeedProcesses(t)
+	u := &upgrading{cluster: layOut(t, nodes), old: proctest.BuildRelease(t, release)}
+	for _, n := range u.Nodes {
+		runs(n, u.old)
+	}
+	u.Form()
+	return u
+}
+
+func (u *upgrading) startLoad() {
+	t := u.t
+	topic := client.TopicOptions{Partitions: 6, Protocol: *proctest.Protocol}
+	if _, err := u.Client.Events.CreateTopic(poll.Context(t, 20*time.Second), eventTopic, topic); err != nil {
+		t.Fatal(err)
+	}
+	u.keys, u.events, u.runs = newKeyLoad(), newEventLoad(u.cluster), newRunReceiver(t)
+	u.keys.keys, u.keys.patience = 64, patient
+	u.bank = bank.Open(t, u.Client, "orders")
+	u.pushEverySecond(u.runs)
+	u.mustRun("topic", "create", "other", "--partitions", "1")
+	u.etcd = proctest.NewEtcdClient(t, strings.Split(u.Endpoints(), ",")...)
+	u.lease = retried(t, "a lease", func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
+		return u.etcd.Grant(ctx, 3600)
+	}).ID
+
+	memberCtx, leave := context.WithCancel(t.Context())
+	ctx, stop := context.WithCancel(t.Context())
+	ended := u.events.join(memberCtx, 2)
+	var load sync.WaitGroup
+	t.Cleanup(load.Wait)
+	load.Go(func() { u.events.keepPublishing(ctx, 0) })
+	load.Go(func() { u.bank.Run(ctx, u.Client, 1) })
+	load.Go(func() { u.keys.work(ctx, proctest.Almanac{KV: u.Client.KV}, 0) })
+	load.Go(func() { u.keys.work(ctx, proctest.Etcd{KV: u.etcd}, 1) })
+	u.check = func() {
+		stop()
+		load.Wait()
+		u.judge(u.keys, u.events, leave, ended)
+		for _, violation := range u.bank.Check(t, u.Client) {
+			t.Error(violation)
+		}
+		u.runs.wantEverySecond(t, "t")
+	}
+}
+
+// works waits until every kind of load has made progress, and checks that the lease has kept the
+// keys of all earlier calls.
+func (u *upgrading) works(when string) {
+	t := u.t
+	t.Helper()
+	t.Logf("%s %s", proctest.Clock(), when)
+	u.Healthy(len(u.Nodes))
+	committed := u.bank.Committed()
+	u.useChangedFeatures()
+	u.progress(u.keys, 100)
+	u.delivers(u.events, 30)
+	u.runs.awaitNewRun(t, "t")
+	poll.True(t, "a transaction", func() bool { return u.bank.Committed() > committed })
+	retried(t, "a leased key", func(ctx context.Context) (*clientv3.PutResponse, error) {
+		return u.etcd.Put(ctx, "leased/"+when, "", clientv3.WithLease(u.lease))
+	})
+	retried(t, "a renewal", func(ctx context.Context) (*clientv3.LeaseKeepAliveResponse, error) {
+		return u.etcd.KeepAliveOnce(ctx, u.lease)
+	})
+	u.leased++
+	got := retried(t, "the leased keys", func(ctx context.Context) (*clientv3.GetResponse, error) {
+		return u.etcd.Get(ctx, "leased/", clientv3.WithPrefix())
+	})
+	if len(got.Kvs) != u.leased {
+		t.Errorf("%s, %d of %d leased keys are left", when, len(got.Kvs), u.leased)
+	}
+}
+
+// switchTo restarts nodes with another binary, one after the other.
+func (u *upgrading) switchTo(program string, nodes ...*localcluster.Node) {
+	u.t.Helper()
+	for _, n := range nodes {
+		if n.Running() {
+			u.Terminate(n)
+		}
+		runs(n, program)
+		u.Restart(n)
+		u.AwaitListening(n)
+		u.Healthy(len(u.Nodes))
+	}
+}
+
+// through runs a command at one node.
+func (u *upgrading) through(n *localcluster.Node, args ...string) answer {
+	u.t.Helper()
+	return run(u.t, time.Minute, "", binary, append([]string{"--endpoints", n.Address}, args...)...)
+}
+
+// idOf returns the ID of a running node.
+func (u *upgrading) idOf(n *localcluster.Node) string {
+	u.t.Helper()
+	s, err := u.NewClient(client.Options{Endpoints: []string{n.Address}}).Cluster.Status(poll.Context(u.t, time.Minute))
+	if err != nil {
+		u.t.Fatal(err)
+	}
+	return strconv.FormatUint(s.GetNode().GetNodeId(), 10)
+}
+
+// reports waits until the status at a node contains a text.
+func (u *upgrading) reports(n *localcluster.Node, text string) {
+	u.t.Helper()
+	poll.Until(u.t, 30*time.Second, "the status to contain "+text, func(context.Context) string {
+		if a := u.through(n, "cluster", "status", "-o", "json"); !strings.Contains(a.out, text) {
+			return a.out + a.err
+		}
+		return ""
+	})
+}
+
+func (u *upgrading) wantFailure(a answer, texts ...string) {
+	u.t.Helper()
+	for _, text := range texts {
+		if a.code == 0 || !strings.Contains(a.err, text) {
+			u.t.Errorf("want a failure with %q, got %+v", text, a)
+		}
+	}
+}
+
+// TestUpgradeCanBeRolledBack follows docs/operating/upgrades.md in both directions, under load.
+func TestUpgradeCanBeRolledBack(t *testing.T) {
+	t.Parallel()
+	u := startOldCluster(t, 3)
+	first, second, last := u.Nodes[0], u.Nodes[1], u.Nodes[2]
+	gated := newFeatures(t)
+	u.startLoad()
+	u.works("before the upgrade")
+
+	u.switchTo(binary, first)
+	u.mustRun("cluster", "transfer-leader", "1", u.idOf(last))
+	if a := u.through(first, "cluster", "set", "finalize-after", "48h"); a.code != 0 {
+		t.Errorf("the delay cannot be changed under an old leader: %+v", a)
+	}
+	u.wantFailure(u.through(first, "cluster", "finalize", "--yes"),
+		"node "+u.idOf(second)+" still runs the old release", "node "+u.idOf(last)+" still runs the old release")
+	u.wantFailure(u.through(last, "cluster", "finalize", "--yes"), "still runs the old release")
+	u.works("after the upgrade of one node")
+	u.switchTo(u.old, first)
+	u.works("after its rollback")
+
+	u.switchTo(binary, u.Nodes...)
+	u.reports(first, `"upgrade":"pending"`)
+	u.reports(first, `"problems":[]`)
+	for _, command := range gated {
+		u.wantFailure(u.cli(command...), "cluster finalize")
+	}
+	u.works("after the upgrade of all nodes")
+	backup := t.TempDir()
+	u.mustRun("backup", "create", backup, "--no-throttle")
+	id := u.idOf(second)
+	u.Kill(second, "before the rollback")
+	u.wantFailure(u.through(first, "cluster", "finalize", "--yes"), "node "+id+" is down", "still possible")
+	u.switchTo(u.old, second, first, last)
+	u.works("after the rollback of all nodes")
+	if a := run(t, time.Minute, "", u.old, "--endpoints", u.Endpoints(), "restore", backup, "--no-throttle",
+		"--keyspace", "default=restored", "--topic", "t=restored"); a.code != 0 {
+		t.Errorf("the last release cannot restore a backup from before the finalization: %+v", a)
+	}
+
+	u.switchTo(binary, u.Nodes...)
+	if settings := u.mustRun("cluster", "settings"); !strings.Contains(settings, "48h") {
+		t.Errorf("the rollback has lost the delay:\n%s", settings)
+	}
+	for range 2 {
+		u.mustRun("cluster", "finalize", "--yes")
+	}
+	u.Kill(last, "right after the finalization")
+	u.refusesOldBinary(last)
+	u.switchTo(binary, last)
+	u.reports(last, `"upgrade":"finalized"`)
+	for _, command := range gated {
+		u.mustRun(command...)
+	}
+	u.works("after the finalization")
+	u.check()
+}
+
+// refusesOldBinary checks that the last release exits on a stopped node, and changes no file.
+func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
+	u.t.Helper()
+	before := filesIn(u.t, n.Dir)
+	_, args := n.Command()
+	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 11")
+	if !maps.Equal(before, filesIn(u.t, n.Dir)) {
+		u.t.Errorf("the last release has changed the files in %s", n.Dir)
+	}
+}
+
+// A node that joins before the finalization can be rolled back like the others. Each rollback
+// restarts the delay, after which the cluster finalizes by itself.
+func TestUpgradeFinalizesAfterItsDelay(t *testing.T) {
+	t.Parallel()
+	u := startOldCluster(t, 1)
+	first := u.Nodes[0]
+	u.switchTo(binary, first)
+	u.mustRun("cluster", "set", "finalize-after", "off")
+	u.reports(first, `"upgrade":"pending","finalize_at_ms":0`)
+	added, err := u.Add()
+	if err != nil {
+		t.Fatal(err)
+	}
+	u.switchTo(binary, added)
+	u.switchTo(u.old, added)
+	u.reports(first, fmt.Sprintf(`"old_node_ids":[%s]`, u.idOf(added)))
+	u.switchTo(binary, added)
+
+	// The last release leads the system range, and therefore does not record the rollback.
+	u.switchTo(u.old, first)
+	upgraded := time.Now()
+	u.switchTo(binary, first)
+	u.mustRun("cluster", "set", "finalize-after", "1h")
+	poll.Until(t, 30*time.Second, "the delay to start again", func(ctx context.Context) string {
+		s, err := u.Client.Cluster.Status(ctx)
+		if due := s.GetUpgrade().GetFinalizeAtMs(); due < upgraded.Add(time.Hour).UnixMilli() {
+			return fmt.Sprint(time.UnixMilli(due), err)
+		}
+		return ""
+	})
+	u.mustRun("cluster", "set", "finalize-after", "10s")
+	u.reports(added, `"upgrade":"finalized"`)
+	u.Terminate(added)
+	u.refusesOldBinary(added)
+}
+
+// One node cannot convert its directory, and the others crash after they have done so.
+func TestInterruptedFinalizationCompletesByItself(t *testing.T) {
+	t.Parallel()
+	u := startOldCluster(t, 3)
+	u.switchTo(binary, u.Nodes...)
+	u.mustRun("kv", "put", "k", "acknowledged")
+	stuck := u.Nodes[2]
+	obstacle := filepath.Join(stuck.Dir, "FORMAT.tmp")
+	if err := os.Mkdir(obstacle, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	u.wantFailure(u.cli("cluster", "finalize", "--yes"),
+		"node "+u.idOf(stuck)+" cannot convert its data directory", "no longer possible")
+	u.switchTo(u.old, stuck) // the race of a rollback with the finalization
+	u.reports(u.Nodes[0], `"upgrade":"finalizing"`)
+	u.KillAll()
+	if err := os.Remove(obstacle); err != nil {
+		t.Fatal(err)
+	}
+	runs(stuck, binary)
+	if err := u.StartAll(); err != nil {
+		t.Fatal(err)
+	}
+	u.reports(stuck, `"upgrade":"finalized"`)
+	if got := u.mustRun("kv", "get", "k"); !strings.Contains(got, "acknowledged") {
+		t.Errorf("the key is %q", got)
+	}
+}
