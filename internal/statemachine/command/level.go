@@ -112,6 +112,19 @@ const LimitsLevel = 4
 // MergeLevel is the feature level that introduced merges, load reports and splits by load.
 const MergeLevel = 4
 
+// NextSeqLevel is the feature level that introduced wire.EventRead.NextSeqs.
+const NextSeqLevel = 5
+
+// ForgetMovesLevel is the feature level from which a pause forgets every move of the runs that it
+// deletes. See timeline.ChangeSchedule.Old.
+const ForgetMovesLevel = 5
+
+// WebhookPrefixLevel is the feature level that introduced catalogue.WebhookPrefixes.
+const WebhookPrefixLevel = 5
+
+// IncarnationLevel is the feature level that introduced rbac.User.Incarnation.
+const IncarnationLevel = 5
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
