@@ -39,7 +39,7 @@ func (s *server) checkLevel(ctx context.Context, request any) *Error {
 	if e == nil || e.Reason == ReasonUnimplemented { // releases up to level 4 lack the call
 		e = &Error{
 			Reason:  ReasonUnimplemented,
-			Message: fmt.Sprintf("the cluster does not support the field %s yet, which needs feature level %d", field, needed),
+			Message: fmt.Sprintf("the field %s needs feature level %d, which the cluster lacks", field, needed),
 			Remedy:  remedyFinalize,
 		}
 	}

@@ -353,7 +353,7 @@ func TestClusterCommands(t *testing.T) {
 	}
 	s.want(s.ok("cluster", "status", "-o", "json"),
 		`{"cluster_id":"cafe","nodes_alive":2,"nodes_total":3,"ranges":5,"ranges_below_target":1,`+
-			`"ranges_without_leader":0,"oracle":"ready","oracle_node_id":1,"revision":7,"revision_str":"7","last_backup_ms":null,"node_id":2,"version":"v1","uptime_ms":0,`+
+			`"ranges_without_leader":0,"oracle":"ready","oracle_node_id":1,"revision":7,"revision_str":"7","last_backup_ms":null,"upgrade":"unknown","node_id":2,"version":"v1","uptime_ms":0,`+
 			`"rss_bytes":3145728,"heap_bytes":0,"disk_bytes":0,"problems":["node 3 is down"]}`+"\n")
 	if text := s.ok("cluster", "status"); !strings.Contains(text, "ranges below target    1\n") ||
 		!strings.Contains(text, "3.0 MiB") {

@@ -1,3 +1,4 @@
+// Package almanacv1 is Almanac's gRPC API. Most of it is generated from the .proto files.
 package almanacv1
 
 import (
@@ -48,10 +49,10 @@ func levelOf(f protoreflect.FieldDescriptor) uint32 {
 	return proto.GetExtension(f.Options(), E_Level).(uint32)
 }
 
-// levelled caches the results of levelledFields. Most are empty, so that a request costs one lookup.
+// levelled caches the results of levelledFields. Most are empty, so a request costs one lookup.
 var levelled sync.Map
 
-// levelledFields returns the fields of a message that have a level, or contain a field that has one.
+// levelledFields returns the fields of a message that have a level, or that contain such a field.
 func levelledFields(d protoreflect.MessageDescriptor) (list []protoreflect.FieldDescriptor) {
 	if cached, ok := levelled.Load(d); ok {
 		return cached.([]protoreflect.FieldDescriptor)

@@ -30,7 +30,8 @@ Without this command, the cluster finalizes by itself after the delay in the set
 				if err != nil {
 					return err
 				}
-				record := (&cli.Record{}).Str("upgrade", "finalized").Shown("finalized; a rollback is no longer possible")
+				record := (&cli.Record{}).Str("upgrade", "finalized")
+				record.Shown("finalized; a rollback is no longer possible")
 				return a.Details(record.Flag("changed", r.GetChanged()))
 			})
 		},

@@ -59,8 +59,8 @@ func (d *Dir) checkOldLog() error {
 		WithRemedy("mount or copy the log store there, then start the node again")
 }
 
-// Upgrade raises the number in the FORMAT file to Format, so that releases before that format reject
-// the directory. Call Upgrade before opening the journal.
+// Upgrade raises the number in the FORMAT file to Format, so that earlier releases reject the
+// directory. Call Upgrade before opening the journal.
 //
 // If the directory's format requires an old log store and that store is missing, Upgrade changes
 // nothing and returns a Corrupt error.

@@ -24,10 +24,10 @@ import (
 // 1, 8, 9 and 10 (see convert.go). Each record starts with its own format version, so an old record
 // needs no conversion as long as its decoder still supports it.
 const (
-	// Format is the format of the previous release. A directory has it until Dir.Finalize is called,
-	// so that the node can be rolled back. That includes a new directory, because its node may join
-	// a cluster whose upgrade is not finalized. Until then, the journal and Pebble must also write
-	// only what the previous release can read.
+	// Format is the format of the previous release. A directory has it until Dir.Finalize is
+	// called, so that the node can be rolled back. That includes a new directory, because its node
+	// may join a cluster whose upgrade is not finalized. Until then, the journal and Pebble must
+	// also write only what the previous release can read.
 	Format = 10
 	// FinalFormat is the newest format that this binary supports.
 	FinalFormat = 11

@@ -517,6 +517,10 @@ func (finalized) State(context.Context) (upgrade.State, error) {
 	return upgrade.State{Stage: upgrade.Finalized}, nil
 }
 
+func (finalized) Delay(context.Context) (allocator.Setting, error) {
+	return allocator.Setting{Name: upgrade.DelaySetting}, nil
+}
+
 // noBackups stands for a cluster that has never been backed up.
 type noBackups struct{ Backups }
 

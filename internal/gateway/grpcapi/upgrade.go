@@ -18,7 +18,9 @@ type Upgrades interface {
 }
 
 // Finalize implements almanacv1.ClusterServer.
-func (s *clusterServer) Finalize(ctx context.Context, _ *almanacv1.FinalizeRequest) (*almanacv1.FinalizeResponse, error) {
+func (s *clusterServer) Finalize(
+	ctx context.Context, _ *almanacv1.FinalizeRequest,
+) (*almanacv1.FinalizeResponse, error) {
 	changed, err := s.upgrades.Finalize(ctx)
 	if err != nil {
 		return nil, s.status(err)

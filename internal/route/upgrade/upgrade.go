@@ -175,24 +175,23 @@ func (u *Upgrades) finalize(ctx context.Context, s State) error {
 			"start every node with the new release, or remove a lost node with `almanac cluster remove`; the " +
 				"finalization then finishes by itself, and a rollback is no longer possible")
 	}
-	if err := u.put(ctx, catalogue.ConvertedKey(command.Level), ""); err != nil {
-		return err
+	if u.put(ctx, catalogue.ConvertedKey(command.Level), "") != nil || u.awaitLevel(ctx) != nil {
+		return fault.New(fault.Unavailable,
+			"all nodes have converted their data directories, but the new features are not enabled yet").
+			WithRemedy("check `almanac cluster status`; the finalization finishes by itself, and a rollback is no " +
+				"longer possible")
 	}
-	return u.awaitLevel(ctx)
+	return nil
 }
 
 // awaitLevel waits until the placement service has raised the feature level.
-func (u *Upgrades) awaitLevel(ctx context.Context) error {
-	const timeout, interval = 5 * time.Second, 20 * time.Millisecond
-	for waited := time.Duration(0); u.opts.Store.Level() < command.Level; waited += interval {
-		if waited >= timeout || ctx.Err() != nil {
-			return fault.New(fault.Unavailable,
-				"all nodes have converted their data directories, but the new features are not enabled yet").
-				WithRemedy("check `almanac cluster status`, and run `almanac cluster finalize` again")
+func (u *Upgrades) awaitLevel(ctx context.Context) (err error) {
+	for range 3 { // each attempt waits for several heartbeats
+		if err = u.opts.Router.AwaitLevel(ctx, command.Level, "the new features"); err == nil {
+			break
 		}
-		time.Sleep(interval)
 	}
-	return nil
+	return err
 }
 
 func (u *Upgrades) put(ctx context.Context, key []byte, value string) error {

@@ -151,12 +151,11 @@ func Supports(level uint32, what string) error {
 
 // NotEnabled returns the error for a feature whose level the cluster has not reached.
 func NotEnabled(level uint32, feature string) *fault.Error {
+	format := "not all nodes have reported that they support %s"
 	if level > ReleasedLevel {
-		return fault.New(fault.Unimplemented, "the cluster does not support %s until its upgrade is finalized", feature).
-			WithRemedy("%s", LevelRemedy(level))
+		format = "the cluster does not support %s until its upgrade is finalized"
 	}
-	return fault.New(fault.Unimplemented, "not all nodes have reported that they support %s", feature).
-		WithRemedy("%s", LevelRemedy(level))
+	return fault.New(fault.Unimplemented, format, feature).WithRemedy("%s", LevelRemedy(level))
 }
 
 // LevelRemedy tells an operator how to raise the cluster to a feature level.
