@@ -307,7 +307,7 @@ func (k *Cluster) Settings(ctx context.Context) ([]*almanacv1.Setting, error) {
 // Set changes a cluster-wide setting.
 func (k *Cluster) Set(ctx context.Context, name, value string) (*almanacv1.Setting, error) {
 	response := new(almanacv1.SetResponse)
-	err := k.c.unary(ctx, nonIdempotent, almanacv1.Cluster_Set_FullMethodName,
-		&almanacv1.SetRequest{Name: name, Value: value}, response)
+	err := k.callNewerNode(ctx, nonIdempotent, almanacv1.Cluster_Set_FullMethodName,
+		&almanacv1.SetRequest{Name: name, Value: value}, response, ReasonNotFound)
 	return response.GetSetting(), err
 }

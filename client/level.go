@@ -80,11 +80,12 @@ func (s *levelStream) RecvMsg(m any) error {
 // rollback. It returns when every node has converted its data directory. It is idempotent.
 func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, error) {
 	response := new(almanacv1.FinalizeResponse)
-	err := k.c.unary(ctx, rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{}, response)
+	err := k.callNewerNode(ctx, rerunnable, almanacv1.Cluster_Finalize_FullMethodName, &almanacv1.FinalizeRequest{},
+		response, ReasonUnimplemented)
 	if ReasonOf(err) == ReasonUnimplemented {
 		return nil, &Error{
 			Reason:  ReasonInvalid,
-			Message: "cannot finalize the upgrade: the node at " + k.c.current().address + " still runs the old release",
+			Message: "cannot finalize the upgrade: every node that the client reached still runs the old release",
 			Remedy:  remedyFinalize,
 		}
 	}
@@ -92,4 +93,18 @@ func (k *Cluster) Finalize(ctx context.Context) (*almanacv1.FinalizeResponse, er
 		return nil, err
 	}
 	return response, nil
+}
+
+// callNewerNode makes a call that must work during an upgrade. If a node rejects it with the reason
+// that an earlier release would give, the client tries its other nodes.
+func (k *Cluster) callNewerNode(
+	ctx context.Context, class retryClass, method string, request, response proto.Message, tooOld Reason,
+) (err error) {
+	for _, s := range k.c.candidates(k.c.current()) {
+		k.c.used.Store(s)
+		if err = k.c.unary(ctx, class, method, request, response); ReasonOf(err) != tooOld {
+			break
+		}
+	}
+	return err
 }
