@@ -57,10 +57,10 @@ func (t *term) converted(at base.Timestamp) bool {
 }
 
 // restartDelay returns the operations that must accompany a change or the removal of a node's
-// record. If the node has been running an earlier release, they restart the delay after which the
-// upgrade is finalized.
+// record. Unless the node is known to have run this release, they restart the delay after which the
+// upgrade is finalized. The level is unknown for a new node, and for one that has been replaced.
 func restartDelay(was *catalogue.Node) []mvcc.Op {
-	if was.Level == 0 || was.Level >= command.Level {
+	if was.Level >= command.Level {
 		return nil
 	}
 	return []mvcc.Op{put(catalogue.NodeUpgradedKey(), nil)}

@@ -46,7 +46,7 @@ func TestSettings(t *testing.T) {
 	r := threeNodes()
 	r.settings = []allocator.Setting{{Name: "a", Value: "1"}, {Name: "b", Value: "2", Default: "3", Meaning: "m"}}
 	c := almanacv1.NewClusterClient(serve(t, r, Limits{}))
-	if list, err := c.Settings(testContext(t), &almanacv1.SettingsRequest{}); err != nil || len(list.Settings) != 2 {
+	if list, err := c.Settings(testContext(t), &almanacv1.SettingsRequest{}); err != nil || len(list.Settings) != 3 {
 		t.Errorf("%v, %v", list, err)
 	}
 	if s, err := c.Set(testContext(t), &almanacv1.SetRequest{Name: "b", Value: "2"}); err != nil ||

@@ -63,7 +63,13 @@ func New(o Options) *Upgrades {
 				done(nil, fault.New(fault.Unimplemented, "node %d runs another release", o.Store.Node()))
 				return
 			}
-			go func() { done(nil, do()) }() // a handler must not wait for the disk
+			go func() { // a handler must not wait for the disk
+				err := do()
+				if err != nil { // the cause of an error does not reach the caller
+					err = fault.New(fault.KindOf(err), "%v", err)
+				}
+				done(nil, err)
+			}()
 		})
 	}
 	handle(wire.MethodConfirmRelease, func() error { return nil })
@@ -91,7 +97,7 @@ type State struct {
 	DueMS int64
 
 	nodes []base.NodeID
-	nowMS int64
+	asOf  base.Timestamp
 }
 
 // Level returns the cluster's feature level. If this node knows only a lower one than atLeast, it
@@ -117,7 +123,7 @@ func (u *Upgrades) State(ctx context.Context) (State, error) {
 		return State{}, err
 	}
 	record := recordOf(reply.Results[0].KVs)
-	s := State{Stage: Pending, nowMS: reply.At.Millis()}
+	s := State{Stage: Pending, asOf: reply.At}
 	if record.Converting {
 		s.Stage = Finalizing
 	}
@@ -159,21 +165,23 @@ func (u *Upgrades) Finalize(ctx context.Context) (changed bool, err error) {
 	return true, u.finalize(ctx, s)
 }
 
-func (u *Upgrades) finalize(ctx context.Context, s State) error {
+// finalize takes the steps that remain. It begins only if the conditions hold once all nodes have
+// confirmed their release.
+func (u *Upgrades) finalize(ctx context.Context, s State, conditions ...mvcc.Compare) error {
 	if s.Stage == Pending {
 		if failures := u.callAll(s.nodes, wire.MethodConfirmRelease); failures != "" {
 			return fault.New(fault.Invalid, "cannot finalize the upgrade: %s", failures).WithRemedy(
 				"start every node with the new release, or remove a lost node with `almanac cluster remove`; a " +
 					"rollback is still possible")
 		}
-		if err := u.put(ctx, catalogue.ConvertingKey(command.Level), ""); err != nil {
+		if err := u.put(ctx, catalogue.ConvertingKey(command.Level), "", conditions...); err != nil {
 			return err
 		}
 	}
 	if failures := u.callAll(s.nodes, wire.MethodConvert); failures != "" {
 		return fault.New(fault.Invalid, "the finalization has begun, but cannot finish: %s", failures).WithRemedy(
-			"start every node with the new release, or remove a lost node with `almanac cluster remove`; the " +
-				"finalization then finishes by itself, and a rollback is no longer possible")
+			"run every node with the new release and a writable disk, or remove a lost node with `almanac cluster " +
+				"remove`; the finalization then finishes by itself, and a rollback is no longer possible")
 	}
 	if u.put(ctx, catalogue.ConvertedKey(command.Level), "") != nil || u.awaitLevel(ctx) != nil {
 		return fault.New(fault.Unavailable,
@@ -194,9 +202,13 @@ func (u *Upgrades) awaitLevel(ctx context.Context) (err error) {
 	return err
 }
 
-func (u *Upgrades) put(ctx context.Context, key []byte, value string) error {
-	_, _, err := u.opts.Router.Txn(ctx, base.RequestAttempt{},
-		&mvcc.Txn{Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: base.PointSpan(key), Value: []byte(value)}}})
+func (u *Upgrades) put(ctx context.Context, key []byte, value string, conditions ...mvcc.Compare) error {
+	result, _, err := u.opts.Router.Txn(ctx, base.RequestAttempt{}, &mvcc.Txn{
+		Compares: conditions, Then: []mvcc.Op{{Kind: mvcc.OpPut, Span: base.PointSpan(key), Value: []byte(value)}},
+	})
+	if err == nil && !result.Succeeded {
+		return fault.New(fault.Conflict, "the delay has been changed or has started again")
+	}
 	return err
 }
 
@@ -238,10 +250,14 @@ func (u *Upgrades) Run(ctx context.Context) {
 			continue
 		}
 		s, err := u.State(ctx)
-		if err != nil || s.Stage == Finalized || s.Stage == Pending && (s.DueMS == 0 || s.nowMS < s.DueMS) {
+		if err != nil || s.Stage == Finalized || s.Stage == Pending && (s.DueMS == 0 || s.asOf.Millis() < s.DueMS) {
 			continue
 		}
-		if err := u.finalize(ctx, s); err == nil {
+		// The confirmations can take seconds, during which an operator may turn the delay off.
+		stillDue := mvcc.Compare{
+			Span: catalogue.UpgradeSpan(), Target: mvcc.TargetMod, Relation: mvcc.Less, Number: int64(s.asOf) + 1,
+		}
+		if err := u.finalize(ctx, s, stillDue); err == nil {
 			u.opts.Logger.Info("finalized the upgrade; a rollback is no longer possible", "level", command.Level)
 		} else if ctx.Err() == nil && err.Error() != reported {
 			reported = err.Error()

@@ -17,8 +17,8 @@ func UpgradeSpan() base.Span { return tableSpan(prefixUpgrade) }
 // FinalizeAfterKey returns the key of the setting finalize-after. Its value is the setting's text.
 func FinalizeAfterKey() []byte { return systemKey(prefixUpgrade + "finalize-after") }
 
-// NodeUpgradedKey returns the key that the placement service writes whenever the cluster has one
-// node of an earlier release fewer. Only its revision matters.
+// NodeUpgradedKey returns the key that the placement service writes whenever a node joins, or a
+// node that may have run an earlier release is upgraded or removed. Only its revision matters.
 func NodeUpgradedKey() []byte { return systemKey(prefixUpgrade + "node-upgraded") }
 
 // ConvertingKey returns the key whose existence shows that the finalization of the given feature

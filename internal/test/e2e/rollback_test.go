@@ -6,9 +6,11 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -16,6 +18,7 @@ import (
 
 	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/bank"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -201,7 +204,8 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 
 	u.switchTo(binary, first)
 	u.mustRun("cluster", "transfer-leader", "1", u.idOf(last))
-	if a := u.through(first, "cluster", "set", "finalize-after", "48h"); a.code != 0 {
+	if a := run(t, time.Minute, "", binary, "--endpoints", last.Address+","+first.Address,
+		"cluster", "set", "finalize-after", "48h"); a.code != 0 {
 		t.Errorf("the delay cannot be changed under an old leader: %+v", a)
 	}
 	u.wantFailure(u.through(first, "cluster", "finalize", "--yes"),
@@ -282,17 +286,74 @@ func TestUpgradeFinalizesAfterItsDelay(t *testing.T) {
 	upgraded := time.Now()
 	u.switchTo(binary, first)
 	u.mustRun("cluster", "set", "finalize-after", "1h")
-	poll.Until(t, 30*time.Second, "the delay to start again", func(ctx context.Context) string {
-		s, err := u.Client.Cluster.Status(ctx)
-		if due := s.GetUpgrade().GetFinalizeAtMs(); due < upgraded.Add(time.Hour).UnixMilli() {
-			return fmt.Sprint(time.UnixMilli(due), err)
-		}
-		return ""
-	})
+	u.wantDue(upgraded.Add(time.Hour))
 	u.mustRun("cluster", "set", "finalize-after", "10s")
 	u.reports(added, `"upgrade":"finalized"`)
 	u.Terminate(added)
 	u.refusesOldBinary(added)
+}
+
+// The delay has long passed since the other nodes were upgraded.
+func TestReplacingTheLastOldNodeRestartsTheDelay(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	u := startOldCluster(t, 3)
+	first, last := u.Nodes[0], u.Nodes[2]
+	u.switchTo(binary, u.Nodes[:2]...)
+	u.Kill(last, "it loses its disk")
+	if err := os.RemoveAll(last.Dir); err != nil {
+		t.Fatal(err)
+	}
+	replaced := time.Now()
+	u.switchTo(binary, last)
+	u.reports(first, `"nodes_total":3`)
+	u.wantDue(replaced.Add(24 * time.Hour))
+}
+
+// The automatic finalization has begun, and waits for a node's confirmation.
+func TestTurningOffTheDelayStopsAFinalizationThatIsDue(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	u := startOldCluster(t, 3)
+	u.switchTo(binary, u.Nodes...)
+	leader := u.Leader(base.SystemRange)
+	frozen := u.Nodes[(slices.Index(u.Nodes, leader)+1)%3]
+	signal := func(s syscall.Signal) {
+		if err := syscall.Kill(frozen.PID(), s); err != nil {
+			t.Fatal(err)
+		}
+	}
+	set := func(delay string) {
+		if a := u.through(leader, "cluster", "set", "finalize-after", delay); a.code != 0 {
+			t.Fatal(a.err)
+		}
+	}
+	signal(syscall.SIGSTOP)
+	set("10s")
+	poll.Until(t, time.Minute, "a first attempt", func(context.Context) string {
+		if !strings.Contains(leader.LogTail(1<<20), "cannot finalize the upgrade yet") {
+			return "none has failed"
+		}
+		return ""
+	})
+	proctest.Pause(t.Context(), 1500*time.Millisecond) // into the next attempt, which has no other sign
+	set("off")
+	signal(syscall.SIGCONT)
+	u.Healthy(3)
+	u.switchTo(u.old, frozen)
+	u.reports(leader, `"upgrade":"pending"`)
+}
+
+// wantDue waits until the automatic finalization is due no earlier than the given time.
+func (u *upgrading) wantDue(earliest time.Time) {
+	u.t.Helper()
+	poll.Until(u.t, 30*time.Second, "the delay to start again", func(ctx context.Context) string {
+		s, err := u.Client.Cluster.Status(ctx)
+		if due := s.GetUpgrade().GetFinalizeAtMs(); due < earliest.UnixMilli() {
+			return fmt.Sprint(time.UnixMilli(due), err)
+		}
+		return ""
+	})
 }
 
 // One node cannot convert its directory, and the others crash after they have done so.
@@ -307,7 +368,7 @@ func TestInterruptedFinalizationCompletesByItself(t *testing.T) {
 		t.Fatal(err)
 	}
 	u.wantFailure(u.cli("cluster", "finalize", "--yes"),
-		"node "+u.idOf(stuck)+" cannot convert its data directory", "no longer possible")
+		"node "+u.idOf(stuck)+" cannot convert its data directory", "is a directory", "no longer possible")
 	u.switchTo(u.old, stuck) // the race of a rollback with the finalization
 	u.reports(u.Nodes[0], `"upgrade":"finalizing"`)
 	u.KillAll()
