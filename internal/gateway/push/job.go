@@ -96,11 +96,13 @@ func (s *sender) push(retries, requests context.Context, j *job) (result observe
 // attempt sends one request, as soon as the sender's limit and the node's memory budget allow.
 func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 	none := verdict{result: noRequest}
-	select {
-	case s.slots <- struct{}{}:
-		defer func() { <-s.slots }()
-	case <-retries.Done():
-		return none
+	for _, slots := range s.slotsFor(j) {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-retries.Done():
+			return none
+		}
 	}
 	if !s.budget.tryAcquire(j.weight) {
 		if s.unload(retries, j); s.budget.acquire(retries, j.weight) != nil {
@@ -134,6 +136,16 @@ func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 	v = s.noteAttempt(j, v)
 	s.observe(v.result)
 	return v
+}
+
+// slotsFor returns the semaphores that an event's request must hold, in the order of their use.
+func (s *sender) slotsFor(j *job) []chan struct{} {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if j.parked {
+		return []chan struct{}{s.parkedSlots, s.slots}
+	}
+	return []chan struct{}{s.slots}
 }
 
 // maxKeptBytes is the weight up to which an event keeps its contents while it waits.

@@ -94,9 +94,11 @@ func (s *sender) park() {
 		return
 	}
 	for _, j := range s.held {
-		// A single failure is no reason to send more events to a target that has asked for a pause.
+		// An event that waits longer than the first backoff is obeying a Retry-After. It must not
+		// hold up other events, unless the target has asked for a pause of all of them.
 		f := &j.failures
-		stuck := f.count > 1 || f.count == 1 && s.acks > f.acks
+		waitsAlone := time.Since(f.since) > minBackoff && time.Now().After(s.throttledUntil)
+		stuck := f.count > 1 || f.count == 1 && (s.acks > f.acks || waitsAlone)
 		if stuck && !j.parked && s.parked < maxParked && s.budget.tryPark(s.parked) {
 			j.parked, s.parked = true, s.parked+1
 			s.parking = parking{time.Now(), s.acks, min(max(2*last.delay, minBackoff), maxBackoff)}

@@ -43,6 +43,7 @@ func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
 	}{
 		{status: hangUp}, {status: 504}, {status: 200, delay: time.Minute},
 		{status: 500, headers: "Proxy-Status: cdn; error=dns_timeout\r\n"}, {status: 403, headers: "Retry-After: 9\r\n"},
+		{status: 500, headers: "Retry-After: 0\r\n"},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			const events = 400
@@ -106,7 +107,7 @@ func TestSenderContinuesBesideEventsThatAlwaysFail(t *testing.T) {
 		within  time.Duration
 	}{
 		{maxInFlight, 503, "", 5 * time.Second}, {100, 503, "", 3 * time.Minute},
-		{maxInFlight, 503, "Retry-After: 30\r\n", 40 * time.Second}, {1, 429, "Retry-After: 30\r\n", 4 * time.Minute},
+		{maxInFlight, 503, "Retry-After: 3600\r\n", 6 * time.Second}, {1, 429, "Retry-After: 30\r\n", 4 * time.Minute},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			const others = 200
@@ -127,6 +128,26 @@ func TestSenderContinuesBesideEventsThatAlwaysFail(t *testing.T) {
 	}
 }
 
+// Each retry of such an event holds a slot until its timeout.
+func TestSenderKeepsSlotsFreeBesideEventsThatHang(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const hanging, others = 4 * maxInFlight, 200
+		r, _ := startRig(t, hanging, 200, responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
+			if seq <= hanging {
+				return 200, "", time.Minute
+			}
+			return 200, "", time.Second / 10
+		}))
+		r.after(5*time.Minute, func() {})
+		r.add(others)
+		r.after(5*time.Second, func() {
+			if len(r.settled) != others {
+				t.Errorf("%d of %d events are settled", len(r.settled), others)
+			}
+		})
+	})
+}
+
 func TestSenderWaitsAsLongAsTheTargetAsks(t *testing.T) {
 	date := func(d time.Duration) string { return time.Unix(1e9, 0).Add(d).UTC().Format(http.TimeFormat) }
 	for header, want := range map[string]time.Duration{
@@ -134,9 +155,9 @@ func TestSenderWaitsAsLongAsTheTargetAsks(t *testing.T) {
 		date(time.Minute) + "\r\nDate: " + date(0): time.Minute, date(0): maxRetryAfter,
 		date(0) + "\r\nDate: " + date(time.Hour): minBackoff, "0": minBackoff, "-5": minBackoff, "soon": minBackoff,
 	} {
-		for _, status := range []int{429, 503} {
+		for status, events := range map[int]int{429: 100, 503: maxInFlight} { // only 429 delays other events
 			synctest.Test(t, func(t *testing.T) {
-				r, _ := startRig(t, 100, 200, responding(func(*rig, uint64) (int, string, time.Duration) {
+				r, _ := startRig(t, events, 200, responding(func(*rig, uint64) (int, string, time.Duration) {
 					return status, "Retry-After: " + header + "\r\n", time.Second / 2
 				}))
 				r.after(want+time.Second, func() {

@@ -46,6 +46,9 @@ type sender struct {
 	observe func(observe.PushResult)
 	confirm func(context.Context) error // returns an error unless the sender's tenure continues
 	slots   chan struct{}               // holds one element for each request in flight
+	// parkedSlots holds one element for each request of a parked event. Those may hang until their
+	// timeout, so they get only half of the slots.
+	parkedSlots chan struct{}
 
 	mu      sync.Mutex
 	group   catalogue.Group
@@ -92,7 +95,7 @@ func (s *sender) run(running, requests context.Context) error {
 	holding, abandonAll := context.WithCancel(requests)
 	var jobs, keeper sync.WaitGroup
 	finished := make(chan struct{})
-	s.slots = make(chan struct{}, maxInFlight)
+	s.slots, s.parkedSlots = make(chan struct{}, maxInFlight), make(chan struct{}, maxInFlight/2)
 	keeper.Go(func() { s.maintain(finished) })
 	defer func() {
 		s.markStopped()

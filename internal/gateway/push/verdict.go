@@ -41,14 +41,15 @@ func classify(r *http.Response, body []byte) verdict {
 	if body = bytes.TrimSpace(body); len(body) > 0 {
 		detail = truncate(detail + ": " + string(body))
 	}
+	wait, asksForRetry := retryAfter(r.Header)
 	v := verdict{
-		result: observe.PushUnavailable, retryAfter: retryAfter(r.Header),
+		result: observe.PushUnavailable, retryAfter: wait,
 		cause: strings.TrimSpace(fmt.Sprintf("HTTP %d %s", status, http.StatusText(status))),
 	}
 	switch {
 	case status == http.StatusTooManyRequests:
 		v.throttled = true
-	case status == http.StatusBadGateway, status == http.StatusServiceUnavailable, v.retryAfter > 0:
+	case status == http.StatusBadGateway, status == http.StatusServiceUnavailable, asksForRetry:
 	case mayComeFromProxy(r):
 		v.suspicion = detail
 	default:
@@ -88,20 +89,20 @@ func unanswered(err error) verdict {
 	return v
 }
 
-// retryAfter returns the wait that a response asks for, or 0 if it has no valid Retry-After.
-func retryAfter(h http.Header) time.Duration {
+// retryAfter returns the wait that a response asks for, and whether it has a valid Retry-After.
+func retryAfter(h http.Header) (time.Duration, bool) {
 	text := h.Get("Retry-After")
 	if seconds, err := strconv.ParseUint(text, 10, 32); err == nil || errors.Is(err, strconv.ErrRange) {
-		return min(time.Duration(seconds)*time.Second, maxRetryAfter)
+		return min(time.Duration(seconds)*time.Second, maxRetryAfter), true
 	}
 	until, err := http.ParseTime(text)
 	if err != nil {
-		return 0
+		return 0, false
 	}
 	// The date refers to the target's clock, which may differ from ours.
 	now, err := http.ParseTime(h.Get("Date"))
 	if err != nil {
 		now = time.Now()
 	}
-	return min(max(until.Sub(now), 0), maxRetryAfter)
+	return min(max(until.Sub(now), 0), maxRetryAfter), true
 }
