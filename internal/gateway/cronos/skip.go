@@ -15,7 +15,8 @@ import (
 // A partition is ordered by due time, so a low offset does not prove that the client has seen an
 // event. The client normally continues after the last event that it received, which has the start
 // offset minus one. Replays and deliveries are in order of due time, so it has also received the
-// lower offsets that were due no later than that event. The stream skips only those.
+// lower offsets that were due no later than that event. The stream skips only those. If that event
+// no longer exists, nothing shows what the client has seen, and the stream skips nothing.
 type skip struct {
 	topic     string
 	partition base.Partition
@@ -40,11 +41,17 @@ func (s *eventServer) newSkip(
 	if only != nil {
 		k.partition = *only
 	}
+	exact := s.events.NextSeqsAreExact()
 	next, err := s.events.NextSeqs(ctx, k.topic, &k.partition)
 	if err != nil {
 		return nil, err
 	}
-	k.offset, k.beyondEnd = min(uint64(offset), next[k.partition]), uint64(offset) > next[k.partition]
+	if k.offset = uint64(offset); k.offset > next[k.partition] {
+		if !exact { // the event before the offset may have been deleted
+			return nil, nil
+		}
+		k.offset, k.beyondEnd = next[k.partition], true
+	}
 	return k, nil
 }
 
@@ -63,9 +70,6 @@ func (s *eventServer) limitSkip(ctx context.Context, k *skip) error {
 			return false
 		case at.Seq == k.offset: // a client that seeks to a time starts at this event
 			k.untilMS = min(k.untilMS, at.DueMS)
-		case at.Seq < k.offset:
-			// The last event may have been deleted. It was not due before this one was published.
-			lastMS = max(lastMS, e.Revision.Millis())
 		}
 		return true
 	})

@@ -24,7 +24,7 @@ func (g *Gateway) NextSeqs(
 	ctx context.Context, topic string, only *base.Partition,
 ) (map[base.Partition]uint64, error) {
 	next := make(map[base.Partition]uint64)
-	if g.store.Level() < command.NextSeqLevel {
+	if !g.NextSeqsAreExact() {
 		return next, g.Scan(ctx, topic, only, func(e *timeline.Listed) bool {
 			next[e.Partition] = max(next[e.Partition], e.Position.Seq+1)
 			return true
@@ -51,6 +51,9 @@ func (g *Gateway) NextSeqs(
 		})
 	})
 }
+
+// NextSeqsAreExact reports whether later calls of NextSeqs also count deleted events.
+func (g *Gateway) NextSeqsAreExact() bool { return g.store.Level() >= command.NextSeqLevel }
 
 // errListed ends a listing whose remaining events are not needed.
 var errListed = errors.New("the listing has found all requested events")

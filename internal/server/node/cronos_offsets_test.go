@@ -161,6 +161,25 @@ func TestCronosStartOffsetLosesNothingIfTheLastEventIsDeleted(t *testing.T) {
 	c.wantFromOffset("g", last.Offset+1, "reminder", "new")
 }
 
+// No other event can show what the client has seen: the pending run of a schedule, for example, gets
+// a new revision when its payload changes.
+func TestCronosStartOffsetSkipsNothingIfTheLastEventIsRescheduled(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("old")
+	put := func(payload string) {
+		_, err := c.own.Schedules.Put(c.ctx, "t", "s",
+			client.ScheduleDefinition{Every: 80_000 * time.Hour, Payload: []byte(payload)})
+		c.check(err)
+	}
+	put("one")
+	poll.True(t, "the pending run", func() bool { return c.lastOffset() == 1 })
+	last := c.publishAt("last", time.Now().Add(time.Hour))
+	_, err := c.own.Events.Reschedule(c.ctx, "t", client.EventRef{MessageID: "last"}, client.NewEvent{Delay: 2 * time.Hour})
+	c.check(err)
+	put("two")
+	c.wantFromOffset("g", last.Offset+1, "old")
+}
+
 func TestCronosStartOffsetSkipsNothingInSeveralPartitions(t *testing.T) {
 	c := startCronos(t, "2")
 	c.publishAll("a")
