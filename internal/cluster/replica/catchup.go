@@ -36,6 +36,9 @@ type followerProgress struct {
 	// goal is 0 unless the follower has received a snapshot and has not caught up since. It has
 	// caught up when it has what this replica had applied at the previous check, which is goal.
 	goal uint64
+	// unannounced is set if the follower itself has requested the snapshot, so that the replication
+	// protocol does not know of it.
+	unannounced bool
 }
 
 func (c *catchUp) set(id base.ReplicaID, f followerProgress) {
@@ -47,8 +50,8 @@ func (c *catchUp) set(id base.ReplicaID, f followerProgress) {
 
 // snapshotBegan keeps the log from its current first entry. Keeping it from the snapshot's index
 // would not be enough, because Raft may first probe the recipient at an earlier index.
-func (c *catchUp) snapshotBegan(to base.ReplicaID, first uint64) {
-	c.set(to, followerProgress{next: first, receiving: true})
+func (c *catchUp) snapshotBegan(to base.ReplicaID, first uint64, unannounced bool) {
+	c.set(to, followerProgress{next: first, receiving: true, unannounced: unannounced})
 }
 
 func (c *catchUp) snapshotEnded(now clock.Mono, to base.ReplicaID, ok bool, applied uint64) {
@@ -56,16 +59,29 @@ func (c *catchUp) snapshotEnded(now clock.Mono, to base.ReplicaID, ok bool, appl
 		delete(c.followers, to)
 		return
 	}
-	c.set(to, followerProgress{next: c.followers[to].next, advancedAt: now, goal: applied})
+	f := c.followers[to]
+	f.receiving, f.advancedAt, f.goal = false, now, applied
+	c.set(to, f)
 }
 
-// limit returns the index up to which the log may be truncated, which is at most `to`. The log
-// holds about logBytes bytes.
-func (c *catchUp) limit(now clock.Mono, r *Replica, to uint64, logBytes int) uint64 {
+// announceSnapshot reports whether a follower has received a snapshot that the protocol does not
+// know of, and the log still continues from it. It returns true only once per snapshot.
+func (c *catchUp) announceSnapshot(to base.ReplicaID, first uint64) bool {
+	f := c.followers[to]
+	if !f.unannounced || f.goal == 0 || f.next < first {
+		return false
+	}
+	f.unannounced = false
+	c.set(to, f)
+	return true
+}
+
+// limit returns the index up to which the log may be truncated, which is at most `to`.
+func (c *catchUp) limit(now clock.Mono, r *Replica, to uint64) uint64 {
 	maps.DeleteFunc(c.followers, func(id base.ReplicaID, _ followerProgress) bool {
 		return r.state.Descriptor.NodeOf(id) == 0
 	})
-	first, last, limit := r.opts.Log.First(), r.opts.Log.Last(), to
+	first, limit := r.opts.Log.First(), to
 	for _, member := range r.state.Descriptor.Replicas {
 		id := member.Replica
 		f, acked := c.followers[id], r.machine.Acknowledged(id)
@@ -81,10 +97,7 @@ func (c *catchUp) limit(now clock.Mono, r *Replica, to uint64, logBytes int) uin
 			f.goal = r.state.Applied.Index
 		}
 		c.set(id, f)
-		if f.next < first || f.next > limit || !f.progressing(now) {
-			continue
-		}
-		if lacks := uint64(logBytes) * (last + 1 - f.next) / (last + 1 - first); r.affordsBacklog(now, lacks) {
+		if f.next >= first && f.next <= limit && f.progressing(now) && r.affordsBacklog(now, r.bytesFrom(f.next)) {
 			limit = f.next - 1
 		}
 	}
@@ -104,7 +117,7 @@ func (c *catchUp) account(r *Replica, entries int) {
 }
 
 // affordsBacklog reports whether the log may keep that many bytes for a follower. The free space
-// already excludes the logs of all ranges, so together they leave most of the disk to the data.
+// already excludes the logs of all ranges, so together they cannot fill the disk.
 func (r *Replica) affordsBacklog(now clock.Mono, bytes uint64) bool {
 	if r.opts.Backlog.Full() || r.opts.SpareDisk != nil && bytes > r.opts.SpareDisk()/2 {
 		return false
@@ -114,4 +127,21 @@ func (r *Replica) affordsBacklog(now clock.Mono, bytes uint64) bool {
 	}
 	size := r.Size(now)
 	return bytes <= backlogFactor*max(size.Bytes, size.Live+uint64(max(0, r.state.Old)))
+}
+
+// bytesFrom estimates the size of the applied entries from the given index on, which the log must
+// still hold.
+func (r *Replica) bytesFrom(index uint64) uint64 {
+	log, applied := r.opts.Log, r.state.Applied.Index
+	if index > applied || log.Last() < log.First() {
+		return 0
+	}
+	return uint64(r.trunc.bytes) * (applied + 1 - index) / (log.Last() + 1 - log.First())
+}
+
+// farBehind reports whether a follower depends on this leader's backlog. Other replicas keep none,
+// so the follower would need another snapshot after a change of leader.
+func (r *Replica) farBehind(follower base.ReplicaID) bool {
+	next := r.machine.Acknowledged(follower) + 1
+	return next < r.opts.Log.First() || r.bytesFrom(next) > truncateBytes
 }

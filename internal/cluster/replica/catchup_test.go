@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
@@ -21,14 +23,18 @@ func (g *rig) writeFor(d time.Duration) uint64 {
 	return g.logs.Log(userRange).First()
 }
 
+func (g *rig) protocolSendsSnapshot() {
+	g.m.early = []replication.Outgoing{{Message: replication.Message{
+		Range: userRange, From: 101, To: 102, Body: []byte{1}, Snapshot: &replication.SnapshotMeta{},
+	}}}
+	g.fill(2)
+}
+
 // sentSnapshot returns a leader that has just sent a snapshot to replica 102.
 func sentSnapshot(t *testing.T, ok bool, change ...func(*Options)) *rig {
 	g := newRig(t, userRange, change...)
 	g.serve()
-	g.m.early = []replication.Outgoing{{
-		Message: replication.Message{Range: userRange, From: 101, To: 102, Snapshot: &replication.SnapshotMeta{}},
-	}}
-	g.fill(2)
+	g.protocolSendsSnapshot()
 	g.turn(SnapshotSent{To: 102, OK: ok})
 	return g
 }
@@ -91,5 +97,37 @@ func TestCatchUpAllowsALargerBacklogInALargerRange(t *testing.T) {
 	g.r.state.Old += minBacklogBytes
 	if first := g.writeFor(time.Second); first != 11 {
 		t.Errorf("the log begins at %d", first)
+	}
+}
+
+// Raft believes that a new replica needs the entries since it was added, which may be gone.
+func TestCatchUpDoesNotRepeatARequestedSnapshot(t *testing.T) {
+	g := newRig(t, userRange)
+	g.serve()
+	to, _ := g.r.state.Descriptor.ReplicaOn(2)
+	g.turn(&SnapshotRequest{SnapshotRequest: wire.SnapshotRequest{Replica: 102, Instance: to.Instance}, Done: g.must})
+	g.turn(SnapshotSent{To: 102, OK: true})
+	for attempt := range 2 { // if the protocol insists, the follower has not installed the first
+		g.protocolSendsSnapshot()
+		if len(g.env.sent) != 1+attempt {
+			t.Fatalf("%d snapshots were sent after %d requests of the protocol", len(g.env.sent), 1+attempt)
+		}
+	}
+}
+
+func TestLearnerIsNotPromotedWhileItLacksLargeEntries(t *testing.T) {
+	g := newRig(t, userRange)
+	g.serve()
+	add, _ := g.change([]base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}})
+	g.turn(add)
+	g.fill(4)
+	g.r.trunc.bytes += 10 * truncateBytes
+	applied := g.r.state.Applied.Index
+	for _, acked := range []uint64{0, applied - 3, applied} {
+		g.m.acked = map[base.ReplicaID]uint64{104: acked}
+		promote, o := g.change(nil, base.RoleVoter, base.RoleVoter, base.RoleOutgoing, base.RoleIncoming)
+		if g.turn(promote); (o.kind() == fault.Busy) != (acked < applied) {
+			t.Errorf("with entry %d of %d, the promotion returned %v", acked, applied, o)
+		}
 	}
 }

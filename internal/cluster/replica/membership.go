@@ -38,6 +38,14 @@ func (c *ChangeMembers) deliver(r *Replica, _ clock.Mono) {
 			r.id, d.NextReplica).OnRange(r.id))
 		return
 	}
+	// The placement service counts the entries that a learner lacks, but does not know their size.
+	for _, m := range c.Change.Members {
+		was, _ := d.ReplicaOn(m.Node)
+		if was.Role == base.RoleLearner && m.Role.IsNewVoter() && r.farBehind(m.Replica) {
+			c.Reject(fault.New(fault.Busy, "replica %d of range %d has not caught up", m.Replica, r.id).OnRange(r.id))
+			return
+		}
+	}
 	mark, err := r.machine.Propose(base.EntryConfiguration, c.Change.Append(nil))
 	if err != nil {
 		c.Reject(err)

@@ -252,6 +252,7 @@ func TestOracleSamplesCurrentVoters(t *testing.T) {
 	g := issuing(t)
 	learner := []base.ReplicaDescriptor{{Node: 4, Replica: 104, Role: base.RoleLearner}}
 	for _, roles := range [][]base.Role{nil, {base.RoleVoter, base.RoleOutgoing, base.RoleVoter, base.RoleIncoming}} {
+		g.m.acked = map[base.ReplicaID]uint64{104: g.m.st.LastIndex}
 		c, done := g.change(learner, roles...)
 		g.turn(c)
 		g.commit()

@@ -53,8 +53,11 @@ func (r *Replica) sendSnapshot(now clock.Mono, out *replication.Outgoing) {
 	// At this point, the store contains exactly the entries up to the applied index. The reason is
 	// that the worker loop collects outgoing messages before it applies more entries.
 	out.Message.Snapshot.Mark = r.state.Applied
-	if !r.beginSnapshot(*out) {
-		r.machine.Notice(now, replication.SnapshotSent{To: out.Message.To})
+	switch to := out.Message.To; {
+	case r.catchUp.announceSnapshot(to, r.opts.Log.First()): // the protocol then asks the follower where it stands
+		r.machine.Notice(now, replication.SnapshotSent{To: to, OK: true})
+	case !r.beginSnapshot(*out):
+		r.machine.Notice(now, replication.SnapshotSent{To: to})
 	}
 }
 
@@ -65,7 +68,7 @@ func (r *Replica) beginSnapshot(out replication.Outgoing) bool {
 		return false
 	}
 	r.snap.sending = true
-	r.catchUp.snapshotBegan(out.Message.To, r.opts.Log.First())
+	r.catchUp.snapshotBegan(out.Message.To, r.opts.Log.First(), out.Message.Body == nil)
 	return true
 }
 

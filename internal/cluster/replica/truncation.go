@@ -73,7 +73,7 @@ func (t *truncation) truncate(now clock.Mono, r *Replica, iter *scheduler.Iterat
 	if keep := r.status.Keep; keep > 0 {
 		to = min(to, keep-1) // the next replica in the chain may still need the later entries
 	}
-	if to = r.catchUp.limit(now, r, to, t.bytes); to < first {
+	if to = r.catchUp.limit(now, r, to); to < first {
 		return
 	}
 	term, err := log.Term(to)

@@ -166,7 +166,8 @@ var (
 		"Replication chains that are unavailable because none of their up-to-date replicas is reachable. Only the "+
 			"leader of the system range reports this metric.")
 	repairBytes = counted("almanac_repair_bytes_total", counter, "bytes", []string{"by"},
-		"Bytes that this node's replicas received in order to catch up, by method: snapshot or log.")
+		"Bytes that this node's replicas received in order to catch up, by method: snapshot, or log "+
+			"(only in chains).")
 
 	oraclePhase = read("almanac_oracle_phase", gauge, "", []string{"phase"},
 		"1 for the current phase of this node's timestamp oracle, and 0 for the other phases. The phases are `idle` "+
