@@ -61,7 +61,7 @@ func addUpgrade(r *cli.Record, u *almanacv1.Upgrade) {
 	case len(u.GetOldNodeIds()) > 0:
 		r.As("finalizes by itself", "not before all nodes are upgraded")
 	default:
-		r.As("finalizes by itself", "never; run almanac cluster finalize")
+		r.As("finalizes by itself", "not scheduled; see the setting finalize-after")
 	}
 	r.List("old_node_ids", u.GetOldNodeIds()).Named("nodes to upgrade")
 }

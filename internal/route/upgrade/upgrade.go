@@ -92,8 +92,8 @@ type State struct {
 	Stage Stage
 	// OldNodes lists the nodes that ran an earlier release when they last reported.
 	OldNodes []base.NodeID
-	// DueMS is when the cluster finalizes by itself, in ms since 1970. It is 0 while there are old
-	// nodes, or if automatic finalization is off.
+	// DueMS is when the cluster finalizes by itself, in ms since 1970. It is 0 until every node has
+	// reported this release, or if automatic finalization is off.
 	DueMS int64
 
 	nodes []base.NodeID
@@ -127,21 +127,22 @@ func (u *Upgrades) State(ctx context.Context) (State, error) {
 	if record.Converting {
 		s.Stage = Finalizing
 	}
-	var lastChange base.Timestamp
+	lastChange, allUpgraded := base.Timestamp(0), true
 	for _, kv := range reply.Results[1].KVs {
 		n, err := catalogue.NodeTable.Decode(kv.Value)
 		if err != nil {
 			return State{}, err
 		}
 		s.nodes, lastChange = append(s.nodes, n.Node), max(lastChange, kv.ModRevision)
+		allUpgraded = allUpgraded && n.Level >= command.Level
 		if n.Level > 0 && n.Level < command.Level {
 			s.OldNodes = append(s.OldNodes, n.Node)
 		}
 	}
 	// An unreadable delay counts as off, because finalization cannot be undone.
-	if delay, _ := parseDelay(record.FinalizeAfter); delay > 0 && len(s.OldNodes) == 0 {
-		// The placement service has recorded no upgrade if the cluster dates from before feature
-		// levels, or if the last old node led it until it was removed.
+	if delay, _ := parseDelay(record.FinalizeAfter); delay > 0 && allUpgraded {
+		// The record is missing if a node of the previous release led the system range while it
+		// recorded the last upgrade.
 		s.DueMS = cmp.Or(record.NodeUpgraded, lastChange).Millis() + delay.Milliseconds()
 	}
 	return s, nil

@@ -554,7 +554,7 @@ func shellCluster(s shell) {
 	status := s.wants(s.do(0, "cluster", "status"), 1,
 		"cluster_id nodes_alive nodes_total ranges ranges_below_target ranges_without_leader "+
 			"oracle oracle_node_id revision revision_str node_id version uptime_ms rss_bytes heap_bytes disk_bytes "+
-			"last_backup_ms problems")[0]
+			"last_backup_ms upgrade problems")[0]
 	// Earlier commands have left groups without subscribers.
 	problems := slices.DeleteFunc(slices.Clone(status["problems"].([]any)), func(p any) bool {
 		return strings.HasPrefix(p.(string), "group ")
