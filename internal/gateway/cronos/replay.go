@@ -29,6 +29,11 @@ func (s *eventServer) Replay(r *cronosdb.ReplayRequest, client cronosdb.EventSer
 		}
 		return s.replay(ctx, r, partition, func(found []timeline.Listed, _ events.Mark) error {
 			for i := range found {
+				// A client would act on the event, although its guard may turn out false. If it
+				// holds, a subscription delivers the event; see skip.covers.
+				if found[i].Undecided() {
+					continue
+				}
 				e := eventOf(r.Topic, found[i].Partition, &found[i].Event)
 				if err := client.Send(&cronosdb.ReplayEvent{Event: e, ReplayOffset: e.Offset}); err != nil {
 					return err

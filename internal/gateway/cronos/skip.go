@@ -78,9 +78,11 @@ func (s *eventServer) limitSkip(ctx context.Context, k *skip) error {
 }
 
 // covers reports whether the stream skips a delivery. It does not skip an event that a user has
-// replayed, or that returns after a reset of the group.
+// replayed, or that returns after a reset of the group. Nor does it skip an event with a guard,
+// which a replay omits until the guard has been evaluated.
 func (k *skip) covers(d *wire.Delivery) bool {
-	if at := d.Event.Position; at.Seq >= k.offset || at.DueMS > k.untilMS || d.Replayed {
+	at, guarded := d.Event.Position, d.Event.Flags&timeline.FlagGuarded != 0
+	if at.Seq >= k.offset || at.DueMS > k.untilMS || d.Replayed || guarded {
 		return false
 	}
 	if k.generation == nil {

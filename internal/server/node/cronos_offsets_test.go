@@ -180,6 +180,21 @@ func TestCronosStartOffsetSkipsNothingIfTheLastEventIsRescheduled(t *testing.T) 
 	c.wantFromOffset("g", last.Offset+1, "old")
 }
 
+func TestCronosReplayLeavesUndecidedEventsToTheSubscription(t *testing.T) {
+	c := startCronos(t, "")
+	c.publishAll("a")
+	absent := client.Guard{Compares: []client.Compare{client.CompareVersion([]byte("k"), client.Equal, 0)}}
+	_, err := c.own.Events.Publish(c.ctx, "t", client.NewEvent{MessageID: "holds", OnlyIf: absent},
+		client.NewEvent{MessageID: "undecided", OnlyIf: absent, Delay: time.Hour})
+	c.check(err)
+	last := c.publish(cronosEvent("t", "b"), false)
+	poll.True(t, "a replay of the decided events", func() bool {
+		return c.replayIDs(&cronosdb.ReplayRequest{}) == "aholdsb"
+	})
+	c.publishAll("new")
+	c.wantFromOffset("g", last.Offset+1, "holds", "new")
+}
+
 func TestCronosStartOffsetSkipsNothingInSeveralPartitions(t *testing.T) {
 	c := startCronos(t, "2")
 	c.publishAll("a")
