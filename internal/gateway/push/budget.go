@@ -10,18 +10,33 @@ import (
 )
 
 // budget limits the memory of all push requests of a node, and charges it to the memory share of
-// subscriptions. It takes at most a quarter of that share. The pool then always admits another
+// subscriptions. It takes less than a third of that share. The pool then always admits another
 // delivery, so slow targets cannot starve other subscribers.
 //
-// Small and large events each have half of the budget. A few slow requests with large events can
-// use up their half, and small events must not queue behind them.
+// The budget has three parts. A few slow requests with large events can use up theirs, and small
+// events must not queue behind them. The retries of large events may hang again and again for
+// hours, and the events of healthy targets must not queue behind those.
 type budget struct {
-	pool         *admission.Pool
-	half         int
-	small, large *semaphore.Weighted
+	pool                       *admission.Pool
+	small, large, largeRetries budgetPart
 
 	mu          sync.Mutex
 	parkingRoom int // how many more events the node's senders may park
+}
+
+type budgetPart struct {
+	*semaphore.Weighted
+	size int
+}
+
+func newBudgetPart(size int64) budgetPart {
+	return budgetPart{semaphore.NewWeighted(size), int(size)}
+}
+
+// charge is the part of the budget that a request uses, and the bytes that it holds there.
+type charge struct {
+	part  budgetPart
+	bytes int
 }
 
 // maxSmallBytes is the weight up to which an event counts as small.
@@ -31,15 +46,15 @@ const maxSmallBytes = 32 << 10
 const parkedBytes = 8 << 10
 
 func newBudget(pool *admission.Pool) *budget {
-	half := pool.Limit() / 8
+	share := pool.Limit()
 	return &budget{
-		pool: pool, half: int(half), small: semaphore.NewWeighted(half), large: semaphore.NewWeighted(half),
-		parkingRoom: int(2 * half / parkedBytes),
+		pool: pool, small: newBudgetPart(share / 8), large: newBudgetPart(share / 8),
+		largeRetries: newBudgetPart(share / 16), parkingRoom: int(share / 4 / parkedBytes),
 	}
 }
 
 // tryPark reserves room for one more parked event of a sender that already has `own`. Parked events
-// may take as much memory as requests, but are not charged to the pool, as they stay for hours.
+// may take a quarter of the share, but are not charged to the pool, as they stay for hours.
 // A sender never gets more than it leaves, so that one outage does not take the room of all groups.
 func (b *budget) tryPark(own int) bool {
 	b.mu.Lock()
@@ -57,35 +72,35 @@ func (b *budget) unpark() {
 	b.parkingRoom++
 }
 
-// cost returns the half that a request uses, and the bytes that it holds: its event, and the
-// encoded copy. A request that exceeds a whole half runs alone.
-func (b *budget) cost(weight int) (*semaphore.Weighted, int) {
+// chargeFor returns what a request holds: its event, and the encoded copy. A request that exceeds a
+// whole part runs alone.
+func (b *budget) chargeFor(weight int, retry bool) charge {
+	part := b.large
 	if weight <= maxSmallBytes {
-		return b.small, 2 * weight
+		part = b.small
+	} else if retry {
+		part = b.largeRetries
 	}
-	return b.large, min(2*weight, b.half)
+	return charge{part, min(2*weight, part.size)}
 }
 
-func (b *budget) tryAcquire(weight int) bool {
-	half, n := b.cost(weight)
-	ok := half.TryAcquire(int64(n))
+func (b *budget) tryAcquire(c charge) bool {
+	ok := c.part.TryAcquire(int64(c.bytes))
 	if ok {
-		b.pool.Hold(n)
+		b.pool.Hold(c.bytes)
 	}
 	return ok
 }
 
-func (b *budget) acquire(ctx context.Context, weight int) error {
-	half, n := b.cost(weight)
-	err := half.Acquire(ctx, int64(n))
+func (b *budget) acquire(ctx context.Context, c charge) error {
+	err := c.part.Acquire(ctx, int64(c.bytes))
 	if err == nil {
-		b.pool.Hold(n)
+		b.pool.Hold(c.bytes)
 	}
 	return err
 }
 
-func (b *budget) release(weight int) {
-	half, n := b.cost(weight)
-	b.pool.Put(n)
-	half.Release(int64(n))
+func (b *budget) release(c charge) {
+	b.pool.Put(c.bytes)
+	c.part.Release(int64(c.bytes))
 }

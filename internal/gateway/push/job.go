@@ -96,7 +96,8 @@ func (s *sender) push(retries, requests context.Context, j *job) (result observe
 // attempt sends one request, as soon as the sender's limit and the node's memory budget allow.
 func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 	none := verdict{result: noRequest}
-	for _, slots := range s.slotsFor(j) {
+	semaphores, memory := s.needs(j)
+	for _, slots := range semaphores {
 		select {
 		case slots <- struct{}{}:
 			defer func() { <-slots }()
@@ -104,12 +105,12 @@ func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 			return none
 		}
 	}
-	if !s.budget.tryAcquire(j.weight) {
-		if s.unload(retries, j); s.budget.acquire(retries, j.weight) != nil {
+	if !s.budget.tryAcquire(memory) {
+		if s.unload(retries, j); s.budget.acquire(retries, memory) != nil {
 			return none
 		}
 	}
-	defer s.budget.release(j.weight)
+	defer s.budget.release(memory)
 	if s.throttleDelay() > 0 {
 		return none
 	}
@@ -138,14 +139,15 @@ func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 	return v
 }
 
-// slotsFor returns the semaphores that an event's request must hold, in the order of their use.
-func (s *sender) slotsFor(j *job) []chan struct{} {
+// needs returns what an event's request must hold: its slots, in the order in which it takes them,
+// and its memory.
+func (s *sender) needs(j *job) (slots []chan struct{}, memory charge) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if j.parked {
-		return []chan struct{}{s.parkedSlots, s.slots}
+		slots = append(slots, s.parkedSlots)
 	}
-	return []chan struct{}{s.slots}
+	return append(slots, s.slots), s.budget.chargeFor(j.weight, j.failures.count > 0)
 }
 
 // maxKeptBytes is the weight up to which an event keeps its contents while it waits.

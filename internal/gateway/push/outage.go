@@ -18,6 +18,9 @@ const (
 	// maxStrikes is the number of strikes after which a sender blames the event for a failure. One
 	// is too few, because a target with several backends may be partly down.
 	maxStrikes = 5
+	// healthyRatio is the number of acks per failed request at which the target counts as healthy.
+	// Below it, no event is nacked on suspicion, or a partial outage would produce dead letters.
+	healthyRatio = 4
 	// maxParked is the number of events that a sender parks at most.
 	maxParked = 1024
 )
@@ -29,6 +32,9 @@ type failures struct {
 	count   int
 	acks    uint64 // sender.acks at the last attempt
 	strikes int    // retries that failed although the target had acked another event meanwhile
+	// healthyStrikes counts the strikes before which the target was healthy for the other events.
+	healthyStrikes int
+	unavailable    uint64 // sender.unavailable at the last attempt
 }
 
 // noteAttempt records the verdict on an attempt. It turns the verdict into a nack if the event
@@ -46,15 +52,19 @@ func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	if f.count == 0 {
 		f.since = time.Now()
 	} else if s.acks > f.acks {
-		f.strikes++
+		if f.strikes++; s.acks-f.acks >= healthyRatio*(s.unavailable-f.unavailable) {
+			f.healthyStrikes++
+		}
 	}
+	s.unavailable++
+	f.unavailable = s.unavailable
 	f.cause, f.count, f.acks = v.cause, f.count+1, s.acks
 	blamed := f.strikes >= maxStrikes
 	if until := time.Now().Add(v.retryAfter); v.throttled && !blamed && until.After(s.throttledUntil) {
 		s.throttledUntil = until
 	}
 	switch {
-	case blamed && v.suspicion != "":
+	case f.healthyStrikes >= maxStrikes && v.suspicion != "":
 		return verdict{result: observe.PushFailed, cause: v.suspicion}
 	case time.Since(f.since) >= maxOutage:
 		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(

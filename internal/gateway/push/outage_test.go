@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/netip"
@@ -65,6 +66,23 @@ func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		random := rand.New(rand.NewPCG(1, 2))
+		r, _ := startRig(t, 1000, 200, responding(func(*rig, uint64) (int, string, time.Duration) {
+			if random.IntN(10) < 7 {
+				return 504, "", time.Second / 10
+			}
+			return 200, "", time.Second / 10
+		}))
+		r.after(5*time.Minute, func() {
+			if len(r.settled) < 500 || len(r.nacks()) > 0 {
+				t.Errorf("%d events are settled, with the nacks %q", len(r.settled), r.nacks())
+			}
+		})
+	})
 }
 
 func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {

@@ -61,6 +61,7 @@ type sender struct {
 	largest int // weight of the largest recent event; 0 before the first
 
 	acks           uint64 // number of events that the target has accepted
+	unavailable    uint64 // the number of requests that have found the target unavailable
 	parked         int    // active jobs that are parked
 	parking        parking
 	throttledUntil time.Time
@@ -136,7 +137,7 @@ func (s *sender) requestMore() {
 	defer s.mu.Unlock()
 	room := 0
 	if s.largest > 0 {
-		room = (s.budget.half/4 - s.bytes) / s.largest
+		room = (s.budget.large.size/4 - s.bytes) / s.largest
 	}
 	if s.bytes == 0 {
 		room = max(room, 1)

@@ -34,6 +34,7 @@ var limits = [][2]string{
 	{"push delivery", "[internal/gateway/push.maxInFlight] requests in flight per consumer group, and fewer if its " +
 		"events together exceed 1/512 of the node's memory budget. On each node, the requests with events of up to " +
 		"[bytes internal/gateway/push.maxSmallBytes] share 1/128 of the budget, and so do those with larger events. " +
+		"Retries of larger events share another 1/256. " +
 		"A slow target can therefore delay the large events of other groups. A URL can have " +
 		"[bytes internal/gateway/push.maxURLBytes]."},
 	{"watch", "[internal/route/watch.MaxWatches] watches per stream. Each watch takes about 1.3 KiB of the " +
