@@ -4,43 +4,44 @@ import (
 	"context"
 
 	"github.com/almanacdb/almanac/api/cronosdb"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 var viewing = auth.Always(rbac.OnCluster(rbac.View))
 
-// rules has the authorization rule of each method. Creating a missing topic also needs `manage`.
-var rules = map[string]auth.Rule{
-	cronosdb.EventService_Publish_FullMethodName: func(ctx context.Context, request any) ([]rbac.Grant, error) {
-		return onOptionalTopic(rbac.Publish)(ctx, request.(*cronosdb.PublishRequest).GetEvent())
+// Methods describes each method of the API. Creating a missing topic also needs `manage`.
+var Methods = auth.Methods{
+	cronosdb.EventService_Publish_FullMethodName:      auth.Metered(publishRule),
+	cronosdb.EventService_PublishBatch_FullMethodName: auth.Metered(publishBatchRule),
+	cronosdb.EventService_Subscribe_FullMethodName: {
+		Rule: onTopic(rbac.Subscribe), Metering: auth.Paced, Stream: admission.PacedStream,
 	},
-	cronosdb.EventService_PublishBatch_FullMethodName: publishBatchRule,
-	cronosdb.EventService_Subscribe_FullMethodName:    onTopic(rbac.Subscribe),
-	cronosdb.EventService_Replay_FullMethodName:       onOptionalTopic(rbac.Subscribe),
-	cronosdb.EventService_Ack_FullMethodName:          auth.Authenticated, // the handler authorizes each ack
+	cronosdb.EventService_Replay_FullMethodName: {
+		Rule: onOptionalTopic(rbac.Subscribe), Metering: auth.Counted, Stream: admission.PacedStream,
+	},
+	// The handler authorizes each ack.
+	cronosdb.EventService_Ack_FullMethodName: auth.Unmetered(auth.Authenticated),
 
-	cronosdb.PartitionService_ListPartitions_FullMethodName:     onOptionalTopic(rbac.See),
-	cronosdb.PartitionService_GetPartition_FullMethodName:       viewing,
-	cronosdb.PartitionService_GetWALStatus_FullMethodName:       viewing,
-	cronosdb.PartitionService_GetSchedulerStatus_FullMethodName: viewing,
-	cronosdb.PartitionService_Compact_FullMethodName:            viewing,
-	cronosdb.PartitionService_RunRetention_FullMethodName:       viewing,
-	cronosdb.PartitionService_SplitPartition_FullMethodName:     viewing,
+	cronosdb.PartitionService_ListPartitions_FullMethodName:     auth.Unmetered(onOptionalTopic(rbac.See)),
+	cronosdb.PartitionService_GetPartition_FullMethodName:       auth.Unmetered(viewing),
+	cronosdb.PartitionService_GetWALStatus_FullMethodName:       auth.Unmetered(viewing),
+	cronosdb.PartitionService_GetSchedulerStatus_FullMethodName: auth.Unmetered(viewing),
+	cronosdb.PartitionService_Compact_FullMethodName:            auth.Unmetered(viewing),
+	cronosdb.PartitionService_RunRetention_FullMethodName:       auth.Unmetered(viewing),
+	cronosdb.PartitionService_SplitPartition_FullMethodName:     auth.Unmetered(viewing),
 
-	cronosdb.ConsumerGroupService_CreateConsumerGroup_FullMethodName: onTopic(rbac.Subscribe),
+	cronosdb.ConsumerGroupService_CreateConsumerGroup_FullMethodName: auth.Unmetered(onTopic(rbac.Subscribe)),
 	// Without a topic, these calls search the topics to which the caller may subscribe.
-	cronosdb.ConsumerGroupService_ListConsumerGroups_FullMethodName:     onOptionalTopic(rbac.Subscribe),
-	cronosdb.ConsumerGroupService_GetConsumerGroup_FullMethodName:       auth.Authenticated,
-	cronosdb.ConsumerGroupService_RebalanceConsumerGroup_FullMethodName: auth.Authenticated,
+	cronosdb.ConsumerGroupService_ListConsumerGroups_FullMethodName: auth.Unmetered(
+		onOptionalTopic(rbac.Subscribe)),
+	cronosdb.ConsumerGroupService_GetConsumerGroup_FullMethodName:       auth.Unmetered(auth.Authenticated),
+	cronosdb.ConsumerGroupService_RebalanceConsumerGroup_FullMethodName: auth.Unmetered(auth.Authenticated),
 }
 
-// metered lists the calls to which the rate limits of users apply.
-var metered = map[string]auth.Metering{
-	cronosdb.EventService_Publish_FullMethodName:      auth.Counted,
-	cronosdb.EventService_PublishBatch_FullMethodName: auth.Counted,
-	cronosdb.EventService_Replay_FullMethodName:       auth.Counted,
-	cronosdb.EventService_Subscribe_FullMethodName:    auth.Paced,
+func publishRule(ctx context.Context, request any) ([]rbac.Grant, error) {
+	return onOptionalTopic(rbac.Publish)(ctx, request.(*cronosdb.PublishRequest).GetEvent())
 }
 
 type topicRequest interface{ GetTopic() string }

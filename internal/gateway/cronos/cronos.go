@@ -75,9 +75,7 @@ func New(o Options) *Server {
 
 // Register adds the three services to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.opts.Authorizer, Rules: rules, Metered: metered, Status: s.Status,
-	}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.opts.Authorizer, Methods: Methods, Status: s.Status}
 	cronosdb.RegisterEventServiceServer(r, &eventServer{Server: s})
 	cronosdb.RegisterPartitionServiceServer(r, &partitionServer{Server: s})
 	cronosdb.RegisterConsumerGroupServiceServer(r, &groupServer{Server: s})

@@ -9,73 +9,78 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// metered lists the calls to which the rate limits of users apply. Renewing and revoking a lease
-// are free, because rejecting them would end locks early or keep them longer.
-var metered = map[string]auth.Metering{
-	pb.KV_Range_FullMethodName:              auth.Counted,
-	pb.KV_Put_FullMethodName:                auth.Counted,
-	pb.KV_DeleteRange_FullMethodName:        auth.Counted,
-	pb.KV_Txn_FullMethodName:                auth.Counted,
-	pb.Lease_LeaseGrant_FullMethodName:      auth.Counted,
-	pb.Lease_LeaseTimeToLive_FullMethodName: auth.Counted,
-	pb.Lease_LeaseLeases_FullMethodName:     auth.Counted,
-	pb.Watch_Watch_FullMethodName:           auth.Paced,
-}
-
-// rules returns the authorization rule of each method. Unimplemented methods require no permission,
-// because they fail for every caller.
-func (s *Server) rules() map[string]auth.Rule {
+// Methods describes each method of the API. Unimplemented methods require no permission, because
+// they fail for every caller.
+func (s *Server) Methods() auth.Methods {
 	viewing, administering := auth.Always(rbac.OnCluster(rbac.View)), auth.Always(rbac.OnCluster(rbac.Admin))
-	rules := map[string]auth.Rule{
-		pb.KV_Range_FullMethodName:       s.keyAccessRule,
-		pb.KV_Put_FullMethodName:         s.keyAccessRule,
-		pb.KV_DeleteRange_FullMethodName: s.keyAccessRule,
-		pb.KV_Txn_FullMethodName:         s.keyAccessRule,
-		pb.KV_Compact_FullMethodName: func(ctx context.Context, _ any) ([]rbac.Grant, error) {
-			name, err := s.keyspaceToAuthorize(ctx)
-			return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
-		},
+	methods := auth.Methods{
+		pb.KV_Range_FullMethodName:       auth.Metered(s.keyAccessRule),
+		pb.KV_Put_FullMethodName:         auth.Metered(s.keyAccessRule),
+		pb.KV_DeleteRange_FullMethodName: auth.Metered(s.keyAccessRule),
+		pb.KV_Txn_FullMethodName:         auth.Metered(s.keyAccessRule),
+		pb.KV_Compact_FullMethodName:     auth.Recorded(s.compactRule, "revision", "physical"),
 		// The handlers of the two streams authorize each request.
-		pb.Watch_Watch_FullMethodName:           auth.Always(),
-		pb.Lease_LeaseKeepAlive_FullMethodName:  auth.Always(),
-		pb.Lease_LeaseGrant_FullMethodName:      s.leaseRule,
-		pb.Lease_LeaseRevoke_FullMethodName:     s.leaseRule,
-		pb.Lease_LeaseTimeToLive_FullMethodName: s.leaseRule,
-		pb.Lease_LeaseLeases_FullMethodName:     s.leaseRule,
+		pb.Watch_Watch_FullMethodName: {
+			Rule: auth.Always(), Metering: auth.Paced, Stream: admission.WatchStream,
+		},
+		pb.Lease_LeaseKeepAlive_FullMethodName: {
+			Rule: auth.Always(), Metering: auth.Free, Stream: admission.RenewalStream,
+		},
+		pb.Lease_LeaseGrant_FullMethodName: auth.Metered(s.leaseRule),
+		// Rejecting a renewal or a revocation would end locks early or keep them longer.
+		pb.Lease_LeaseRevoke_FullMethodName:     auth.Unmetered(s.leaseRule),
+		pb.Lease_LeaseTimeToLive_FullMethodName: auth.Metered(s.leaseRule),
+		pb.Lease_LeaseLeases_FullMethodName:     auth.Metered(s.leaseRule),
 		// etcd clients call MemberList to sync their endpoints, so any authenticated user may call
 		// it.
-		pb.Cluster_MemberList_FullMethodName:     auth.Authenticated,
-		pb.Maintenance_Status_FullMethodName:     viewing,
-		pb.Maintenance_Alarm_FullMethodName:      viewing,
-		pb.Maintenance_Defragment_FullMethodName: viewing,
+		pb.Cluster_MemberList_FullMethodName:     auth.Unmetered(auth.Authenticated),
+		pb.Maintenance_Status_FullMethodName:     auth.Unmetered(viewing),
+		pb.Maintenance_Alarm_FullMethodName:      auth.Unmetered(viewing),
+		pb.Maintenance_Defragment_FullMethodName: auth.Unmetered(viewing),
 
-		pb.Auth_Authenticate_FullMethodName: auth.Public,
-		pb.Auth_UserGet_FullMethodName:      s.adminUnlessOwn,
-		pb.Auth_RoleGet_FullMethodName:      s.adminUnlessOwn,
-	}
-	for _, m := range pb.Auth_ServiceDesc.Methods {
-		if name := "/" + pb.Auth_ServiceDesc.ServiceName + "/" + m.MethodName; rules[name] == nil {
-			rules[name] = administering
-		}
+		pb.Auth_Authenticate_FullMethodName:       auth.Unmetered(auth.Public),
+		pb.Auth_UserGet_FullMethodName:            auth.Recorded(s.adminUnlessOwn, "name"),
+		pb.Auth_RoleGet_FullMethodName:            auth.Recorded(s.adminUnlessOwn, "role"),
+		pb.Auth_AuthEnable_FullMethodName:         auth.Recorded(administering),
+		pb.Auth_AuthDisable_FullMethodName:        auth.Recorded(administering),
+		pb.Auth_AuthStatus_FullMethodName:         auth.Recorded(administering),
+		pb.Auth_UserAdd_FullMethodName:            auth.Recorded(administering, "name", "options.no_password"),
+		pb.Auth_UserList_FullMethodName:           auth.Recorded(administering),
+		pb.Auth_UserDelete_FullMethodName:         auth.Recorded(administering, "name"),
+		pb.Auth_UserChangePassword_FullMethodName: auth.Recorded(administering, "name"),
+		pb.Auth_UserGrantRole_FullMethodName:      auth.Recorded(administering, "user", "role"),
+		pb.Auth_UserRevokeRole_FullMethodName:     auth.Recorded(administering, "name", "role"),
+		pb.Auth_RoleAdd_FullMethodName:            auth.Recorded(administering, "name"),
+		pb.Auth_RoleList_FullMethodName:           auth.Recorded(administering),
+		pb.Auth_RoleDelete_FullMethodName:         auth.Recorded(administering, "role"),
+		pb.Auth_RoleGrantPermission_FullMethodName: auth.Recorded(administering,
+			"name", "perm.permType", "perm.key", "perm.range_end"),
+		pb.Auth_RoleRevokePermission_FullMethodName: auth.Recorded(administering, "role", "key", "range_end"),
 	}
 	for _, d := range []grpc.ServiceDesc{pb.KV_ServiceDesc, pb.Cluster_ServiceDesc, pb.Maintenance_ServiceDesc} {
 		for _, m := range d.Methods {
 			if _, ok := unimplemented[m.MethodName]; ok {
-				rules["/"+d.ServiceName+"/"+m.MethodName] = auth.Always()
+				methods["/"+d.ServiceName+"/"+m.MethodName] = auth.Unmetered(auth.Always())
 			}
 		}
 		for _, m := range d.Streams {
 			if _, ok := unimplemented[m.StreamName]; ok {
-				rules["/"+d.ServiceName+"/"+m.StreamName] = auth.Always()
+				methods["/"+d.ServiceName+"/"+m.StreamName] = auth.Unmetered(auth.Always())
 			}
 		}
 	}
-	return rules
+	return methods
+}
+
+func (s *Server) compactRule(ctx context.Context, _ any) ([]rbac.Grant, error) {
+	name, err := s.keyspaceToAuthorize(ctx)
+	return []rbac.Grant{rbac.OnKeyspace(rbac.Manage, name)}, err
 }
 
 // adminUnlessOwn is the authorization rule for UserGet and RoleGet. Users are allowed to read their

@@ -11,7 +11,7 @@ import (
 )
 
 func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
-	for method, rule := range New(newFakeKeys(), &fakeNode{}, Options{Access: newFakeAccess()}).rules() {
+	for method, m := range New(newFakeKeys(), &fakeNode{}, Options{Access: newFakeAccess()}).Methods() {
 		name := protoreflect.FullName(strings.ReplaceAll(method[1:], "/", "."))
 		d, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
 		if err != nil {
@@ -22,12 +22,11 @@ func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		needs, _ := rule(t.Context(), request.New().Interface())
-		fields, listed := auditFields[method]
-		if listed != auth.Audited(needs) {
-			t.Errorf("%s: auditFields must list a method exactly if it needs manage or admin", method)
+		needs, _ := m.Rule(t.Context(), request.New().Interface())
+		if (m.Audit != nil) != auth.Audited(needs) {
+			t.Errorf("%s: a method must be auth.Recorded exactly if it needs manage or admin", method)
 		}
-		if err := fields.Check(input); err != nil {
+		if err := m.Audit.Check(input); err != nil {
 			t.Errorf("%s: %v", method, err)
 		}
 	}

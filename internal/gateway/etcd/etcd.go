@@ -101,10 +101,7 @@ func New(k Keys, n Node, o Options) *Server {
 
 // Register adds every service of the etcd API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: s.rules(), AuditFields: auditFields, Metered: metered,
-		Status: StatusOf,
-	}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.authorizer, Methods: s.Methods(), Status: StatusOf}
 	register(r, pb.KV_ServiceDesc, &kvServer{Server: s})
 	register(r, pb.Cluster_ServiceDesc, &clusterServer{Server: s})
 	register(r, pb.Maintenance_ServiceDesc, &maintenanceServer{Server: s})

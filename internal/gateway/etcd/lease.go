@@ -18,9 +18,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// KeepAliveMethod is the full name of the gRPC method that renews leases.
-const KeepAliveMethod = pb.Lease_LeaseKeepAlive_FullMethodName
-
 // leaseServer implements etcd's Lease service.
 type leaseServer struct {
 	*Server

@@ -24,9 +24,6 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
-// WatchMethod is the full name of the gRPC method that serves watches.
-const WatchMethod = pb.Watch_Watch_FullMethodName
-
 const (
 	// noWatch is the watch ID of a response that concerns no watch, or all of them.
 	noWatch = -1

@@ -11,7 +11,7 @@ import (
 )
 
 func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
-	for method, rule := range rules {
+	for method, m := range Methods {
 		name := protoreflect.FullName(strings.ReplaceAll(method[1:], "/", "."))
 		d, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
 		if err != nil {
@@ -26,12 +26,11 @@ func TestAuditFieldsCoverEveryAuditedMethod(t *testing.T) {
 		if push := input.Fields().ByName("push"); push != nil { // only push settings make a group's change audited
 			empty.Mutable(push)
 		}
-		needs, _ := rule(t.Context(), empty.Interface()) // an empty request may be invalid
-		fields, listed := auditFields[method]
-		if listed != auth.Audited(needs) {
-			t.Errorf("%s: auditFields must list a method exactly if it needs manage or admin", method)
+		needs, _ := m.Rule(t.Context(), empty.Interface()) // an empty request may be invalid
+		if (m.Audit != nil) != auth.Audited(needs) {
+			t.Errorf("%s: a method must be auth.Recorded exactly if it needs manage or admin", method)
 		}
-		if err := fields.Check(input); err != nil {
+		if err := m.Audit.Check(input); err != nil {
 			t.Errorf("%s: %v", method, err)
 		}
 	}

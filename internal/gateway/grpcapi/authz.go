@@ -60,213 +60,96 @@ func onKey(a rbac.Action, keyspace string, key []byte) rbac.Grant {
 	return rbac.OnKeys(a, spaceName(keyspace), base.PointSpan(key))
 }
 
-// rules maps each gRPC method to the rule that computes the permissions required to call it.
-var rules = map[string]auth.Rule{
-	almanacv1.KV_Get_FullMethodName: auth.Needs(func(r *almanacv1.GetRequest) ([]rbac.Grant, error) {
-		return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
-	}),
-	almanacv1.KV_History_FullMethodName: auth.Needs(func(r *almanacv1.HistoryRequest) ([]rbac.Grant, error) {
-		return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
-	}),
-	almanacv1.KV_Range_FullMethodName: auth.Needs(func(r *almanacv1.RangeRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).add(rbac.Read, r)
-	}),
-	almanacv1.KV_Scan_FullMethodName: auth.Needs(func(r *almanacv1.ScanRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).add(rbac.Read, scanRange(r))
-	}),
-	almanacv1.KV_Watch_FullMethodName: auth.Needs(func(r *almanacv1.WatchRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).add(rbac.Read, watchRange(r))
-	}),
-	almanacv1.KV_Put_FullMethodName: auth.Needs(func(r *almanacv1.PutRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).put(r), nil
-	}),
-	almanacv1.KV_Delete_FullMethodName: auth.Needs(func(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).delete(r)
-	}),
-	almanacv1.KV_Txn_FullMethodName: auth.Needs(func(r *almanacv1.TxnRequest) ([]rbac.Grant, error) {
-		return needsOf(r.GetKeyspace()).txn(r, 1)
-	}),
-	almanacv1.KV_Stream_FullMethodName: auth.Always(), // each call on the stream is authorized by its own rule
-
-	almanacv1.Transactions_Begin_FullMethodName: auth.Authenticated,
-	almanacv1.Transactions_Turn_FullMethodName: auth.Needs(
-		func(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
-			// A key reservation blocks other writers just as a write does, so it requires write
-			// permission.
-			for _, span := range r.GetSpans() {
-				grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
-				if all = append(all, grants...); err != nil {
-					return nil, err
-				}
-			}
-			for _, read := range r.GetReads() {
-				grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
-				if all = append(all, grants...); err != nil {
-					return nil, err
-				}
-			}
-			return all, nil
-		}),
-	almanacv1.Transactions_Commit_FullMethodName: auth.Needs(
-		func(r *almanacv1.CommitRequest) (all []rbac.Grant, err error) {
-			for _, read := range r.GetReads() {
-				grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
-				if all = append(all, grants...); err != nil {
-					return nil, err
-				}
-			}
-			for _, item := range r.GetItems() {
-				var grants []rbac.Grant
-				switch o := item.GetItem().(type) {
-				case *almanacv1.TxnItem_Put:
-					grants = needsOf(o.Put.GetKeyspace()).put(o.Put)
-				case *almanacv1.TxnItem_Delete:
-					grants, err = needsOf(o.Delete.GetKeyspace()).delete(o.Delete)
-				case *almanacv1.TxnItem_Publish:
-					grants, err = publishGrants(o.Publish)
-				case *almanacv1.TxnItem_Cancel:
-					grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
-				case *almanacv1.TxnItem_Reschedule:
-					grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Reschedule.GetTopic())}
-				case *almanacv1.TxnItem_Ack:
-					grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Ack.GetTopic())}
-				}
-				if all = append(all, grants...); err != nil {
-					return nil, err
-				}
-			}
-			return all, nil
-		}),
-
-	almanacv1.Events_CreateTopic_FullMethodName:   onNamedTopic(rbac.Manage),
-	almanacv1.Events_AlterTopic_FullMethodName:    onNamedTopic(rbac.Manage),
-	almanacv1.Events_DeleteTopic_FullMethodName:   onNamedTopic(rbac.Manage),
-	almanacv1.Events_DescribeTopic_FullMethodName: onNamedTopic(rbac.See),
-	// ListTopics needs no permission, because its handler omits topics that the caller may not see.
-	almanacv1.Events_ListTopics_FullMethodName:  auth.Always(),
-	almanacv1.Events_Publish_FullMethodName:     auth.Needs(publishGrants),
-	almanacv1.Events_Cancel_FullMethodName:      onTopic(rbac.Publish),
-	almanacv1.Events_CancelWhere_FullMethodName: onTopic(rbac.Publish),
-	almanacv1.Events_Reschedule_FullMethodName:  onTopic(rbac.Publish),
-	almanacv1.Events_Get_FullMethodName:         onTopic(rbac.Subscribe),
-	almanacv1.Events_List_FullMethodName:        onTopic(rbac.Subscribe),
-	almanacv1.Events_Count_FullMethodName:       onTopic(rbac.Subscribe),
-	almanacv1.Events_Replay_FullMethodName:      onTopic(rbac.Subscribe),
-	almanacv1.Events_Receive_FullMethodName:     onTopic(rbac.Subscribe),
-	almanacv1.Events_Settle_FullMethodName:      onTopic(rbac.Subscribe),
-	almanacv1.Events_Subscribe_FullMethodName: auth.Needs(func(r *almanacv1.SubscribeRequest) ([]rbac.Grant, error) {
-		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
-	}),
-
-	almanacv1.Groups_Create_FullMethodName:   groupRule,
-	almanacv1.Groups_Alter_FullMethodName:    groupRule,
-	almanacv1.Groups_List_FullMethodName:     onTopic(rbac.Subscribe),
-	almanacv1.Groups_Describe_FullMethodName: onTopic(rbac.Subscribe),
-	almanacv1.Groups_Reset_FullMethodName:    onTopic(rbac.Subscribe),
-	almanacv1.Groups_Delete_FullMethodName:   onTopic(rbac.Subscribe),
-	almanacv1.Groups_LastHour_FullMethodName: onTopic(rbac.Subscribe),
-
-	// Runs bypass the topic's limits, so the permission to publish is not enough to change a
-	// schedule.
-	almanacv1.Schedules_Put_FullMethodName:       onTopic(rbac.Manage),
-	almanacv1.Schedules_SetPaused_FullMethodName: onTopic(rbac.Manage),
-	almanacv1.Schedules_Delete_FullMethodName:    onTopic(rbac.Manage),
-	almanacv1.Schedules_Get_FullMethodName:       onTopic(rbac.Subscribe),
-	almanacv1.Schedules_List_FullMethodName:      onTopic(rbac.Subscribe),
-
-	almanacv1.DeadLetters_List_FullMethodName:    deadLetterRule,
-	almanacv1.DeadLetters_Get_FullMethodName:     deadLetterRule,
-	almanacv1.DeadLetters_Redrive_FullMethodName: deadLetterRule,
-	almanacv1.DeadLetters_Purge_FullMethodName:   deadLetterRule,
-
-	almanacv1.Keyspaces_Create_FullMethodName: auth.Needs(func(
-		r *almanacv1.KeyspacesCreateRequest,
-	) ([]rbac.Grant, error) {
-		return keyspaceRule(r.Name, r.QuotaBytes != 0)
-	}),
-	almanacv1.Keyspaces_Alter_FullMethodName: auth.Needs(func(
-		r *almanacv1.KeyspacesAlterRequest,
-	) ([]rbac.Grant, error) {
-		return keyspaceRule(r.Name, r.QuotaBytes != nil)
-	}),
-	almanacv1.Keyspaces_Delete_FullMethodName:   onNamedKeyspace(rbac.Manage),
-	almanacv1.Keyspaces_Compact_FullMethodName:  onNamedKeyspace(rbac.Manage),
-	almanacv1.Keyspaces_Describe_FullMethodName: onNamedKeyspace(rbac.See),
-	// List needs no permission, because its handler omits keyspaces that the caller may not see.
-	almanacv1.Keyspaces_List_FullMethodName: auth.Always(),
-
-	almanacv1.Backups_Begin_FullMethodName:          needsAdmin,
-	almanacv1.Backups_Chunk_FullMethodName:          needsAdmin,
-	almanacv1.Backups_End_FullMethodName:            needsAdmin,
-	almanacv1.Backups_Load_FullMethodName:           needsAdmin,
-	almanacv1.Cluster_Init_FullMethodName:           needsAdmin,
-	almanacv1.Cluster_Join_FullMethodName:           needsAdmin,
-	almanacv1.Cluster_Split_FullMethodName:          needsAdmin,
-	almanacv1.Cluster_Merge_FullMethodName:          needsAdmin,
-	almanacv1.Cluster_Drain_FullMethodName:          needsAdmin,
-	almanacv1.Cluster_Undrain_FullMethodName:        needsAdmin,
-	almanacv1.Cluster_Remove_FullMethodName:         needsAdmin,
-	almanacv1.Cluster_Leave_FullMethodName:          needsAdmin,
-	almanacv1.Cluster_Move_FullMethodName:           needsAdmin,
-	almanacv1.Cluster_TransferLeader_FullMethodName: needsAdmin,
-	almanacv1.Cluster_CancelOperator_FullMethodName: needsAdmin,
-	almanacv1.Cluster_ChangeChain_FullMethodName:    needsAdmin,
-	almanacv1.Cluster_Set_FullMethodName:            needsAdmin,
-	almanacv1.Cluster_Finalize_FullMethodName:       needsAdmin,
-	almanacv1.Cluster_Level_FullMethodName:          auth.Always(),
-	almanacv1.Cluster_Status_FullMethodName:         needsView,
-	almanacv1.Cluster_Overview_FullMethodName:       needsView,
-	almanacv1.Cluster_Nodes_FullMethodName:          needsView,
-	almanacv1.Cluster_Ranges_FullMethodName:         needsView,
-	almanacv1.Cluster_Operators_FullMethodName:      needsView,
-	almanacv1.Cluster_Chains_FullMethodName:         needsView,
-	almanacv1.Cluster_Settings_FullMethodName:       needsView,
-	almanacv1.Cluster_Locks_FullMethodName:          needsView, // the handler omits keys that the caller may not read
-	almanacv1.Cluster_Routes_FullMethodName:         routesRule,
-
-	almanacv1.Access_WhoAmI_FullMethodName:      auth.Always(),
-	almanacv1.Access_Login_FullMethodName:       auth.Public,
-	almanacv1.Access_Check_FullMethodName:       needsAdmin,
-	almanacv1.Access_Set_FullMethodName:         needsAdmin,
-	almanacv1.Access_CreateUser_FullMethodName:  needsAdmin,
-	almanacv1.Access_AlterUser_FullMethodName:   needsAdmin,
-	almanacv1.Access_DeleteUser_FullMethodName:  needsAdmin,
-	almanacv1.Access_ListUsers_FullMethodName:   needsAdmin,
-	almanacv1.Access_CreateRole_FullMethodName:  needsAdmin,
-	almanacv1.Access_AlterRole_FullMethodName:   needsAdmin,
-	almanacv1.Access_DeleteRole_FullMethodName:  needsAdmin,
-	almanacv1.Access_ListRoles_FullMethodName:   needsAdmin,
-	almanacv1.Access_CreateToken_FullMethodName: needsAdmin,
-	almanacv1.Access_DeleteToken_FullMethodName: needsAdmin,
-	almanacv1.Access_ListTokens_FullMethodName:  needsAdmin,
+func getGrants(r *almanacv1.GetRequest) ([]rbac.Grant, error) {
+	return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
 }
 
-// metered lists the calls on keys and events, to which the rate limits of users apply. KV.Stream
-// meters each of its calls itself.
-var metered = map[string]auth.Metering{
-	almanacv1.KV_Get_FullMethodName:              auth.Counted,
-	almanacv1.KV_History_FullMethodName:          auth.Counted,
-	almanacv1.KV_Range_FullMethodName:            auth.Counted,
-	almanacv1.KV_Scan_FullMethodName:             auth.Counted,
-	almanacv1.KV_Put_FullMethodName:              auth.Counted,
-	almanacv1.KV_Delete_FullMethodName:           auth.Counted,
-	almanacv1.KV_Txn_FullMethodName:              auth.Counted,
-	almanacv1.Transactions_Begin_FullMethodName:  auth.Counted,
-	almanacv1.Transactions_Turn_FullMethodName:   auth.Counted,
-	almanacv1.Transactions_Commit_FullMethodName: auth.Counted,
-	almanacv1.Events_Publish_FullMethodName:      auth.Counted,
-	almanacv1.Events_Cancel_FullMethodName:       auth.Counted,
-	almanacv1.Events_CancelWhere_FullMethodName:  auth.Counted,
-	almanacv1.Events_Reschedule_FullMethodName:   auth.Counted,
-	almanacv1.Events_Get_FullMethodName:          auth.Counted,
-	almanacv1.Events_List_FullMethodName:         auth.Counted,
-	almanacv1.Events_Count_FullMethodName:        auth.Counted,
-	almanacv1.Events_Replay_FullMethodName:       auth.Counted,
-	almanacv1.Events_Receive_FullMethodName:      auth.Counted,
-	almanacv1.DeadLetters_List_FullMethodName:    auth.Counted,
-	almanacv1.DeadLetters_Get_FullMethodName:     auth.Counted,
-	almanacv1.KV_Watch_FullMethodName:            auth.Paced,
-	almanacv1.Events_Subscribe_FullMethodName:    auth.SelfPaced,
+func historyGrants(r *almanacv1.HistoryRequest) ([]rbac.Grant, error) {
+	return []rbac.Grant{onKey(rbac.Read, r.GetKeyspace(), r.GetKey())}, nil
+}
+
+func rangeGrants(r *almanacv1.RangeRequest) ([]rbac.Grant, error) {
+	return needsOf(r.GetKeyspace()).add(rbac.Read, r)
+}
+
+func scanGrants(r *almanacv1.ScanRequest) ([]rbac.Grant, error) {
+	return needsOf(r.GetKeyspace()).add(rbac.Read, scanRange(r))
+}
+
+func watchGrants(r *almanacv1.WatchRequest) ([]rbac.Grant, error) {
+	return needsOf(r.GetKeyspace()).add(rbac.Read, watchRange(r))
+}
+
+func putGrants(r *almanacv1.PutRequest) ([]rbac.Grant, error) {
+	return needsOf(r.GetKeyspace()).put(r), nil
+}
+
+func deleteGrants(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
+	return needsOf(r.GetKeyspace()).delete(r)
+}
+
+func txnGrants(r *almanacv1.TxnRequest) ([]rbac.Grant, error) {
+	return needsOf(r.GetKeyspace()).txn(r, 1)
+}
+
+func turnGrants(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
+	// A key reservation blocks other writers just as a write does, so it requires write
+	// permission.
+	for _, span := range r.GetSpans() {
+		grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
+		if all = append(all, grants...); err != nil {
+			return nil, err
+		}
+	}
+	for _, read := range r.GetReads() {
+		grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
+		if all = append(all, grants...); err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}
+
+func commitGrants(r *almanacv1.CommitRequest) (all []rbac.Grant, err error) {
+	for _, read := range r.GetReads() {
+		grants, err := needsOf(read.GetKeyspace()).add(rbac.Read, read)
+		if all = append(all, grants...); err != nil {
+			return nil, err
+		}
+	}
+	for _, item := range r.GetItems() {
+		var grants []rbac.Grant
+		switch o := item.GetItem().(type) {
+		case *almanacv1.TxnItem_Put:
+			grants = needsOf(o.Put.GetKeyspace()).put(o.Put)
+		case *almanacv1.TxnItem_Delete:
+			grants, err = needsOf(o.Delete.GetKeyspace()).delete(o.Delete)
+		case *almanacv1.TxnItem_Publish:
+			grants, err = publishGrants(o.Publish)
+		case *almanacv1.TxnItem_Cancel:
+			grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
+		case *almanacv1.TxnItem_Reschedule:
+			grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Reschedule.GetTopic())}
+		case *almanacv1.TxnItem_Ack:
+			grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Ack.GetTopic())}
+		}
+		if all = append(all, grants...); err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}
+
+func subscribeGrants(r *almanacv1.SubscribeRequest) ([]rbac.Grant, error) {
+	return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
+}
+
+func createKeyspaceGrants(r *almanacv1.KeyspacesCreateRequest) ([]rbac.Grant, error) {
+	return keyspaceRule(r.Name, r.QuotaBytes != 0)
+}
+
+func alterKeyspaceGrants(r *almanacv1.KeyspacesAlterRequest) ([]rbac.Grant, error) {
+	return keyspaceRule(r.Name, r.QuotaBytes != nil)
 }
 
 // keyspaceRule requires the permission to manage a keyspace. A request that sets a quota also needs
@@ -374,7 +257,7 @@ func tooDeep() error {
 
 // authorize authorizes one call on a KV stream by the rule of the equivalent unary method.
 func (s *kvServer) authorize(ctx context.Context, method string, request any) error {
-	return s.authorizer.Authorize(ctx, method, rules[method], request)
+	return s.authorizer.Authorize(ctx, method, Methods[method].Rule, request)
 }
 
 // filterAuthorized returns the elements of a list that the caller is permitted to access. The

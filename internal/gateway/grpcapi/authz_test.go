@@ -140,7 +140,7 @@ func TestRulesRequireExpectedGrants(t *testing.T) {
 		{almanacv1.Cluster_Status_FullMethodName, &almanacv1.StatusRequest{}, "admin", 0},
 	} {
 		if err := authorizerGranting(t, x.grants).
-			Authorize(t.Context(), x.method, rules[x.method], x.request); fault.KindOf(err) != x.want {
+			Authorize(t.Context(), x.method, Methods[x.method].Rule, x.request); fault.KindOf(err) != x.want {
 			t.Errorf("%s %v with %s: %v", x.method, x.request, x.grants, err)
 		}
 	}
@@ -158,7 +158,7 @@ func TestEveryMethodHasMatchingRule(t *testing.T) {
 			for j := range methods.Len() {
 				m := methods.Get(j)
 				request, err := protoregistry.GlobalTypes.FindMessageByName(m.Input().FullName())
-				rule := rules["/"+string(m.Parent().FullName())+"/"+string(m.Name())]
+				rule := Methods["/"+string(m.Parent().FullName())+"/"+string(m.Name())].Rule
 				if err != nil || rule == nil {
 					t.Fatalf("%s: %v, or it has no rule", m.FullName(), err)
 				}
@@ -168,35 +168,8 @@ func TestEveryMethodHasMatchingRule(t *testing.T) {
 		}
 		return true
 	})
-	if seen != len(rules) {
-		t.Errorf("there are %d methods and %d rules", seen, len(rules))
-	}
-}
-
-// A new method on keys or events would otherwise escape the rate limits of users.
-func TestEveryMethodIsMeteredOrExempt(t *testing.T) {
-	exempt := make(map[string]bool)
-	for service, methods := range map[string]string{
-		"Access": "WhoAmI Login Check Set CreateUser AlterUser DeleteUser ListUsers CreateRole AlterRole DeleteRole " +
-			"ListRoles CreateToken DeleteToken ListTokens",
-		"Backups": "Begin Chunk End Load",
-		"Cluster": "Init Join Status Overview Nodes Ranges Routes Split Merge Drain Undrain Remove Leave Move " +
-			"TransferLeader Operators CancelOperator Chains ChangeChain Locks Settings Set Finalize Level",
-		"DeadLetters": "Redrive Purge",
-		"Events":      "CreateTopic ListTopics DescribeTopic AlterTopic DeleteTopic Settle",
-		"Groups":      "Create Alter List Describe LastHour Reset Delete",
-		"Keyspaces":   "Create Alter Describe List Delete Compact",
-		"KV":          "Stream",
-		"Schedules":   "Put Get List SetPaused Delete",
-	} {
-		for method := range strings.FieldsSeq(methods) {
-			exempt["/almanac.v1."+service+"/"+method] = true
-		}
-	}
-	for method := range rules {
-		if _, isMetered := metered[method]; isMetered == exempt[method] {
-			t.Errorf("%s must be either in the table metered or in this test's exemptions", method)
-		}
+	if seen != len(Methods) {
+		t.Errorf("there are %d methods and %d rules", seen, len(Methods))
 	}
 }
 

@@ -243,10 +243,7 @@ func errStopping() error { return fault.New(fault.Stopped, "the node is shutting
 
 // Register adds every service of the API to r.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: s.authorizer, Rules: rules, AuditFields: auditFields, Metered: metered,
-		Status: s.Status,
-	}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.authorizer, Methods: Methods, Status: s.Status}
 	r = sizeLimitRegistrar{r, s.status}
 	almanacv1.RegisterKVServer(r, s.kv)
 	almanacv1.RegisterTransactionsServer(r, s.transactions)

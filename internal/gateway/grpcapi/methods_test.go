@@ -36,7 +36,7 @@ type idle struct{ *Server }
 
 // Register implements registrar.
 func (s idle) Register(r grpc.ServiceRegistrar) {
-	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.authorizer, Rules: rules, Status: s.Status}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: s.authorizer, Methods: Methods, Status: s.Status}
 	almanacv1.RegisterKVServer(r, almanacv1.UnimplementedKVServer{})
 	almanacv1.RegisterTransactionsServer(r, almanacv1.UnimplementedTransactionsServer{})
 	almanacv1.RegisterEventsServer(r, almanacv1.UnimplementedEventsServer{})
@@ -71,10 +71,10 @@ func TestEveryMethodEnforcesAccessControl(t *testing.T) {
 		within[all.Get(i).Message().FullName()] = all.Get(i)
 	}
 	made := make(map[string]int)
-	for _, method := range slices.Sorted(maps.Keys(rules)) {
+	for _, method := range slices.Sorted(maps.Keys(Methods)) {
 		m := methodOf(t, method)
 		request := filled(t, m.Input(), 4)
-		needs, err := rules[method](t.Context(), request)
+		needs, err := Methods[method].Rule(t.Context(), request)
 		_, public := auth.Public(t.Context(), nil)
 		_, authenticated := auth.Authenticated(t.Context(), nil)
 		if err != nil && err != public && err != authenticated {

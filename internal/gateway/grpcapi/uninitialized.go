@@ -61,9 +61,7 @@ func (u *Uninitialized) Register(r grpc.ServiceRegistrar) {
 	for i := range cluster.Streams {
 		cluster.Streams[i].Handler = func(any, grpc.ServerStream) error { return u.rejection() }
 	}
-	r = &auth.Registrar{
-		ServiceRegistrar: r, Authorizer: u.Authorizer, Rules: rules, AuditFields: auditFields, Status: u.Status,
-	}
+	r = &auth.Registrar{ServiceRegistrar: r, Authorizer: u.Authorizer, Methods: Methods, Status: u.Status}
 	r.RegisterService(&cluster, &uninitializedCluster{u: u})
 }
 

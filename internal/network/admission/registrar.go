@@ -23,8 +23,15 @@ type Registrar struct {
 	Waits *Waits
 	// StreamStatus, if set, replaces Status when a stream is rejected.
 	StreamStatus func(context.Context, error) error
-	// Kinds has the kinds of streaming methods, by full name. The default is OrdinaryStream.
-	Kinds map[string]StreamKind
+	// Kind returns the kind of a streaming method. If it is nil, all are of kind OrdinaryStream.
+	Kind func(method string) StreamKind
+}
+
+func (r *Registrar) kind(method string) StreamKind {
+	if r.Kind == nil {
+		return OrdinaryStream
+	}
+	return r.Kind(method)
 }
 
 // RegisterService implements grpc.ServiceRegistrar. It registers each unary method as a stream with
@@ -43,7 +50,7 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, impl any) {
 		})
 	}
 	for _, s := range d.Streams {
-		kind := r.Kinds["/"+d.ServiceName+"/"+s.StreamName]
+		kind := r.kind("/" + d.ServiceName + "/" + s.StreamName)
 		s.Handler = r.limitDecoding(r.stream(s.Handler, kind, kind == WatchStream))
 		wrapped.Streams = append(wrapped.Streams, s)
 	}

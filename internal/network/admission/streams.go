@@ -40,7 +40,7 @@ const maxWatchStreams = 512
 // Stream adds admission control to the handler of a streaming method, for a transport other than
 // gRPC whose SendMsg returns only after it has written the message.
 func (r *Registrar) Stream(method string, handle grpc.StreamHandler) grpc.StreamHandler {
-	return r.stream(handle, r.Kinds[method], false)
+	return r.stream(handle, r.kind(method), false)
 }
 
 func (r *Registrar) stream(handle grpc.StreamHandler, kind StreamKind, flushed bool) grpc.StreamHandler {

@@ -125,7 +125,7 @@ func TestRestartedNodeWaitsForPermissions(t *testing.T) {
 // While access control is disabled, authorization costs almost nothing.
 func BenchmarkOpen(b *testing.B) {
 	g, ctx := New(Options{}), context.Background()
-	r := &Registrar{Authorizer: g, Rules: map[string]Rule{"call": Always()}}
+	r := &Registrar{Authorizer: g, Methods: Methods{"call": Unmetered(Always())}}
 	call := r.unary("call",
 		func(_ any, ctx context.Context, _ func(any) error, around grpc.UnaryServerInterceptor) (any, error) {
 			return around(ctx, nil, nil, func(context.Context, any) (any, error) { return nil, nil })

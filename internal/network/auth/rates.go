@@ -25,6 +25,8 @@ const (
 	// SelfPaced streams are only charged. Their handlers call Meter.Wait where a pause holds up
 	// nothing else.
 	SelfPaced
+	// Free calls are exempt from rate limits.
+	Free
 )
 
 // Meter holds the token buckets of one user on this node. A nil *Meter has no limits.

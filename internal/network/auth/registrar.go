@@ -45,19 +45,13 @@ func Authenticated(context.Context, any) ([]rbac.Grant, error) { return nil, err
 type Registrar struct {
 	grpc.ServiceRegistrar
 	Authorizer *Authorizer
-	// Rules maps the full name of each gRPC method to its rule.
-	Rules map[string]Rule
-	// AuditFields maps the full name of a gRPC method to the request fields that the audit log may
-	// record.
-	AuditFields map[string]AuditFields
-	// Metered maps the full name of a gRPC method to the way in which rate limits apply to it.
-	Metered map[string]Metering
+	Methods    Methods
 	// Status converts an error into a gRPC status error.
 	Status func(context.Context, error) error
 }
 
-// RegisterService implements grpc.ServiceRegistrar. It panics if a method has no rule, so that a
-// node cannot start with an unprotected method.
+// RegisterService implements grpc.ServiceRegistrar. It panics if a method has no rule or no
+// metering, so that a node cannot start with an unprotected method.
 func (r *Registrar) RegisterService(d *grpc.ServiceDesc, service any) {
 	guarded := *d
 	guarded.Methods, guarded.Streams = make([]grpc.MethodDesc, len(d.Methods)), make([]grpc.StreamDesc, len(d.Streams))
@@ -73,25 +67,25 @@ func (r *Registrar) RegisterService(d *grpc.ServiceDesc, service any) {
 	r.ServiceRegistrar.RegisterService(&guarded, service)
 }
 
-func (r *Registrar) rule(method string) Rule {
-	rule := r.Rules[method]
-	if rule == nil {
-		invariant.Violated("method %s has no authorization rule", method)
+func (r *Registrar) describe(method string) Method {
+	m := r.Methods[method]
+	if m.Rule == nil || m.Metering == 0 {
+		invariant.Violated("method %s has no authorization rule or no metering", method)
 	}
-	return rule
+	return m
 }
 
 func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodHandler {
-	rule, fields, counted := r.rule(method), r.AuditFields[method], r.Metered[method] == Counted
+	m := r.describe(method)
 	return func(
 		service any, ctx context.Context, receive func(any) error, around grpc.UnaryServerInterceptor,
 	) (any, error) {
 		return handle(service, ctx, receive,
 			func(ctx context.Context, request any, info *grpc.UnaryServerInfo, do grpc.UnaryHandler) (any, error) {
 				authorized := func(ctx context.Context, request any) (any, error) {
-					caller, needs, err := r.Authorizer.authorize(ctx, method, rule, request)
+					caller, needs, err := r.Authorizer.authorize(ctx, method, m.Rule, request)
 					var meter *Meter
-					if counted && err == nil {
+					if m.Metering == Counted && err == nil {
 						meter = r.Authorizer.meterOf(caller)
 						err = meter.Admit(request)
 					}
@@ -100,7 +94,7 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 					}
 					audited := r.Authorizer.BeginAudit(ctx, method, needs)
 					response, err := do(ctx, request)
-					audited.End(request, fields, err)
+					audited.End(request, m.Audit, err)
 					meter.Charge(response)
 					return response, err
 				}
@@ -113,12 +107,11 @@ func (r *Registrar) unary(method string, handle grpc.MethodHandler) grpc.MethodH
 }
 
 func (r *Registrar) stream(method string, handle grpc.StreamHandler) grpc.StreamHandler {
-	rule := r.rule(method)
+	m := r.describe(method)
 	return func(service any, s grpc.ServerStream) error {
 		w := r.Authorizer.newWatch(s.Context(), method)
 		defer w.close()
-		err := handle(service,
-			&stream{ServerStream: s, registrar: r, rule: rule, watch: w, metering: r.Metered[method]})
+		err := handle(service, &stream{ServerStream: s, registrar: r, rule: m.Rule, watch: w, metering: m.Metering})
 		if err != nil && w.denied() != nil {
 			return r.Status(s.Context(), w.denied())
 		}
@@ -163,7 +156,7 @@ func (s *stream) RecvMsg(m any) error {
 // SendMsg implements grpc.ServerStream.
 func (s *stream) SendMsg(m any) error {
 	err := s.ServerStream.SendMsg(m)
-	if s.metering != 0 && !isAckResult(m) {
+	if s.metering != Free && !isAckResult(m) {
 		// An error does not mean that nothing was sent: the HTTP API ends a limited listing with
 		// one.
 		meter := s.registrar.Authorizer.MeterOf(s.watch.ctx)

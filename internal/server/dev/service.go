@@ -20,9 +20,9 @@ type service struct {
 // register adds the service to one of the node's servers, before any of them serves.
 func (c *Clock) register(r auth.Registrar, t node.Time) {
 	c.time = t
-	r.Rules = map[string]auth.Rule{
-		almanacv1.Dev_Now_FullMethodName:     auth.Always(rbac.OnCluster(rbac.View)),
-		almanacv1.Dev_Advance_FullMethodName: auth.Always(rbac.OnCluster(rbac.Admin)),
+	r.Methods = auth.Methods{
+		almanacv1.Dev_Now_FullMethodName:     auth.Unmetered(auth.Always(rbac.OnCluster(rbac.View))),
+		almanacv1.Dev_Advance_FullMethodName: auth.Recorded(auth.Always(rbac.OnCluster(rbac.Admin))),
 	}
 	almanacv1.RegisterDevServer(&r, &service{clock: c, status: r.Status})
 }

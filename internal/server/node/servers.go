@@ -12,8 +12,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/reflection"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/api/cronosdb"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
@@ -62,15 +60,10 @@ func newServers(m *member) *servers {
 		n.listener.Busy(observe.Memory)
 	}}
 	// admitting returns a gRPC service registrar that adds admission control to every service.
-	admitting := func(status func(context.Context, error) error) *admission.Registrar {
+	admitting := func(methods auth.Methods, status func(context.Context, error) error) *admission.Registrar {
 		return &admission.Registrar{
 			Server: s.client, MemoryLimiter: limiter, Status: status, Unary: n.admin.Unary, Waits: s.waits,
-			Kinds: map[string]admission.StreamKind{
-				almanacv1.KV_Watch_FullMethodName: admission.WatchStream, etcd.WatchMethod: admission.WatchStream,
-				etcd.KeepAliveMethod:                           admission.RenewalStream,
-				cronosdb.EventService_Subscribe_FullMethodName: admission.PacedStream,
-				cronosdb.EventService_Replay_FullMethodName:    admission.PacedStream,
-			},
+			Kind: methods.StreamKind,
 		}
 	}
 	s.gateway = grpcapi.New(grpcapi.Options{
@@ -96,14 +89,14 @@ func newServers(m *member) *servers {
 			PublishEvents: l.BatchEvents, MaxScheduleAhead: l.MaxScheduleAhead,
 		},
 	})
-	s.gateway.Register(admitting(s.gateway.Status))
+	s.gateway.Register(admitting(grpcapi.Methods, s.gateway.Status))
 	s.web = n.newHTTPAPI(httpapi.Options{
 		Node: n.self.Identity().Node, MemoryLimiter: limiter, Status: s.gateway.Status,
 		RequestBytes: s.gateway.Limits().RequestBytes, PayloadBytes: s.gateway.Limits().PayloadBytes,
 	})
 	s.gateway.Register(s.web)
 	if d := o.Development; d != nil {
-		for _, r := range []grpc.ServiceRegistrar{admitting(s.gateway.Status), s.web} {
+		for _, r := range []grpc.ServiceRegistrar{admitting(nil, s.gateway.Status), s.web} {
 			d.Register(auth.Registrar{ServiceRegistrar: r, Authorizer: m.authorizer, Status: s.gateway.Status}, Time{m})
 		}
 	}
@@ -111,7 +104,7 @@ func newServers(m *member) *servers {
 		Authorizer: m.authorizer, Access: s.gateway, Timeout: -1, MaxKey: l.KeyBytes, MaxRequest: l.EtcdBytes,
 		Watches: m.watches, Leases: m.leases,
 	})
-	forEtcd := admitting(etcd.StatusOf)
+	forEtcd := admitting(s.etcd.Methods(), etcd.StatusOf)
 	forEtcd.StreamStatus = etcd.StreamStatusOf
 	s.etcd.Register(forEtcd)
 	s.json = n.newEtcdGateway(httpapi.EtcdOptions{
@@ -133,7 +126,7 @@ func newServers(m *member) *servers {
 			MaxScheduleAhead: limits.MaxScheduleAhead,
 		},
 	})
-	s.cronos.Register(admitting(s.cronos.Status))
+	s.cronos.Register(admitting(cronos.Methods, s.cronos.Status))
 	healthpb.RegisterHealthServer(s.client, s.health)
 	reflection.Register(s.client)
 	n.bootstrapper.Register(s.peer)

@@ -67,6 +67,7 @@ var siblingImports = map[string][]string{
 	"disk/certs":        {"datadir"},
 	"disk/archive":      {"datadir"},
 
+	"network/auth":      {"admission"},
 	"network/transport": {"wire"},
 	"network/tlsconn":   {"transport"},
 	"network/ports":     {"transport", "tlsconn"},
