@@ -245,20 +245,33 @@ func (k *kvStream) begin(ctx context.Context, call *almanacv1.StreamCall) bool {
 		return true
 	}
 	ctx, begun := admission.With(traced(ctx, call), admitted), false
-	if err := k.kv.authorizeCall(ctx, call); err != nil {
-		k.complete(call, admitted, &almanacv1.StreamReply{}, err)
-		return true
+	// denied responds to the call, unless the caller is permitted to make it.
+	denied := func(method string, request any) bool {
+		err := k.kv.authorize(ctx, method, request)
+		if err != nil {
+			k.complete(call, admitted, &almanacv1.StreamReply{}, err)
+		}
+		return err != nil
 	}
 	switch r := call.GetRequest().(type) {
 	case *almanacv1.StreamCall_Get:
+		if denied(almanacv1.KV_Get_FullMethodName, r.Get) {
+			return true
+		}
 		begun = k.kv.beginGet(ctx, timeout, r.Get, func(resp *almanacv1.GetResponse, err error) {
 			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Get{Get: resp}}, err)
 		})
 	case *almanacv1.StreamCall_Put:
+		if denied(almanacv1.KV_Put_FullMethodName, r.Put) {
+			return true
+		}
 		begun = k.kv.beginPut(ctx, timeout, r.Put, func(resp *almanacv1.PutResponse, err error) {
 			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Put{Put: resp}}, err)
 		})
 	case *almanacv1.StreamCall_Publish:
+		if denied(almanacv1.Events_Publish_FullMethodName, r.Publish) {
+			return true
+		}
 		begun = k.kv.publisher.beginPublish(ctx, timeout, r.Publish, func(resp *almanacv1.PublishResponse, err error) {
 			k.complete(call, admitted, &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Publish{Publish: resp}},
 				err)
@@ -450,48 +463,47 @@ func (s *kvServer) execute(
 		defer cancel()
 	}
 	reply := &almanacv1.StreamReply{}
-	err := s.authorizeCall(ctx, call)
-	if err != nil {
-		reply.Response = &almanacv1.StreamReply_Error{Error: s.message(err)}
-		return reply
-	}
+	var err error
 	switch r := call.GetRequest().(type) {
 	case *almanacv1.StreamCall_Get:
-		var resp *almanacv1.GetResponse
-		resp, err = s.get(ctx, r.Get)
-		reply.Response = &almanacv1.StreamReply_Get{Get: resp}
+		m := &almanacv1.StreamReply_Get{}
+		m.Get, err = serveCall(ctx, s, almanacv1.KV_Get_FullMethodName, r.Get, s.get)
+		reply.Response = m
 	case *almanacv1.StreamCall_Range:
-		var resp *almanacv1.RangeResponse
-		resp, err = s.scan(ctx, r.Range)
-		reply.Response = &almanacv1.StreamReply_Range{Range: resp}
+		m := &almanacv1.StreamReply_Range{}
+		m.Range, err = serveCall(ctx, s, almanacv1.KV_Range_FullMethodName, r.Range, s.scan)
+		reply.Response = m
 	case *almanacv1.StreamCall_Put:
-		var resp *almanacv1.PutResponse
-		resp, err = s.put(ctx, r.Put)
-		reply.Response = &almanacv1.StreamReply_Put{Put: resp}
+		m := &almanacv1.StreamReply_Put{}
+		m.Put, err = serveCall(ctx, s, almanacv1.KV_Put_FullMethodName, r.Put, s.put)
+		reply.Response = m
 	case *almanacv1.StreamCall_Delete:
-		var resp *almanacv1.DeleteResponse
-		resp, err = s.delete(ctx, r.Delete)
-		reply.Response = &almanacv1.StreamReply_Delete{Delete: resp}
+		m := &almanacv1.StreamReply_Delete{}
+		m.Delete, err = serveCall(ctx, s, almanacv1.KV_Delete_FullMethodName, r.Delete, s.delete)
+		reply.Response = m
 	case *almanacv1.StreamCall_Txn:
-		var resp *almanacv1.TxnResponse
-		resp, err = s.txn(ctx, r.Txn)
-		reply.Response = &almanacv1.StreamReply_Txn{Txn: resp}
+		m := &almanacv1.StreamReply_Txn{}
+		m.Txn, err = serveCall(ctx, s, almanacv1.KV_Txn_FullMethodName, r.Txn, s.txn)
+		reply.Response = m
 	case *almanacv1.StreamCall_Begin:
-		var resp *almanacv1.BeginResponse
-		resp, err = s.txns.begin(ctx)
-		reply.Response = &almanacv1.StreamReply_Begin{Begin: resp}
+		m := &almanacv1.StreamReply_Begin{}
+		m.Begin, err = serveCall(ctx, s, almanacv1.Transactions_Begin_FullMethodName, r.Begin, s.txns.begin)
+		reply.Response = m
 	case *almanacv1.StreamCall_Commit:
-		var resp *almanacv1.CommitResponse
-		resp, err = s.txns.commitTxn(ctx, r.Commit)
-		reply.Response = &almanacv1.StreamReply_Commit{Commit: resp}
+		m := &almanacv1.StreamReply_Commit{}
+		m.Commit, err = serveCall(ctx, s, almanacv1.Transactions_Commit_FullMethodName, r.Commit, s.txns.commitTxn)
+		reply.Response = m
 	case *almanacv1.StreamCall_Turn:
-		var resp *almanacv1.TurnResponse
-		resp, err = s.txns.reserve(ctx, r.Turn)
-		reply.Response = &almanacv1.StreamReply_Turn{Turn: resp}
+		m := &almanacv1.StreamReply_Turn{}
+		m.Turn, err = serveCall(ctx, s, almanacv1.Transactions_Turn_FullMethodName, r.Turn, s.txns.reserve)
+		reply.Response = m
 	case *almanacv1.StreamCall_Publish:
-		var resp *almanacv1.PublishResponse
-		resp, err = s.publisher.publish(ctx, r.Publish)
-		reply.Response = &almanacv1.StreamReply_Publish{Publish: resp}
+		m := &almanacv1.StreamReply_Publish{}
+		m.Publish, err = serveCall(ctx, s, almanacv1.Events_Publish_FullMethodName, r.Publish, s.publisher.publish)
+		reply.Response = m
+	default:
+		err = fault.New(fault.Invalid,
+			"the call is empty or has a request type that this server version does not support")
 	}
 	if err != nil {
 		reply.Response = &almanacv1.StreamReply_Error{Error: s.message(err)}
@@ -499,30 +511,15 @@ func (s *kvServer) execute(
 	return reply
 }
 
-// authorizeCall returns an error if the caller is not permitted to make a call, or if the type of
-// the call is unknown.
-func (s *kvServer) authorizeCall(ctx context.Context, call *almanacv1.StreamCall) error {
-	switch r := call.GetRequest().(type) {
-	case *almanacv1.StreamCall_Get:
-		return s.authorize(ctx, almanacv1.KV_Get_FullMethodName, r.Get)
-	case *almanacv1.StreamCall_Range:
-		return s.authorize(ctx, almanacv1.KV_Range_FullMethodName, r.Range)
-	case *almanacv1.StreamCall_Put:
-		return s.authorize(ctx, almanacv1.KV_Put_FullMethodName, r.Put)
-	case *almanacv1.StreamCall_Delete:
-		return s.authorize(ctx, almanacv1.KV_Delete_FullMethodName, r.Delete)
-	case *almanacv1.StreamCall_Txn:
-		return s.authorize(ctx, almanacv1.KV_Txn_FullMethodName, r.Txn)
-	case *almanacv1.StreamCall_Begin:
-		return s.authorize(ctx, almanacv1.Transactions_Begin_FullMethodName, r.Begin)
-	case *almanacv1.StreamCall_Commit:
-		return s.authorize(ctx, almanacv1.Transactions_Commit_FullMethodName, r.Commit)
-	case *almanacv1.StreamCall_Turn:
-		return s.authorize(ctx, almanacv1.Transactions_Turn_FullMethodName, r.Turn)
-	case *almanacv1.StreamCall_Publish:
-		return s.authorize(ctx, almanacv1.Events_Publish_FullMethodName, r.Publish)
+// serveCall passes a request to its handler, if the caller may call the equivalent unary method.
+func serveCall[Request, Response any](
+	ctx context.Context, s *kvServer, method string, r *Request,
+	handle func(context.Context, *Request) (*Response, error),
+) (*Response, error) {
+	if err := s.authorize(ctx, method, r); err != nil {
+		return nil, err
 	}
-	return fault.New(fault.Invalid, "the call is empty or has a request type that this server version does not support")
+	return handle(ctx, r)
 }
 
 // callBytes is the approximate memory that a worker goroutine uses to execute a call, in bytes.

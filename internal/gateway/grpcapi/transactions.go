@@ -23,8 +23,8 @@ type transactionsServer struct {
 }
 
 // Begin implements almanacv1.TransactionsServer.
-func (s *transactionsServer) Begin(ctx context.Context, _ *almanacv1.BeginRequest) (*almanacv1.BeginResponse, error) {
-	resp, err := s.begin(ctx)
+func (s *transactionsServer) Begin(ctx context.Context, r *almanacv1.BeginRequest) (*almanacv1.BeginResponse, error) {
+	resp, err := s.begin(ctx, r)
 	return resp, s.status(err)
 }
 
@@ -36,7 +36,7 @@ func (s *transactionsServer) Commit(
 	return resp, s.status(err)
 }
 
-func (s *transactionsServer) begin(ctx context.Context) (*almanacv1.BeginResponse, error) {
+func (s *transactionsServer) begin(ctx context.Context, _ *almanacv1.BeginRequest) (*almanacv1.BeginResponse, error) {
 	snapshot, err := s.catalogue.FreshTimestamp(ctx)
 	return &almanacv1.BeginResponse{Snapshot: uint64(snapshot)}, err
 }
