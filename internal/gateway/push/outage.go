@@ -8,7 +8,8 @@ import (
 )
 
 // One failed request cannot show whether the target is down or fails only for that event. A sender
-// assumes an outage, and takes the acks of other events as evidence to the contrary.
+// assumes an outage, unless the target acks most new events. Retries do not count for that, because
+// a few events that always fail would soon outnumber the others.
 
 const (
 	minBackoff = time.Second
@@ -18,9 +19,9 @@ const (
 	// maxStrikes is the number of strikes after which a sender blames the event for a failure. One
 	// is too few, because a target with several backends may be partly down.
 	maxStrikes = 5
-	// healthyRatio is the number of acks per failed request at which the target counts as healthy.
-	// Below it, no event is nacked on suspicion, or a partial outage would produce dead letters.
-	healthyRatio = 4
+	// maxHealth bounds sender.health in both directions, so that it follows the recent events. An
+	// outage then uses up all health before the sender has to park anything.
+	maxHealth = maxInFlight
 	// maxParked is the number of events that a sender parks at most.
 	maxParked = 1024
 )
@@ -31,10 +32,7 @@ type failures struct {
 	cause   string    // of the last attempt
 	count   int
 	acks    uint64 // sender.acks at the last attempt
-	strikes int    // retries that failed although the target had acked another event meanwhile
-	// healthyStrikes counts the strikes before which the target was healthy for the other events.
-	healthyStrikes int
-	unavailable    uint64 // sender.unavailable at the last attempt
+	strikes int    // retries that failed although a healthy target had acked another event meanwhile
 }
 
 // noteAttempt records the verdict on an attempt. It turns the verdict into a nack if the event
@@ -42,29 +40,33 @@ type failures struct {
 func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	f := &j.failures
+	if f.count == 0 && j.delivery.Attempt == 1 {
+		if v.result == observe.PushAcked {
+			s.health = min(s.health+1, maxHealth)
+		} else {
+			s.health = max(s.health-1, -maxHealth)
+		}
+	}
 	if v.result == observe.PushAcked {
 		s.acks++
 	}
 	if v.result != observe.PushUnavailable {
 		return v
 	}
-	f := &j.failures
 	if f.count == 0 {
 		f.since = time.Now()
-	} else if s.acks > f.acks {
-		if f.strikes++; s.acks-f.acks >= healthyRatio*(s.unavailable-f.unavailable) {
-			f.healthyStrikes++
-		}
+	} else if s.acks > f.acks && s.health > 0 {
+		f.strikes++
 	}
-	s.unavailable++
-	f.unavailable = s.unavailable
 	f.cause, f.count, f.acks = v.cause, f.count+1, s.acks
 	blamed := f.strikes >= maxStrikes
 	if until := time.Now().Add(v.retryAfter); v.throttled && !blamed && until.After(s.throttledUntil) {
 		s.throttledUntil = until
 	}
 	switch {
-	case f.healthyStrikes >= maxStrikes && v.suspicion != "":
+	// A crowded sender cannot wait for more strikes: it takes no new events, so no acks follow.
+	case v.suspicion != "" && (blamed || s.crowded && (s.health > 0 || f.strikes > 0)):
 		return verdict{result: observe.PushFailed, cause: v.suspicion}
 	case time.Since(f.since) >= maxOutage:
 		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(
@@ -103,13 +105,17 @@ func (s *sender) park() {
 	if time.Since(last.at) < last.delay {
 		return
 	}
+	s.crowded = false
 	for _, j := range s.held {
 		// An event that waits longer than the first backoff is obeying a Retry-After. It must not
 		// hold up other events, unless the target has asked for a pause of all of them.
 		f := &j.failures
 		waitsAlone := time.Since(f.since) > minBackoff && time.Now().After(s.throttledUntil)
 		stuck := f.count > 1 || f.count == 1 && (s.acks > f.acks || waitsAlone)
-		if stuck && !j.parked && s.parked < maxParked && s.budget.tryPark(s.parked) {
+		if !stuck || j.parked {
+			continue
+		}
+		if s.crowded = s.parked >= maxParked || !s.budget.tryPark(s.parked); !s.crowded {
 			j.parked, s.parked = true, s.parked+1
 			s.parking = parking{time.Now(), s.acks, min(max(2*last.delay, minBackoff), maxBackoff)}
 		}

@@ -68,6 +68,25 @@ func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
 	}
 }
 
+// The sender runs out of room for parked events, which must not make it nack them.
+func TestSenderNacksNothingDuringALongOutageAfterSuccesses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const good = 100
+		r, _ := startRig(t, 1000, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(4 << 20)) },
+			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
+				if seq > good {
+					return 504, "", time.Second / 10
+				}
+				return 200, "", time.Second / 10
+			}))
+		r.after(10*time.Minute, func() {
+			if len(r.settled) != good || r.sequence != good+64+maxInFlight {
+				t.Errorf("%d of %d events are settled, with the nacks %q", len(r.settled), r.sequence, r.nacks())
+			}
+		})
+	})
+}
+
 func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 2))
@@ -97,20 +116,42 @@ func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			tries := 0
 			r, _ := startRig(t, 1, 200, responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
-				if seq > 1 {
+				if seq != 5 {
 					return 200, "", time.Second / 3
 				}
 				tries++
 				return test.status, "", test.delay
 			}))
 			for range 120 {
-				r.add(1)
+				r.add(3)
 				r.after(time.Second, func() {})
 			}
 			r.after(0, func() {
 				got := r.nacks()
 				if !slices.EqualFunc(got, test.want, strings.Contains) || len(got) > 0 && tries != maxStrikes+1 {
 					t.Errorf("status %d: after %d requests, the nacks are %q", test.status, tries, got)
+				}
+			})
+		})
+	}
+}
+
+// Together, the failing events are many more than the sender can park.
+func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
+	for _, oneIn := range []uint64{25, 3} {
+		synctest.Test(t, func(t *testing.T) {
+			const failing = 300
+			r, _ := startRig(t, failing*int(oneIn), 200,
+				func(r *rig) { r.budget, r.maxAttempts = newBudget(admission.NewPool(4<<20)), 3 },
+				responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
+					if seq%oneIn == 0 {
+						return 404, "", time.Second / 100
+					}
+					return 200, "", time.Second / 100
+				}))
+			r.after(3*time.Minute, func() {
+				if acks, want := len(r.settled)-len(r.nacks()), failing*int(oneIn-1); acks != want {
+					t.Errorf("if one event in %d fails, %d of the other %d are acked", oneIn, acks, want)
 				}
 			})
 		})

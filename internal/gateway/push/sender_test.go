@@ -62,6 +62,8 @@ type rig struct {
 	attempts              []time.Duration
 	settled               []string
 	settledAt             time.Duration
+	maxAttempts           uint32          // if set, a nacked event returns after a second, up to this attempt
+	returned              []wire.Delivery // nacked events, which are delivered before the backlog
 }
 
 func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, stop func()) {
@@ -114,7 +116,10 @@ func (r *rig) Next(ctx context.Context) ([]wire.Delivery, error) {
 func (r *rig) Grant(n int) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	for r.granted += n; r.granted > 0 && r.backlog > 0; r.granted, r.backlog = r.granted-1, r.backlog-1 {
+	for r.granted += n; r.granted > 0 && len(r.returned) > 0; r.granted, r.returned = r.granted-1, r.returned[1:] {
+		r.arrived <- r.returned[0]
+	}
+	for ; r.granted > 0 && r.backlog > 0; r.granted, r.backlog = r.granted-1, r.backlog-1 {
 		r.sequence++
 		at := base.Position{DueMS: 1, Seq: r.sequence}
 		r.arrived <- wire.Delivery{Attempt: 1, Event: timeline.Event{Position: at, Handle: at, Payload: r.payload}}
@@ -150,6 +155,15 @@ func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timel
 	result := "ack"
 	if f := batches[0].Failures; len(f) > 0 {
 		result = f[0].Error
+		if at := f[0].Position; f[0].Attempt < r.maxAttempts {
+			d := wire.Delivery{Attempt: f[0].Attempt + 1, Event: timeline.Event{Position: at, Handle: at}}
+			time.AfterFunc(time.Second, func() {
+				r.lock.Lock()
+				r.returned = append(r.returned, d)
+				r.lock.Unlock()
+				r.Grant(0)
+			})
+		}
 	}
 	r.settled, r.settledAt = append(r.settled, result), time.Since(r.began)
 	r.missed = r.missed || time.Now().After(r.deadline)
