@@ -13,16 +13,21 @@ import (
 // subscriptions. It takes less than a third of that share. The pool then always admits another
 // delivery, so slow targets cannot starve other subscribers.
 //
-// The budget has three parts. A few slow requests with large events can use up theirs, and small
-// events must not queue behind them. The retries of large events may hang again and again for
-// hours, and the events of healthy targets must not queue behind those.
+// Retries and other requests to a failing target may hang again and again for hours. They have
+// their own lane, so that the events of healthy targets do not queue behind them.
 type budget struct {
-	pool                       *admission.Pool
-	small, large, largeRetries budgetPart
+	pool             *admission.Pool
+	healthy, failing lane
 
 	mu          sync.Mutex
 	parkingRoom int // how many more events the node's senders may park
 }
+
+// lane has two parts, because a few slow requests with large events can use up theirs, and small
+// events must not queue behind them.
+type lane struct{ small, large budgetPart }
+
+func newLane(partSize int64) lane { return lane{newBudgetPart(partSize), newBudgetPart(partSize)} }
 
 type budgetPart struct {
 	*semaphore.Weighted
@@ -48,8 +53,8 @@ const parkedBytes = 8 << 10
 func newBudget(pool *admission.Pool) *budget {
 	share := pool.Limit()
 	return &budget{
-		pool: pool, small: newBudgetPart(share / 8), large: newBudgetPart(share / 8),
-		largeRetries: newBudgetPart(share / 16), parkingRoom: int(share / 4 / parkedBytes),
+		pool: pool, healthy: newLane(share / 8), failing: newLane(share / 32),
+		parkingRoom: int(share / 4 / parkedBytes),
 	}
 }
 
@@ -74,12 +79,10 @@ func (b *budget) unpark() {
 
 // chargeFor returns what a request holds: its event, and the encoded copy. A request that exceeds a
 // whole part runs alone.
-func (b *budget) chargeFor(weight int, retry bool) charge {
-	part := b.large
+func (l lane) chargeFor(weight int) charge {
+	part := l.large
 	if weight <= maxSmallBytes {
-		part = b.small
-	} else if retry {
-		part = b.largeRetries
+		part = l.small
 	}
 	return charge{part, min(2*weight, part.size)}
 }

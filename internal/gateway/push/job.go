@@ -147,7 +147,11 @@ func (s *sender) needs(j *job) (slots []chan struct{}, memory charge) {
 	if j.parked {
 		slots = append(slots, s.parkedSlots)
 	}
-	return append(slots, s.slots), s.budget.chargeFor(j.weight, j.failures.count > 0)
+	lane := s.budget.healthy
+	if j.failures.count > 0 || s.health < 0 {
+		lane = s.budget.failing
+	}
+	return append(slots, s.slots), lane.chargeFor(j.weight)
 }
 
 // maxKeptBytes is the weight up to which an event keeps its contents while it waits.

@@ -138,7 +138,7 @@ func (s *sender) requestMore() {
 	defer s.mu.Unlock()
 	room := 0
 	if s.largest > 0 {
-		room = (s.budget.large.size/4 - s.bytes) / s.largest
+		room = (s.budget.healthy.large.size/4 - s.bytes) / s.largest
 	}
 	if s.bytes == 0 {
 		room = max(room, 1)

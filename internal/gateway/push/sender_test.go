@@ -355,25 +355,32 @@ func TestSenderContinuesBesideALargeWaitingEvent(t *testing.T) {
 
 func TestBudgetAdmitsSmallRequestsWhileLargeOnesWait(t *testing.T) {
 	b := newBudget(admission.NewPool(8 << 20))
-	first := func(weight int) bool { return b.tryAcquire(b.chargeFor(weight, false)) }
+	first := func(weight int) bool { return b.tryAcquire(b.healthy.chargeFor(weight)) }
 	if !first(4<<20) || first(1<<20) || !first(1000) || b.pool.Used() > 2<<20 {
 		t.Errorf("the budget has admitted %d bytes", b.pool.Used())
 	}
 }
 
 // The senders of a node share one budget, and an outage of one target can last for hours.
-func TestSenderIsNotDelayedByTheLargeRetriesOfAnother(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		down, stop := startRig(t, 8, 200, func(r *rig) { r.payload, r.delay = make([]byte, 2<<20), time.Minute })
-		down.after(5*time.Minute, func() {})
-		healthy, _ := startRig(t, 100, 200, func(r *rig) {
-			r.budget, r.payload, r.delay = down.budget, make([]byte, 2*maxSmallBytes), time.Second/10
-		})
-		healthy.after(2*time.Second, func() {
-			if len(healthy.settled) != 100 {
-				t.Errorf("%d of 100 events are settled", len(healthy.settled))
+func TestSenderIsNotDelayedByTheRetriesOfOthers(t *testing.T) {
+	for _, size := range []int{maxSmallBytes - 1000, 2 << 20} {
+		synctest.Test(t, func(t *testing.T) {
+			shared := newBudget(admission.NewPool(16 << 20))
+			for range 4 {
+				_, stop := startRig(t, 100, 200, func(r *rig) {
+					r.budget, r.payload, r.delay = shared, make([]byte, size), time.Minute
+				})
+				defer stop()
 			}
+			<-time.After(20 * time.Minute)
+			healthy, _ := startRig(t, 100, 200, func(r *rig) {
+				r.budget, r.payload, r.delay = shared, make([]byte, min(size, 2*maxSmallBytes)), time.Second/10
+			})
+			healthy.after(3*time.Second, func() {
+				if len(healthy.settled) != 100 {
+					t.Errorf("beside events of %d bytes, %d of 100 events are settled", size, len(healthy.settled))
+				}
+			})
 		})
-		stop()
-	})
+	}
 }

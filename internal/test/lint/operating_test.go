@@ -34,8 +34,8 @@ var limits = [][2]string{
 	{"push delivery", "[internal/gateway/push.maxInFlight] requests in flight per consumer group, and fewer if its " +
 		"events together exceed 1/512 of the node's memory budget. On each node, the requests with events of up to " +
 		"[bytes internal/gateway/push.maxSmallBytes] share 1/128 of the budget, and so do those with larger events. " +
-		"Retries of larger events share another 1/256. " +
-		"A slow target can therefore delay the large events of other groups. A URL can have " +
+		"Retries and other requests to failing targets have two separate shares of 1/512. " +
+		"A slow target can delay other groups that use the same share. A URL can have " +
 		"[bytes internal/gateway/push.maxURLBytes]."},
 	{"watch", "[internal/route/watch.MaxWatches] watches per stream. Each watch takes about 1.3 KiB of the " +
 		"[memory share](../operating/sizing.md#memory) `watches`, and [internal/route/watch.partBytes] bytes for " +
