@@ -8,8 +8,7 @@ import (
 )
 
 // One failed request cannot show whether the target is down or fails only for that event. A sender
-// assumes an outage, unless the target acks most new events. Retries do not count for that, because
-// a few events that always fail would soon outnumber the others.
+// assumes an outage, unless the target's health is good.
 
 const (
 	minBackoff = time.Second
@@ -19,12 +18,39 @@ const (
 	// maxStrikes is the number of strikes after which a sender blames the event for a failure. One
 	// is too few, because a target with several backends may be partly down.
 	maxStrikes = 5
-	// maxHealth bounds sender.health in both directions, so that it follows the recent events. An
-	// outage then uses up all health before the sender has to park anything.
-	maxHealth = maxInFlight
 	// maxParked is the number of events that a sender parks at most.
 	maxParked = 1024
 )
+
+// health is a sender's evidence that failures are caused by events, and not by the target.
+type health struct {
+	// score is positive if the target has acked most recent new events. Retries do not count,
+	// because those of a few events that always fail would soon outnumber all other requests.
+	score int
+	// recovered is when a retry last succeeded, which proves that the target has failed by itself.
+	recovered time.Time
+}
+
+const (
+	// maxScore lets an outage use up the score before the sender has to park anything.
+	maxScore = maxInFlight
+	// recoveryTime is how long the health stays bad after a retry has succeeded.
+	recoveryTime = 30 * time.Second
+)
+
+func (h *health) note(acked, retry, redelivery bool) {
+	switch {
+	case retry && acked:
+		h.recovered = time.Now()
+	case retry || redelivery:
+	case acked:
+		h.score = min(h.score+1, maxScore)
+	default:
+		h.score = max(h.score-1, -maxScore)
+	}
+}
+
+func (h *health) good() bool { return h.score > 0 && time.Since(h.recovered) > recoveryTime }
 
 // failures is the history of an event's attempts that found the target unavailable.
 type failures struct {
@@ -41,13 +67,7 @@ func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := &j.failures
-	if f.count == 0 && j.delivery.Attempt == 1 {
-		if v.result == observe.PushAcked {
-			s.health = min(s.health+1, maxHealth)
-		} else {
-			s.health = max(s.health-1, -maxHealth)
-		}
-	}
+	s.health.note(v.result == observe.PushAcked, f.count > 0, j.delivery.Attempt > 1)
 	if v.result == observe.PushAcked {
 		s.acks++
 	}
@@ -56,7 +76,7 @@ func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	}
 	if f.count == 0 {
 		f.since = time.Now()
-	} else if s.acks > f.acks && s.health > 0 {
+	} else if s.acks > f.acks && s.health.good() {
 		f.strikes++
 	}
 	f.cause, f.count, f.acks = v.cause, f.count+1, s.acks
@@ -66,7 +86,7 @@ func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	}
 	switch {
 	// A crowded sender cannot wait for more strikes: it takes no new events, so no acks follow.
-	case v.suspicion != "" && (blamed || s.crowded && (s.health > 0 || f.strikes > 0)):
+	case v.suspicion != "" && (blamed || s.crowded && s.health.good() && f.count > 1):
 		return verdict{result: observe.PushFailed, cause: v.suspicion}
 	case time.Since(f.since) >= maxOutage:
 		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(
@@ -93,13 +113,14 @@ type parking struct {
 // but no longer counts against maxInFlight, so the sender takes another one.
 //
 // The new events also probe the target. While it acks none of them, the delay between two rounds
-// doubles, so that an outage does not draw the whole backlog into memory.
+// doubles, so that an outage does not draw the whole backlog into memory. Nacked events that return
+// are no probes, so they do not slow down the rounds for a healthy target.
 func (s *sender) park() {
 	defer s.requestMore()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	last := s.parking
-	if s.acks > last.acks {
+	if s.acks > last.acks || s.health.good() {
 		last.delay = 0
 	}
 	if time.Since(last.at) < last.delay {

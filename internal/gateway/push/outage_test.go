@@ -104,6 +104,25 @@ func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
 	})
 }
 
+func TestSenderNacksNothingDuringACrashLoop(t *testing.T) {
+	for _, period := range []time.Duration{3100 * time.Millisecond, 7 * time.Second, 41 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			r, _ := startRig(t, 6000, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(4 << 20)) },
+				responding(func(r *rig, _ uint64) (int, string, time.Duration) {
+					if time.Since(r.began)%period > period/3 {
+						return 504, "", time.Second / 100
+					}
+					return 200, "", time.Second / 5
+				}))
+			r.after(10*time.Minute, func() {
+				if len(r.settled) < 1000 || len(r.nacks()) > 0 {
+					t.Errorf("period %v: %d events are settled, with %d nacks", period, len(r.settled), len(r.nacks()))
+				}
+			})
+		})
+	}
+}
+
 func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {
 	for _, test := range []struct {
 		status int
@@ -156,6 +175,29 @@ func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Nacked events return before new ones, so the sender may see no ack for many rounds of parking.
+func TestSenderKeepsUpBesideReturningEvents(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const seconds, rate = 360, 25
+		r, _ := startRig(t, 0, 200,
+			func(r *rig) { r.budget, r.maxAttempts = newBudget(admission.NewPool(8<<20)), 5 },
+			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
+				if seq%rate == 0 {
+					return 404, "", time.Second / 100
+				}
+				return 200, "", time.Second / 100
+			}))
+		for second := range seconds {
+			r.add(rate)
+			r.after(time.Second, func() {
+				if r.backlog > 30*rate {
+					t.Fatalf("after %d s, %d events are waiting", second, r.backlog)
+				}
+			})
+		}
+	})
 }
 
 func TestSenderContinuesBesideEventsThatAlwaysFail(t *testing.T) {

@@ -61,10 +61,10 @@ type sender struct {
 	largest int // weight of the largest recent event; 0 before the first
 
 	acks           uint64 // number of events that the target has accepted
-	health         int    // positive if the target has acked most of the recent new events
 	parked         int    // active jobs that are parked
 	crowded        bool   // the last round of parking had no room for an event
 	parking        parking
+	health         health
 	throttledUntil time.Time
 }
 
