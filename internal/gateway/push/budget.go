@@ -61,10 +61,11 @@ func newBudget(pool *admission.Pool) *budget {
 // tryPark reserves room for one more parked event of a sender that already has `own`. Parked events
 // may take a quarter of the share, but are not charged to the pool, as they stay for hours.
 // A sender never gets more than it leaves, so that one outage does not take the room of all groups.
+// But each may park as many events as it has slots, even if no room is left.
 func (b *budget) tryPark(own int) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if own >= b.parkingRoom {
+	if own >= max(b.parkingRoom, maxInFlight) {
 		return false
 	}
 	b.parkingRoom--

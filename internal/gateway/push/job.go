@@ -148,7 +148,7 @@ func (s *sender) needs(j *job) (slots []chan struct{}, memory charge) {
 		slots = append(slots, s.parkedSlots)
 	}
 	lane := s.budget.healthy
-	if j.failures.count > 0 || s.health.score < 0 {
+	if inOutage := s.parked > 0 && s.health.score < 0; inOutage || j.failures.count > 0 {
 		lane = s.budget.failing
 	}
 	return append(slots, s.slots), lane.chargeFor(j.weight)

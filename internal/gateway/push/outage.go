@@ -84,9 +84,10 @@ func (s *sender) noteAttempt(j *job, v verdict) verdict {
 	if until := time.Now().Add(v.retryAfter); v.throttled && !blamed && until.After(s.throttledUntil) {
 		s.throttledUntil = until
 	}
+	// A blocked sender cannot wait for more strikes: it takes no new events, so no acks follow.
+	blocked := s.crowded && s.active-s.parked >= maxInFlight
 	switch {
-	// A crowded sender cannot wait for more strikes: it takes no new events, so no acks follow.
-	case v.suspicion != "" && (blamed || s.crowded && s.health.good() && f.count > 1):
+	case v.suspicion != "" && (blamed || blocked && s.health.good() && f.count > 1):
 		return verdict{result: observe.PushFailed, cause: v.suspicion}
 	case time.Since(f.since) >= maxOutage:
 		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(

@@ -87,6 +87,28 @@ func TestSenderNacksNothingDuringALongOutageAfterSuccesses(t *testing.T) {
 	})
 }
 
+// Too few events fail to use up the target's score.
+func TestSenderWithFreeSlotsNacksNothingForLackOfRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const good, deferred, failing = 200, maxInFlight, 3
+		r, _ := startRig(t, good+deferred+failing, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(1 << 19)) },
+			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
+				switch {
+				case seq <= deferred:
+					return 503, "", time.Second / 10
+				case seq > deferred+good:
+					return 504, "", time.Second / 10
+				}
+				return 200, "", time.Second / 10
+			}))
+		r.after(10*time.Minute, func() {
+			if len(r.settled) != good {
+				t.Errorf("%d events are settled, with the nacks %q", len(r.settled), r.nacks())
+			}
+		})
+	})
+}
+
 func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 2))
@@ -327,7 +349,7 @@ func TestPosterRepeatsARequestThatMetAStaleConnection(t *testing.T) {
 
 func TestBudgetLeavesParkingRoomForOtherSenders(t *testing.T) {
 	b := newBudget(admission.NewPool(32 << 20))
-	for _, want := range []int{512, 256, 128} {
+	for _, want := range []int{512, 256, 128, 64, 32, 16, 16, 16} {
 		own := 0
 		for b.tryPark(own) {
 			own++

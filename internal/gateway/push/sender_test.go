@@ -375,6 +375,12 @@ func TestSenderIsNotDelayedByTheRetriesOfOthers(t *testing.T) {
 			<-time.After(20 * time.Minute)
 			healthy, _ := startRig(t, 100, 200, func(r *rig) {
 				r.budget, r.payload, r.delay = shared, make([]byte, min(size, 2*maxSmallBytes)), time.Second/10
+				r.respond = func(seq uint64) (int, string, time.Duration) {
+					if seq == 1 { // a rejection is no sign of hanging
+						return 400, "", r.delay
+					}
+					return 200, "", r.delay
+				}
 			})
 			healthy.after(3*time.Second, func() {
 				if len(healthy.settled) != 100 {
