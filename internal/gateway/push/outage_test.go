@@ -129,15 +129,16 @@ func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
 func TestSenderNacksNothingDuringACrashLoop(t *testing.T) {
 	for _, period := range []time.Duration{3100 * time.Millisecond, 7 * time.Second, 41 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			r, _ := startRig(t, 6000, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(4 << 20)) },
+			const events = 3000
+			r, _ := startRig(t, events, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(4 << 20)) },
 				responding(func(r *rig, _ uint64) (int, string, time.Duration) {
-					if time.Since(r.began)%period > period/3 {
+					if age := time.Since(r.began); age < 10*time.Minute && age%period > period/3 {
 						return 504, "", time.Second / 100
 					}
 					return 200, "", time.Second / 5
 				}))
-			r.after(10*time.Minute, func() {
-				if len(r.settled) < 1000 || len(r.nacks()) > 0 {
+			r.after(15*time.Minute, func() {
+				if len(r.settled) != events || len(r.nacks()) > 0 {
 					t.Errorf("period %v: %d events are settled, with %d nacks", period, len(r.settled), len(r.nacks()))
 				}
 			})
