@@ -32,16 +32,11 @@ func TestSupported(t *testing.T) {
 	}
 }
 
-// Chains become available once all nodes support them. From then on, older versions are rejected.
-func TestChainsWaitForNewVersions(t *testing.T) {
-	t.Parallel()
-	p := found(t, nowhere{})
-	p.serving(t, base.SystemRange)
-	old := catalogue.Node{
-		NodeDescriptor: base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}, Level: command.ChainLevel - 1,
-	}
-	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1},
-		&mvcc.Txn{Then: []mvcc.Op{put(catalogue.NodeKey(old.Node), catalogue.NodeTable.Encode(&old))}})
+// writeSystem writes to the system range without the placement service. Unlike propose, it allows
+// for a slow machine, because its callers run in real time.
+func (p *Placement) writeSystem(t *testing.T, op mvcc.Op) {
+	t.Helper()
+	env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1}, &mvcc.Txn{Then: []mvcc.Op{op}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -51,6 +46,17 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 	if err := <-written; err != nil {
 		t.Fatal(err)
 	}
+}
+
+// Chains become available once all nodes support them. From then on, older versions are rejected.
+func TestChainsWaitForNewVersions(t *testing.T) {
+	t.Parallel()
+	p := found(t, nowhere{})
+	p.serving(t, base.SystemRange)
+	old := catalogue.Node{
+		NodeDescriptor: base.NodeDescriptor{Node: 7, Peer: "b:1", Address: "b:2"}, Level: command.ChainLevel - 1,
+	}
+	p.writeSystem(t, put(catalogue.NodeKey(old.Node), catalogue.NodeTable.Encode(&old)))
 	p.Start()
 	t.Cleanup(p.Close)
 	poll.True(t, "a leader that knows the catalogue", func() bool {
@@ -143,20 +149,8 @@ func TestLevelIsHeldUntilTheUpgradeIsFinalized(t *testing.T) {
 	t.Parallel()
 	p := found(t, nowhere{})
 	p.serving(t, base.SystemRange)
-	write := func(ops ...mvcc.Op) {
-		env, err := command.Encode(command.Header{Kind: command.KindTxn, SpanEpoch: 1}, &mvcc.Txn{Then: ops})
-		if err != nil {
-			t.Fatal(err)
-		}
-		written := make(chan error, 1)
-		p.opts.Store.Propose(1, base.SystemRange, env, p.opts.Store.Clock().Mono().Add(20*time.Second),
-			func(_ command.Result, err error) { written <- err })
-		if err := <-written; err != nil {
-			t.Fatal(err)
-		}
-	}
 	for _, r := range p.opts.Bootstrap.Records() { // as an earlier release has formed the cluster
-		write(put(r.Key, r.Value))
+		p.writeSystem(t, put(r.Key, r.Value))
 	}
 	p.Start()
 	t.Cleanup(p.Close)
@@ -167,10 +161,10 @@ func TestLevelIsHeldUntilTheUpgradeIsFinalized(t *testing.T) {
 		_, err := p.term.owners.levelReached(command.Level, "novelties", &request{done: func([]byte, error) {}})
 		return err
 	})
-	write(put(catalogue.FinalizeAfterKey(), nil)) // follows any command that raiseLevel has proposed
+	p.writeSystem(t, put(catalogue.FinalizeAfterKey(), nil)) // follows any command that raiseLevel has proposed
 	if err == nil || !strings.Contains(fault.As(err).Remedy, "cluster finalize") || level() != command.ReleasedLevel {
 		t.Fatalf("at level %d, a new feature fails with %v", level(), err)
 	}
-	write(put(catalogue.ConvertedKey(command.Level), nil))
+	p.writeSystem(t, put(catalogue.ConvertedKey(command.Level), nil))
 	poll.True(t, "the level of this release", func() bool { return level() == command.Level })
 }
