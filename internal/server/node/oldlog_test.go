@@ -57,6 +57,7 @@ func TestOldLogIsConverted(t *testing.T) {
 		wantValue(t, c, fmt.Sprint(i), strings.Repeat("x", 100_000))
 	}
 	put(t, c, "after", "1")
+	stop(n) // a running node may be replacing FORMAT, through a temporary file
 	if names, err := filepath.Glob(filepath.Join(o.DataDir, "*")); err != nil || len(names) != 6 {
 		t.Errorf("the directory has %v, %v", names, err)
 	}
