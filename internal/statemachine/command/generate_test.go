@@ -230,7 +230,7 @@ func drawBody(t *rapid.T, k Kind) any {
 			}
 			return b
 		})}
-	case KindSettle, KindSettleSparing:
+	case KindSettle, KindSettleSparing, KindSnooze:
 		return &timeline.Settle{Batches: several(t, 3, "batches", func(t *rapid.T) timeline.SettleBatch {
 			return timeline.SettleBatch{
 				Partition:  drawPartition(t),

@@ -2,7 +2,6 @@ package command
 
 import (
 	"encoding/binary"
-	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -18,10 +17,13 @@ import (
 func SettleHeader(s *timeline.Settle) Header {
 	h := Header{Kind: KindSettle}
 	for i := range s.Batches {
-		failures := s.Batches[i].Failures
-		h.Timed = h.Timed || len(failures) > 0
-		if slices.ContainsFunc(failures, func(f timeline.Failure) bool { return f.Kind == timeline.FailureUntaken }) {
-			h.Kind = KindSettleSparing
+		for _, f := range s.Batches[i].Failures {
+			switch h.Timed = true; {
+			case f.Kind == timeline.FailureSnooze:
+				h.Kind = KindSnooze
+			case f.Kind == timeline.FailureUntaken && h.Kind == KindSettle:
+				h.Kind = KindSettleSparing
+			}
 		}
 	}
 	return h

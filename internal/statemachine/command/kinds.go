@@ -47,6 +47,7 @@ const (
 	KindFreeze         Kind = 41
 	KindMerge          Kind = 42
 	KindAbortMerge     Kind = 43
+	KindSnooze         Kind = 44 // like KindSettle, but includes a FailureSnooze
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -93,6 +94,8 @@ var kinds = [...]kind{
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
 	},
+		encodeSettle, decodeSettle, applySettle),
+	KindSnooze: withBody(kind{name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true},
 		encodeSettle, decodeSettle, applySettle),
 	KindDeadLetters: withBody(kind{name: "dead-letter operation"},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),

@@ -125,6 +125,9 @@ const WebhookPrefixLevel = 5
 // IncarnationLevel is the feature level that introduced rbac.User.Incarnation.
 const IncarnationLevel = 5
 
+// SnoozeLevel is the feature level that introduced timeline.FailureSnooze.
+const SnoozeLevel = 5
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

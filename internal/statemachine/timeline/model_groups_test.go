@@ -115,6 +115,9 @@ func (m *modelPartition) fail(
 	case FailureUntaken:
 		entry.Deliveries, entry.NotBeforeMS = f.Attempt, clockMS
 		entry.Untaken++
+	case FailureSnooze:
+		entry.Deliveries, entry.Error, entry.NotBeforeMS = f.Attempt, f.Error, clockMS+f.DelayMS
+		entry.Untaken++
 	default:
 		entry.Deliveries, entry.Error, entry.NotBeforeMS = f.Attempt, f.Error, clockMS
 		if f.Kind == FailureNack || f.Kind == FailureOverdue || f.Kind == FailureGiveUp {
@@ -306,7 +309,7 @@ func (m *machine) near(t *rapid.T, mp *modelPartition, after base.Position) base
 
 func drawFailure(t *rapid.T, pos base.Position) Failure {
 	return Failure{
-		Position: pos, Kind: FailureKind(rapid.IntRange(int(FailureNack), int(FailureUntaken)).Draw(t, "kind")),
+		Position: pos, Kind: FailureKind(rapid.IntRange(int(FailureNack), int(FailureSnooze)).Draw(t, "kind")),
 		Attempt: rapid.Uint32Range(1, 5).Draw(t, "attempt"), DelayMS: rapid.Int64Range(0, 2).Draw(t, "delay"),
 		Error: "e",
 	}

@@ -16,7 +16,7 @@ import (
 type Retry struct {
 	Position    base.Position
 	Deliveries  uint32 // number of deliveries recorded in the log; equals the last attempt number
-	Untaken     uint32 // number of deliveries that never reached the application, such as prefetched ones
+	Untaken     uint32 // number of deliveries that count against no limit, such as prefetched and snoozed ones
 	Failures    uint32 // nacks and missed deadlines
 	NotBeforeMS int64  // earliest time of redelivery, by the timestamp oracle's clock
 	KeyHash     uint64 // hash of the event's ordering key; 0 if it has none
@@ -105,6 +105,11 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 	if f.Error != "" {
 		e.Error = f.Error[:min(len(f.Error), MaxFailureError)]
 	}
+	if f.Kind == FailureSnooze {
+		e.Untaken++
+		e.NotBeforeMS += min(max(f.DelayMS, 0), math.MaxInt64-clockMS)
+		return 0
+	}
 	if f.Kind != FailureLost {
 		e.Failures++
 		pause := p.backoff(e.Position, e.Failures)
@@ -124,9 +129,8 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 	return 0
 }
 
-// Taken returns the number of deliveries that reached an application. It excludes deliveries that
-// got no further than a client's prefetch buffer. This is the number that Policy.MaxDeliveries
-// limits.
+// Taken returns the number of deliveries that Policy.MaxDeliveries limits. It excludes those that
+// were snoozed, or got no further than a client's prefetch buffer.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
 
 // KeyHash returns a non-zero hash of an ordering key, or 0 if the key is empty.

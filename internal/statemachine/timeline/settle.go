@@ -67,7 +67,7 @@ type Failure struct {
 	Position base.Position
 	Kind     FailureKind
 	Attempt  uint32 // attempt number of the delivery
-	DelayMS  int64  // delay before a nacked event is redelivered; 0 uses the policy's backoff
+	DelayMS  int64  // delay before the redelivery; for a nack, 0 selects the policy's backoff
 	Error    string // optional error message, at most MaxFailureError bytes
 }
 
@@ -94,6 +94,9 @@ const (
 	// event. The delivery uses up an attempt number, but does not count against any limit on
 	// attempts or deliveries.
 	FailureUntaken FailureKind = 6
+	// FailureSnooze means that the member wants the event again after Failure.DelayMS. Like
+	// FailureUntaken, it uses up only an attempt number.
+	FailureSnooze FailureKind = 7
 )
 
 // Outcome is the result of an ack or a failure. The values are stored on disk; never renumber them.
