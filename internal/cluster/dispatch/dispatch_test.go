@@ -428,6 +428,29 @@ func TestRetryWaitsForTheOracle(t *testing.T) {
 
 // A new leader finds the failed events in the replicated state, with their attempt counts and retry
 // times.
+func TestRetriesTakeTurnsWithNewEvents(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{MaxAttempts: 1, MaxDeliveries: 1})
+	events := f.due(0, 4)
+	f.open(1, 0, modelParts[0])
+	var got []int
+	for granted := range uint64(8) {
+		f.tell(1, SessionUpdate{Granted: granted + 1})
+		d := f.pump()[1][0].Deliveries[0]
+		got = append(got, slices.Index(events, d.Event.Position))
+		if d.Event.Position != events[0] {
+			f.ack(0, d.Event.Position)
+			continue
+		}
+		f.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{
+			Partition: modelParts[0], Group: 1,
+			Failures: []timeline.Failure{{Position: events[0], Kind: timeline.FailureSnooze, Attempt: d.Attempt}},
+		}}})
+	}
+	if want := []int{0, 0, 1, 0, 2, 0, 3, 0}; !slices.Equal(got, want) {
+		t.Errorf("the events were delivered in the order %v, want %v", got, want)
+	}
+}
+
 func TestRetriesSurviveLeaderChange(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{BackoffMS: 1000})
 	ps := f.due(0, 1)

@@ -32,6 +32,7 @@ type partitionDispatcher struct {
 	unlisted int // number of tracked events outside the retry list; the group's cursor cannot move past them
 	inFlight int // number of items that are in flight
 	waiting  queue
+	retried  bool // the last batch contained a retry, so new events have the next turn
 	// blocked holds the items that cannot be delivered yet, because a transaction has locked the
 	// event or its guard (a condition on keys) has not been evaluated. Items that are no longer
 	// tracked are removed from this list lazily.
@@ -124,8 +125,13 @@ func (l *partitionDispatcher) nextSession() *session {
 // ready reports whether l might have an event to deliver now, and also has a session that can
 // receive it.
 func (l *partitionDispatcher) ready(nowMS int64) bool {
-	return (l.more && l.nextMS <= nowMS && l.hasCapacity() || l.retriesUnread && !l.parent.opts.Memory.Full() ||
-		l.waiting.ready(nowMS)) && l.canDeliver()
+	return (l.mayReadNew(nowMS) || l.retriesUnread && !l.parent.opts.Memory.Full() || l.waiting.ready(nowMS)) &&
+		l.canDeliver()
+}
+
+// mayReadNew reports whether there may be due events that l has not read yet, and has room for.
+func (l *partitionDispatcher) mayReadNew(nowMS int64) bool {
+	return l.more && l.nextMS <= nowMS && l.hasCapacity()
 }
 
 // canDeliver reports whether deliveries are allowed and some session has flow-control credits. An
@@ -370,16 +376,22 @@ type pick struct {
 }
 
 // pick selects the events to deliver: first the items in l.waiting, then events that have not been
-// read yet.
+// read yet. Retries are left out of every other batch, so that events that keep failing cannot take
+// all credits of the group.
 func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Options) ([]pick, error) {
 	if err := l.readRetries(r); err != nil {
 		return nil, err
 	}
 	n := min(l.credit(), o.BatchEvents)
-	picked, bytes, err := l.pickWaiting(r, nowMS, n, o.BatchBytes)
+	readyByMS := nowMS
+	if l.retried && l.mayReadNew(nowMS) {
+		readyByMS = 0 // only a recorded failure sets item.readyMS
+	}
+	picked, bytes, err := l.pickWaiting(r, readyByMS, n, o.BatchBytes)
 	if err != nil {
 		return nil, err
 	}
+	l.retried = len(picked) > 0 && picked[len(picked)-1].item.readyMS > 0
 	room, _ := l.capacity()
 	n = min(n-len(picked), room)
 	if n <= 0 || !l.more || bytes >= o.BatchBytes {
