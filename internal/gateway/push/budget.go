@@ -2,7 +2,6 @@ package push
 
 import (
 	"context"
-	"sync"
 
 	"golang.org/x/sync/semaphore"
 
@@ -18,9 +17,6 @@ import (
 type budget struct {
 	pool             *admission.Pool
 	healthy, failing lane
-
-	mu          sync.Mutex
-	parkingRoom int // how many more events the node's senders may park
 }
 
 // lane has two parts, because a few slow requests with large events can use up theirs, and small
@@ -47,35 +43,9 @@ type charge struct {
 // maxSmallBytes is the weight up to which an event counts as small.
 const maxSmallBytes = 32 << 10
 
-// parkedBytes estimates the memory of a parked event, including its goroutine.
-const parkedBytes = 8 << 10
-
 func newBudget(pool *admission.Pool) *budget {
 	share := pool.Limit()
-	return &budget{
-		pool: pool, healthy: newLane(share / 8), failing: newLane(share / 32),
-		parkingRoom: int(share / 4 / parkedBytes),
-	}
-}
-
-// tryPark reserves room for one more parked event of a sender that already has `own`. Parked events
-// may take a quarter of the share, but are not charged to the pool, as they stay for hours.
-// A sender never gets more than it leaves, so that one outage does not take the room of all groups.
-// But each may park as many events as it has slots, even if no room is left.
-func (b *budget) tryPark(own int) bool {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if own >= max(b.parkingRoom, maxInFlight) {
-		return false
-	}
-	b.parkingRoom--
-	return true
-}
-
-func (b *budget) unpark() {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.parkingRoom++
+	return &budget{pool: pool, healthy: newLane(share / 8), failing: newLane(share / 32)}
 }
 
 // chargeFor returns what a request holds: its event, and the encoded copy. A request that exceeds a

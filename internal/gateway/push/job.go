@@ -1,6 +1,7 @@
 package push
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -19,35 +20,31 @@ import (
 type job struct {
 	key     eventKey
 	weight  int
-	abandon context.CancelFunc // ends the retries, but not a request in flight
+	abandon context.CancelFunc // ends the waits, but not a request in flight
 
 	// Only the job's goroutine uses these fields.
 	delivery wire.Delivery
 	unloaded bool // the event's contents were dropped, and must be read again
 
-	// The sender's mutex guards these fields.
-	failures failures
-	parked   bool // see sender.park
-	counted  int  // the part of sender.bytes that belongs to this job
+	counted int // the part of sender.bytes that belongs to this job; the sender's mutex guards it
 }
 
-// process pushes one event, and acks or nacks it.
-func (s *sender) process(retries, requests context.Context, j *job) {
-	result, cause := s.push(retries, requests, j)
+// process pushes one event, and acks, nacks or snoozes it.
+func (s *sender) process(waits, requests context.Context, j *job) {
+	changed := s.targetChanged()
+	v := s.push(waits, requests, j)
+	d := &j.delivery
+	failure := timeline.Failure{Position: j.key.position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: v.cause}
+	if v.result == observe.PushUnavailable || v.result == noRequest {
+		failure.Kind, failure.DelayMS = s.rest(waits, changed, j, v)
+	}
 	// The next event need not wait for the ack to be committed.
 	newest := s.release(j)
-	d := &j.delivery
 	b := timeline.SettleBatch{Partition: d.Partition, Group: s.settings().ID, Generation: d.Generation}
-	failure := timeline.Failure{Position: j.key.position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: cause}
 	switch {
-	case result == observe.PushAcked:
+	case v.result == observe.PushAcked:
 		b.Acks, b.Attempts = []base.Position{j.key.position}, []uint32{d.Attempt}
-	case result != noRequest:
-		b.Failures = append(b.Failures, failure)
-	case newest && s.isStopped():
-		// Return the event without using up one of its deliveries. Otherwise pauses and restarts
-		// during an outage would dead-letter it.
-		failure.Kind = timeline.FailureUntaken
+	case v.result == observe.PushFailed || newest:
 		b.Failures = append(b.Failures, failure)
 	default:
 		return
@@ -56,57 +53,65 @@ func (s *sender) process(retries, requests context.Context, j *job) {
 	_, _ = s.settle(requests, []timeline.SettleBatch{b})
 }
 
-// push posts an event until it is to be acked or nacked. It returns noRequest if the sender has
-// stopped or the delivery has become obsolete.
-func (s *sender) push(retries, requests context.Context, j *job) (result observe.PushResult, cause string) {
-	for backoff, current := minBackoff, true; retries.Err() == nil; {
+// rest keeps a job's slot for as long as the verdict demands, and returns how to give the event
+// back without using up one of its attempts or deliveries. If the cluster cannot snooze events yet,
+// the job waits out the event's whole delay.
+func (s *sender) rest(
+	ctx context.Context, changed <-chan struct{}, j *job, v verdict,
+) (kind timeline.FailureKind, delayMS int64) {
+	s.dropContents(j)
+	if !s.canSnooze() {
+		sleep(ctx, changed, max(v.rest, v.retryAfter))
+		return timeline.FailureUntaken, 0
+	}
+	retryAt := time.Now().Add(v.retryAfter)
+	sleep(ctx, changed, v.rest)
+	return timeline.FailureSnooze, max(time.Until(retryAt), 0).Milliseconds()
+}
+
+// sleep returns after the given time, or sooner if ctx is done or the target has changed.
+func sleep(ctx context.Context, changed <-chan struct{}, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-changed:
+	case <-time.After(d):
+	}
+}
+
+// push posts an event once, as soon as it may. It returns noRequest if the sender has stopped or
+// the delivery has become obsolete.
+func (s *sender) push(waits, requests context.Context, j *job) verdict {
+	for current := true; waits.Err() == nil; {
 		changed := s.targetChanged()
-		v := verdict{result: noRequest}
 		if current {
-			v = s.attempt(retries, requests, j)
+			if v := s.attempt(waits, requests, j); v.result != noRequest {
+				return v
+			}
 		}
-		if v.result == observe.PushAcked || v.result == observe.PushFailed {
-			return v.result, v.cause
-		}
-		if s.unload(retries, j); j.unloaded || j.weight <= maxKeptBytes {
-			s.uncount(j)
-		}
-		// An event whose turn came while the sender was throttled waits only for the end of that.
-		delay := s.throttleDelay()
-		if v.result != noRequest || delay == 0 {
-			delay, backoff = max(delay, v.retryAfter, backoff), min(2*backoff, maxBackoff)
-		}
-		select {
-		case <-retries.Done():
-			return noRequest, ""
-		case <-changed:
-			backoff = minBackoff
-		case <-time.After(delay):
-		}
+		s.unload(waits, j)
+		sleep(waits, changed, cmp.Or(s.throttleDelay(), minBackoff))
 		// The event may have been cancelled in the meantime, or the group reset. If the leader
 		// cannot be asked, wait: another node may already be pushing the group's events.
-		inFlight, err := s.sub.InFlight(retries, &j.delivery)
+		inFlight, err := s.sub.InFlight(waits, &j.delivery)
 		if current = err == nil; current && !inFlight {
 			break
 		}
 	}
-	return noRequest, ""
+	return verdict{result: noRequest}
 }
 
 // attempt sends one request, as soon as the sender's limit and the node's memory budget allow.
-func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
+func (s *sender) attempt(waits, requests context.Context, j *job) verdict {
 	none := verdict{result: noRequest}
-	semaphores, memory := s.needs(j)
-	for _, slots := range semaphores {
-		select {
-		case slots <- struct{}{}:
-			defer func() { <-slots }()
-		case <-retries.Done():
-			return none
-		}
+	select {
+	case s.slots <- struct{}{}:
+		defer func() { <-s.slots }()
+	case <-waits.Done():
+		return none
 	}
+	memory := s.laneOf(j).chargeFor(j.weight)
 	if !s.budget.tryAcquire(memory) {
-		if s.unload(retries, j); s.budget.acquire(retries, memory) != nil {
+		if s.unload(waits, j); s.budget.acquire(waits, memory) != nil {
 			return none
 		}
 	}
@@ -115,7 +120,7 @@ func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 		return none
 	}
 	if j.unloaded {
-		event, err := s.sub.Reread(retries, &j.delivery)
+		event, err := s.sub.Reread(waits, &j.delivery)
 		if err != nil {
 			return none
 		}
@@ -131,34 +136,16 @@ func (s *sender) attempt(retries, requests context.Context, j *job) verdict {
 	if v.result == noRequest || v.result != observe.PushAcked && requests.Err() != nil {
 		return none
 	}
-	if changed != s.targetChanged() { // a former target must not slow down the new one
-		v.retryAfter = 0
-	}
-	v = s.noteAttempt(j, v)
+	v = s.note(changed, j, v)
 	s.observe(v.result)
 	return v
-}
-
-// needs returns what an event's request must hold: its slots, in the order in which it takes them,
-// and its memory.
-func (s *sender) needs(j *job) (slots []chan struct{}, memory charge) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if j.parked {
-		slots = append(slots, s.parkedSlots)
-	}
-	lane := s.budget.healthy
-	if inOutage := s.parked > 0 && s.health.score < 0; inOutage || j.failures.count > 0 {
-		lane = s.budget.failing
-	}
-	return append(slots, s.slots), lane.chargeFor(j.weight)
 }
 
 // maxKeptBytes is the weight up to which an event keeps its contents while it waits.
 const maxKeptBytes = 2 << 10
 
-// unload drops the contents of a waiting event, so that an unavailable target does not pin them for
-// hours. It keeps them if the topic no longer has the event, which can happen to a redriven dead
+// unload drops the contents of a waiting event, so that a slow or throttled target does not pin
+// them. It keeps them if the topic no longer has the event, which can happen to a redriven dead
 // letter.
 func (s *sender) unload(ctx context.Context, j *job) {
 	if j.weight <= maxKeptBytes || j.unloaded {
@@ -195,6 +182,7 @@ func (s *sender) post(ctx context.Context, d *wire.Delivery) verdict {
 	g := s.settings()
 	m := apimsg.Deliveries([]wire.Delivery{*d}).GetDeliveries().GetEvents()[0]
 	m.Id, m.DeadlineMs = apimsg.IDOf(d, g.ID).String(), requestTimeout.Milliseconds()
+	m.Attempt = d.Failures + 1 // a receiver compares it with the group's limit, which ignores snoozes
 	body, err := apimsg.JSONLine(message{apimsg.DeliveryJSONOf(m), s.topic, g.Name})
 	if err != nil {
 		return verdict{result: observe.PushFailed, cause: describe(err)}

@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
@@ -54,9 +53,10 @@ func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
 				}
 				return 200, "", time.Second
 			}))
-			r.after(150*time.Second, func() {
-				if held := int(r.sequence) - len(r.settled); held > 10*maxInFlight {
-					t.Errorf("%+v: the sender has taken %d events during the outage", down, held)
+			r.after(50*time.Second, func() { r.attempts = nil })
+			r.after(100*time.Second, func() {
+				if len(r.attempts) > 100*maxInFlight/2 {
+					t.Errorf("%+v: the sender has sent %d requests in 100 s of the outage", down, len(r.attempts))
 				}
 			})
 			r.after(5*time.Minute, func() {
@@ -68,45 +68,28 @@ func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
 	}
 }
 
-// The sender runs out of room for parked events, which must not make it nack them.
-func TestSenderNacksNothingDuringALongOutageAfterSuccesses(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const good = 100
-		r, _ := startRig(t, 1000, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(4 << 20)) },
-			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
-				if seq > good {
-					return 504, "", time.Second / 10
+// Few events fail, so only the missing acks show that the target is no longer healthy. In the
+// second outage, those events have already been snoozed many times.
+func TestSenderNacksNothingDuringOutagesOfAHealthyTarget(t *testing.T) {
+	for _, pause := range []time.Duration{3 * time.Second, 40 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			r, _ := startRig(t, 0, 200, func(r *rig) { r.delay = time.Second / 10 })
+			for _, up := range []time.Duration{3 * time.Minute, pause, time.Minute} {
+				r.after(0, func() { r.response = 200 })
+				for range up / time.Second {
+					r.add(1)
+					r.after(time.Second, func() {})
 				}
-				return 200, "", time.Second / 10
-			}))
-		r.after(10*time.Minute, func() {
-			if len(r.settled) != good || r.sequence != good+64+maxInFlight {
-				t.Errorf("%d of %d events are settled, with the nacks %q", len(r.settled), r.sequence, r.nacks())
+				r.after(0, func() { r.response = 504 })
+				r.add(3)
+				r.after(10*time.Minute+10*time.Second, func() {
+					if len(r.nacks()) > 0 {
+						t.Fatalf("after %v of acks, the nacks are %q", up, r.nacks())
+					}
+				})
 			}
 		})
-	})
-}
-
-// Too few events fail to use up the target's score.
-func TestSenderWithFreeSlotsNacksNothingForLackOfRoom(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const good, deferred, failing = 200, maxInFlight, 3
-		r, _ := startRig(t, good+deferred+failing, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(1 << 19)) },
-			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
-				switch {
-				case seq <= deferred:
-					return 503, "", time.Second / 10
-				case seq > deferred+good:
-					return 504, "", time.Second / 10
-				}
-				return 200, "", time.Second / 10
-			}))
-		r.after(10*time.Minute, func() {
-			if len(r.settled) != good {
-				t.Errorf("%d events are settled, with the nacks %q", len(r.settled), r.nacks())
-			}
-		})
-	})
+	}
 }
 
 func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
@@ -130,7 +113,7 @@ func TestSenderNacksNothingDuringACrashLoop(t *testing.T) {
 	for _, period := range []time.Duration{3100 * time.Millisecond, 7 * time.Second, 41 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {
 			const events = 3000
-			r, _ := startRig(t, events, 200, func(r *rig) { r.budget = newBudget(admission.NewPool(4 << 20)) },
+			r, _ := startRig(t, events, 200,
 				responding(func(r *rig, _ uint64) (int, string, time.Duration) {
 					if age := time.Since(r.began); age < 10*time.Minute && age%period > period/3 {
 						return 504, "", time.Second / 100
@@ -158,7 +141,7 @@ func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			tries := 0
 			r, _ := startRig(t, 1, 200, responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
-				if seq != 5 {
+				if seq != 15 {
 					return 200, "", time.Second / 3
 				}
 				tries++
@@ -170,7 +153,7 @@ func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {
 			}
 			r.after(0, func() {
 				got := r.nacks()
-				if !slices.EqualFunc(got, test.want, strings.Contains) || len(got) > 0 && tries != maxStrikes+1 {
+				if !slices.EqualFunc(got, test.want, strings.Contains) || len(got) > 0 && tries != blameAfter+1 {
 					t.Errorf("status %d: after %d requests, the nacks are %q", test.status, tries, got)
 				}
 			})
@@ -178,20 +161,19 @@ func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {
 	}
 }
 
-// Together, the failing events are many more than the sender can park.
 func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
 	for _, oneIn := range []uint64{25, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			const failing = 300
 			r, _ := startRig(t, failing*int(oneIn), 200,
-				func(r *rig) { r.budget, r.maxAttempts = newBudget(admission.NewPool(4<<20)), 3 },
+				func(r *rig) { r.maxAttempts = 3 },
 				responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
 					if seq%oneIn == 0 {
 						return 404, "", time.Second / 100
 					}
 					return 200, "", time.Second / 100
 				}))
-			r.after(3*time.Minute, func() {
+			r.after(20*time.Second, func() {
 				if acks, want := len(r.settled)-len(r.nacks()), failing*int(oneIn-1); acks != want {
 					t.Errorf("if one event in %d fails, %d of the other %d are acked", oneIn, acks, want)
 				}
@@ -200,12 +182,11 @@ func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
 	}
 }
 
-// Nacked events return before new ones, so the sender may see no ack for many rounds of parking.
 func TestSenderKeepsUpBesideReturningEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const seconds, rate = 360, 25
 		r, _ := startRig(t, 0, 200,
-			func(r *rig) { r.budget, r.maxAttempts = newBudget(admission.NewPool(8<<20)), 5 },
+			func(r *rig) { r.maxAttempts = 5 },
 			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
 				if seq%rate == 0 {
 					return 404, "", time.Second / 100
@@ -215,7 +196,7 @@ func TestSenderKeepsUpBesideReturningEvents(t *testing.T) {
 		for second := range seconds {
 			r.add(rate)
 			r.after(time.Second, func() {
-				if r.backlog > 30*rate {
+				if r.backlog > rate {
 					t.Fatalf("after %d s, %d events are waiting", second, r.backlog)
 				}
 			})
@@ -230,8 +211,8 @@ func TestSenderContinuesBesideEventsThatAlwaysFail(t *testing.T) {
 		headers string
 		within  time.Duration
 	}{
-		{maxInFlight, 503, "", 5 * time.Second}, {100, 503, "", 3 * time.Minute},
-		{maxInFlight, 503, "Retry-After: 3600\r\n", 6 * time.Second}, {1, 429, "Retry-After: 30\r\n", 4 * time.Minute},
+		{maxInFlight, 503, "", 5 * time.Second}, {500, 503, "", 3 * time.Minute},
+		{maxInFlight, 503, "Retry-After: 3600\r\n", 6 * time.Second}, {1, 429, "Retry-After: 30\r\n", 35 * time.Second},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			const others = 200
@@ -250,26 +231,6 @@ func TestSenderContinuesBesideEventsThatAlwaysFail(t *testing.T) {
 			})
 		})
 	}
-}
-
-// Each retry of such an event holds a slot until its timeout.
-func TestSenderKeepsSlotsFreeBesideEventsThatHang(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const hanging, others = 4 * maxInFlight, 200
-		r, _ := startRig(t, hanging, 200, responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
-			if seq <= hanging {
-				return 200, "", time.Minute
-			}
-			return 200, "", time.Second / 10
-		}))
-		r.after(5*time.Minute, func() {})
-		r.add(others)
-		r.after(5*time.Second, func() {
-			if len(r.settled) != others {
-				t.Errorf("%d of %d events are settled", len(r.settled), others)
-			}
-		})
-	})
 }
 
 func TestSenderWaitsAsLongAsTheTargetAsks(t *testing.T) {
@@ -307,8 +268,8 @@ func TestSenderThrottlesNewEventsUntilTheTargetChanges(t *testing.T) {
 				}
 			})
 			r.update(catalogue.Group{Push: catalogue.Push{URL: "http://127.0.0.1/b"}})
-			r.after(0, func() {
-				if !slices.Equal(r.settled, []string{"ack", "ack"}) {
+			r.after(0, func() { // only an event that has had no request is still in the sender
+				if len(r.settled) != 2-want {
 					t.Errorf("status %d: the results are %q", status, r.settled)
 				}
 			})
@@ -346,17 +307,4 @@ func TestPosterRepeatsARequestThatMetAStaleConnection(t *testing.T) {
 			}
 		}
 	})
-}
-
-func TestBudgetLeavesParkingRoomForOtherSenders(t *testing.T) {
-	b := newBudget(admission.NewPool(32 << 20))
-	for _, want := range []int{512, 256, 128, 64, 32, 16, 16, 16} {
-		own := 0
-		for b.tryPark(own) {
-			own++
-		}
-		if own != want {
-			t.Errorf("a sender has parked %d events, want %d", own, want)
-		}
-	}
 }

@@ -217,7 +217,8 @@ func (p *Pusher) reconcile(
 		s := &sender{
 			topic: a.topic.Name, settle: p.opts.Events.Settle, poster: p.poster, budget: p.budget,
 			observe: p.opts.Observe.Pushed, held: make(map[eventKey]*job),
-			confirm: func(ctx context.Context) error { return p.confirm(ctx, l.tenure) },
+			confirm:   func(ctx context.Context) error { return p.confirm(ctx, l.tenure) },
+			canSnooze: func() bool { return p.opts.Store.Level() >= command.SnoozeLevel },
 		}
 		s.update(a.group)
 		p.members[key] = &member{s, l.tenure, stop}

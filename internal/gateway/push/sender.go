@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// maxInFlight limits a sender's requests, and also its events that are not parked.
+	// maxInFlight limits the events that a sender holds, and so its requests.
 	maxInFlight = 16
 
 	// Every extendInterval, a sender moves the ack deadlines of its events to `extension` from now.
@@ -38,34 +38,26 @@ type subscription interface {
 
 // sender is a member of one consumer group that posts each event to the group's URL.
 type sender struct {
-	topic   string
-	sub     subscription
-	settle  func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
-	poster  *poster
-	budget  *budget
-	observe func(observe.PushResult)
-	confirm func(context.Context) error // returns an error unless the sender's tenure continues
-	slots   chan struct{}               // holds one element for each request in flight
-	// parkedSlots holds one element for each request of a parked event. Those may hang until their
-	// timeout, so they get only half of the slots.
-	parkedSlots chan struct{}
+	topic     string
+	sub       subscription
+	settle    func(context.Context, []timeline.SettleBatch) ([]timeline.Outcome, error)
+	poster    *poster
+	budget    *budget
+	observe   func(observe.PushResult)
+	confirm   func(context.Context) error // returns an error unless the sender's tenure continues
+	canSnooze func() bool
+	slots     chan struct{} // holds one element for each request in flight
 
 	mu      sync.Mutex
 	group   catalogue.Group
 	changed chan struct{} // closed and replaced when the target changes
 	held    map[eventKey]*job
 	stopped bool
-	active  int // jobs that have not finished their requests; may exceed len(held)
+	active  int // jobs that have not finished; may exceed len(held)
 	credit  int // deliveries that were requested and have not arrived
 	bytes   int // sum of job.counted over the active jobs
 	largest int // weight of the largest recent event; 0 before the first
-
-	acks           uint64 // number of events that the target has accepted
-	parked         int    // active jobs that are parked
-	crowded        bool   // the last round of parking had no room for an event
-	parking        parking
-	health         health
-	throttledUntil time.Time
+	health  health
 }
 
 type eventKey struct {
@@ -74,7 +66,7 @@ type eventKey struct {
 }
 
 // update passes the group's record to the sender, which ignores an outdated one. If the target has
-// changed, the events that wait for a retry are posted immediately.
+// changed, the sender stops waiting for the former one.
 func (s *sender) update(g catalogue.Group) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -83,7 +75,7 @@ func (s *sender) update(g catalogue.Group) {
 	}
 	if s.changed != nil && g.Push != s.group.Push {
 		close(s.changed)
-		s.changed, s.throttledUntil = nil, time.Time{}
+		s.changed, s.health = nil, health{}
 	}
 	if s.changed == nil {
 		s.changed = make(chan struct{})
@@ -97,8 +89,8 @@ func (s *sender) run(running, requests context.Context) error {
 	holding, abandonAll := context.WithCancel(requests)
 	var jobs, keeper sync.WaitGroup
 	finished := make(chan struct{})
-	s.slots, s.parkedSlots = make(chan struct{}, maxInFlight), make(chan struct{}, maxInFlight/2)
-	keeper.Go(func() { s.maintain(finished) })
+	s.slots = make(chan struct{}, maxInFlight)
+	keeper.Go(func() { s.extendAll(finished) })
 	defer func() {
 		s.markStopped()
 		s.sub.SetDemand(0)
@@ -115,7 +107,7 @@ func (s *sender) run(running, requests context.Context) error {
 		}
 		s.sub.Taken(len(batch))
 		for i := range batch {
-			retries, abandon := context.WithCancel(holding)
+			waits, abandon := context.WithCancel(holding)
 			if running.Err() != nil {
 				abandon()
 			}
@@ -125,7 +117,7 @@ func (s *sender) run(running, requests context.Context) error {
 				delivery: *d,
 			}
 			s.hold(j)
-			jobs.Go(func() { s.process(retries, requests, j) })
+			jobs.Go(func() { s.process(waits, requests, j) })
 		}
 	}
 	return nil
@@ -143,7 +135,7 @@ func (s *sender) requestMore() {
 	if s.bytes == 0 {
 		room = max(room, 1)
 	}
-	if n := min(room, maxInFlight-s.active+s.parked) - s.credit; n > 0 && !s.stopped {
+	if n := min(room, maxInFlight-s.active) - s.credit; n > 0 && !s.stopped {
 		s.credit += n
 		s.sub.Grant(n)
 	}
@@ -152,10 +144,9 @@ func (s *sender) requestMore() {
 func (s *sender) hold(j *job) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// A new leader delivers the unacked events again. Only the newest delivery is retried.
+	// A new leader delivers the unacked events again. Only the newest delivery goes on.
 	if older := s.held[j.key]; older != nil {
 		older.abandon()
-		j.failures = older.failures
 	}
 	s.held[j.key], j.counted = j, j.weight
 	s.active, s.credit, s.bytes = s.active+1, s.credit-1, s.bytes+j.weight
@@ -173,18 +164,15 @@ func (s *sender) release(j *job) (newest bool) {
 		delete(s.held, j.key)
 	}
 	s.active, s.bytes = s.active-1, s.bytes-j.counted
-	if j.parked {
-		s.parked--
-		s.budget.unpark()
-	}
 	s.mu.Unlock()
 	s.requestMore()
 	return newest
 }
 
-// uncount frees a waiting job's share of the sender's bytes, so that an event that the target
-// cannot take does not hold back the others.
-func (s *sender) uncount(j *job) {
+// dropContents frees the memory of a job that will send no further request, so that a large event
+// that the target cannot take does not hold back the others.
+func (s *sender) dropContents(j *job) {
+	j.delivery.Event = timeline.Event{Position: j.key.position}
 	s.mu.Lock()
 	s.bytes, j.counted = s.bytes-j.counted, 0
 	s.mu.Unlock()
@@ -195,18 +183,15 @@ func (s *sender) extend(j *job) {
 	s.sub.Extend(j.key.partition, []base.Position{j.key.position}, extension)
 }
 
-// maintain periodically extends the ack deadlines of the sender's events, and parks stuck ones.
-func (s *sender) maintain(finished <-chan struct{}) {
-	extensions, rounds := time.NewTicker(extendInterval), time.NewTicker(minBackoff)
-	defer extensions.Stop()
-	defer rounds.Stop()
+// extendAll periodically extends the ack deadlines of the sender's events.
+func (s *sender) extendAll(finished <-chan struct{}) {
+	ticker := time.NewTicker(extendInterval)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-finished:
 			return
-		case <-rounds.C:
-			s.park()
-		case <-extensions.C:
+		case <-ticker.C:
 			s.mu.Lock()
 			for _, j := range s.held {
 				s.extend(j)
@@ -244,22 +229,40 @@ func (s *sender) markStopped() {
 	s.stopped = true
 }
 
-func (s *sender) isStopped() bool {
+// note records the verdict on a request, unless the target has changed since `changed` was taken.
+func (s *sender) note(changed <-chan struct{}, j *job, v verdict) verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.stopped
+	if changed != s.changed {
+		return verdict{result: v.result, cause: v.cause}
+	}
+	return s.health.note(&j.delivery, v)
 }
 
-// status returns the version of the sender's settings, and the state of the event that has waited
-// longest for the target.
+// throttleDelay returns how much longer the target has asked for no requests at all.
+func (s *sender) throttleDelay() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return max(time.Until(s.health.throttledUntil), 0)
+}
+
+// laneOf returns the part of the memory budget that a job's request must use.
+func (s *sender) laneOf(j *job) lane {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if snoozes(&j.delivery) > 0 || s.health.downFor() >= maxRest {
+		return s.budget.failing
+	}
+	return s.budget.healthy
+}
+
+// status returns the version of the sender's settings, and the outage of its target.
 func (s *sender) status() wire.PushStatus {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o := wire.PushStatus{Running: !s.stopped, Version: s.group.Policy.Version}
-	for _, j := range s.held {
-		if ms := j.failures.since.UnixMilli(); j.failures.count > 0 && (o.SinceMS == 0 || ms < o.SinceMS) {
-			o.SinceMS, o.Cause = ms, j.failures.cause
-		}
+	if s.health.down() {
+		o.SinceMS, o.Cause = s.health.downSince.UnixMilli(), s.health.cause
 	}
 	return o
 }

@@ -62,8 +62,11 @@ type rig struct {
 	attempts              []time.Duration
 	settled               []string
 	settledAt             time.Duration
-	maxAttempts           uint32          // if set, a nacked event returns after a second, up to this attempt
-	returned              []wire.Delivery // nacked events, which are delivered before the backlog
+	maxAttempts           uint32          // a nacked event returns after a second, up to this many failures
+	returned              []wire.Delivery // snoozed and nacked events that are ready
+	retried               bool            // the last delivery was one of those
+	failures              map[base.Position]uint32
+	old                   bool // the cluster cannot snooze
 }
 
 func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, stop func()) {
@@ -71,8 +74,9 @@ func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, 
 	r.sender = &sender{
 		sub: r, settle: r.record, poster: newPoster(&Network{Allow: Loopback, Dial: r.dial}, "test"),
 		budget: newBudget(admission.NewPool(32 << 20)), observe: func(observe.PushResult) {},
-		held: make(map[eventKey]*job), confirm: r.confirmTenure,
+		held: make(map[eventKey]*job), confirm: r.confirmTenure, canSnooze: func() bool { return !r.old },
 	}
+	r.failures = make(map[base.Position]uint32)
 	for _, f := range adjust {
 		f(r)
 	}
@@ -87,9 +91,6 @@ func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, 
 		<-time.After(time.Hour) // lets the target's delays end
 		if used := r.budget.pool.Used(); used != 0 {
 			t.Errorf("%d bytes are still charged", used)
-		}
-		if want := newBudget(r.budget.pool).parkingRoom; r.budget.parkingRoom != want {
-			t.Errorf("there is room for %d parked events, want %d", r.budget.parkingRoom, want)
 		}
 	})
 	return r, stop
@@ -116,14 +117,34 @@ func (r *rig) Next(ctx context.Context) ([]wire.Delivery, error) {
 func (r *rig) Grant(n int) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	for r.granted += n; r.granted > 0 && len(r.returned) > 0; r.granted, r.returned = r.granted-1, r.returned[1:] {
-		r.arrived <- r.returned[0]
+	for r.granted += n; r.granted > 0 && r.backlog+len(r.returned) > 0; r.granted-- {
+		if r.retried = len(r.returned) > 0 && (!r.retried || r.backlog == 0); r.retried {
+			r.arrived <- r.returned[0]
+			r.returned = r.returned[1:]
+			continue
+		}
+		r.sequence, r.backlog = r.sequence+1, r.backlog-1
+		r.arrived <- r.delivery(base.Position{DueMS: 1, Seq: r.sequence}, 1)
 	}
-	for ; r.granted > 0 && r.backlog > 0; r.granted, r.backlog = r.granted-1, r.backlog-1 {
-		r.sequence++
-		at := base.Position{DueMS: 1, Seq: r.sequence}
-		r.arrived <- wire.Delivery{Attempt: 1, Event: timeline.Event{Position: at, Handle: at, Payload: r.payload}}
+}
+
+func (r *rig) delivery(at base.Position, attempt uint32) wire.Delivery {
+	return wire.Delivery{
+		Attempt: attempt, Failures: r.failures[at], Event: timeline.Event{Position: at, Handle: at, Payload: r.payload},
 	}
+}
+
+// redeliver makes the event of a failed delivery ready again after a delay.
+func (r *rig) redeliver(f *timeline.Failure, delay time.Duration) {
+	d := r.delivery(f.Position, f.Attempt+1)
+	time.AfterFunc(delay, func() {
+		r.lock.Lock()
+		if !r.cancelled {
+			r.returned = append(r.returned, d)
+		}
+		r.lock.Unlock()
+		r.Grant(0)
+	})
 }
 
 func (*rig) SetDemand(int) {}
@@ -152,21 +173,20 @@ func (r *rig) Reread(_ context.Context, d *wire.Delivery) (*timeline.Event, erro
 func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
+	r.missed, r.deadline = r.missed || !r.deadline.IsZero() && time.Now().After(r.deadline), time.Time{}
 	result := "ack"
-	if f := batches[0].Failures; len(f) > 0 {
-		result = f[0].Error
-		if at := f[0].Position; f[0].Attempt < r.maxAttempts {
-			d := wire.Delivery{Attempt: f[0].Attempt + 1, Event: timeline.Event{Position: at, Handle: at}}
-			time.AfterFunc(time.Second, func() {
-				r.lock.Lock()
-				r.returned = append(r.returned, d)
-				r.lock.Unlock()
-				r.Grant(0)
-			})
+	if failures := batches[0].Failures; len(failures) > 0 {
+		f := &failures[0]
+		if f.Kind == timeline.FailureSnooze && !r.old || f.Kind == timeline.FailureUntaken && f.DelayMS == 0 {
+			r.redeliver(f, time.Duration(f.DelayMS)*time.Millisecond)
+			return nil, nil
+		}
+		result = f.Error
+		if r.failures[f.Position]++; r.failures[f.Position] < r.maxAttempts {
+			r.redeliver(f, time.Second)
 		}
 	}
 	r.settled, r.settledAt = append(r.settled, result), time.Since(r.began)
-	r.missed = r.missed || time.Now().After(r.deadline)
 	return nil, nil
 }
 
@@ -236,9 +256,9 @@ func TestSenderAcksOnlyAfterTheResponse(t *testing.T) {
 }
 
 func TestSenderRetriesAnOutageForSixHours(t *testing.T) {
-	for _, status := range []int{0, hangUp, garbage, 302, 404, 405, 408, 429, 502, 503, 504, 522, 530, 599} {
+	for i, status := range []int{0, hangUp, garbage, 302, 404, 405, 408, 429, 502, 503, 504, 522, 530, 599} {
 		synctest.Test(t, func(t *testing.T) {
-			r, _ := startRig(t, 1, status)
+			r, _ := startRig(t, 1, status, func(r *rig) { r.old = i%3 == 1 })
 			r.after(maxOutage-time.Second, func() {
 				if len(r.settled) != 0 || len(r.attempts) < 9 {
 					t.Fatalf("status %d: %d attempts gave the results %q", status, len(r.attempts), r.settled)
@@ -260,20 +280,21 @@ func TestSenderRetriesAnOutageForSixHours(t *testing.T) {
 	}
 }
 
-func TestSenderRetriesAtOnceWithANewTarget(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r, _ := startRig(t, 1, 503)
-		r.after(time.Hour, func() { r.response = 200 })
-		r.update(catalogue.Group{Push: catalogue.Push{URL: "http://127.0.0.1/b"}})
-		r.after(0, func() {
-			if !slices.Equal(r.settled, []string{"ack"}) {
-				t.Errorf("the results are %q", r.settled)
+func TestOutageEndsWithANewTargetOrWithoutEvents(t *testing.T) {
+	for _, cancelled := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			r, _ := startRig(t, 1, 503)
+			r.after(time.Hour, func() { r.cancelled = cancelled })
+			if cancelled {
+				r.after(2*maxBackoff, func() {})
+			} else {
+				r.update(catalogue.Group{Push: catalogue.Push{URL: "http://127.0.0.1/b"}})
+			}
+			if o := r.status(); o.SinceMS != 0 {
+				t.Errorf("the outage is still %+v", o)
 			}
 		})
-		if o := r.status(); o.SinceMS != 0 {
-			t.Errorf("the outage is still %+v", o)
-		}
-	})
+	}
 }
 
 func TestSenderWithholdsARequestThatBecameOutdatedWhileConnecting(t *testing.T) {
@@ -301,24 +322,24 @@ func TestSenderWithholdsARequestThatBecameOutdatedWhileConnecting(t *testing.T) 
 	}
 }
 
+// Each event waits in the sender while the target is throttled.
 func TestSenderDropsCancelledAndSupersededDeliveries(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		r, _ := startRig(t, 1, 503)
-		r.after(10*time.Second, func() { r.backlog, r.sequence = 1, 0 })
-		r.Grant(0) // a new leader delivers the same event again
-		r.after(time.Hour, func() { r.attempts = nil })
-		r.after(maxBackoff, func() {
-			if len(r.attempts) != 1 {
-				t.Errorf("one event was posted %d times in a minute", len(r.attempts))
-			}
-			r.cancelled, r.attempts = true, nil
+	for cancelled, want := range map[bool][]string{false: {"ack", "ack"}, true: nil} {
+		synctest.Test(t, func(t *testing.T) {
+			r, _ := startRig(t, 1, 200, responding(func(*rig, uint64) (int, string, time.Duration) {
+				return 429, "Retry-After: 600\r\n", 0
+			}))
+			r.add(1)
+			r.after(time.Second, func() { r.sequence-- })
+			r.add(1) // a new leader delivers the same event again
+			r.after(time.Minute, func() { r.respond, r.cancelled = nil, cancelled })
+			r.after(time.Hour, func() {
+				if len(r.attempts) != 1+len(want) || !slices.Equal(r.settled, want) {
+					t.Errorf("cancelled=%t: %d attempts gave the results %q", cancelled, len(r.attempts), r.settled)
+				}
+			})
 		})
-		r.after(time.Hour, func() {
-			if len(r.attempts)+len(r.settled) != 0 {
-				t.Errorf("a cancelled event has %d attempts and the results %q", len(r.attempts), r.settled)
-			}
-		})
-	})
+	}
 }
 
 func TestSenderChargesMemoryOnlyDuringRequests(t *testing.T) {

@@ -21,8 +21,9 @@ type verdict struct {
 	// suspicion is set if the target seems unavailable, but the event itself might have caused the
 	// failure. It is the error to record if that turns out to be so.
 	suspicion  string
-	retryAfter time.Duration // how long the target has asked the sender to wait
-	throttled  bool          // that wait applies to all events
+	retryAfter time.Duration // how long the event must wait
+	throttled  bool          // the target's Retry-After applies to all events
+	rest       time.Duration // how long the sender must leave the request's slot unused
 }
 
 // noRequest stands for the result of an attempt that ended without a verdict on the target.

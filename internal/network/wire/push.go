@@ -30,8 +30,8 @@ func (x *PushStatusRequest) Decode(b []byte) error {
 type PushStatus struct {
 	Running bool   // the sender may still start requests
 	Version uint64 // the version of the group's policy that the sender uses
-	SinceMS int64  // when the oldest waiting event first found the target unavailable; 0 if none is waiting
-	Cause   string // the result of that event's last attempt
+	SinceMS int64  // since when all requests have found the target unavailable, or 0
+	Cause   string // the result of the last of them
 }
 
 // Append implements Body.

@@ -187,6 +187,21 @@ func TestPushKeepsEventsDuringAnOutage(t *testing.T) {
 	}
 }
 
+// The group dead-letters an event after one failure or delivery, so neither may be counted.
+func TestPushContinuesBesideEventsThatAlwaysFail(t *testing.T) {
+	t.Parallel()
+	const failing = 40
+	p := startPushed(t, func(w http.ResponseWriter, _ *http.Request, payload string) {
+		if payload == "bad" {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+	})
+	p.publish(append(slices.Repeat([]string{"bad"}, failing), "good")...)
+	p.await("the good event, and retries", func(_ *almanacv1.GroupsDescribeResponse, g *almanacv1.GroupPartition) bool {
+		return g.GetLag() == failing && g.GetDead() == 0 && len(p.requests()["bad"]) > 2*failing
+	})
+}
+
 func TestPushUsesNewSettingsOnceAlterReturns(t *testing.T) {
 	t.Parallel()
 	p := startPushed(t, func(_ http.ResponseWriter, r *http.Request, payload string) {

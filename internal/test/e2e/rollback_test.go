@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
@@ -58,6 +60,7 @@ func (u *upgrading) useChangedFeatures() {
 	for _, command := range []string{
 		"user add ann", "user delete ann", "user add ann", "user list", "user delete ann",
 		"schedule put other yearly --cron @yearly", "schedule pause other yearly", "schedule delete other yearly",
+		"event publish other snoozed",
 	} {
 		u.mustRun(strings.Fields(command)...)
 	}
@@ -90,6 +93,11 @@ func (u *upgrading) startLoad() {
 	u.bank = bank.Open(t, u.Client, "orders")
 	u.pushEverySecond(u.runs)
 	u.mustRun("topic", "create", "other", "--partitions", "1")
+	unavailable := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}))
+	t.Cleanup(unavailable.Close)
+	u.mustRun("group", "create", "other", "--group", "snoozed", "--push", unavailable.URL)
 	u.etcd = proctest.NewEtcdClient(t, strings.Split(u.Endpoints(), ",")...)
 	u.lease = retried(t, "a lease", func(ctx context.Context) (*clientv3.LeaseGrantResponse, error) {
 		return u.etcd.Grant(ctx, 3600)
