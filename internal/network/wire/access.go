@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -184,21 +183,6 @@ func (x *ChangeAccess) ApplyTo(b *rbac.Snapshot) (*rbac.Snapshot, error) {
 		m.Delete(base.PointSpan(key))
 	}
 	return m.AccessSnapshot(), nil
-}
-
-func (x *ChangeAccess) append(b []byte) []byte {
-	b = codec.AppendList(rbac.AppendRules(b, &x.Rules), x.Put, func(b []byte, r *catalogue.Record) []byte {
-		return codec.AppendBytes(codec.AppendBytes(b, r.Key), r.Value)
-	})
-	return codec.AppendList(b, x.Delete, func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
-}
-
-func readChangeAccess(d *codec.Reader) *ChangeAccess {
-	x := &ChangeAccess{}
-	rbac.ReadRules(d, &x.Rules)
-	x.Put = codec.List(d, 2, func(d *codec.Reader, r *catalogue.Record) { r.Key, r.Value = d.Bytes(), d.Bytes() })
-	x.Delete = codec.List(d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() })
-	return x
 }
 
 // setsRates reports whether the change stores a user who has rate limits.

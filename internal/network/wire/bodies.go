@@ -128,56 +128,14 @@ type ReplicaCreate struct {
 	AsOf base.Timestamp
 }
 
-// Append implements Body.
-func (x *ReplicaCreate) Append(b []byte) []byte {
-	b = codec.AppendBool(codec.AppendRange(b, &x.Descriptor), x.Campaign)
-	return binary.AppendUvarint(b, uint64(x.AsOf))
-}
-
-// Decode implements Body.
-func (x *ReplicaCreate) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	d.Range(&x.Descriptor)
-	x.Campaign = d.Bool()
-	x.AsOf = base.Timestamp(d.Uvarint())
-	return d.End("ReplicaCreate")
-}
-
 // Fence asks a replica of a chain to stop taking part in every chain configuration whose
 // ConfigEpoch is at most Epoch.
 type Fence struct{ Epoch uint64 }
-
-// Append implements Body.
-func (x *Fence) Append(b []byte) []byte { return binary.AppendUvarint(b, x.Epoch) }
-
-// Decode implements Body.
-func (x *Fence) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	x.Epoch = d.Uvarint()
-	return d.End("Fence")
-}
 
 // ReplicaRemove asks a node to destroy a replica.
 type ReplicaRemove struct {
 	Range   base.RangeID
 	Replica base.ReplicaID
-}
-
-// Append implements Body.
-func (x *ReplicaRemove) Append(b []byte) []byte {
-	return codec.AppendNumbers(b, uint64(x.Range), uint64(x.Replica))
-}
-
-// Decode implements Body.
-func (x *ReplicaRemove) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	decodeRemove(&d, x)
-	return d.End("ReplicaRemove")
-}
-
-func decodeRemove(d *codec.Reader, x *ReplicaRemove) {
-	x.Range = base.RangeID(d.Uvarint())
-	x.Replica = base.ReplicaID(d.Uvarint())
 }
 
 // SnapshotFile is one piece of a snapshot. The pieces are sent in order, starting with Seq 0, and

@@ -1,7 +1,6 @@
 package wire
 
 import (
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
@@ -18,15 +17,3 @@ func (c *DomainChange) ApplyTo(d catalogue.Domains) catalogue.Domains {
 	}
 	return d
 }
-
-func (c *DomainChange) append(b []byte) []byte {
-	return appendOptional(appendOptional(b, c.In, appendText), c.LeadersIn, appendText)
-}
-
-func readDomainChange(d *codec.Reader) DomainChange {
-	return DomainChange{In: readOptional(d, readText), LeadersIn: readOptional(d, readText)}
-}
-
-func appendText(b []byte, s *string) []byte { return codec.AppendBytes(b, *s) }
-
-func readText(d *codec.Reader, s *string) { *s = d.Text() }

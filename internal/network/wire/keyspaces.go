@@ -2,12 +2,10 @@ package wire
 
 import (
 	"bytes"
-	"encoding/binary"
 	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
@@ -115,77 +113,3 @@ func checkPolicy(split, quota *uint64, domains catalogue.Domains, history *catal
 	}
 	return domains.Check()
 }
-
-func (x *CreateKeyspace) append(b []byte) []byte {
-	b = binary.AppendVarint(append(codec.AppendBytes(b, x.Name), byte(x.Protocol)), int64(x.Replicas))
-	b = appendOptional(b, x.SplitBytes, appendNumber)
-	b = codec.AppendList(b, x.Cuts, func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
-	b = catalogue.AppendDomains(codec.AppendBool(b, x.IfNotExists), &x.Domains)
-	return appendPolicyTrailer(b, x.History, x.Quota)
-}
-
-func readCreateKeyspace(d *codec.Reader) *CreateKeyspace {
-	x := &CreateKeyspace{
-		Name:        d.Text(),
-		Protocol:    base.Protocol(d.Byte()),
-		Replicas:    int(d.Varint()),
-		SplitBytes:  readOptional(d, readNumber),
-		Cuts:        codec.List(d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() }),
-		IfNotExists: d.Bool(),
-	}
-	catalogue.ReadDomains(d, &x.Domains)
-	x.History, x.Quota = readPolicyTrailer(d)
-	return x
-}
-
-func (x *AlterKeyspace) append(b []byte) []byte {
-	b = appendOptional(append(codec.AppendBytes(b, x.Name), byte(x.Protocol)), x.Replicas, appendCount)
-	return appendPolicyTrailer(x.DomainChange.append(appendOptional(b, x.SplitBytes, appendNumber)), x.History, x.Quota)
-}
-
-func readAlterKeyspace(d *codec.Reader) *AlterKeyspace {
-	x := &AlterKeyspace{
-		Name:         d.Text(),
-		Protocol:     base.Protocol(d.Byte()),
-		Replicas:     readOptional(d, readCount),
-		SplitBytes:   readOptional(d, readNumber),
-		DomainChange: readDomainChange(d),
-	}
-	x.History, x.Quota = readPolicyTrailer(d)
-	return x
-}
-
-// appendPolicyTrailer appends the optional last fields of a request. Without a quota, it uses the
-// encoding of older versions: nothing, or only the history policy. With a quota, it appends a
-// placeholder for that policy, the optional policy, and the quota.
-func appendPolicyTrailer(b []byte, h *catalogue.History, quota *uint64) []byte {
-	switch {
-	case quota != nil:
-		return appendNumber(appendOptional(append(b, 0), h, appendHistory), quota)
-	case h != nil:
-		return appendHistory(b, h)
-	}
-	return b
-}
-
-func appendHistory(b []byte, h *catalogue.History) []byte { return binary.AppendVarint(b, int64(*h)) }
-
-func readPolicyTrailer(d *codec.Reader) (h *catalogue.History, quota *uint64) {
-	if d.Len() == 0 {
-		return nil, nil
-	}
-	first := catalogue.History(d.Varint())
-	if d.Len() == 0 || first != 0 { // the caller rejects any remaining bytes
-		return &first, nil
-	}
-	h = readOptional(d, func(d *codec.Reader, h *catalogue.History) { *h = catalogue.History(d.Varint()) })
-	return h, new(d.Uvarint())
-}
-
-func appendCount(b []byte, n *int) []byte { return binary.AppendVarint(b, int64(*n)) }
-
-func readCount(d *codec.Reader, n *int) { *n = int(d.Varint()) }
-
-func appendNumber(b []byte, n *uint64) []byte { return binary.AppendUvarint(b, *n) }
-
-func readNumber(d *codec.Reader, n *uint64) { *n = d.Uvarint() }

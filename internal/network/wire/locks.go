@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
@@ -17,20 +16,6 @@ type LocksRequest struct {
 	Range  base.RangeID   // only locks in this range; 0 means any range
 	Before base.Timestamp // only locks that were acquired before this timestamp
 	Limit  uint32         // return at most this many locks, starting with the oldest
-}
-
-// Append implements Body.
-func (x *LocksRequest) Append(b []byte) []byte {
-	b = codec.AppendSpans(b, x.Spans)
-	return codec.AppendNumbers(b, uint64(x.Range), uint64(x.Before), uint64(x.Limit))
-}
-
-// Decode implements Body.
-func (x *LocksRequest) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	x.Spans = d.Spans()
-	x.Range, x.Before, x.Limit = base.RangeID(d.Uvarint()), base.Timestamp(d.Uvarint()), d.Uint32()
-	return d.End("LocksRequest")
 }
 
 // Locks is the response to a LocksRequest.
@@ -63,45 +48,11 @@ func Oldest(list []Lock, n int) []Lock {
 	return list[:min(n, len(list))]
 }
 
-// Append implements Body.
-func (x *Locks) Append(b []byte) []byte {
-	return codec.AppendList(codec.AppendNumbers(b, x.Total), x.List, func(b []byte, l *Lock) []byte {
-		return codec.AppendHolder(codec.AppendNumbers(b, uint64(l.Range), uint64(l.Kind)), &l.Holder)
-	})
-}
-
-// Decode implements Body.
-func (x *Locks) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	x.Total = d.Uvarint()
-	x.List = codec.List(&d, 38, func(d *codec.Reader, l *Lock) {
-		l.Range, l.Kind = base.RangeID(d.Uvarint()), LockKind(d.Uvarint())
-		d.Holder(&l.Holder)
-	})
-	return d.End("Locks")
-}
-
 // PartsRequest asks a node for the state of some transaction parts. A part is the set of writes
 // that a transaction prewrites in one range. The node answers only for ranges that it leads. The
 // twophase.Probe values serve only to identify the parts. The request changes nothing and appends
 // no log entries.
 type PartsRequest struct{ Parts []twophase.Probe }
-
-// Append implements Body.
-func (x *PartsRequest) Append(b []byte) []byte {
-	return codec.AppendList(b, x.Parts, func(b []byte, p *twophase.Probe) []byte {
-		return codec.AppendBytes(codec.AppendAttempt(b, p.Attempt), p.Anchor)
-	})
-}
-
-// Decode implements Body.
-func (x *PartsRequest) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	x.Parts = codec.List(&d, 17, func(d *codec.Reader, p *twophase.Probe) {
-		p.Attempt, p.Anchor = d.Attempt(), d.Bytes()
-	})
-	return d.End("PartsRequest")
-}
 
 // Parts is the response to a PartsRequest. It has one entry for each requested part.
 type Parts struct{ List []Part }
@@ -112,20 +63,4 @@ type Part struct {
 	Range base.RangeID   // the range that holds the part's lowest key; 0 if this node is not that range's leader
 	State twophase.State // 0 if the range has no record of the part
 	Parts []twophase.Part
-}
-
-// Append implements Body.
-func (x *Parts) Append(b []byte) []byte {
-	return codec.AppendList(b, x.List, func(b []byte, p *Part) []byte {
-		return twophase.AppendParts(codec.AppendNumbers(b, uint64(p.Range), uint64(p.State)), p.Parts)
-	})
-}
-
-// Decode implements Body.
-func (x *Parts) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	x.List = codec.List(&d, 3, func(d *codec.Reader, p *Part) {
-		p.Range, p.State, p.Parts = base.RangeID(d.Uvarint()), twophase.State(d.Uvarint()), twophase.ReadParts(d)
-	})
-	return d.End("Parts")
 }

@@ -2,7 +2,6 @@ package wire
 
 import (
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/codec"
 )
 
 // Merge asks the placement service to remove the range boundary at Key. The reply has Pending set
@@ -17,29 +16,9 @@ type Merge struct {
 	OnlyWait bool
 }
 
-func (x *Merge) append(b []byte) []byte {
-	return codec.AppendBool(codec.AppendNumbers(codec.AppendBytes(b, x.Key), uint64(x.Right)), x.OnlyWait)
-}
-
-func readMerge(d *codec.Reader) *Merge {
-	return &Merge{Key: d.Bytes(), Right: base.RangeID(d.Uvarint()), OnlyWait: d.Bool()}
-}
-
 // ConfirmFreeze asks a node to confirm that its replica of the call's range is durably frozen for
 // the range Left, and that its replica of Left has the given epochs.
 type ConfirmFreeze struct {
 	Left                   base.RangeID
 	SpanEpoch, ConfigEpoch uint64
-}
-
-// Append implements Body.
-func (x *ConfirmFreeze) Append(b []byte) []byte {
-	return codec.AppendNumbers(b, uint64(x.Left), x.SpanEpoch, x.ConfigEpoch)
-}
-
-// Decode implements Body.
-func (x *ConfirmFreeze) Decode(b []byte) error {
-	d := codec.NewReader(b)
-	x.Left, x.SpanEpoch, x.ConfigEpoch = base.RangeID(d.Uvarint()), d.Uvarint(), d.Uvarint()
-	return d.End("ConfirmFreeze")
 }
