@@ -735,8 +735,8 @@ type GroupsDescribeResponse struct {
 	Group *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// The group's progress in each partition.
 	Partitions []*GroupPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
-	// Since when the group's push target has been unavailable, in milliseconds since 1970; 0 if no
-	// event is waiting for the target.
+	// Since when the group's push target has been unavailable, in milliseconds since 1970; 0 if it
+	// has responded to its last request, or no event is waiting for it.
 	PushUnavailableSinceMs int64 `protobuf:"varint,3,opt,name=push_unavailable_since_ms,json=pushUnavailableSinceMs,proto3" json:"push_unavailable_since_ms,omitempty"`
 	// Why the push target is unavailable, such as "HTTP 503 Service Unavailable".
 	PushError     string `protobuf:"bytes,4,opt,name=push_error,json=pushError,proto3" json:"push_error,omitempty"`

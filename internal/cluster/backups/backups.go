@@ -87,14 +87,14 @@ func New(o Options, of Store) *Backups {
 // nothing and only lists the ranges.
 func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupHold
-	if err := m.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &m); err != nil {
 		done(nil, err)
 		return
 	}
 	b.lastAttempt.Store(int64(b.opts.Clock.Mono()))
 	held := b.ledRanges(m.Exclude)
 	if m.DurationMS == 0 {
-		done(held.Append(nil), nil)
+		done(wire.Encode(wire.EncodedFor(c.Body), held), nil)
 		return
 	}
 	attempt := &backup{used: b.opts.Clock.Mono()}
@@ -115,7 +115,7 @@ func (b *Backups) hold(_ base.NodeID, c *wire.Call, done rpc.Done) {
 				}
 				one(nil)
 			}})
-	}, func(error) { done(held.Append(nil), nil) })
+	}, func(error) { done(wire.Encode(wire.EncodedFor(c.Body), held), nil) })
 }
 
 // LastAttempt returns when a backup last asked this node for its ranges, or 0.
@@ -165,7 +165,7 @@ func fanOut(n int, do func(i int, one func(error)), done func(error)) {
 // fails if any range resumed writes before the snapshot was created.
 func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupTake
-	if err := m.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &m); err != nil {
 		done(nil, err)
 		return
 	}
@@ -193,7 +193,7 @@ func (b *Backups) take(_ base.NodeID, c *wire.Call, done rpc.Done) {
 				done(nil, err)
 				return
 			}
-			done(taken.Append(nil), nil)
+			done(wire.Encode(wire.EncodedFor(c.Body), &taken), nil)
 		})
 	})
 }
@@ -238,7 +238,7 @@ func (b *Backups) release(
 // read returns a chunk of records from a backup's snapshot, after any throttling delay.
 func (b *Backups) read(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupRead
-	err := m.Decode(c.Body)
+	err := wire.Decode(c.Body, &m)
 	var attempt *backup
 	if err == nil {
 		attempt, err = b.use(m.Backup)
@@ -302,7 +302,7 @@ func (b *Backups) records(
 // paused.
 func (b *Backups) end(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.BackupEnd
-	if err := m.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &m); err != nil {
 		done(nil, err)
 		return
 	}

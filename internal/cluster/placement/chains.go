@@ -58,7 +58,8 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	}
 	t.opts.Logger.Info("fencing a chain replica", "range", s.Range, "node", s.Fence.Node,
 		"why", s.Reason)
-	t.call(s.Fence.Node, wire.MethodFence, s.Range, &wire.Fence{Epoch: s.Chain.Epoch}, fenceTimeout, func(err error) {
+	body := t.encode(&wire.Fence{Epoch: s.Chain.Epoch})
+	t.call(s.Fence.Node, wire.MethodFence, s.Range, body, fenceTimeout, func(err error) {
 		delete(t.changing, s.Range)
 		if err != nil {
 			// The replica did not confirm that it has stopped serving. Let its node's read lease
@@ -86,7 +87,7 @@ func (t *chains) endLogs(list []allocator.Ending) {
 		t.changing[x.Range] = true
 		log := t.opts.Logger.With("range", x.Range, "protocol", x.Seal.To)
 		log.Info("a range is about to change its replication protocol")
-		t.call(x.To, wire.MethodSeal, x.Range, &x.Seal, replicaTimeout, func(err error) {
+		t.call(x.To, wire.MethodSeal, x.Range, x.Seal.Append(nil), replicaTimeout, func(err error) {
 			delete(t.changing, x.Range)
 			if err != nil {
 				delete(t.view.Switching, x.Range)
@@ -165,7 +166,7 @@ func (t *chains) notifyMembers(written []base.RangeDescriptor, asOf base.Timesta
 				// response also updates the node's routing cache.
 				continue
 			}
-			t.call(r.Node, wire.MethodReplicaCreate, d.Range, &wire.ReplicaCreate{Descriptor: d, AsOf: asOf},
+			t.call(r.Node, wire.MethodReplicaCreate, d.Range, t.encode(&wire.ReplicaCreate{Descriptor: d, AsOf: asOf}),
 				replicaTimeout, func(error) {})
 		}
 	}
@@ -192,8 +193,8 @@ func (t *chains) lease(r *request, from *catalogue.Node, reply *wire.HeartbeatRe
 		r.respond(reply, nil)
 		return
 	}
-	t.call(t.opts.Store.Node(), wire.MethodReadIndex, base.SystemRange, &wire.ReadIndex{Newest: true}, confirmTimeout,
-		func(err error) {
+	t.call(t.opts.Store.Node(), wire.MethodReadIndex, base.SystemRange, (&wire.ReadIndex{Newest: true}).Append(nil),
+		confirmTimeout, func(err error) {
 			if reply.Lease = grants && err == nil; err != nil {
 				reply.Permissions = 0
 			}

@@ -80,7 +80,7 @@ func TestChains(t *testing.T) {
 			n := 0
 			for _, c := range w.calls(wire.MethodReplicaCreate) {
 				var m wire.ReplicaCreate
-				if err := m.Decode(c.call.Body); err == nil && m.Descriptor.ConfigEpoch == base.FirstEpoch+1 {
+				if err := wire.Decode(c.call.Body, &m); err == nil && m.Descriptor.ConfigEpoch == base.FirstEpoch+1 {
 					n++
 				}
 			}
@@ -229,7 +229,7 @@ func heartbeatRequest(t *testing.T) (*request, <-chan *wire.HeartbeatReply) {
 	answer := make(chan *wire.HeartbeatReply, 1)
 	return &request{done: func(b []byte, err error) {
 		reply := &wire.HeartbeatReply{}
-		if err != nil || reply.Decode(b) != nil {
+		if err != nil || wire.Decode(b, reply) != nil {
 			t.Error(err)
 		}
 		answer <- reply

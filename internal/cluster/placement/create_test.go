@@ -22,7 +22,7 @@ func TestCreateTopicRetriesBusyNodeWithoutWarning(t *testing.T) {
 	var calls atomic.Int32
 	p.opts.Peers.Handle(wire.MethodReplicaCreate, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		var m wire.ReplicaCreate
-		err := m.Decode(c.Body)
+		err := wire.Decode(c.Body, &m)
 		switch {
 		case err != nil:
 		case calls.Add(1) == 1:

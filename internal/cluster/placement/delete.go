@@ -193,11 +193,11 @@ func (d *deletion) poll() {
 func (d *deletion) requestEnd(node base.NodeID) {
 	d.inFlight[node] = true
 	closes := !d.closed
-	body := (&wire.EndRanges{Span: d.span, Close: closes}).Append(nil)
+	body := d.encode(&wire.EndRanges{Span: d.span, Close: closes})
 	d.opts.Peers.Call(node, wire.MethodEndRanges, 0, body, endTimeout, func(body []byte, err error) {
 		var ended wire.RangesEnded
 		if err == nil {
-			err = ended.Decode(body)
+			err = wire.Decode(body, &ended)
 		}
 		d.box.post(func() {
 			delete(d.inFlight, node)

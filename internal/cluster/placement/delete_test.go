@@ -114,7 +114,7 @@ func TestDeletionResumesAfterLeaderChange(t *testing.T) {
 	if err := <-asked; err != nil {
 		t.Fatal(err)
 	}
-	body := (&wire.EndRanges{Span: keys.PartitionSpan(1, 0, 4)}).Append(nil)
+	body := wire.Encode(command.Level, &wire.EndRanges{Span: keys.PartitionSpan(1, 0, 4)})
 	p.opts.Peers.Call(1, wire.MethodEndRanges, 0, body, time.Second, func(_ []byte, err error) { asked <- err })
 	if err := <-asked; err != nil {
 		t.Fatal(err)

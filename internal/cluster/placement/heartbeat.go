@@ -16,7 +16,7 @@ import (
 // heartbeats are handled immediately, so that slow catalogue writes do not make nodes appear dead.
 func (t *term) heartbeat(r *request, from base.NodeID, body []byte) error {
 	report := &wire.Heartbeat{}
-	if err := report.Decode(body); err != nil {
+	if err := wire.Decode(body, report); err != nil {
 		return err
 	}
 	known := t.view.Catalogue.Node(from)

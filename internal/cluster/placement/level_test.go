@@ -94,13 +94,14 @@ func TestChainsWaitForNewVersions(t *testing.T) {
 		told := make(chan uint32, 1)
 		r := &request{done: func(b []byte, err error) {
 			reply := &wire.HeartbeatReply{}
-			if err != nil || reply.Decode(b) != nil {
+			if err != nil || wire.Decode(b, reply) != nil {
 				t.Error(err)
 			}
 			told <- reply.Level
 		}}
 		r.do = func(now *term, r *request) {
-			if err := now.heartbeat(r, n.Node, (&wire.Heartbeat{Full: true, Node: n}).Append(nil)); err != nil {
+			body := wire.Encode(n.Level, &wire.Heartbeat{Full: true, Node: n})
+			if err := now.heartbeat(r, n.Node, body); err != nil {
 				r.respond(nil, err)
 			}
 		}

@@ -75,7 +75,7 @@ func (t *planner) changeMembers(changes []allocator.Change) {
 		t.changing[x.Range] = true
 		log := t.opts.Logger.With("range", x.Range, "why", x.Reason)
 		log.Info("changing the members of a range", "members", x.Members)
-		t.call(x.To, wire.MethodChangeMembers, x.Range, &x.Change, replicaTimeout, func(err error) {
+		t.call(x.To, wire.MethodChangeMembers, x.Range, x.Change.Append(nil), replicaTimeout, func(err error) {
 			delete(t.changing, x.Range)
 			if err != nil {
 				log.Debug("could not change the members of a range", "err", err)

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -64,12 +65,12 @@ func TestNodesLeave(t *testing.T) {
 	p.box.post(func() {
 		r := &request{done: func(body []byte, err error) {
 			reply := &wire.HeartbeatReply{}
-			if err != nil || reply.Decode(body) != nil {
+			if err != nil || wire.Decode(body, reply) != nil {
 				t.Errorf("a removed node gets no answer: %v", err)
 			}
 			answer <- reply
 		}}
-		if err := p.term.heartbeat(r, node, (&wire.Heartbeat{Full: true}).Append(nil)); err != nil {
+		if err := p.term.heartbeat(r, node, wire.Encode(command.Level, &wire.Heartbeat{Full: true})); err != nil {
 			t.Error(err)
 		}
 	})

@@ -170,11 +170,13 @@ func (p *Placement) proposeAt(
 	})
 }
 
+func (p *Placement) encode(x wire.Control) []byte { return wire.Encode(p.opts.Store.Level(), x) }
+
 // call sends an asynchronous request to a node. The callback `done` runs later, on the event loop.
 func (p *Placement) call(
-	to base.NodeID, m wire.Method, r base.RangeID, body wire.Body, timeout time.Duration, done func(error),
+	to base.NodeID, m wire.Method, r base.RangeID, body []byte, timeout time.Duration, done func(error),
 ) {
-	p.opts.Peers.Call(to, m, r, body.Append(nil), timeout, func(_ []byte, err error) {
+	p.opts.Peers.Call(to, m, r, body, timeout, func(_ []byte, err error) {
 		p.box.post(func() { done(err) })
 	})
 }

@@ -21,6 +21,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -102,7 +103,8 @@ func (p *Placement) doFor(timeout time.Duration, req *wire.PlacementRequest) fun
 		err  error
 	}
 	ch := make(chan answer, 1)
-	p.opts.Peers.Call(1, wire.MethodPlacement, base.SystemRange, req.Append(nil), timeout, func(b []byte, err error) {
+	body := wire.Encode(command.Level, req)
+	p.opts.Peers.Call(1, wire.MethodPlacement, base.SystemRange, body, timeout, func(b []byte, err error) {
 		ch <- answer{b, err}
 	})
 	return func() (*wire.PlacementReply, error) {
@@ -111,7 +113,7 @@ func (p *Placement) doFor(timeout time.Duration, req *wire.PlacementRequest) fun
 			return nil, a.err
 		}
 		reply := &wire.PlacementReply{}
-		return reply, reply.Decode(a.body)
+		return reply, wire.Decode(a.body, reply)
 	}
 }
 
@@ -404,7 +406,7 @@ func TestHeartbeatsAreIncremental(t *testing.T) {
 	}
 	poll.True(t, "a heartbeat without a change", func() bool {
 		h := r.Report()
-		return !hear(h).Resend && !h.Full && len(h.Replicas) == 0 && len(h.Append(nil)) < 100
+		return !hear(h).Resend && !h.Full && len(h.Replicas) == 0 && len(wire.Encode(command.Level, h)) < 100
 	})
 	if got := in(p, func() int { return len(p.replicas(1)) }); got != 2 {
 		t.Errorf("placement knows %d replicas", got)

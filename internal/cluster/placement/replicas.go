@@ -63,7 +63,7 @@ func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, 
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
 	t.callReplicas(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
-		t.call(r.Node, wire.MethodReadIndex, d.Range, &wire.ReadIndex{Newest: true}, time.Second, done)
+		t.call(r.Node, wire.MethodReadIndex, d.Range, (&wire.ReadIndex{Newest: true}).Append(nil), time.Second, done)
 	}, done)
 }
 
@@ -193,7 +193,7 @@ func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
 // because a heartbeat response told it to. It then returns Busy, and createOn retries until the
 // deadline.
 func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
-	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, order, replicaTimeout, func(err error) {
+	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, t.encode(order), replicaTimeout, func(err error) {
 		if fault.KindOf(err) == fault.Busy && t.now < until {
 			t.after(pollInterval, func() { t.createOn(to, order, until, done) })
 			return
@@ -240,7 +240,7 @@ func (t *term) callReplicas(
 func (t *term) removeReplica(
 	d *base.RangeDescriptor, r base.ReplicaDescriptor, timeout time.Duration, done func(error),
 ) {
-	t.call(r.Node, wire.MethodReplicaRemove, d.Range, &wire.ReplicaRemove{Range: d.Range, Replica: r.Replica},
+	t.call(r.Node, wire.MethodReplicaRemove, d.Range, t.encode(&wire.ReplicaRemove{Range: d.Range, Replica: r.Replica}),
 		timeout, done)
 }
 

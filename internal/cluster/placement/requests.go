@@ -22,16 +22,17 @@ type request struct {
 	sawRestore clock.Mono // when the request first found its range being restored
 	deadline   clock.Mono // when the caller stops waiting; 0 for no deadline
 	serialized bool       // the request runs only after all earlier catalogue writes have finished
+	encoding   uint32     // the feature level for which the response is encoded
 	do         func(t *term, r *request)
 	done       rpc.Done
 }
 
-func (r *request) respond(reply wire.Body, err error) {
+func (r *request) respond(reply wire.Control, err error) {
 	if err != nil {
 		r.done(nil, err)
 		return
 	}
-	r.done(reply.Append(nil), nil)
+	r.done(wire.Encode(r.encoding, reply), nil)
 }
 
 // handle registers the handler of an RPC method. If the argument `waits` is true, each request runs
@@ -40,7 +41,9 @@ func (p *Placement) handle(
 	m wire.Method, waits bool, do func(t *term, r *request, from base.NodeID, body []byte) error,
 ) {
 	p.opts.Peers.Handle(m, func(from base.NodeID, c *wire.Call, done rpc.Done) {
-		r := &request{deadline: p.opts.Peers.Deadline(c), serialized: waits, done: done}
+		r := &request{
+			deadline: p.opts.Peers.Deadline(c), serialized: waits, encoding: wire.EncodedFor(c.Body), done: done,
+		}
 		r.do = func(t *term, r *request) {
 			if err := do(t, r, from, c.Body); err != nil {
 				r.respond(nil, err)
@@ -83,7 +86,7 @@ func (p *Placement) later(do func(t *term)) {
 // possibly later.
 func (t *term) request(r *request, from base.NodeID, body []byte) error {
 	req := &wire.PlacementRequest{}
-	if err := req.Decode(body); err != nil {
+	if err := wire.Decode(body, req); err != nil {
 		return err
 	}
 	switch {
@@ -103,8 +106,8 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 		return t.split(r, req.Split, observe.SplitByCommand)
 	case req.Merge != nil:
 		return t.merges.request(r, req.Merge)
-	case len(req.Automatic) > 0:
-		return t.merges.markAutomatic(r, req.Automatic)
+	case req.Automatic != nil:
+		return t.merges.markAutomatic(r, req.Automatic.Keys)
 	case req.Move != nil:
 		return t.operators.orderMove(r, *req.Move)
 	case req.CancelMove != 0:

@@ -217,7 +217,7 @@ func TestReplicasAreCreatedInParallel(t *testing.T) {
 	asked := func(campaign bool) (nodes []base.NodeID) {
 		for _, s := range net.calls(wire.MethodReplicaCreate) {
 			var m wire.ReplicaCreate
-			if err := m.Decode(s.call.Body); err != nil {
+			if err := wire.Decode(s.call.Body, &m); err != nil {
 				t.Fatal(err)
 			}
 			if m.Campaign == campaign {

@@ -24,7 +24,7 @@ import (
 // about a recent split.
 func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.EndRanges
-	if err := m.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &m); err != nil {
 		done(nil, err)
 		return
 	}
@@ -46,7 +46,7 @@ func (h handlers) endRanges(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			})
 		}
 	}
-	done(ended.Append(nil), nil)
+	done(wire.Encode(wire.EncodedFor(c.Body), &ended), nil)
 }
 
 // close proposes a command that makes a range reject new writes. It does not wait for the result,

@@ -151,7 +151,7 @@ func (h handlers) clockSample(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 func (h handlers) create(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.opts.After(0, func() {
 		var m wire.ReplicaCreate
-		err := m.Decode(c.Body)
+		err := wire.Decode(c.Body, &m)
 		if err == nil {
 			err = h.store.CreateReplica(m.Descriptor, m.AsOf)
 		}
@@ -165,7 +165,7 @@ func (h handlers) create(_ base.NodeID, c *wire.Call, done rpc.Done) {
 func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	h.store.opts.After(0, func() {
 		var m wire.ReplicaRemove
-		err := m.Decode(c.Body)
+		err := wire.Decode(c.Body, &m)
 		if err == nil {
 			err = h.store.RemoveReplica(m.Range, m.Replica)
 		}
@@ -177,7 +177,7 @@ func (h handlers) remove(_ base.NodeID, c *wire.Call, done rpc.Done) {
 // recorded that it has stopped. The chain cannot accept writes until this step is complete.
 func (h handlers) fence(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.Fence
-	err := m.Decode(c.Body)
+	err := wire.Decode(c.Body, &m)
 	if err == nil {
 		err = h.store.Post(c.Range, replica.Fence{Epoch: m.Epoch})
 	}
@@ -236,7 +236,7 @@ func (h handlers) splitKey(_ base.NodeID, c *wire.Call, done rpc.Done) {
 
 func (h handlers) snapshotRequest(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	item := &replica.SnapshotRequest{Done: func(err error) { done(nil, err) }}
-	if err := item.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &item.SnapshotRequest); err != nil {
 		done(nil, err)
 		return
 	}

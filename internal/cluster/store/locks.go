@@ -11,7 +11,7 @@ import (
 // locks returns the oldest transaction locks in the ranges that this node leads.
 func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.LocksRequest)
-	if err := req.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, req); err != nil {
 		done(nil, err)
 		return
 	}
@@ -31,7 +31,7 @@ func (h handlers) locks(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			}
 		}
 		found.trim()
-		done(found.Append(nil), nil)
+		done(wire.Encode(wire.EncodedFor(c.Body), &found.Locks), nil)
 	})
 }
 
@@ -68,7 +68,7 @@ func (o *oldestLocks) trim() { o.List = wire.Oldest(o.List, o.limit) }
 // node leads. A part is the portion of a two-phase transaction that falls into one range.
 func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	req := new(wire.PartsRequest)
-	if err := req.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, req); err != nil {
 		done(nil, err)
 		return
 	}
@@ -89,6 +89,6 @@ func (h handlers) parts(_ base.NodeID, c *wire.Call, done rpc.Done) {
 				reply.List[i] = wire.Part{Range: v.Descriptor.Range, State: rec.State, Parts: rec.Parts}
 			}
 		}
-		done(reply.Append(nil), nil)
+		done(wire.Encode(wire.EncodedFor(c.Body), &reply), nil)
 	})
 }

@@ -17,13 +17,13 @@ func TestLocksHandlerReportsOldestLocks(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	c.found()
 	leader := c.leader(base.DefaultRange)
-	call := func(m wire.Method, req, reply wire.Body) {
+	call := func(m wire.Method, req, reply wire.Control) {
 		t.Helper()
 		b, err := await(t, func(done func([]byte, error)) {
-			leader.peers.Call(leader.id, m, 0, req.Append(nil), patience, done)
+			leader.peers.Call(leader.id, m, 0, wire.Encode(command.Level, req), patience, done)
 		})
 		if err == nil {
-			err = reply.Decode(b)
+			err = wire.Decode(b, reply)
 		}
 		if err != nil {
 			t.Fatal(err)

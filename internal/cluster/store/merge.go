@@ -17,7 +17,7 @@ import (
 // crash. It then durably has the left replica, and a right replica that is frozen for it.
 func (h handlers) confirmFreeze(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var m wire.ConfirmFreeze
-	if err := m.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &m); err != nil {
 		done(nil, err)
 		return
 	}

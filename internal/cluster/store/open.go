@@ -190,8 +190,8 @@ func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescripto
 	req := wire.SnapshotRequest{Replica: own.Replica, Instance: s.opts.Instance}
 	for _, r := range slices.Backward(d.Replicas) {
 		if r.Role == base.RoleServing {
-			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, req.Append(nil), s.opts.ElectionTimeout(),
-				func([]byte, error) {})
+			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, wire.Encode(s.Level(), &req),
+				s.opts.ElectionTimeout(), func([]byte, error) {})
 			break
 		}
 	}

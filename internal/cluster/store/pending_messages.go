@@ -100,8 +100,8 @@ func (h handlers) missingReplica(m *replication.Message) {
 		return
 	}
 	req := wire.SnapshotRequest{Replica: m.To, Instance: s.opts.Instance}
-	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, req.Append(nil), s.opts.ElectionTimeout(),
-		func([]byte, error) {})
+	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, wire.Encode(s.Level(), &req),
+		s.opts.ElectionTimeout(), func([]byte, error) {})
 }
 
 // mayBegin returns an error if this node has a tombstone for the given replica. Such a replica was

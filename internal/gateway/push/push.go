@@ -97,7 +97,7 @@ func New(o Options) *Pusher {
 // sender says nothing about the sender of its successor.
 func (p *Pusher) handleStatus(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	var req wire.PushStatusRequest
-	if err := req.Decode(c.Body); err != nil {
+	if err := wire.Decode(c.Body, &req); err != nil {
 		done(nil, err)
 		return
 	}
@@ -112,7 +112,7 @@ func (p *Pusher) handleStatus(_ base.NodeID, c *wire.Call, done rpc.Done) {
 			status = m.status()
 		}
 		p.mu.Unlock()
-		done(status.Append(nil), nil)
+		done(wire.Encode(wire.EncodedFor(c.Body), &status), nil)
 	})
 }
 
@@ -295,7 +295,7 @@ func (p *Pusher) Await(ctx context.Context, g *catalogue.Group) error {
 func (p *Pusher) Status(ctx context.Context, g *catalogue.Group) (status wire.PushStatus, err error) {
 	ctx, cancel := p.opts.Router.WithTimeout(ctx)
 	defer cancel()
-	body := (&wire.PushStatusRequest{Topic: g.Topic, Group: g.ID}).Append(nil)
+	body := wire.Encode(p.opts.Store.Level(), &wire.PushStatusRequest{Topic: g.Topic, Group: g.ID})
 	var reply []byte
 	q := &router.Request{Span: base.PointSpan(firstPartition(g.Topic))}
 	q.Task = router.Attempt(func(q *router.Request) {
@@ -307,7 +307,7 @@ func (p *Pusher) Status(ctx context.Context, g *catalogue.Group) (status wire.Pu
 	if err := p.opts.Router.Do(ctx, q); err != nil {
 		return status, err
 	}
-	err = status.Decode(reply)
+	err = wire.Decode(reply, &status)
 	return status, err
 }
 

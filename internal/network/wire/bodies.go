@@ -8,7 +8,8 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Body is the payload of a Call or a Reply. Its concrete type depends on the method.
+// Body is the payload of a frequent Call or Reply, with a hand-written encoding. Its concrete type
+// depends on the method. The others have a Control.
 //
 // Append appends the encoding to b. Decode decodes all of b into the receiver, which must be a zero
 // value. The decoded byte slices share memory with b. Decode returns a Corrupt error for any input

@@ -11,14 +11,28 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 	"github.com/almanacdb/almanac/internal/test/property"
 )
 
-// bodyGens makes every kind of body. A new Body belongs here.
-func bodyGens() map[string]*rapid.Generator[Body] {
-	return map[string]*rapid.Generator[Body]{
+// payload is a Body or a Control.
+type payload any
+
+// encode encodes a payload for a feature level, which matters only for a Control.
+func encode(level uint32, x payload) []byte {
+	if b, ok := x.(Body); ok {
+		return b.Append([]byte("prefix"))[len("prefix"):]
+	}
+	return Encode(level, x.(Control))
+}
+
+var levels = []uint32{command.ProtobufLevel - 1, command.ProtobufLevel}
+
+// bodyGens makes every kind of payload. A new Body or Control belongs here.
+func bodyGens() map[string]*rapid.Generator[payload] {
+	return map[string]*rapid.Generator[payload]{
 		"ReadIndex":         bodies[ReadIndex](),
 		"ReadIndexReply":    bodies[ReadIndexReply](),
 		"Timestamps":        bodies[Timestamps](),
@@ -68,13 +82,13 @@ func bodyGens() map[string]*rapid.Generator[Body] {
 		"KeyLeases":         bodies[KeyLeases](),
 		"PlacementReply":    placementReplies,
 		"PlacementRequest":  placementGen,
-		"SessionEnd": rapid.Custom(func(t *rapid.T) Body {
+		"SessionEnd": rapid.Custom(func(t *rapid.T) payload {
 			return &SessionEnd{Fault: faultGen.Draw(t, "fault")}
 		}),
 	}
 }
 
-var placementGen = rapid.Custom(func(t *rapid.T) Body {
+var placementGen = rapid.Custom(func(t *rapid.T) payload {
 	switch rapid.IntRange(adminCreateTopic, adminAutomatic).Draw(t, "request") {
 	case adminCreateTopic:
 		return &PlacementRequest{CreateTopic: new(rapid.Make[CreateTopic]().Draw(t, "topic"))}
@@ -91,7 +105,8 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 	case adminMerge:
 		return &PlacementRequest{Merge: new(rapid.Make[Merge]().Draw(t, "merge"))}
 	case adminAutomatic:
-		return &PlacementRequest{Automatic: rapid.SliceOfN(rapid.SliceOfN(rapid.Byte(), 1, 4), 1, 3).Draw(t, "keys")}
+		keys := rapid.SliceOfN(rapid.SliceOfN(rapid.Byte(), 1, 4), 1, 3).Draw(t, "keys")
+		return &PlacementRequest{Automatic: &Boundaries{keys}}
 	case adminNodeOrder:
 		return &PlacementRequest{
 			NodeOrder: &NodeOrder{
@@ -148,7 +163,7 @@ var placementGen = rapid.Custom(func(t *rapid.T) Body {
 
 // placementReplies draws replies. Their reports are not those of nodes, which say by which rights
 // they go.
-var placementReplies = rapid.Custom(func(t *rapid.T) Body {
+var placementReplies = rapid.Custom(func(t *rapid.T) payload {
 	r := bodies[PlacementReply]().Draw(t, "body").(*PlacementReply)
 	for i := range r.Reports {
 		r.Reports[i].Heartbeat.Permissions = 0
@@ -162,13 +177,10 @@ var placementReplies = rapid.Custom(func(t *rapid.T) Body {
 	return r
 })
 
-func bodies[T any, P interface {
-	*T
-	Body
-}]() *rapid.Generator[Body] {
-	return rapid.Custom(func(t *rapid.T) Body {
+func bodies[T any]() *rapid.Generator[payload] {
+	return rapid.Custom(func(t *rapid.T) payload {
 		v := rapid.MakeCustom[T](records).Draw(t, "body")
-		return P(&v)
+		return &v
 	})
 }
 
@@ -194,15 +206,14 @@ var records = func() rapid.MakeConfig {
 	return rapid.MakeConfig{Types: types}
 }()
 
-func fresh(b Body) Body { return reflect.New(reflect.TypeOf(b).Elem()).Interface().(Body) }
+func fresh(b payload) payload { return reflect.New(reflect.TypeOf(b).Elem()).Interface() }
 
 func TestBodiesRoundTrip(t *testing.T) {
 	for name, gen := range bodyGens() {
 		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			want := gen.Draw(t, "body")
-			b := want.Append([]byte("prefix"))
 			got := fresh(want)
-			if err := got.Decode(b[len("prefix"):]); err != nil {
+			if err := decode(encode(rapid.SampledFrom(levels).Draw(t, "level"), want), got); err != nil {
 				t.Fatal(err)
 			}
 			normal(reflect.ValueOf(want))
@@ -242,17 +253,17 @@ func TestDecodeHandlesCorruptBodies(t *testing.T) {
 	for name, gen := range bodyGens() {
 		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			body := gen.Draw(t, "body")
-			whole := body.Append(nil)
+			whole := encode(levels[0], body)
 			// Some fields stand at the end because released versions do not send them, so less or
 			// more may be a whole message, too.
 			cut := rapid.IntRange(0, len(whole)-1).Draw(t, "cut")
 			for _, other := range [][]byte{whole[:cut], append(whole[:len(whole):len(whole)], 0)} {
-				if m := fresh(body); m.Decode(other) == nil && !bytes.Equal(m.Append(nil), other) {
+				if m := fresh(body); decode(other, m) == nil && !bytes.Equal(encode(levels[0], m), other) {
 					t.Fatalf("%d bytes of a message of %d were accepted", len(other), len(whole))
 				}
 			}
-			wantCorrupt(t, fresh(body).Decode(mutate(t, mutate(t, whole))))
-			wantCorrupt(t, fresh(body).Decode(rapid.SliceOf(rapid.Byte()).Draw(t, "garbage")))
+			wantCorrupt(t, decode(mutate(t, mutate(t, whole)), fresh(body)))
+			wantCorrupt(t, decode(rapid.SliceOf(rapid.Byte()).Draw(t, "garbage"), fresh(body)))
 		}))
 	}
 }

@@ -44,15 +44,25 @@ func FuzzDecodeMessages(f *testing.F) {
 	})
 }
 
+func decode(b []byte, x payload) error {
+	if body, ok := x.(Body); ok {
+		return body.Decode(b)
+	}
+	if old, ok := x.(positional); ok && EncodedFor(b) == 0 {
+		return old.decodePositional(b)
+	}
+	return Decode(b, x.(Control))
+}
+
 // The bodies of calls and replies come from other nodes. bodyGens lists all their types.
 func FuzzDecodeBody(f *testing.F) {
 	gens := bodyGens()
 	names := slices.Sorted(maps.Keys(gens))
-	empty := make([]Body, len(names))
+	empty := make([]payload, len(names))
 	for kind, name := range names {
 		for i := range seeds {
 			b := gens[name].Example(i)
-			f.Add(byte(kind), b.Append(nil))
+			f.Add(byte(kind), encode(levels[i%2], b))
 			empty[kind] = fresh(b)
 		}
 	}
@@ -62,7 +72,7 @@ func FuzzDecodeBody(f *testing.F) {
 		}
 		x := fresh(empty[kind])
 		var err error
-		fuzztest.Bounded(t, len(b), func() { err = x.Decode(b) })
+		fuzztest.Bounded(t, len(b), func() { err = decode(b, x) })
 		if err != nil {
 			if k := fault.KindOf(err); k != fault.Corrupt && k != fault.Unimplemented {
 				t.Errorf("%s: got %v", names[kind], err)
@@ -70,7 +80,7 @@ func FuzzDecodeBody(f *testing.F) {
 			return
 		}
 		again := fresh(x)
-		err = again.Decode(x.Append(nil))
+		err = decode(encode(EncodedFor(b), x), again)
 		if err != nil || !reflect.DeepEqual(again, x) {
 			t.Errorf("%x is %s %+v, then %+v, %v", b, names[kind], x, again, err)
 		}

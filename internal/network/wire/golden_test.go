@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
@@ -33,7 +34,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		b := fresh(gen.Example(0))
 		if name != "PlacementRequest" {
 			fuzztest.Fill(b, slices.Concat(level4, level5)...)
-			encodings[name] = b.Append(nil)
+			encodings[name] = encode(levels[0], b)
 			continue
 		}
 		all := new(PlacementRequest)
@@ -41,17 +42,17 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
 			if one := new(PlacementRequest); field.Name != "Of" && !slices.Contains(level4, name+"."+field.Name) {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
-				encodings[name+"."+field.Name] = one.Append(nil)
+				encodings[name+"."+field.Name] = encode(levels[0], one)
 			}
 		}
 	}
 	changed := &ReadRequest{Reads: []Read{{Options: mvcc.RangeOptions{Changed: true, MinMod: 2}}}}
 	encodings["ReadRequest.Changed"] = changed.Append(nil)
-	for name, b := range map[string]Body{
+	for name, b := range map[string]payload{
 		"EventRead.Schedules": new(EventRead), "EventReadReply.Schedules": new(EventReadReply),
 	} {
 		fuzztest.Fill(b, level5...)
-		encodings[name] = b.Append(nil)
+		encodings[name] = encode(levels[0], b)
 	}
 	open := new(SessionOpen)
 	fuzztest.Fill(open)
@@ -59,12 +60,12 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	encodings["SessionOpen.NoWindow"] = open.Append(nil)
 	encodings["SessionOpened.NoWindow"] = (&SessionOpened{Next: 2, Pause: 3}).Append(nil)
 	push := catalogue.Push{URL: "u", Secret: "s"}
-	encodings["CreateGroup.Push"] = (&PlacementRequest{CreateGroup: &CreateGroup{Push: push}}).Append(nil)
-	encodings["Group.Push"] = (&PlacementRequest{SetGroup: &catalogue.Group{Push: push}}).Append(nil)
-	for name, b := range map[string]Body{
+	encodings["CreateGroup.Push"] = encode(levels[0], &PlacementRequest{CreateGroup: &CreateGroup{Push: push}})
+	encodings["Group.Push"] = encode(levels[0], &PlacementRequest{SetGroup: &catalogue.Group{Push: push}})
+	for name, b := range map[string]payload{
 		"PlacementRequest.Usage":     &PlacementRequest{Usage: true},
 		"PlacementRequest.Merge":     &PlacementRequest{Merge: &Merge{Key: []byte("k"), Right: 2, OnlyWait: true}},
-		"PlacementRequest.Automatic": &PlacementRequest{Automatic: [][]byte{[]byte("k")}},
+		"PlacementRequest.Automatic": &PlacementRequest{Automatic: &Boundaries{[][]byte{[]byte("k")}}},
 		"PlacementReply.Usage":       &PlacementReply{Usage: []allocator.Usage{{Keyspace: 2, Live: 3}}},
 		"AlterKeyspace.Quota":        &PlacementRequest{AlterKeyspace: &AlterKeyspace{Quota: new(uint64(2))}},
 		"HeartbeatReply.Quotas":      &HeartbeatReply{Quotas: &Quotas{Full: []FullKeyspace{{2, "k"}}}},
@@ -74,7 +75,13 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"EventReadReply.NextSeqs":    &EventReadReply{NextSeqs: []uint64{0, 300}},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {
-		encodings[name] = b.Append(nil)
+		encodings[name] = encode(levels[0], b)
+	}
+	for name, gen := range bodyGens() {
+		if x, ok := fresh(gen.Example(0)).(Control); ok {
+			fuzztest.Fill(x)
+			encodings["protobuf "+name] = Encode(command.ProtobufLevel, x)
+		}
 	}
 	fuzztest.Golden(t, "testdata/bodies.txt", "raise protocolVersion in internal/network/transport if a released "+
 		"version speaks it; then run this test with -rewrite", *rewrite, encodings)

@@ -23,7 +23,7 @@ func TestHeartbeatWithoutChangesIsSmall(t *testing.T) {
 	for i := range base.RangeID(MaxRemoved) {
 		h.Removed = append(h.Removed, ReplicaRemove{Range: 1_000_000 + i, Replica: 100_000})
 	}
-	if n := len(h.Append(nil)); n > 1024 {
+	if n := len(Encode(levels[0], h)); n > 1024 {
 		t.Errorf("it has %d bytes", n)
 	} else {
 		t.Logf("it has %d bytes", n)
@@ -40,7 +40,7 @@ func TestHeartbeatReportsAnEndedLog(t *testing.T) {
 	for _, load := range []uint64{0, 5} {
 		sent := allocator.Replica{Next: base.NoProtocol, Load: load}
 		var got Heartbeat
-		err := got.Decode((&Heartbeat{Replicas: []allocator.Replica{sent}}).Append(nil))
+		err := Decode(Encode(levels[0], &Heartbeat{Replicas: []allocator.Replica{sent}}), &got)
 		if err != nil || got.Replicas[0] != sent {
 			t.Errorf("sent %+v, decoded %+v: %v", sent, got.Replicas, err)
 		}

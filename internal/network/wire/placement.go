@@ -6,13 +6,13 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/invariant"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
-	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-// PlacementRequest is the body of MethodPlacement; exactly one field is set.
+// PlacementRequest is the body of MethodPlacement; exactly one field besides Of is set.
 type PlacementRequest struct {
 	CreateTopic    *CreateTopic
 	AlterTopic     *AlterTopic
@@ -50,42 +50,39 @@ type PlacementRequest struct {
 	// checks whether the cluster's nodes can satisfy these placement constraints; fails with
 	// Invalid if not
 	Fits *Place
-	// Automatic lists the logical keys of restored range boundaries that may merge automatically.
-	Automatic [][]byte
+	// Automatic lists restored range boundaries that may merge automatically.
+	Automatic *Boundaries
 }
 
-// Reads reports whether the request is read-only.
-func (x *PlacementRequest) Reads() bool {
-	return x.Reports || x.Survey || x.Problems || x.Operators || x.Settings || x.Chains || x.Chain != 0 ||
-		x.Fits != nil || x.Usage
-}
+// Boundaries lists the logical keys at which ranges start.
+type Boundaries struct{ Keys [][]byte }
 
-// RequiredLevel returns the name of the feature that the request uses, and the feature level that a
-// node needs to decode it. The name is for error messages. The level is 0 if every node can decode
-// the request.
-func (x *PlacementRequest) RequiredLevel() (what string, level uint32) {
-	switch {
-	case x.Merge != nil || len(x.Automatic) > 0:
-		return "merges of ranges", command.MergeLevel
-	case x.CreateKeyspace != nil && x.CreateKeyspace.Quota != nil ||
-		x.AlterKeyspace != nil && x.AlterKeyspace.Quota != nil:
-		return "quotas of keyspaces", command.LimitsLevel
-	case x.ChangeAccess != nil && x.ChangeAccess.setsRates():
-		return "rate limits of users", command.LimitsLevel
-	case x.CreateKeyspace != nil && x.CreateKeyspace.History != nil ||
-		x.AlterKeyspace != nil && x.AlterKeyspace.History != nil:
-		return "keyspaces with automatic garbage collection of old versions", command.HistoryLevel
-	case x.ChangeAccess != nil:
-		return "access control", command.AccessLevel
-	case x.OpenRestored != nil || x.Fits != nil:
-		return "backups", command.LoadLevel
+// Effect reports whether the request changes the cluster, and whether it may be repeated after an
+// unknown outcome.
+func (x *PlacementRequest) Effect() (writes, idempotent bool) {
+	m, v := bindingOf(x)
+	f := m.chosen(v)
+	if f == nil {
+		invariant.Violated("a request to placement must have one field set")
 	}
-	return "", 0
+	return !f.reads, f.reads || f.idempotent
+}
+
+// checkVerbs rejects an order that the placement service could not interpret.
+func (x *PlacementRequest) checkVerbs() error {
+	if o := x.NodeOrder; o != nil && (o.Do == 0 || o.Do > RemoveNode) {
+		return fault.New(fault.Corrupt, "unknown node operation %d", o.Do)
+	}
+	if o := x.ChainOrder; o != nil &&
+		(o.Do == 0 || o.Do > allocator.ShortenChain || o.Do != allocator.ReorderChain && len(o.Nodes) != 1) {
+		return fault.New(fault.Corrupt, "chain operation %d is unknown, or does not take %d nodes", o.Do, len(o.Nodes))
+	}
+	return nil
 }
 
 // PlacementReply is the response to a PlacementRequest.
 type PlacementReply struct {
-	Usage     []allocator.Usage // if it is set, no other field is
+	Usage     []allocator.Usage
 	Topic     *catalogue.Topic
 	Keyspace  *catalogue.Keyspace
 	Created   bool   // the topic or keyspace did not exist before

@@ -16,7 +16,14 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
-// This file has the positional encoding of control messages.
+// This file has the encoding of control messages below command.ProtobufLevel. It is frozen, and
+// does not encode later fields. Delete it, and the two uses of `positional`, once a rolling upgrade
+// can no longer start below that level.
+
+type positional interface {
+	appendPositional(b []byte) []byte
+	decodePositional(b []byte) error
+}
 
 func (c *LimitsChange) append(b []byte) []byte {
 	for _, n := range []*int64{c.MaxHorizonMS, c.DedupWindowMS, c.RetentionMS} {
@@ -89,8 +96,7 @@ const (
 	adminAutomatic
 )
 
-// Append implements Body. It panics if x is empty.
-func (x *PlacementRequest) Append(b []byte) []byte {
+func (x *PlacementRequest) appendPositional(b []byte) []byte {
 	switch {
 	case x.CreateTopic != nil:
 		t := x.CreateTopic
@@ -119,8 +125,8 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 		return binary.AppendUvarint(codec.AppendBytes(append(b, adminSplit), x.Split.Key), x.Split.SpanEpoch)
 	case x.Merge != nil:
 		return x.Merge.append(append(b, adminMerge))
-	case len(x.Automatic) > 0:
-		return codec.AppendList(append(b, adminAutomatic), x.Automatic,
+	case x.Automatic != nil:
+		return codec.AppendList(append(b, adminAutomatic), x.Automatic.Keys,
 			func(b []byte, key *[]byte) []byte { return codec.AppendBytes(b, *key) })
 	case x.NodeOrder != nil:
 		return append(binary.AppendUvarint(append(b, adminNodeOrder), uint64(x.NodeOrder.Node)), byte(x.NodeOrder.Do))
@@ -166,8 +172,7 @@ func (x *PlacementRequest) Append(b []byte) []byte {
 	return b
 }
 
-// Decode implements Body.
-func (x *PlacementRequest) Decode(b []byte) error {
+func (x *PlacementRequest) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	switch kind := d.Byte(); kind {
 	case adminCreateTopic:
@@ -211,8 +216,8 @@ func (x *PlacementRequest) Decode(b []byte) error {
 	case adminMerge:
 		x.Merge = readMerge(&d)
 	case adminAutomatic:
-		x.Automatic = codec.List(&d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() })
-		if len(x.Automatic) == 0 {
+		x.Automatic = &Boundaries{codec.List(&d, 1, func(d *codec.Reader, key *[]byte) { *key = d.Bytes() })}
+		if len(x.Automatic.Keys) == 0 {
 			d.Fail("the list of automatic boundaries must not be empty")
 		}
 	case adminMove:
@@ -254,8 +259,7 @@ func (x *PlacementRequest) Decode(b []byte) error {
 	return d.End("PlacementRequest")
 }
 
-// Append implements Body.
-func (x *PlacementReply) Append(b []byte) []byte {
+func (x *PlacementReply) appendPositional(b []byte) []byte {
 	b = appendOptional(b, x.Topic, catalogue.AppendTopic)
 	b = appendOptional(b, x.Keyspace, catalogue.AppendKeyspace)
 	b = codec.AppendBytes(codec.AppendBool(b, x.Created), x.Pending)
@@ -358,8 +362,7 @@ func appendNodeID(b []byte, n *base.NodeID) []byte { return binary.AppendUvarint
 
 func readNodeID(d *codec.Reader, n *base.NodeID) { *n = base.NodeID(d.Uvarint()) }
 
-// Decode implements Body.
-func (x *PlacementReply) Decode(b []byte) error {
+func (x *PlacementReply) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic = readOptional(&d, catalogue.ReadTopic)
 	x.Keyspace = readOptional(&d, catalogue.ReadKeyspace)
@@ -403,8 +406,7 @@ func readOptional[T any](d *codec.Reader, one func(*codec.Reader, *T)) *T {
 	return x
 }
 
-// Append implements Body.
-func (x *Heartbeat) Append(b []byte) []byte {
+func (x *Heartbeat) appendPositional(b []byte) []byte {
 	if b = x.append(b); x.Permissions != 0 { // nodes below feature level command.AccessLevel cannot decode Permissions
 		b = binary.AppendUvarint(b, x.Permissions)
 	}
@@ -424,8 +426,7 @@ func (x *Heartbeat) append(b []byte) []byte {
 	return codec.AppendBool(codec.AppendList(b, x.Removed, appendRemove), x.Stopping)
 }
 
-// Decode implements Body.
-func (x *Heartbeat) Decode(b []byte) error {
+func (x *Heartbeat) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.read(&d)
 	x.Permissions = readPermissionsVersion(&d)
@@ -554,8 +555,7 @@ func decodeReplica(d *codec.Reader, r *allocator.Replica) {
 	}
 }
 
-// Append implements Body.
-func (x *HeartbeatReply) Append(b []byte) []byte {
+func (x *HeartbeatReply) appendPositional(b []byte) []byte {
 	b = codec.AppendRange(codec.AppendList(b, x.Nodes, codec.AppendNode), &x.System)
 	b = codec.AppendList(b, x.Create, codec.AppendRange)
 	b = codec.AppendList(b, x.Remove, appendRemove)
@@ -586,10 +586,9 @@ func appendRangeID(b []byte, r *base.RangeID) []byte { return binary.AppendUvari
 
 func readRangeID(d *codec.Reader, r *base.RangeID) { *r = base.RangeID(d.Uvarint()) }
 
-func appendRemove(b []byte, r *ReplicaRemove) []byte { return r.Append(b) }
+func appendRemove(b []byte, r *ReplicaRemove) []byte { return r.appendPositional(b) }
 
-// Decode implements Body.
-func (x *HeartbeatReply) Decode(b []byte) error {
+func (x *HeartbeatReply) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Nodes = codec.List(&d, codec.MinNode, (*codec.Reader).Node)
 	d.Range(&x.System)
@@ -776,37 +775,31 @@ func readMerge(d *codec.Reader) *Merge {
 	return &Merge{Key: d.Bytes(), Right: base.RangeID(d.Uvarint()), OnlyWait: d.Bool()}
 }
 
-// Append implements Body.
-func (x *ConfirmFreeze) Append(b []byte) []byte {
+func (x *ConfirmFreeze) appendPositional(b []byte) []byte {
 	return codec.AppendNumbers(b, uint64(x.Left), x.SpanEpoch, x.ConfigEpoch)
 }
 
-// Decode implements Body.
-func (x *ConfirmFreeze) Decode(b []byte) error {
+func (x *ConfirmFreeze) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Left, x.SpanEpoch, x.ConfigEpoch = base.RangeID(d.Uvarint()), d.Uvarint(), d.Uvarint()
 	return d.End("ConfirmFreeze")
 }
 
-// Append implements Body.
-func (x *EndRanges) Append(b []byte) []byte {
+func (x *EndRanges) appendPositional(b []byte) []byte {
 	return codec.AppendBool(codec.AppendSpan(b, x.Span), x.Close)
 }
 
-// Decode implements Body.
-func (x *EndRanges) Decode(b []byte) error {
+func (x *EndRanges) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Span, x.Close = d.Span(), d.Bool()
 	return d.End("EndRanges")
 }
 
-// Append implements Body.
-func (x *RangesEnded) Append(b []byte) []byte {
+func (x *RangesEnded) appendPositional(b []byte) []byte {
 	return codec.AppendSpans(b, x.Spans)
 }
 
-// Decode implements Body.
-func (x *RangesEnded) Decode(b []byte) error {
+func (x *RangesEnded) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Spans = d.Spans()
 	return d.End("RangesEnded")
@@ -847,8 +840,7 @@ func readSurvey(d *codec.Reader, s *allocator.Survey) {
 	s.Next = d.Bytes()
 }
 
-// Append implements Body.
-func (x *Stats) Append(b []byte) []byte {
+func (x *Stats) appendPositional(b []byte) []byte {
 	b = codec.AppendList(binary.AppendVarint(b, x.Step), x.Series, func(b []byte, s *Series) []byte {
 		b = codec.AppendBool(codec.AppendBytes(b, s.Metric), s.IsMax)
 		return codec.AppendList(b, s.Points, func(b []byte, p *uint64) []byte { return binary.AppendUvarint(b, *p) })
@@ -859,8 +851,7 @@ func (x *Stats) Append(b []byte) []byte {
 	})
 }
 
-// Decode implements Body.
-func (x *Stats) Decode(b []byte) error {
+func (x *Stats) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Step = d.Varint()
 	x.Series = codec.List(&d, 3, func(d *codec.Reader, s *Series) {
@@ -874,39 +865,33 @@ func (x *Stats) Decode(b []byte) error {
 	return d.End("Stats")
 }
 
-// Append implements Body.
-func (x *Problems) Append(b []byte) []byte {
+func (x *Problems) appendPositional(b []byte) []byte {
 	return codec.AppendList(b, x.Texts, func(b []byte, text *string) []byte { return codec.AppendBytes(b, *text) })
 }
 
-// Decode implements Body.
-func (x *Problems) Decode(b []byte) error {
+func (x *Problems) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Texts = codec.List(&d, 1, func(d *codec.Reader, text *string) { *text = d.Text() })
 	return d.End("Problems")
 }
 
-// Append implements Body.
-func (x *GroupHourRequest) Append(b []byte) []byte {
+func (x *GroupHourRequest) appendPositional(b []byte) []byte {
 	return codec.AppendBytes(codec.AppendBytes(b, x.Topic), x.Group)
 }
 
-// Decode implements Body.
-func (x *GroupHourRequest) Decode(b []byte) error {
+func (x *GroupHourRequest) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.Group = d.Text(), d.Text()
 	return d.End("GroupHourRequest")
 }
 
-// Append implements Body.
-func (x *GroupHour) Append(b []byte) []byte {
+func (x *GroupHour) appendPositional(b []byte) []byte {
 	return codec.AppendList(binary.AppendVarint(b, x.Minute), x.Minutes, func(b []byte, m *GroupMinute) []byte {
 		return codec.AppendNumbers(b, uint64(m.Delivered), uint64(m.Acked), uint64(m.Lag), uint64(m.LateMS))
 	})
 }
 
-// Decode implements Body.
-func (x *GroupHour) Decode(b []byte) error {
+func (x *GroupHour) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Minute = d.Varint()
 	x.Minutes = codec.List(&d, 4, func(d *codec.Reader, m *GroupMinute) {
@@ -915,29 +900,25 @@ func (x *GroupHour) Decode(b []byte) error {
 	return d.End("GroupHour")
 }
 
-// Append implements Body.
-func (x *LocksRequest) Append(b []byte) []byte {
+func (x *LocksRequest) appendPositional(b []byte) []byte {
 	b = codec.AppendSpans(b, x.Spans)
 	return codec.AppendNumbers(b, uint64(x.Range), uint64(x.Before), uint64(x.Limit))
 }
 
-// Decode implements Body.
-func (x *LocksRequest) Decode(b []byte) error {
+func (x *LocksRequest) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Spans = d.Spans()
 	x.Range, x.Before, x.Limit = base.RangeID(d.Uvarint()), base.Timestamp(d.Uvarint()), d.Uint32()
 	return d.End("LocksRequest")
 }
 
-// Append implements Body.
-func (x *Locks) Append(b []byte) []byte {
+func (x *Locks) appendPositional(b []byte) []byte {
 	return codec.AppendList(codec.AppendNumbers(b, x.Total), x.List, func(b []byte, l *Lock) []byte {
 		return codec.AppendHolder(codec.AppendNumbers(b, uint64(l.Range), uint64(l.Kind)), &l.Holder)
 	})
 }
 
-// Decode implements Body.
-func (x *Locks) Decode(b []byte) error {
+func (x *Locks) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Total = d.Uvarint()
 	x.List = codec.List(&d, 38, func(d *codec.Reader, l *Lock) {
@@ -947,15 +928,13 @@ func (x *Locks) Decode(b []byte) error {
 	return d.End("Locks")
 }
 
-// Append implements Body.
-func (x *PartsRequest) Append(b []byte) []byte {
+func (x *PartsRequest) appendPositional(b []byte) []byte {
 	return codec.AppendList(b, x.Parts, func(b []byte, p *twophase.Probe) []byte {
 		return codec.AppendBytes(codec.AppendAttempt(b, p.Attempt), p.Anchor)
 	})
 }
 
-// Decode implements Body.
-func (x *PartsRequest) Decode(b []byte) error {
+func (x *PartsRequest) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Parts = codec.List(&d, 17, func(d *codec.Reader, p *twophase.Probe) {
 		p.Attempt, p.Anchor = d.Attempt(), d.Bytes()
@@ -963,15 +942,13 @@ func (x *PartsRequest) Decode(b []byte) error {
 	return d.End("PartsRequest")
 }
 
-// Append implements Body.
-func (x *Parts) Append(b []byte) []byte {
+func (x *Parts) appendPositional(b []byte) []byte {
 	return codec.AppendList(b, x.List, func(b []byte, p *Part) []byte {
 		return twophase.AppendParts(codec.AppendNumbers(b, uint64(p.Range), uint64(p.State)), p.Parts)
 	})
 }
 
-// Decode implements Body.
-func (x *Parts) Decode(b []byte) error {
+func (x *Parts) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.List = codec.List(&d, 3, func(d *codec.Reader, p *Part) {
 		p.Range, p.State, p.Parts = base.RangeID(d.Uvarint()), twophase.State(d.Uvarint()), twophase.ReadParts(d)
@@ -979,65 +956,55 @@ func (x *Parts) Decode(b []byte) error {
 	return d.End("Parts")
 }
 
-// Append implements Body.
-func (x *PushStatusRequest) Append(b []byte) []byte {
+func (x *PushStatusRequest) appendPositional(b []byte) []byte {
 	return codec.AppendNumbers(b, uint64(x.Topic), uint64(x.Group))
 }
 
-// Decode implements Body.
-func (x *PushStatusRequest) Decode(b []byte) error {
+func (x *PushStatusRequest) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Topic, x.Group = base.TopicID(d.Uvarint()), base.GroupID(d.Uvarint())
 	return d.End("PushStatusRequest")
 }
 
-// Append implements Body.
-func (x *PushStatus) Append(b []byte) []byte {
+func (x *PushStatus) appendPositional(b []byte) []byte {
 	b = binary.AppendUvarint(codec.AppendBool(b, x.Running), x.Version)
 	return codec.AppendBytes(binary.AppendVarint(b, x.SinceMS), x.Cause)
 }
 
-// Decode implements Body.
-func (x *PushStatus) Decode(b []byte) error {
+func (x *PushStatus) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Running, x.Version, x.SinceMS, x.Cause = d.Bool(), d.Uvarint(), d.Varint(), d.Text()
 	return d.End("PushStatus")
 }
 
-// Append implements Body.
-func (x *SnapshotRequest) Append(b []byte) []byte {
+func (x *SnapshotRequest) appendPositional(b []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.AppendUvarint(b, uint64(x.Replica)), uint64(x.Instance))
 }
 
-// Decode implements Body.
-func (x *SnapshotRequest) Decode(b []byte) error {
+func (x *SnapshotRequest) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Replica, x.Instance = base.ReplicaID(d.Uvarint()), d.Instance()
 	return d.End("SnapshotRequest")
 }
 
-// Append implements Body.
-func (x *BackupHold) Append(b []byte) []byte {
+func (x *BackupHold) appendPositional(b []byte) []byte {
 	return codec.AppendSpans(codec.AppendNumbers(b, x.Backup, uint64(x.DurationMS)), x.Exclude)
 }
 
-// Decode implements Body.
-func (x *BackupHold) Decode(b []byte) error {
+func (x *BackupHold) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Backup, x.DurationMS = d.Uvarint(), d.Uint32()
 	x.Exclude = d.Spans()
 	return d.End("BackupHold")
 }
 
-// Append implements Body.
-func (x *BackupHeld) Append(b []byte) []byte {
+func (x *BackupHeld) appendPositional(b []byte) []byte {
 	return codec.AppendList(b, x.Ranges, func(b []byte, r *HeldRange) []byte {
 		return codec.AppendBytes(codec.AppendSpan(binary.AppendUvarint(b, uint64(r.Range)), r.Span), r.Reason)
 	})
 }
 
-// Decode implements Body.
-func (x *BackupHeld) Decode(b []byte) error {
+func (x *BackupHeld) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Ranges = codec.List(&d, 4, func(d *codec.Reader, r *HeldRange) {
 		r.Range, r.Span, r.Reason = base.RangeID(d.Uvarint()), d.Span(), d.Text()
@@ -1045,18 +1012,17 @@ func (x *BackupHeld) Decode(b []byte) error {
 	return d.End("BackupHeld")
 }
 
-// Append implements Body.
-func (x *BackupTake) Append(b []byte) []byte { return codec.AppendNumbers(b, x.Backup, uint64(x.At)) }
+func (x *BackupTake) appendPositional(b []byte) []byte {
+	return codec.AppendNumbers(b, x.Backup, uint64(x.At))
+}
 
-// Decode implements Body.
-func (x *BackupTake) Decode(b []byte) error {
+func (x *BackupTake) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Backup, x.At = d.Uvarint(), base.Timestamp(d.Uvarint())
 	return d.End("BackupTake")
 }
 
-// Append implements Body.
-func (x *BackupTaken) Append(b []byte) []byte {
+func (x *BackupTaken) appendPositional(b []byte) []byte {
 	return codec.AppendList(binary.AppendUvarint(b, uint64(x.Pause)), x.Ranges, func(b []byte, r *SavedRange) []byte {
 		b = codec.AppendSpan(binary.AppendUvarint(b, uint64(r.Range)), r.Span)
 		b = codec.AppendNumbers(b, uint64(r.Keyspace), uint64(r.Topic), r.Applied.Index, r.Applied.Term,
@@ -1065,8 +1031,7 @@ func (x *BackupTaken) Append(b []byte) []byte {
 	})
 }
 
-// Decode implements Body.
-func (x *BackupTaken) Decode(b []byte) error {
+func (x *BackupTaken) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Pause = time.Duration(d.Uvarint())
 	x.Ranges = codec.List(&d, 9, func(d *codec.Reader, r *SavedRange) {
@@ -1078,24 +1043,20 @@ func (x *BackupTaken) Decode(b []byte) error {
 	return d.End("BackupTaken")
 }
 
-// Append implements Body.
-func (x *BackupRead) Append(b []byte) []byte {
+func (x *BackupRead) appendPositional(b []byte) []byte {
 	b = binary.AppendUvarint(codec.AppendBytes(binary.AppendUvarint(b, x.Backup), x.From), uint64(x.Bytes))
 	return codec.AppendBool(codec.AppendBytes(b, x.Known), x.NoThrottle)
 }
 
-// Decode implements Body.
-func (x *BackupRead) Decode(b []byte) error {
+func (x *BackupRead) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Backup, x.From, x.Bytes, x.Known, x.NoThrottle = d.Uvarint(), d.Bytes(), d.Uint32(), d.Bytes(), d.Bool()
 	return d.End("BackupRead")
 }
 
-// Append implements Body.
-func (x *BackupEnd) Append(b []byte) []byte { return binary.AppendUvarint(b, x.Backup) }
+func (x *BackupEnd) appendPositional(b []byte) []byte { return binary.AppendUvarint(b, x.Backup) }
 
-// Decode implements Body.
-func (x *BackupEnd) Decode(b []byte) error {
+func (x *BackupEnd) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Backup = d.Uvarint()
 	return d.End("BackupEnd")
@@ -1111,14 +1072,12 @@ func readRestored(d *codec.Reader, r *Restored) {
 	r.Groups = codec.List(d, 10, catalogue.ReadGroup)
 }
 
-// Append implements Body.
-func (x *ReplicaCreate) Append(b []byte) []byte {
+func (x *ReplicaCreate) appendPositional(b []byte) []byte {
 	b = codec.AppendBool(codec.AppendRange(b, &x.Descriptor), x.Campaign)
 	return binary.AppendUvarint(b, uint64(x.AsOf))
 }
 
-// Decode implements Body.
-func (x *ReplicaCreate) Decode(b []byte) error {
+func (x *ReplicaCreate) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	d.Range(&x.Descriptor)
 	x.Campaign = d.Bool()
@@ -1126,23 +1085,19 @@ func (x *ReplicaCreate) Decode(b []byte) error {
 	return d.End("ReplicaCreate")
 }
 
-// Append implements Body.
-func (x *Fence) Append(b []byte) []byte { return binary.AppendUvarint(b, x.Epoch) }
+func (x *Fence) appendPositional(b []byte) []byte { return binary.AppendUvarint(b, x.Epoch) }
 
-// Decode implements Body.
-func (x *Fence) Decode(b []byte) error {
+func (x *Fence) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	x.Epoch = d.Uvarint()
 	return d.End("Fence")
 }
 
-// Append implements Body.
-func (x *ReplicaRemove) Append(b []byte) []byte {
+func (x *ReplicaRemove) appendPositional(b []byte) []byte {
 	return codec.AppendNumbers(b, uint64(x.Range), uint64(x.Replica))
 }
 
-// Decode implements Body.
-func (x *ReplicaRemove) Decode(b []byte) error {
+func (x *ReplicaRemove) decodePositional(b []byte) error {
 	d := codec.NewReader(b)
 	decodeRemove(&d, x)
 	return d.End("ReplicaRemove")

@@ -22,7 +22,7 @@ type Call struct {
 	ID     uint64 // chosen by the caller; the reply and later session messages carry the same ID
 	Method Method
 	Range  base.RangeID // 0 if the method is not about one range
-	Body   []byte       // an encoded Body, whose type depends on Method
+	Body   []byte       // an encoded Body or Control, whose type depends on Method
 	// TimeoutMS is how long the caller will keep waiting, counted from the receipt of the call. 0
 	// means no limit.
 	TimeoutMS uint32
@@ -40,7 +40,7 @@ type Trace struct {
 type Reply struct {
 	ID    uint64
 	Fault *fault.Error // nil on success; its Cause is not transmitted
-	Body  []byte       // an encoded Body, whose type depends on the call's Method
+	Body  []byte       // an encoded Body or Control, whose type depends on the call's Method
 	// Offset and Total are set if the response is sent in parts. Body is then the part that starts
 	// at Offset, Total is the length of the whole body, and Fault is nil. Total is 0 if the
 	// response is complete in this Reply.

@@ -265,7 +265,7 @@ func (t *attempt) findLeaders() {
 		&wire.BackupHold{Backup: t.snapshot.Number, Exclude: t.excluded},
 		t.holdDuration, func(from base.NodeID, body []byte) error {
 			var all wire.BackupHeld
-			err := all.Decode(body)
+			err := wire.Decode(body, &all)
 			if len(all.Ranges) > 0 {
 				t.nodes, led = append(t.nodes, from), append(led, all.Ranges...)
 			}
@@ -305,7 +305,7 @@ func (t *attempt) hold() {
 	var held []wire.HeldRange
 	t.broadcast(t.nodes, wire.MethodBackupHold, request, t.holdDuration, func(from base.NodeID, body []byte) error {
 		var all wire.BackupHeld
-		err := all.Decode(body)
+		err := wire.Decode(body, &all)
 		t.held, held = append(t.held, from), append(held, all.Ranges...)
 		return err
 	}, func(error) {
@@ -366,7 +366,7 @@ func (t *attempt) take() {
 	request := &wire.BackupTake{Backup: t.snapshot.Number, At: t.snapshot.At}
 	t.broadcast(t.held, wire.MethodBackupTake, request, takeTimeout, func(from base.NodeID, body []byte) error {
 		var taken wire.BackupTaken
-		err := taken.Decode(body)
+		err := wire.Decode(body, &taken)
 		t.snapshot.Pause = max(t.snapshot.Pause, taken.Pause)
 		for _, r := range taken.Ranges {
 			t.snapshot.Ranges = append(t.snapshot.Ranges, Range{r, from})
@@ -386,7 +386,7 @@ var errEnough = errors.New("no further responses are needed")
 // When all calls have completed, it calls done with the first error, if any. If onResponse returns
 // errEnough, broadcast calls done with nil instead and ignores the remaining responses.
 func (b *Backups) broadcast(
-	nodes []base.NodeID, m wire.Method, body wire.Body, timeout time.Duration,
+	nodes []base.NodeID, m wire.Method, body wire.Control, timeout time.Duration,
 	onResponse func(from base.NodeID, body []byte) error, done func(error),
 ) {
 	var mu sync.Mutex
@@ -397,7 +397,7 @@ func (b *Backups) broadcast(
 		return
 	}
 	for _, node := range nodes {
-		b.opts.Peers.Call(node, m, 0, body.Append(nil), timeout, func(reply []byte, err error) {
+		b.opts.Peers.Call(node, m, 0, b.encode(body), timeout, func(reply []byte, err error) {
 			mu.Lock()
 			if left == 0 { // an earlier response has already completed the broadcast
 				mu.Unlock()
@@ -426,7 +426,7 @@ func (t *attempt) end() { t.drop(t.snapshot.Number, t.nodes) }
 
 func (b *Backups) drop(number uint64, nodes []base.NodeID) {
 	for _, node := range nodes {
-		b.opts.Peers.Call(node, wire.MethodBackupEnd, 0, (&wire.BackupEnd{Backup: number}).Append(nil), readTimeout,
+		b.opts.Peers.Call(node, wire.MethodBackupEnd, 0, b.encode(&wire.BackupEnd{Backup: number}), readTimeout,
 			func([]byte, error) {})
 	}
 }
@@ -449,7 +449,7 @@ func (b *Backups) Read(
 		err error
 	}
 	responses := make(chan response, 1)
-	b.opts.Peers.CallBulk(node, wire.MethodBackupRead, r, request.Append(nil), readTimeout,
+	b.opts.Peers.CallBulk(node, wire.MethodBackupRead, r, b.encode(request), readTimeout,
 		func(body []byte, err error) {
 			var a response
 			if a.err = err; err == nil {
@@ -466,3 +466,5 @@ func (b *Backups) Read(
 			node)
 	}
 }
+
+func (b *Backups) encode(x wire.Control) []byte { return wire.Encode(b.opts.Store.Level(), x) }

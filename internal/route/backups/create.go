@@ -66,7 +66,8 @@ func (b *Backups) markAutomatic(ctx context.Context, t *Target) error {
 		}
 	}
 	for some := range slices.Chunk(automatic, maxMarkedBoundaries) {
-		if _, err := b.opts.Router.CallPlacement(ctx, &wire.PlacementRequest{Automatic: some}); err != nil {
+		request := &wire.PlacementRequest{Automatic: &wire.Boundaries{Keys: some}}
+		if _, err := b.opts.Router.CallPlacement(ctx, request); err != nil {
 			return err
 		}
 	}

@@ -116,7 +116,7 @@ func (b *Backups) ledRanges(ctx context.Context, span base.Span) ([]wire.HeldRan
 		}
 		collect := func(_ base.NodeID, body []byte) error {
 			var all wire.BackupHeld
-			err := all.Decode(body)
+			err := wire.Decode(body, &all)
 			for _, r := range all.Ranges {
 				led[r.Range] = r
 			}

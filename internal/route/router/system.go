@@ -96,7 +96,7 @@ const placementTimeout = 15 * time.Second
 func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	// Skip this check if the node has just started and does not know the cluster's feature level
 	// yet. The placement service then delays or rejects the request if necessary.
-	what, level := req.RequiredLevel()
+	what, level := wire.RequiredLevel(req)
 	if level >= command.LimitsLevel { // an older placement service would store what it cannot read
 		if err := r.AwaitLevel(ctx, level, what); err != nil {
 			return nil, err
@@ -113,12 +113,9 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 	if req.ChangeAccess != nil {
 		timeout += wire.PermissionsValidity
 	}
-	body, err := r.callSystem(ctx, timeout, wire.MethodPlacement, req.Append(nil), &Request{
-		Writes: !req.Reads(),
-		Idempotent: req.Reads() || req.Register != nil || req.CreateGroup != nil || req.SetGroup != nil ||
-			req.Split != nil || req.Merge != nil || len(req.Automatic) > 0 ||
-			req.AlterKeyspace != nil || req.AlterTopic != nil || req.TopicReady != nil || req.OpenRestored != nil,
-	})
+	q := &Request{}
+	q.Writes, q.Idempotent = req.Effect()
+	body, err := r.callSystem(ctx, timeout, wire.MethodPlacement, wire.Encode(r.store.Level(), req), q)
 	if err != nil {
 		if f := fault.As(err); f.Kind == fault.UnknownOutcome && f.Remedy == "" {
 			return nil, f.WithRemedy("check whether the change took effect before you retry")
@@ -126,19 +123,26 @@ func (r *Router) CallPlacement(ctx context.Context, req *wire.PlacementRequest) 
 		return nil, err
 	}
 	reply := &wire.PlacementReply{}
-	return reply, reply.Decode(body)
+	return reply, wire.Decode(body, reply)
 }
 
 // Heartbeat sends this node's heartbeat to the placement service and returns the reply.
 func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.HeartbeatReply, error) {
-	body, err := r.callSystem(ctx, r.opts.Timeout, wire.MethodHeartbeat, h.Append(nil), &Request{})
+	// A node that has just started learns the level from the reply. Until then it tries both
+	// encodings in turn, because the previous release reads only one, and the next only the other.
+	level := r.store.Level()
+	if !r.heard.Load() && h.Number%2 == 0 {
+		level = command.ProtobufLevel
+	}
+	body, err := r.callSystem(ctx, r.opts.Timeout, wire.MethodHeartbeat, wire.Encode(level, h), &Request{})
 	if err != nil {
 		return nil, err
 	}
 	reply := &wire.HeartbeatReply{}
-	if err := reply.Decode(body); err != nil {
+	if err := wire.Decode(body, reply); err != nil {
 		return nil, err
 	}
+	r.heard.Store(true)
 	r.invalidate(reply.AsOf)
 	for _, d := range reply.Create { // these descriptors are newer than the cached ones
 		r.Remember(d)

@@ -24,6 +24,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -301,7 +302,8 @@ func TestPushUsesNewSettingsWhileTheLeaderChanges(t *testing.T) {
 		results := make(chan error, len(nodes))
 		for _, n := range nodes {
 			memberOf(nodes[0]).peers.Call(memberOf(n).store.Node(), wire.MethodPushStatus, first,
-				new(wire.PushStatusRequest).Append(nil), 10*time.Second, func(_ []byte, err error) { results <- err })
+				wire.Encode(command.Level, new(wire.PushStatusRequest)), 10*time.Second,
+				func(_ []byte, err error) { results <- err })
 		}
 		redirects := 0
 		for range nodes {

@@ -45,16 +45,16 @@ func newStatsServer(m *member) *statsServer {
 	})
 	m.peers.Handle(wire.MethodGroupHour, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		req := &wire.GroupHourRequest{}
-		if err := req.Decode(c.Body); err != nil {
+		if err := wire.Decode(c.Body, req); err != nil {
 			done(nil, err)
 			return
 		}
-		done(m.node.admin.GroupHour(req).Append(nil), nil)
+		done(wire.Encode(wire.EncodedFor(c.Body), m.node.admin.GroupHour(req)), nil)
 	})
 	m.peers.Handle(wire.MethodProblems, func(_ base.NodeID, _ *wire.Call, done rpc.Done) {
 		f.inFlight.Go(func() {
 			texts := slices.Concat(m.problems(), m.undecidedGuards(), m.pusher.Problems())
-			done((&wire.Problems{Texts: texts}).Append(nil), nil)
+			done(wire.Encode(m.store.Level(), &wire.Problems{Texts: texts}), nil)
 		})
 	})
 	return f
@@ -108,7 +108,7 @@ func (f *statsServer) encodedStats() []byte {
 			Topic: g.Topic, Group: g.Group, Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS,
 		})
 	}
-	f.body, f.builtAt = x.Append(nil), time.Now()
+	f.body, f.builtAt = wire.Encode(f.store.Level(), x), time.Now()
 	return f.body
 }
 
@@ -122,26 +122,26 @@ func (s status) Stats(ctx context.Context, of base.NodeID) (*wire.Stats, error) 
 // activity.
 func (s status) GroupHour(ctx context.Context, at base.NodeID, of *wire.GroupHourRequest) (*wire.GroupHour, error) {
 	x := &wire.GroupHour{}
-	return x, s.callNode(ctx, at, wire.MethodGroupHour, of.Append(nil), x)
+	return x, s.callNode(ctx, at, wire.MethodGroupHour, wire.Encode(s.store.Level(), of), x)
 }
 
 // Locks implements grpcapi.Node. It sends a LocksRequest to the node `at`, and returns the
 // response.
 func (s status) Locks(ctx context.Context, at base.NodeID, of *wire.LocksRequest) (*wire.Locks, error) {
 	x := &wire.Locks{}
-	return x, s.callNode(ctx, at, wire.MethodLocks, of.Append(nil), x)
+	return x, s.callNode(ctx, at, wire.MethodLocks, wire.Encode(s.store.Level(), of), x)
 }
 
 // Parts implements grpcapi.Node. It sends a PartsRequest to the node `at`, and returns the
 // response.
 func (s status) Parts(ctx context.Context, at base.NodeID, of *wire.PartsRequest) (*wire.Parts, error) {
 	x := &wire.Parts{}
-	return x, s.callNode(ctx, at, wire.MethodParts, of.Append(nil), x)
+	return x, s.callNode(ctx, at, wire.MethodParts, wire.Encode(s.store.Level(), of), x)
 }
 
 // callNode makes an RPC to a node and waits for the response. It decodes the response into the
 // parameter `to`.
-func (s status) callNode(ctx context.Context, node base.NodeID, m wire.Method, body []byte, to wire.Body) error {
+func (s status) callNode(ctx context.Context, node base.NodeID, m wire.Method, body []byte, to wire.Control) error {
 	type response struct {
 		body []byte
 		err  error
@@ -153,7 +153,7 @@ func (s status) callNode(ctx context.Context, node base.NodeID, m wire.Method, b
 		if a.err != nil {
 			return a.err
 		}
-		return to.Decode(a.body)
+		return wire.Decode(a.body, to)
 	case <-ctx.Done():
 		return ctx.Err()
 	}

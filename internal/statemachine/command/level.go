@@ -128,6 +128,9 @@ const IncarnationLevel = 5
 // SnoozeLevel is the feature level that introduced timeline.FailureSnooze.
 const SnoozeLevel = 5
 
+// ProtobufLevel is the feature level from which nodes encode control messages in protobuf.
+const ProtobufLevel = 5
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

@@ -110,7 +110,8 @@ func (c *backupClient) read(left []backups.Range, from []byte) {
 	}
 	r := &left[0]
 	ask := wire.BackupRead{Backup: c.moment.Number, From: from, Bytes: uint32(1 << (8 + w.rng.IntN(10)))}
-	w.ask(w.anyNode(), r.Node, wire.MethodBackupRead, r.Range, ask.Append(nil), func(body []byte, err error) {
+	call := wire.Encode(command.Level, &ask)
+	w.ask(w.anyNode(), r.Node, wire.MethodBackupRead, r.Range, call, func(body []byte, err error) {
 		var got wire.BackupRecords
 		if err == nil {
 			err = got.Decode(body)

@@ -11,7 +11,7 @@ import (
 // not.
 func holdTime(m *wire.Message) time.Duration {
 	var ask wire.BackupHold
-	if m.Call == nil || m.Call.Method != wire.MethodBackupHold || ask.Decode(m.Call.Body) != nil {
+	if m.Call == nil || m.Call.Method != wire.MethodBackupHold || wire.Decode(m.Call.Body, &ask) != nil {
 		return 0
 	}
 	return time.Duration(ask.DurationMS) * time.Millisecond

@@ -98,14 +98,14 @@ func (n *node) heartbeat() {
 	}
 	reporter, report := n.reporter, n.reporter.Report()
 	n.reported = report.Number
-	n.peers.Call(to, wire.MethodHeartbeat, base.SystemRange, report.Append(nil), time.Second,
+	n.peers.Call(to, wire.MethodHeartbeat, base.SystemRange, wire.Encode(n.store.Level(), report), time.Second,
 		func(b []byte, err error) {
 			reply := &wire.HeartbeatReply{}
 			n.placedBy = to
 			if err != nil {
 				n.placedBy = fault.As(err).Leader
 			}
-			if err != nil || reply.Decode(b) != nil || n.reporter != reporter {
+			if err != nil || wire.Decode(b, reply) != nil || n.reporter != reporter {
 				return
 			}
 			reply.Lease = reply.Lease && n.reported == report.Number // the reporter counts it from its last report
