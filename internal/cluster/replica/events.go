@@ -80,7 +80,7 @@ func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 //   - An OpenGroup command, which lets this leader start delivering to ordered consumer groups.
 //   - Commands that record failed deliveries for which the consumer sent no nack.
 func (l *leaderState) proposeDispatchReports() {
-	if l.splitting() || l.r.holds() {
+	if l.paused() {
 		return
 	}
 	if opening := l.events.Opening(); opening != nil {
@@ -104,25 +104,18 @@ func (l *leaderState) proposeDispatchReports() {
 // dispatchDue delivers the events that are due, once this replica has confirmed that it is still
 // the leader (E7). It returns true if more events are ready.
 func (l *leaderState) dispatchDue(now clock.Mono) bool {
-	if l.events == nil || l.splitting() {
+	if l.events == nil || l.events.Idle() || l.splitting() || l.r.broken {
 		return false
 	}
-	err := l.firing.refreshDue()
-	if err == nil {
-		err = l.guards.work()
-	}
-	more := false
-	if err == nil && !l.events.Idle() {
-		confirming := false
-		nowMS, _ := l.oracleTime(now)
-		l.events.Marked = l.r.state.Locks > 0
-		more, err = l.events.Pump(now, l.r.opts.Engine, l.r.state.Clock.Millis(), nowMS, func() bool {
-			confirming = true
-			return l.confirmDispatch(now)
-		}, l.r.emit)
-		if !confirming {
-			l.dispatchConfirmSince = 0 // the next batch of deliveries must confirm leadership again
-		}
+	confirming := false
+	nowMS, _ := l.oracleTime(now)
+	l.events.Marked = l.r.state.Locks > 0
+	more, err := l.events.Pump(now, l.r.opts.Engine, l.r.state.Clock.Millis(), nowMS, func() bool {
+		confirming = true
+		return l.confirmDispatch(now)
+	}, l.r.emit)
+	if !confirming {
+		l.dispatchConfirmSince = 0 // the next batch of deliveries must confirm leadership again
 	}
 	if err != nil {
 		l.failTimelineRead(err)

@@ -398,23 +398,27 @@ func TestE2RangeClockRunsAheadAndDispatchWaits(t *testing.T) {
 
 // The range clock's lead over the oracle adapts to the latency of advances.
 func TestE2LeadTracksAdvanceLatency(t *testing.T) {
-	f, now := firing{leadMS: firstLeadMS}, clock.Mono(time.Hour)
+	f, now := firing{leader: &leaderState{r: new(Replica)}, leadMS: firstLeadMS}, clock.Mono(time.Hour)
+	reach := func(now clock.Mono, at base.Timestamp) {
+		f.leader.r.state = &command.State{Clock: at}
+		f.applied(now, new(command.Effects))
+	}
 	for _, x := range []struct {
 		took time.Duration
 		want int64
 	}{{100 * time.Microsecond, 9}, {8 * time.Millisecond, 18}, {time.Minute, MaxLeadMS}, {0, MaxLeadMS - 1}} {
 		f.measureStart, f.measuredAdvance = now, 7
-		if f.applied(now.Add(time.Minute), 6); f.measuredAdvance == 0 {
+		if reach(now.Add(time.Minute), 6); f.measuredAdvance == 0 {
 			t.Fatal("what is applied before the advance counts")
 		}
-		if f.applied(now.Add(x.took), 7); f.leadMS != x.want {
+		if reach(now.Add(x.took), 7); f.leadMS != x.want {
 			t.Errorf("after an advance that took %v, the lead is %d ms, not %d", x.took, f.leadMS, x.want)
 		}
 		now = now.Add(time.Hour)
 	}
 	for range MaxLeadMS {
 		f.measureStart, f.measuredAdvance = now, 7
-		f.applied(now, 7)
+		reach(now, 7)
 	}
 	if f.leadMS != 2 {
 		t.Errorf("the least lead is %d ms", f.leadMS)

@@ -41,30 +41,40 @@ type expiry struct {
 	probing, probed             bool       // a probe is in flight; a probe has just succeeded
 	proposing                   bool       // a command that expires leases is in flight
 	mayHaveMore                 bool       // the last such command has just succeeded
-	remindAt                    clock.Mono
+	remindAt, checkAt           clock.Mono
 }
 
-// needsTicks reports whether the leader must be ticked before the time `until`.
-func (e *expiry) needsTicks(until clock.Mono) bool {
-	k := &e.leader.r.leaseTimers
-	return len(k.releasing)+len(k.undated) > 0 || e.probes(until)
+// applied implements duty. Every replica keeps its lease timers up to date by itself.
+func (e *expiry) applied(clock.Mono, *command.Effects) {}
+
+// next implements duty.
+func (e *expiry) next(now clock.Mono) clock.Mono {
+	switch k := &e.leader.r.leaseTimers; {
+	case e.probed || e.mayHaveMore:
+		return now
+	case len(k.releasing)+len(k.undated) > 0:
+		return max(e.checkAt, now)
+	case len(k.running) > 0:
+		return max(e.checkAt, now, e.probesFrom())
+	}
+	return 0
 }
 
-// probes reports whether a lease expires so soon after the time `at` that the leader must be
-// probing by then. Probes start early enough for the grace period to end before the lease does.
-func (e *expiry) probes(at clock.Mono) bool {
-	running := e.leader.r.leaseTimers.running
-	return len(running) > 0 && running[0].expires().Sub(at) <= maxExpiryGrace+maxProbeGap
+// probesFrom returns when the leader must start to probe, so that the grace period ends before the
+// first lease does.
+func (e *expiry) probesFrom() clock.Mono {
+	return e.leader.r.leaseTimers.running[0].expires().Add(-maxExpiryGrace - maxProbeGap)
 }
 
-func (e *expiry) tick(now clock.Mono) {
-	l := e.leader
-	r, k := l.r, &l.r.leaseTimers
+// check looks at the timers, once per pollInterval.
+func (e *expiry) check(now clock.Mono) {
+	r, k := e.leader.r, &e.leader.r.leaseTimers
+	e.checkAt = now.Add(pollInterval)
+	k.startUndated(now)
 	if len(k.releasing) > 0 && e.remindAt <= now {
 		k.fresh, e.remindAt = slices.Sorted(maps.Keys(k.releasing)), now.Add(releaseInterval)
-		e.work(now)
 	}
-	if !e.probes(now) {
+	if len(k.running) == 0 || now < e.probesFrom() {
 		e.probedAt = 0
 		return
 	}
@@ -81,14 +91,17 @@ func (e *expiry) tick(now clock.Mono) {
 	e.expire(now)
 }
 
-// work runs in every iteration of the worker loop in which the leader takes part.
-func (e *expiry) work(now clock.Mono) {
+// run implements duty.
+func (e *expiry) run(now clock.Mono) {
 	r := e.leader.r
 	if e.probed {
 		if e.probed = false; e.confirmedAt == 0 || now.Sub(e.confirmedAt) > maxProbeGap {
 			e.availableSince = now
 		}
 		e.confirmedAt = e.probedAt
+	}
+	if e.checkAt <= now {
+		e.check(now)
 	}
 	if k := &r.leaseTimers; len(k.fresh) > 0 && !r.state.Closing {
 		for _, id := range k.fresh {

@@ -56,14 +56,28 @@ const (
 	MaxLeadMS = 50
 )
 
-// applied is called when the range clock has advanced to the time `reached`. The range clock is the
-// range's replicated current time. If the leader was measuring the latency of this advance, leadMS
-// moves toward twice that latency.
-func (f *firing) applied(now clock.Mono, reached base.Timestamp) {
-	if f.measuredAdvance != 0 && f.measuredAdvance <= reached {
+// applied implements duty. If the range clock has reached the advance whose latency the leader was
+// measuring, leadMS moves toward twice that latency.
+func (f *firing) applied(now clock.Mono, fx *command.Effects) {
+	if f.measuredAdvance != 0 && f.measuredAdvance <= f.leader.r.state.Clock {
 		f.leadMS = min(max(2*now.Sub(f.measureStart).Milliseconds()+2, f.leadMS-1), MaxLeadMS)
 		f.measuredAdvance = 0
 	}
+	for _, e := range fx.Published {
+		f.notePending(e.Partition, e.PendingMS)
+	}
+}
+
+// run implements duty.
+func (f *firing) run(now clock.Mono) {
+	if f.leader.splitting() {
+		return
+	}
+	if err := f.refreshDue(); err != nil {
+		f.leader.failTimelineRead(err)
+		return
+	}
+	f.checkTimer(now)
 }
 
 // advanceInterval returns the minimum time between two proposals that advance the range clock,
@@ -79,13 +93,11 @@ func (f *firing) advanceInterval() time.Duration {
 	return pause
 }
 
-// wake returns when the leader should next fetch a timestamp to advance the range clock. The range
-// clock is the range's replicated current time. wake returns 0 if the leader does not need to
-// advance the clock, or cannot do so now.
-func (f *firing) wake() clock.Mono {
+// next implements duty. It returns when the leader should fetch a timestamp to advance the range
+// clock, or 0 if that is not needed or already in progress.
+func (f *firing) next(clock.Mono) clock.Mono {
 	due := f.nextUncovered()
-	if f.leader.r.holds() || f.leader.splitting() || due == 0 || f.needsTimestamp || f.fetching ||
-		f.leader.fetches.retryAt != 0 {
+	if due == 0 || f.needsTimestamp || f.fetching || f.leader.fetches.retryAt != 0 {
 		return 0
 	}
 	at := clock.Mono(1) // fetch immediately if this node has no time from the oracle yet
@@ -111,8 +123,8 @@ func (f *firing) nextUncovered() int64 {
 // to advance the range clock (the range's replicated current time).
 func (f *firing) checkTimer(now clock.Mono) {
 	expired := func() bool {
-		at := f.wake()
-		return at != 0 && at <= now
+		at := f.next(now)
+		return at != 0 && at <= now && !f.leader.paused()
 	}
 	if expired() && f.nextUncovered() < 0 {
 		if err := f.findNextAfterTarget(); err != nil {
@@ -134,7 +146,7 @@ func (f *firing) checkTimer(now clock.Mono) {
 func (f *firing) advance(now clock.Mono, t base.Timestamp) {
 	t = min(t+base.TimestampAt(f.leadMS), base.MaxTimestamp)
 	if due := f.nextUncovered(); due == 0 || t.Millis() < due {
-		return // no further event would become due; firing.wake will schedule the next check
+		return // no further event would become due; firing.next will schedule the next check
 	}
 	before := f.advanceTarget
 	f.lastAdvanceAt, f.advanceTarget, f.nextDueAfterTarget, f.clockPassedAt = now, t, -1,

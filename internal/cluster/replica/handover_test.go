@@ -102,7 +102,7 @@ func TestNothingFiresDuringAHandover(t *testing.T) {
 	g.handingOver()
 	for range 10 {
 		g.turn()
-		if wake := g.r.Wake(g.now); wake != 0 || len(g.env.asks) > 0 {
+		if wake := g.r.Wake(g.now); wake < g.now.Add(pollInterval) || len(g.env.asks) > 0 {
 			t.Fatalf("wants to be woken at %v, %d asks", wake, len(g.env.asks))
 		}
 	}

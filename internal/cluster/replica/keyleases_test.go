@@ -113,7 +113,7 @@ func TestKeyLeasesExpireAfterTheirTTL(t *testing.T) {
 	}
 }
 
-// The worker ticks an idle chain only every ten seconds, for as long as the replica allows it.
+// The worker ticks an idle chain only every ten seconds, so only the timer can be punctual.
 func TestKeyLeasesExpireOnTimeInAnIdleChain(t *testing.T) {
 	const sleep = 10 * time.Second
 	for ttl := 8 * time.Second; ttl < 40*time.Second; ttl += 3 * time.Second {
@@ -121,11 +121,13 @@ func TestKeyLeasesExpireOnTimeInAnIdleChain(t *testing.T) {
 		g.m.st.Quiescent = true
 		slept := false
 		for g.r.Visible().KeyLeases > 0 && g.now.Sub(g.lastChange) < 2*ttl {
-			pause := 100 * time.Millisecond
-			if g.r.Quiescent(g.now.Add(sleep)) {
-				pause, slept = sleep, true
+			pause := sleep
+			if at := g.r.Wake(g.now); at != 0 {
+				pause = min(pause, max(at.Sub(g.now), time.Millisecond))
 			}
-			g.tick(pause)
+			slept = slept || pause == sleep && g.r.Quiescent()
+			g.now = g.now.Add(pause)
+			g.sameTime(pause == sleep)
 			g.respond()
 		}
 		if late := g.now.Sub(g.lastChange) - ttl; late < -instant || late > 200*time.Millisecond {

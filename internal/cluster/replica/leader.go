@@ -43,6 +43,7 @@ type leaderState struct {
 	lazy         lazyQueue
 	inFlight     inFlightCommands
 	reads        pendingReads
+	duties       []duty // those of the next five that the range needs
 	firing       firing
 	guards       guards
 	sweeps       sweeps
@@ -73,13 +74,10 @@ type leaderState struct {
 // reads (K4).
 func (r *Replica) startLeading(now clock.Mono) {
 	l := &leaderState{r: r, lastTimestamp: r.state.LastTimestamp, beganMS: r.state.Clock.Millis()}
-	l.sweeps.leader, l.guards.leader, l.planner.leader, l.expiry.leader = l, l, l, l
-	// The range's replicated clock may be ahead of the timestamp oracle, because the previous
-	// leader was allowed to set it up to MaxLeadMS ahead.
-	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if len(r.partitions) > 0 {
 		l.events = dispatch.New(r.opts.Dispatch)
 	}
+	l.startDuties(now)
 	r.leader = l
 	if r.opts.Oracle != nil {
 		l.oracle = newOracleRole(l, now)
@@ -206,16 +204,14 @@ func (r *Replica) notReady(Item) *fault.Error {
 // is waiting for a timestamp, for a timeout, or for confirmation that this replica is still the
 // leader.
 func (l *leaderState) hasWork() bool {
-	return l.oracle != nil || l.guards.notified || l.planner.due() || !l.reservations.Empty() ||
-		l.events != nil && l.events.Sessions() > 0 ||
-		l.reads.len() > 0 || l.expiry.probed || l.shouldFetch()
+	return l.oracle != nil || !l.reservations.Empty() || l.events != nil && l.events.Sessions() > 0 ||
+		l.reads.len() > 0 || l.shouldFetch()
 }
 
-// needsTicks reports whether the leader has a deadline that only a tick can notice, and that may
-// pass before the time `until`. It need not repeat the conditions of hasWork.
-func (l *leaderState) needsTicks(until clock.Mono) bool {
-	return len(l.fetches.inFlight)+len(l.awaitingTimestamp)+len(l.lockWaiters) > 0 || !l.r.txnTable.Empty() ||
-		l.expiry.needsTicks(until)
+// needsTicks reports whether requests or transactions have deadlines, which only a tick can notice.
+// It need not repeat the conditions of hasWork.
+func (l *leaderState) needsTicks() bool {
+	return len(l.fetches.inFlight)+len(l.awaitingTimestamp)+len(l.lockWaiters) > 0 || !l.r.txnTable.Empty()
 }
 
 // tick does the leader's periodic work. For example, it expires key reservations and idle sessions,
@@ -226,11 +222,9 @@ func (l *leaderState) tick(now clock.Mono) {
 	l.recoverStaleTxns(now)
 	l.reservations.Expire(now)
 	l.resumeLockWaiters(now)
-	l.expiry.tick(now)
 	if l.events != nil {
 		l.events.Expire(now, l.r.emit)
 		l.proposeDispatchReports()
-		l.guards.tick()
 	}
 	if l.oracle != nil {
 		l.oracle.tick(now)
@@ -256,17 +250,19 @@ func (l *leaderState) expire(now clock.Mono) {
 	}
 }
 
-// work serves the requests that became ready during this iteration of the worker loop, and delivers
-// events that are due. It returns true if the worker should run another iteration immediately.
+// work serves the requests that became ready during this iteration of the worker loop, runs the
+// duties, and delivers events that are due. It returns true if the worker should run another
+// iteration immediately.
 func (l *leaderState) work(now clock.Mono) bool {
 	l.respondToHold()
 	l.resumeReads(now)
 	if l.oracle != nil {
 		l.oracle.serveWaiting(now)
 	}
-	l.planner.work(now)
-	l.expiry.work(now)
-	more := l.dispatchDue(now) || l.sweeps.work(now) || l.shouldFetch()
+	for _, d := range l.duties {
+		d.run(now)
+	}
+	more := l.dispatchDue(now) || l.shouldFetch()
 	l.inFlight.noteTime(now)
 	return more
 }
@@ -284,11 +280,13 @@ func (l *leaderState) applied(now clock.Mono) {
 	if l.oracle != nil {
 		l.oracle.boundApplied(now)
 	}
+	fx := &l.effects
+	for _, d := range l.duties {
+		d.applied(now, fx)
+	}
 	if l.events == nil {
 		return
 	}
-	l.firing.applied(now, l.r.state.Clock)
-	fx := &l.effects
 	defer fx.Reset()
 	for i := range fx.Groups {
 		c := &fx.Groups[i]
@@ -303,10 +301,7 @@ func (l *leaderState) applied(now clock.Mono) {
 			l.r.fatal(fmt.Errorf("range %d cannot read the groups of partition %v: %w", l.r.id, p, err))
 			return
 		}
-		l.guards.noteRemoved()
 	}
-	l.sweeps.applied(now)
-	l.planner.applied()
 	if fx.GroupsChanged {
 		l.groupsIndex = l.r.state.Applied.Index
 	}
@@ -323,10 +318,6 @@ func (l *leaderState) applied(now clock.Mono) {
 	for _, e := range fx.Published {
 		if e.Due {
 			l.events.Raised(e.Partition)
-		}
-		l.firing.notePending(e.Partition, e.PendingMS)
-		if e.Guarded {
-			l.guards.noteAdded()
 		}
 	}
 }

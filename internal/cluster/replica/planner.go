@@ -62,15 +62,23 @@ func (p *planner) nextAfter(reachedMS int64) int64 {
 	return p.nextMS
 }
 
-// work proposes a Plan if one is needed.
-func (p *planner) work(now clock.Mono) {
+// next implements duty.
+func (p *planner) next(now clock.Mono) clock.Mono {
+	if p.failed || p.retryAt == 0 && p.due() {
+		return now
+	}
+	return p.retryAt
+}
+
+// run implements duty. It proposes a Plan if one is needed.
+func (p *planner) run(now clock.Mono) {
 	l, r := p.leader, p.leader.r
 	if p.failed {
 		p.failed, p.retryAt = false, now.Add(planRetryDelay)
 	} else if p.retryAt <= now {
 		p.retryAt = 0
 	}
-	if l.events == nil || l.splitting() || r.holds() {
+	if l.paused() {
 		return
 	}
 	if p.firstMS == nil {
@@ -131,9 +139,9 @@ func (p *planner) scan() (*timeline.Plan, error) {
 	return &b.plan, nil
 }
 
-// applied is called after the replica has applied commands.
-func (p *planner) applied() {
-	fx, r := &p.leader.effects, p.leader.r
+// applied implements duty.
+func (p *planner) applied(_ clock.Mono, fx *command.Effects) {
+	r := p.leader.r
 	for _, c := range fx.Schedules {
 		if p.firstMS != nil {
 			first := &p.firstMS[c.Partition.Partition-r.partitions[0].Partition]

@@ -319,9 +319,9 @@ func (r *Replica) Tick(now clock.Mono) bool {
 }
 
 // Quiescent implements scheduler.Replica.
-func (r *Replica) Quiescent(until clock.Mono) bool {
+func (r *Replica) Quiescent() bool {
 	return !r.broken && r.machine.Status().Quiescent && len(r.appended.list) == 0 && !r.trunc.worthwhile(r) &&
-		r.changes.recent == nil && (r.leader == nil || !r.leader.needsTicks(until))
+		r.changes.recent == nil && (r.leader == nil || !r.leader.needsTicks())
 }
 
 // expire rejects the queued requests whose deadline has passed.
@@ -345,8 +345,8 @@ func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if l == nil {
 		return r.status.ReadyAt
 	}
-	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.firing.wake(), l.nextDispatchAt(now),
-		l.sweeps.wake(now), l.planner.retryAt, l.fetches.retryAt)
+	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.nextDuty(now), l.nextDispatchAt(now),
+		l.fetches.retryAt)
 	if l.oracle != nil {
 		at = earliest(at, l.oracle.oracle.NextWake(now))
 	}
@@ -378,7 +378,6 @@ func (r *Replica) Notify(now clock.Mono) {
 	if l.lazy.deadline != 0 && l.lazy.deadline <= now {
 		l.appendLazy()
 	}
-	l.firing.checkTimer(now)
 }
 
 // Collect implements scheduler.Replica.
@@ -475,7 +474,7 @@ func (r *Replica) Finish(now clock.Mono) bool {
 	r.waits = slices.DeleteFunc(r.waits, r.completeWait)
 	r.publish()
 	r.serveChanges()
-	return more || r.leader != nil && r.leader.expiry.probed || r.machine.Status().Pending
+	return more || r.machine.Status().Pending
 }
 
 // noteRole refreshes r.status, and creates or discards the leader state if the term or the role has

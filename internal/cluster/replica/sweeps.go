@@ -1,8 +1,6 @@
 package replica
 
 import (
-	"fmt"
-
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/observe"
@@ -19,7 +17,7 @@ type sweeps struct {
 	// times are Unix milliseconds from the timestamp oracle. The slice is nil until checks are
 	// first scheduled.
 	at       []int64
-	next     int64  // no check is scheduled before this time; 0 if none is scheduled
+	nextMS   int64  // no check is scheduled before this time; 0 if none is scheduled
 	policy   uint64 // version of the topic policy that the schedule is based on
 	inFlight bool   // a Sweep command is in flight
 }
@@ -35,41 +33,36 @@ const (
 	sweepDelayMS = 60_000
 )
 
-// blocked reports whether the leader is currently unable to propose a Sweep command, which removes
-// expired data.
-func (s *sweeps) blocked() bool {
-	return s.leader.events == nil || s.inFlight || s.leader.splitting() || s.leader.r.holds()
-}
-
-func (s *sweeps) wake(now clock.Mono) clock.Mono {
-	if s.blocked() {
+// next implements duty.
+func (s *sweeps) next(now clock.Mono) clock.Mono {
+	if s.inFlight {
 		return 0
 	}
-	return s.leader.wakeAt(now, s.next)
+	return s.leader.wakeAt(now, s.nextMS)
 }
 
-// work runs the retention checks that are due, and proposes a Sweep command for the partitions that
-// have data to remove. It returns true if more checks are due.
-func (s *sweeps) work(now clock.Mono) bool {
-	if s.blocked() {
-		return false
+// run implements duty. It runs the retention checks that are due, and proposes a Sweep command for
+// the partitions that have data to remove.
+func (s *sweeps) run(now clock.Mono) {
+	if s.inFlight || s.leader.paused() {
+		return
 	}
 	l := s.leader
 	nowMS, _ := l.oracleTime(now)
 	if policy := l.r.state.Policy.Version; s.at == nil || s.policy != policy {
-		s.policy, s.next = policy, nowMS+minSweepMS
+		s.policy, s.nextMS = policy, nowMS+minSweepMS
 		s.at = make([]int64, len(l.r.partitions))
 		for i := range s.at {
-			s.at[i] = s.next
+			s.at[i] = s.nextMS
 		}
 	}
-	if s.next == 0 || nowMS < s.next {
-		return false
+	if s.nextMS == 0 || nowMS < s.nextMS {
+		return
 	}
 	sweep, err := s.checkPartitions(nowMS)
 	if err != nil {
-		l.r.fatal(fmt.Errorf("range %d cannot read its stored events: %w", l.r.id, err))
-		return false
+		l.failTimelineRead(err)
+		return
 	}
 	if len(sweep.Partitions) > 0 {
 		s.inFlight = true
@@ -77,7 +70,6 @@ func (s *sweeps) work(now clock.Mono) bool {
 			s.inFlight = false
 		})
 	}
-	return s.next != 0 && s.next <= nowMS
 }
 
 // checkPartitions looks for expired data in each partition whose retention check is due, and
@@ -85,7 +77,7 @@ func (s *sweeps) work(now clock.Mono) bool {
 // data to delete.
 func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 	r, found, checked := s.leader.r, &timeline.Sweep{}, 0
-	s.next = 0
+	s.nextMS = 0
 	for i, at := range s.at {
 		if at != 0 && at <= nowMS && checked < maxPartitionsPerSweep {
 			checked++
@@ -102,7 +94,7 @@ func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 			}
 			s.at[i] = at
 		}
-		s.next = earlier(s.next, at)
+		s.nextMS = earlier(s.nextMS, at)
 	}
 	return found, nil
 }
@@ -110,18 +102,16 @@ func (s *sweeps) checkPartitions(nowMS int64) (*timeline.Sweep, error) {
 // plan schedules a retention check of partition i for the time atMS. If an earlier check is already
 // scheduled, that one stays.
 func (s *sweeps) plan(i int, atMS int64) {
-	s.at[i], s.next = earlier(s.at[i], atMS), earlier(s.next, atMS)
+	s.at[i], s.nextMS = earlier(s.at[i], atMS), earlier(s.nextMS, atMS)
 }
 
-// applied is called after the replica has applied commands. It schedules a retention check for each
-// partition that they changed. If a Sweep command could not delete all expired data in a partition,
-// that partition is checked again immediately.
-func (s *sweeps) applied(now clock.Mono) {
+// applied implements duty. It schedules a retention check for each changed partition. If a Sweep
+// command could not delete all expired data in a partition, that one is checked again immediately.
+func (s *sweeps) applied(now clock.Mono, fx *command.Effects) {
 	if s.at == nil {
 		return
 	}
 	l := s.leader
-	fx := &l.effects
 	nowMS, _ := l.oracleTime(now)
 	index := func(p base.PartitionID) int { return int(p.Partition - l.r.partitions[0].Partition) }
 	soon := nowMS + sweepDelayMS

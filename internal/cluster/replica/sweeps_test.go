@@ -51,7 +51,7 @@ func TestE10BusyPartitionIsCheckedRarely(t *testing.T) {
 		g.now = g.now.Add(time.Second)
 		g.do(publish("", ms), base.TimestampAt(ms))
 		s := &g.r.leader.sweeps
-		if ms > 3000 && s.at[0] < s.next || ms > 3000 && s.at[0] > ms+sweepDelayMS+2*minSweepMS {
+		if ms > 3000 && s.at[0] < s.nextMS || ms > 3000 && s.at[0] > ms+sweepDelayMS+2*minSweepMS {
 			t.Fatalf("at %d ms the plan is %+v", ms, s)
 		}
 	}

@@ -45,9 +45,9 @@ type Replica interface {
 	// ticks are skipped. Tick reports whether the replica has work to do in the current iteration
 	// of the worker loop.
 	Tick(now clock.Mono) bool
-	// Quiescent reports whether the replica is idle and needs no tick before the time `until`. The
-	// worker calls it after a tick. Normal ticks resume as soon as the replica receives anything.
-	Quiescent(until clock.Mono) bool
+	// Quiescent reports whether the replica is idle and needs only rare ticks. The worker calls it
+	// after a tick. Normal ticks resume as soon as the replica receives anything.
+	Quiescent() bool
 	// Notify is called at the time that Wake returned, or later.
 	Notify(now clock.Mono)
 	// Collect adds the replica's log writes and outgoing messages to t. The worker passes the same

@@ -128,7 +128,7 @@ func (f *fake) Deliver(_ clock.Mono, i Item) bool {
 	return true
 }
 func (f *fake) Tick(clock.Mono) bool       { f.act("tick"); return !f.idle }
-func (f *fake) Quiescent(clock.Mono) bool  { return f.rests }
+func (f *fake) Quiescent() bool            { return f.rests }
 func (f *fake) Wake(clock.Mono) clock.Mono { return f.wake }
 func (f *fake) Notify(clock.Mono)          { f.wake = 0; f.act("poke") }
 func (f *fake) Stop()                      { f.act("stop") }

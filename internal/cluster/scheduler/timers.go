@@ -84,7 +84,7 @@ func (w *Worker) fireTimers(now clock.Mono) {
 			if t.Tick(now) {
 				w.activate(t.member)
 			}
-			t.quiescent = !t.active && t.Quiescent(now.Add(quiescentTickIntervals*w.opts.Tick))
+			t.quiescent = !t.active && t.Quiescent()
 			w.setTick(t.member, now)
 			return
 		}
