@@ -302,6 +302,10 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	s.release()
 	n := min(s.credit, len(s.queue))
 	if n == 0 {
+		// The client's remaining credits may all be with ranges that have no events.
+		if s.starved == 0 {
+			s.offer()
+		}
 		return nil, s.err
 	}
 	out := make([]wire.Delivery, n)

@@ -66,6 +66,22 @@ func TestCreditReachesEveryRange(t *testing.T) {
 	}
 }
 
+// The client grants nothing more until it has received what it has asked for.
+func TestOneRangeCanUseAllCredits(t *testing.T) {
+	g, _, _ := newGateway(t)
+	s, sinks := subscription(g, 4)
+	s.Grant(8)
+	for busy, got := s.ranges[0], 0; got < 8; {
+		next(t, s) // the client waits
+		n := int(busy.granted - busy.received)
+		if n == 0 {
+			t.Fatalf("after %d of 8 deliveries, the only range with events has no credit", got)
+		}
+		sinks[0].Deliver(busy.received, deliveries(n))
+		got += next(t, s)
+	}
+}
+
 func TestCreditIsNeverExceeded(t *testing.T) {
 	g, _, _ := newGateway(t)
 	s, sinks := subscription(g, 4)
