@@ -34,12 +34,24 @@ func (s *sender) process(waits, requests context.Context, j *job) {
 	changed := s.targetChanged()
 	v := s.push(waits, requests, j)
 	d := &j.delivery
-	failure := timeline.Failure{Position: j.key.position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: v.cause}
-	if v.result == observe.PushUnavailable || v.result == noRequest {
-		failure.Kind, failure.DelayMS = s.rest(waits, changed, j, v)
+	failure := timeline.Failure{
+		Position: j.key.position, Kind: timeline.FailureNack, Attempt: d.Attempt, Error: v.cause,
 	}
-	// The next event need not wait for the ack to be committed.
-	newest := s.release(j)
+	if v.result == observe.PushUnavailable || v.result == noRequest {
+		s.dropContents(j)
+		failure.Kind, failure.DelayMS = timeline.FailureSnooze, v.retryAfter.Milliseconds()
+		if !s.canSnooze() { // the event must wait here, and is then returned for an immediate redelivery
+			sleep(waits, changed, max(v.rest, v.retryAfter))
+			failure.Kind, failure.DelayMS, v.rest = timeline.FailureUntaken, 0, 0
+		}
+	}
+	newest := s.forget(j)
+	if v.rest == 0 {
+		s.release(j) // the next event need not wait for the ack to be committed
+	} else {
+		defer s.release(j)
+		defer sleep(waits, changed, v.rest)
+	}
 	b := timeline.SettleBatch{Partition: d.Partition, Group: s.settings().ID, Generation: d.Generation}
 	switch {
 	case v.result == observe.PushAcked:
@@ -51,22 +63,6 @@ func (s *sender) process(waits, requests context.Context, j *job) {
 	}
 	// If this fails, the event misses its ack deadline and is delivered again.
 	_, _ = s.settle(requests, []timeline.SettleBatch{b})
-}
-
-// rest keeps a job's slot for as long as the verdict demands, and returns how to give the event
-// back without using up one of its attempts or deliveries. If the cluster cannot snooze events yet,
-// the job waits out the event's whole delay.
-func (s *sender) rest(
-	ctx context.Context, changed <-chan struct{}, j *job, v verdict,
-) (kind timeline.FailureKind, delayMS int64) {
-	s.dropContents(j)
-	if !s.canSnooze() {
-		sleep(ctx, changed, max(v.rest, v.retryAfter))
-		return timeline.FailureUntaken, 0
-	}
-	retryAt := time.Now().Add(v.retryAfter)
-	sleep(ctx, changed, v.rest)
-	return timeline.FailureSnooze, max(time.Until(retryAt), 0).Milliseconds()
 }
 
 // sleep returns after the given time, or sooner if ctx is done or the target has changed.

@@ -10,6 +10,9 @@ import (
 
 // A sender snoozes each event that finds the target unavailable. The event then waits in the
 // group's retry list, where it takes neither memory nor a slot of the sender.
+//
+// The sender never concludes from the success of other events that an event is at fault. The same
+// pattern arises from a crash loop, or from one dead backend behind a proxy that hashes requests.
 
 const (
 	minBackoff = time.Second
@@ -20,14 +23,6 @@ const (
 	maxSnoozes = uint32(maxOutage/maxBackoff) + 5
 	// maxRest is how long a failed request keeps its slot at most.
 	maxRest = 2 * time.Second
-
-	// blameAfter is the number of snoozes after which an event may be blamed for a failure.
-	blameAfter = 5
-	// lateSuccess is the number of snoozes after which a success shows that the target fails often.
-	lateSuccess = 3
-	// maxAckGap is the longest time between two acks of a healthy target. It is shorter than the
-	// first blameAfter delays, so that an outage ends the health before its events can be blamed.
-	maxAckGap = 15 * time.Second
 )
 
 // snoozes returns how many earlier deliveries of an event have ended without a nack. Only a few of
@@ -39,10 +34,6 @@ func backoff(n uint32) time.Duration { return min(minBackoff<<min(n, 6), maxBack
 
 // health is what a sender knows about its target.
 type health struct {
-	// From goodSince to lastAck, the target has acked events steadily, and none that it had failed
-	// repeatedly. An event that kept failing during that time is therefore at fault itself.
-	goodSince, lastAck time.Time
-
 	// All requests from downSince on have found the target unavailable. That is outdated at
 	// downUntil, when their events would have returned unless they were cancelled.
 	downSince, downUntil time.Time
@@ -55,20 +46,11 @@ type health struct {
 // event should no longer wait for the target.
 func (h *health) note(d *wire.Delivery, v verdict) verdict {
 	now, n := time.Now(), snoozes(d)
-	if v.result == observe.PushAcked {
-		if n >= lateSuccess || now.Sub(h.lastAck) > maxAckGap {
-			h.goodSince = now
-		}
-		h.lastAck = now
-	}
 	if v.result != observe.PushUnavailable {
 		h.downUntil = time.Time{}
 		return v
 	}
-	switch {
-	case v.suspicion != "" && n >= blameAfter && h.goodFor() >= 2*backoff(n-1):
-		return verdict{result: observe.PushFailed, cause: v.suspicion}
-	case n/maxSnoozes > d.Failures:
+	if n/maxSnoozes > d.Failures {
 		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(
 			"the target was unavailable for %.0f hours: %s", maxOutage.Hours(), v.cause))}
 	}
@@ -86,14 +68,6 @@ func (h *health) note(d *wire.Delivery, v verdict) verdict {
 	}
 	h.downUntil, h.cause = later(h.downUntil, now.Add(v.retryAfter+maxBackoff)), v.cause
 	return v
-}
-
-// goodFor returns for how long the target has been healthy, or 0 if it is not.
-func (h *health) goodFor() time.Duration {
-	if time.Since(h.lastAck) > maxAckGap {
-		return 0
-	}
-	return time.Since(h.goodSince)
 }
 
 func (h *health) down() bool { return time.Now().Before(h.downUntil) }

@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -68,30 +67,6 @@ func TestSenderNacksNothingDuringAnOutageUnderLoad(t *testing.T) {
 	}
 }
 
-// Few events fail, so only the missing acks show that the target is no longer healthy. In the
-// second outage, those events have already been snoozed many times.
-func TestSenderNacksNothingDuringOutagesOfAHealthyTarget(t *testing.T) {
-	for _, pause := range []time.Duration{3 * time.Second, 40 * time.Second} {
-		synctest.Test(t, func(t *testing.T) {
-			r, _ := startRig(t, 0, 200, func(r *rig) { r.delay = time.Second / 10 })
-			for _, up := range []time.Duration{3 * time.Minute, pause, time.Minute} {
-				r.after(0, func() { r.response = 200 })
-				for range up / time.Second {
-					r.add(1)
-					r.after(time.Second, func() {})
-				}
-				r.after(0, func() { r.response = 504 })
-				r.add(3)
-				r.after(10*time.Minute+10*time.Second, func() {
-					if len(r.nacks()) > 0 {
-						t.Fatalf("after %v of acks, the nacks are %q", up, r.nacks())
-					}
-				})
-			}
-		})
-	}
-}
-
 func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 2))
@@ -109,64 +84,11 @@ func TestSenderNacksNothingDuringAPartialOutage(t *testing.T) {
 	})
 }
 
-func TestSenderNacksNothingDuringACrashLoop(t *testing.T) {
-	for _, period := range []time.Duration{3100 * time.Millisecond, 7 * time.Second, 41 * time.Second} {
-		synctest.Test(t, func(t *testing.T) {
-			const events = 3000
-			r, _ := startRig(t, events, 200,
-				responding(func(r *rig, _ uint64) (int, string, time.Duration) {
-					if age := time.Since(r.began); age < 10*time.Minute && age%period > period/3 {
-						return 504, "", time.Second / 100
-					}
-					return 200, "", time.Second / 5
-				}))
-			r.after(15*time.Minute, func() {
-				if len(r.settled) != events || len(r.nacks()) > 0 {
-					t.Errorf("period %v: %d events are settled, with %d nacks", period, len(r.settled), len(r.nacks()))
-				}
-			})
-		})
-	}
-}
-
-func TestSenderNacksAnEventThatFailsWhileOthersSucceed(t *testing.T) {
-	for _, test := range []struct {
-		status int
-		delay  time.Duration
-		want   []string
-	}{
-		{504, 0, []string{"HTTP 504"}}, {404, 0, []string{"HTTP 404"}}, {hangUp, 0, []string{"EOF"}},
-		{200, time.Minute, []string{errTimeout.Error()}}, {503, 0, nil}, {429, 0, nil},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			tries := 0
-			r, _ := startRig(t, 1, 200, responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
-				if seq != 15 {
-					return 200, "", time.Second / 3
-				}
-				tries++
-				return test.status, "", test.delay
-			}))
-			for range 120 {
-				r.add(3)
-				r.after(time.Second, func() {})
-			}
-			r.after(0, func() {
-				got := r.nacks()
-				if !slices.EqualFunc(got, test.want, strings.Contains) || len(got) > 0 && tries != blameAfter+1 {
-					t.Errorf("status %d: after %d requests, the nacks are %q", test.status, tries, got)
-				}
-			})
-		})
-	}
-}
-
 func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
 	for _, oneIn := range []uint64{25, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			const failing = 300
 			r, _ := startRig(t, failing*int(oneIn), 200,
-				func(r *rig) { r.maxAttempts = 3 },
 				responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
 					if seq%oneIn == 0 {
 						return 404, "", time.Second / 100
@@ -174,8 +96,9 @@ func TestSenderContinuesWhileAShareOfTheEventsFails(t *testing.T) {
 					return 200, "", time.Second / 100
 				}))
 			r.after(20*time.Second, func() {
-				if acks, want := len(r.settled)-len(r.nacks()), failing*int(oneIn-1); acks != want {
-					t.Errorf("if one event in %d fails, %d of the other %d are acked", oneIn, acks, want)
+				if want := failing * int(oneIn-1); len(r.settled) != want || len(r.nacks()) > 0 {
+					t.Errorf("if one event in %d fails, %d of the other %d are settled, with the nacks %q",
+						oneIn, len(r.settled), want, r.nacks())
 				}
 			})
 		})
@@ -186,7 +109,6 @@ func TestSenderKeepsUpBesideReturningEvents(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const seconds, rate = 360, 25
 		r, _ := startRig(t, 0, 200,
-			func(r *rig) { r.maxAttempts = 5 },
 			responding(func(_ *rig, seq uint64) (int, string, time.Duration) {
 				if seq%rate == 0 {
 					return 404, "", time.Second / 100

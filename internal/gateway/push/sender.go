@@ -144,7 +144,7 @@ func (s *sender) requestMore() {
 func (s *sender) hold(j *job) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// A new leader delivers the unacked events again. Only the newest delivery goes on.
+	// A new leader delivers the unacked events again. Only the newest delivery continues.
 	if older := s.held[j.key]; older != nil {
 		older.abandon()
 	}
@@ -156,17 +156,23 @@ func (s *sender) hold(j *job) {
 	}
 }
 
-// release removes a job from the sender, and reports whether it was the event's newest delivery.
-func (s *sender) release(j *job) (newest bool) {
-	j.abandon()
+// forget stops extending a job's deadline, and reports whether it was the event's newest delivery.
+func (s *sender) forget(j *job) (newest bool) {
 	s.mu.Lock()
+	defer s.mu.Unlock()
 	if newest = s.held[j.key] == j; newest {
 		delete(s.held, j.key)
 	}
+	return newest
+}
+
+// release frees a job's slot.
+func (s *sender) release(j *job) {
+	j.abandon()
+	s.mu.Lock()
 	s.active, s.bytes = s.active-1, s.bytes-j.counted
 	s.mu.Unlock()
 	s.requestMore()
-	return newest
 }
 
 // dropContents frees the memory of a job that will send no further request, so that a large event

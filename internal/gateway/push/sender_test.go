@@ -62,11 +62,9 @@ type rig struct {
 	attempts              []time.Duration
 	settled               []string
 	settledAt             time.Duration
-	maxAttempts           uint32          // a nacked event returns after a second, up to this many failures
-	returned              []wire.Delivery // snoozed and nacked events that are ready
+	returned              []wire.Delivery // snoozed events that are ready
 	retried               bool            // the last delivery was one of those
-	failures              map[base.Position]uint32
-	old                   bool // the cluster cannot snooze
+	old                   bool            // the cluster cannot snooze
 }
 
 func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, stop func()) {
@@ -76,7 +74,6 @@ func startRig(t *testing.T, backlog, status int, adjust ...func(*rig)) (r *rig, 
 		budget: newBudget(admission.NewPool(32 << 20)), observe: func(observe.PushResult) {},
 		held: make(map[eventKey]*job), confirm: r.confirmTenure, canSnooze: func() bool { return !r.old },
 	}
-	r.failures = make(map[base.Position]uint32)
 	for _, f := range adjust {
 		f(r)
 	}
@@ -130,7 +127,7 @@ func (r *rig) Grant(n int) {
 
 func (r *rig) delivery(at base.Position, attempt uint32) wire.Delivery {
 	return wire.Delivery{
-		Attempt: attempt, Failures: r.failures[at], Event: timeline.Event{Position: at, Handle: at, Payload: r.payload},
+		Attempt: attempt, Event: timeline.Event{Position: at, Handle: at, Payload: r.payload},
 	}
 }
 
@@ -182,9 +179,6 @@ func (r *rig) record(_ context.Context, batches []timeline.SettleBatch) ([]timel
 			return nil, nil
 		}
 		result = f.Error
-		if r.failures[f.Position]++; r.failures[f.Position] < r.maxAttempts {
-			r.redeliver(f, time.Second)
-		}
 	}
 	r.settled, r.settledAt = append(r.settled, result), time.Since(r.began)
 	return nil, nil

@@ -17,10 +17,7 @@ type verdict struct {
 	result observe.PushResult
 	// cause says why the event was not acked. If the target is unavailable, users who may see the
 	// cluster but not the topic can read it, so it must not quote the response.
-	cause string
-	// suspicion is set if the target seems unavailable, but the event itself might have caused the
-	// failure. It is the error to record if that turns out to be so.
-	suspicion  string
+	cause      string
 	retryAfter time.Duration // how long the event must wait
 	throttled  bool          // the target's Retry-After applies to all events
 	rest       time.Duration // how long the sender must leave the request's slot unused
@@ -38,37 +35,31 @@ func classify(r *http.Response, body []byte) verdict {
 	if status/100 == 2 {
 		return verdict{result: observe.PushAcked}
 	}
-	detail := fmt.Sprintf("HTTP %d", status)
-	if body = bytes.TrimSpace(body); len(body) > 0 {
-		detail = truncate(detail + ": " + string(body))
-	}
 	wait, asksForRetry := retryAfter(r.Header)
-	v := verdict{
-		result: observe.PushUnavailable, retryAfter: wait,
-		cause: strings.TrimSpace(fmt.Sprintf("HTTP %d %s", status, http.StatusText(status))),
+	if asksForRetry || reportsOutage(r) {
+		return verdict{
+			result: observe.PushUnavailable, retryAfter: wait, throttled: status == http.StatusTooManyRequests,
+			cause: strings.TrimSpace(fmt.Sprintf("HTTP %d %s", status, http.StatusText(status))),
+		}
 	}
-	switch {
-	case status == http.StatusTooManyRequests:
-		v.throttled = true
-	case status == http.StatusBadGateway, status == http.StatusServiceUnavailable, asksForRetry:
-	case mayComeFromProxy(r):
-		v.suspicion = detail
-	default:
-		return verdict{result: observe.PushFailed, cause: detail}
+	cause := fmt.Sprintf("HTTP %d", status)
+	if body = bytes.TrimSpace(body); len(body) > 0 {
+		cause = truncate(cause + ": " + string(body))
 	}
-	return v
+	return verdict{result: observe.PushFailed, cause: cause}
 }
 
 // statusClientClosed is the status with which some proxies report a request that they gave up.
 const statusClientClosed = 499
 
-// mayComeFromProxy reports whether proxies send such a response while their service is down.
-func mayComeFromProxy(r *http.Response) bool {
+// reportsOutage reports whether a service or its proxy sends such a response while it cannot work.
+func reportsOutage(r *http.Response) bool {
 	switch r.StatusCode {
 	case http.StatusFound, http.StatusSeeOther, http.StatusTemporaryRedirect, // to a maintenance page
 		http.StatusMethodNotAllowed, // by a static maintenance page
 		http.StatusNotFound,         // the proxy has dropped the route with its last backend
-		http.StatusRequestTimeout, http.StatusMisdirectedRequest, http.StatusTooEarly, statusClientClosed:
+		http.StatusRequestTimeout, http.StatusMisdirectedRequest, http.StatusTooEarly, statusClientClosed,
+		http.StatusTooManyRequests:
 		return true
 	}
 	// Applications report their own errors with 500, and vendors have invented many higher codes.
@@ -78,16 +69,12 @@ func mayComeFromProxy(r *http.Response) bool {
 }
 
 // unanswered returns the verdict on a request that got a connection, but no valid response. A TCP
-// proxy does that while its service is down, and so does a service that the event has crashed.
+// proxy does that while its service is down. The error may quote what the target has sent.
 func unanswered(err error) verdict {
-	v := verdict{
-		result: observe.PushUnavailable, cause: "the connection ended without a valid response",
-		suspicion: describe(err),
-	}
 	if errors.Is(err, errTimeout) {
-		v.cause = v.suspicion
+		return verdict{result: observe.PushUnavailable, cause: errTimeout.Error()}
 	}
-	return v
+	return verdict{result: observe.PushUnavailable, cause: "the connection ended without a valid response"}
 }
 
 // retryAfter returns the wait that a response asks for, and whether it has a valid Retry-After.
