@@ -30,7 +30,7 @@ func (b *Backups) Chunk(
 	b.c.followSoon()
 	// Send the call to the node that has the records. Unlike other reads, do not hedge this call: a
 	// second request would make that node read the records twice.
-	a := attempts{c: b.c, kind: unhedged, to: Node(r.GetNodeId()), key: []byte{}}
+	a := attempts{c: b.c, kind: unhedged, target: target{to: Node(r.GetNodeId()), key: []byte{}}}
 	if err := a.unary(ctx, almanacv1.Backups_Chunk_FullMethodName, r, response); err != nil {
 		return nil, err
 	}

@@ -184,7 +184,7 @@ func (e *Error) explainTLS(d *dialResult, address, certs string) bool {
 	default:
 		return false
 	}
-	e.Reason, e.notSent, e.cause = ReasonInvalid, false, err
+	e.Reason, e.cause = ReasonInvalid, err
 	return true
 }
 

@@ -49,15 +49,15 @@ func (k *Cluster) Join(ctx context.Context, peers []string) (*almanacv1.JoinResp
 func (k *Cluster) callCurrentNode(ctx context.Context, method string, request, response proto.Message) error {
 	ctx, cancel := k.c.withTimeout(ctx)
 	defer cancel()
-	a := attempts{c: k.c, singleServer: true}
-	s, e := a.reach(ctx, k.c.current())
+	a := attempts{c: k.c}
+	s, e := a.dial(ctx, []*server{k.c.current()})
 	if e == nil {
 		e = s.unary(ctx, method, request, response)
 	}
 	if e == nil {
 		return nil
 	}
-	if e = markAmbiguous(e); e.ambiguous() {
+	if e = asWrite(e); e.outcome == unknown {
 		return unknownOutcome(e, e)
 	}
 	return e

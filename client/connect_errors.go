@@ -22,25 +22,34 @@ type reached struct {
 	err    *Error
 }
 
+// unreachable is the state of a call that cannot connect to any server.
+type unreachable struct {
+	since    time.Time // zero while a server is reachable
+	notified bool      // Options.Trying has been called
+}
+
 // reach connects to a server and returns it. It tries the server `first` before any other. If that
 // connection fails or is slow, reach also dials the other servers, with a short delay between
 // dials. The server that connects soonest becomes the default server.
 func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	if first.conn.GetState() == connectivity.Ready {
+		a.unreachable.since = time.Time{}
 		return first, nil
 	}
-	if a.unreachableSince.IsZero() {
-		a.unreachableSince = time.Now()
+	return a.dial(ctx, a.c.candidates(first))
+}
+
+// dial connects to one of the candidates, and prefers the earlier ones.
+func (a *attempts) dial(ctx context.Context, candidates []*server) (*server, *Error) {
+	first := candidates[0]
+	if a.unreachable.since.IsZero() {
+		a.unreachable.since = time.Now()
 	}
-	candidates := []*server{first}
-	if !a.singleServer {
-		candidates = a.c.candidates(first)
-	}
-	within, cancel := context.WithDeadline(ctx, a.unreachableSince.Add(a.c.connectFor(ctx)))
+	within, cancel := context.WithDeadline(ctx, a.unreachable.since.Add(a.connectFor(ctx)))
 	defer cancel()
 	next := time.NewTimer(0) // fires when it is time to dial the next candidate
 	defer next.Stop()
-	quiet := time.NewTimer(time.Until(a.unreachableSince.Add(quietFor)))
+	quiet := time.NewTimer(time.Until(a.unreachable.since.Add(quietFor)))
 	defer quiet.Stop()
 	results := make(chan reached, len(candidates))
 	var failures []reached
@@ -57,7 +66,7 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 			a.notifyTrying(candidates)
 		case r := <-results:
 			if r.err == nil {
-				a.unreachableSince, a.notified = time.Time{}, false
+				a.unreachable = unreachable{}
 				if r.server != first {
 					a.c.used.CompareAndSwap(first, r.server)
 				}
@@ -71,8 +80,7 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 	}
 	e := joinDialErrors(failures)
 	if ctx.Err() != nil {
-		e = contextError(ctx.Err(), e)
-		e.notSent = true
+		e = contextError(ctx.Err(), e).with(notSent)
 	}
 	return first, e
 }
@@ -80,10 +88,10 @@ func (a *attempts) reach(ctx context.Context, first *server) (*server, *Error) {
 // notifyTrying passes the candidates' addresses to the callback Options.Trying. It does so only
 // once per outage.
 func (a *attempts) notifyTrying(candidates []*server) {
-	if a.notified || a.c.opts.Trying == nil {
+	if a.unreachable.notified || a.c.opts.Trying == nil {
 		return
 	}
-	a.notified = true
+	a.unreachable.notified = true
 	var addresses []string
 	for _, s := range candidates {
 		addresses = append(addresses, s.address)
@@ -99,8 +107,8 @@ func joinDialErrors(failures []reached) *Error {
 	messages := make([]string, len(failures))
 	for i, f := range failures {
 		messages[i] = f.err.Message
-		if f.err.notSent {
-			e.Reason, e.Remedy, e.notSent = f.err.Reason, f.err.Remedy, true
+		if f.err.Reason == ReasonUnavailable {
+			e.Reason, e.Remedy, e.outcome = f.err.Reason, f.err.Remedy, notSent
 		}
 	}
 	e.Message = strings.Join(messages, "; ")
@@ -124,11 +132,10 @@ func (s *server) connected(ctx context.Context) *Error {
 		}
 		if !s.conn.WaitForStateChange(ctx, state) {
 			return &Error{
-				Reason:      ReasonUnavailable,
-				Message:     "cannot connect to a node at " + s.address + ": connection timed out",
-				Remedy:      RemedyUnreachable,
-				notSent:     true,
-				unreachable: true,
+				Reason:  ReasonUnavailable,
+				Message: "cannot connect to a node at " + s.address + ": connection timed out",
+				Remedy:  RemedyUnreachable,
+				outcome: notSent,
 			}
 		}
 	}

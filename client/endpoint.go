@@ -107,11 +107,10 @@ func connect(ctx context.Context, address string) (net.Conn, error) {
 // specific.
 func (s *server) unreachable(ctx context.Context) *Error {
 	e := &Error{
-		Reason:      ReasonUnavailable,
-		Message:     "cannot connect to a node at " + s.address,
-		Remedy:      RemedyUnreachable,
-		notSent:     true,
-		unreachable: true,
+		Reason:  ReasonUnavailable,
+		Message: "cannot connect to a node at " + s.address,
+		Remedy:  RemedyUnreachable,
+		outcome: notSent,
 	}
 	d := s.lastDial.Load()
 	switch {
@@ -133,7 +132,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 			if s.certs != "" {
 				break
 			}
-			e.Reason, e.notSent = ReasonInvalid, false
+			e.Reason = ReasonInvalid
 			e.Message = s.address + " accepts only encrypted connections"
 			e.Remedy = remedyCerts
 		default:
@@ -145,7 +144,7 @@ func (s *server) unreachable(ctx context.Context) *Error {
 
 // explainHTTPPort rewrites e to report that the address appears to be the HTTP port of a node.
 func (e *Error) explainHTTPPort(address string) {
-	e.Reason, e.notSent = ReasonInvalid, false
+	e.Reason = ReasonInvalid
 	e.Message = address + " speaks HTTP/1.1, so it may be the HTTP port of a node"
 	e.Remedy = "use the node's client address, which --listen sets: port " + defaultPort + " by default"
 }

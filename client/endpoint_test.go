@@ -127,7 +127,7 @@ func TestTLSClientRetriesRestartedTLSNode(t *testing.T) {
 	for certs, want := range map[string]Reason{"": ReasonInvalid, "certs": ReasonUnavailable} {
 		s := &server{address: node.Listener.Addr().String(), certs: certs}
 		s.lastDial.Store(&dialResult{}) // it has been reached before
-		if e := s.unreachable(t.Context()); e.Reason != want || e.notSent != (certs != "") {
+		if e := s.unreachable(t.Context()); e.Reason != want {
 			t.Errorf("with certificates %q: %+v", certs, e)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -56,14 +57,24 @@ type Error struct {
 	Refused *Refusal
 
 	leader  string // the leader's address, if it is known and Reason is ReasonNotLeader
-	notSent bool   // the request never left this process
-	lost    bool   // the connection broke before the response arrived
-	cause   error
+	outcome outcome
+	cause   error // nil if a server has sent the error
+	ended   error // context.DeadlineExceeded or context.Canceled, if the caller's context ended
+}
 
-	unreachable bool   // the client could not connect to any server
-	before      *Error // the last failure before the caller's context ended
+// outcome is what a failed attempt has done to the cluster.
+type outcome uint8
 
-	ended error // context.DeadlineExceeded or context.Canceled, if the caller's context ended
+const (
+	rejected outcome = iota // the request had no effect, as a server or the client itself has said
+	notSent                 // the request never reached a server
+	unknown                 // the request was sent, and may have taken effect
+)
+
+// with sets the outcome of an error, and returns the error.
+func (e *Error) with(o outcome) *Error {
+	e.outcome = o
+	return e
 }
 
 // Error implements error.
@@ -127,6 +138,9 @@ func fromStatus(err error) *Error {
 	if e.ended != nil { // gRPC's message adds no information
 		e.Message = fromContext(e.ended).Message
 	}
+	if e.ended != nil || e.Reason == ReasonUnavailable || e.Reason == ReasonInternal { // no response has arrived
+		e.outcome = unknown
+	}
 	e.Remedy = remedyOf(e.Reason)
 	e.explainTooLarge()
 	return e
@@ -173,6 +187,8 @@ func withDetail(code codes.Code, message string, d *almanacv1.ErrorDetail) *Erro
 		e.ended = context.DeadlineExceeded
 	case ReasonCancelled:
 		e.ended = context.Canceled
+	case ReasonUnknownOutcome:
+		e.outcome = unknown
 	}
 	return e
 }
@@ -219,12 +235,16 @@ func reasonOfCode(c codes.Code) Reason {
 	return ReasonInternal
 }
 
+const textCancelled = "the call was cancelled"
+
 // fromContext converts the error of a context to an *Error.
 func fromContext(err error) *Error {
 	if errors.Is(err, context.DeadlineExceeded) {
-		return &Error{Reason: ReasonDeadline, Message: "the deadline passed", cause: context.DeadlineExceeded}
+		return &Error{
+			Reason: ReasonDeadline, Message: "the deadline passed", outcome: unknown, cause: context.DeadlineExceeded,
+		}
 	}
-	return &Error{Reason: ReasonCancelled, Message: "the call was cancelled", cause: context.Canceled}
+	return &Error{Reason: ReasonCancelled, Message: textCancelled, outcome: unknown, cause: context.Canceled}
 }
 
 // contextError returns the error for a call whose context has ended with err. The argument `last`
@@ -232,13 +252,12 @@ func fromContext(err error) *Error {
 // to the result.
 func contextError(err error, last *Error) *Error {
 	e := fromContext(err)
-	// If the most recent failure is just the cancellation, report the failure that preceded it.
-	if last != nil && last.cause == context.Canceled {
-		last = last.before
-	}
-	if last != nil {
-		e.Message = fmt.Sprintf("%s; before that: %s", e.Message, last.Message)
-		e.Remedy, e.before = last.Remedy, last
+	switch {
+	case last == nil:
+	case last.cause == context.Canceled: // it already names the failure that preceded it
+		e.Message, e.Remedy = e.Message+strings.TrimPrefix(last.Message, textCancelled), last.Remedy
+	default:
+		e.Message, e.Remedy = fmt.Sprintf("%s; before that: %s", e.Message, last.Message), last.Remedy
 	}
 	return e
 }

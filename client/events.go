@@ -301,7 +301,8 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 	}
 	e.c.followSoon()
 	a := attempts{
-		c: e.c, id: request.RequestId, began: time.Now(), in: place{topic: topic}, key: e.c.routePublish(request, size),
+		c: e.c, kind: deduplicated, id: request.RequestId, began: time.Now(),
+		target: target{in: place{topic: topic}, key: e.c.routePublish(request, size)},
 	}
 	for {
 		s, failure := a.reach(ctx, a.server())
@@ -313,7 +314,7 @@ func (e *Events) publish(ctx context.Context, topic string, atomic bool, events 
 			failure = recordResults(results, response.GetResults(), func(e *Error) {
 				e.attributeToDeadline(a.began, deadline)
 			})
-		} else if lost := markAmbiguous(failure); lost.ambiguous() {
+		} else if lost := asWrite(failure); lost.outcome == unknown {
 			markOpenUnknown(results, unknownOutcome(lost, lost))
 		}
 		if failure == nil {
@@ -354,7 +355,7 @@ func markOpenUnknown(results []Published, e *Error) {
 func failRest(results []Published, e *Error) error {
 	for i := range results {
 		switch p := &results[i]; {
-		case p.open() && p.Err.ambiguous() && !e.final():
+		case p.open() && p.Err.outcome == unknown && !e.conclusive():
 			p.Err = unknownOutcome(p.Err, e)
 		case p.pending():
 			p.Err = e
@@ -438,6 +439,7 @@ func recordResults(results []Published, responses []*almanacv1.Published, check 
 		retryErr = &Error{
 			Reason:  ReasonUnknownOutcome,
 			Message: "the outcome of the publish is unknown: the server did not return one result per event",
+			outcome: unknown,
 		}
 		markOpenUnknown(results, retryErr)
 		return retryErr
@@ -462,7 +464,7 @@ func recordResults(results []Published, responses []*almanacv1.Published, check 
 		}
 		// Keep the outcome unknown if an earlier attempt may have published the event. The new
 		// error shows only that this attempt failed.
-		if before.ambiguous() && to.open() && !to.Err.final() {
+		if before.outcome == unknown && to.open() && !to.Err.conclusive() {
 			to.Outcome, to.Err = 0, unknownOutcome(before, to.Err)
 		}
 	}
@@ -518,7 +520,7 @@ func (c *Client) unary(ctx context.Context, k retryClass, method string, request
 func (c *Client) unaryWriteWithRetries(
 	ctx context.Context, id *almanacv1.RequestId, method string, request, response proto.Message,
 ) error {
-	a := attempts{c: c, id: id}
+	a := attempts{c: c, kind: deduplicated, id: id}
 	return a.unary(ctx, method, request, response)
 }
 
@@ -578,9 +580,8 @@ func (s *server) unary(ctx context.Context, method string, request, response any
 	if err == nil {
 		return nil
 	}
-	e := fromStatus(err)
-	e.notSent = to.Addr == nil
-	// e.cause is set only for errors that gRPC itself generates, not for a server's reply
-	e.lost = !e.notSent && e.cause != nil
-	return e
+	if to.Addr == nil {
+		return fromStatus(err).with(notSent)
+	}
+	return fromStatus(err)
 }

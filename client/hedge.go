@@ -46,7 +46,7 @@ func (a *attempts) streamAttempt(
 	if e := expired(ctx, left); e != nil {
 		return nil, e
 	}
-	if a.to == Auto && a.id == nil {
+	if a.target.to == Auto && a.id == nil {
 		s.load.reads.Add(1)
 		defer s.load.end(time.Now())
 	}
@@ -67,7 +67,7 @@ func (a *attempts) streamAttempt(
 				return m.outcome(f)
 			}
 			m.release(f)
-			return nil, &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, lost: true}
+			return nil, &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, outcome: unknown}
 		case a.id == nil:
 			if reply, e, done := c.hedge(ctx, s, m, f, deadline, call, checks); done {
 				return reply, e
@@ -161,7 +161,7 @@ func (a *attempts) unaryReadAttempt(
 	defer cancel()
 	e := s.unary(short, method, request, response)
 	if e != nil && e.Reason == ReasonDeadline {
-		return &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, lost: true}
+		return &Error{Reason: ReasonUnavailable, Message: "no response from " + s.address, outcome: unknown}
 	}
 	return e
 }

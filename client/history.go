@@ -24,9 +24,9 @@ func (kv *KV) History(ctx context.Context, key []byte) iter.Seq2[KeyVersion, err
 	return func(yield func(KeyVersion, error) bool) {
 		// The first page is small, because most callers need only a few versions.
 		r := &almanacv1.HistoryRequest{Keyspace: kv.keyspace, Key: key, Limit: 20}
-		for ctx := ctx; ; ctx = forLaterPages(ctx) {
-			response := new(almanacv1.HistoryResponse)
-			if err := kv.c.unary(ctx, idempotent, almanacv1.KV_History_FullMethodName, r, response); err != nil {
+		for p := ordinary; ; p = continuing {
+			a, response := attempts{c: kv.c, patience: p}, new(almanacv1.HistoryResponse)
+			if err := a.unary(ctx, almanacv1.KV_History_FullMethodName, r, response); err != nil {
 				yield(KeyVersion{}, err)
 				return
 			}

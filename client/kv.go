@@ -13,6 +13,7 @@ import (
 type KV struct {
 	c        *Client
 	keyspace string
+	patience patience
 }
 
 // KeyValue is one version of a key.
@@ -198,7 +199,10 @@ func (kv *KV) roundTrip(
 	if !bounded && c.opts.Timeout > 0 {
 		deadline = time.Now().Add(c.opts.Timeout)
 	}
-	a := attempts{c: c, id: id, in: place{keyspace: kv.keyspace}, to: to, key: key}
+	a := attempts{c: c, id: id, patience: kv.patience, target: target{place{keyspace: kv.keyspace}, to, key}}
+	if id != nil && call.GetTurn() == nil { // a reservation has a request ID, but writes nothing
+		a.kind = deduplicated
+	}
 	for {
 		s := a.server()
 		var reply *almanacv1.StreamReply
@@ -230,7 +234,6 @@ func (kv *KV) roundTrip(
 				return reply, nil
 			}
 		}
-		a.reserves = call.GetTurn() != nil
 		a.began = deadline.Add(-time.Duration(call.TimeoutMs) * time.Millisecond)
 		if e = a.handleFailure(ctx, s, e); e != nil {
 			return nil, e

@@ -43,8 +43,7 @@ func (s *server) checkLevel(ctx context.Context, request any) *Error {
 			Remedy:  remedyFinalize,
 		}
 	}
-	e.notSent, e.lost = true, false
-	return e
+	return e.with(notSent)
 }
 
 const remedyFinalize = "upgrade all nodes, and then run `almanac cluster finalize`"

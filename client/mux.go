@@ -99,9 +99,7 @@ func openMux(s *server) (*mux, *Error) {
 	stream, err := s.conn.NewStream(ctx, desc, almanacv1.KV_Stream_FullMethodName, grpc.ForceCodecV2(frameCodec{}))
 	if err != nil {
 		cancel()
-		e := fromStatus(err)
-		e.notSent = true
-		return nil, e
+		return nil, fromStatus(err).with(notSent)
 	}
 	m := &mux{
 		stream: stream, cancel: cancel, requests: s.requests, server: s, load: &s.load,
@@ -189,11 +187,11 @@ func (m *mux) outcome(f *flight) (*almanacv1.StreamReply, *Error) {
 		return nil, err
 	}
 	if e := reply.GetError(); e != nil {
-		rejected := fromProto(e)
-		if rejected.Reason == ReasonUnauthenticated {
+		failed := fromProto(e)
+		if failed.Reason == ReasonUnauthenticated {
 			m.server.loginRejected(m)
 		}
-		return nil, rejected
+		return nil, failed
 	}
 	return reply, nil
 }
@@ -364,13 +362,17 @@ func (m *mux) fail(e *Error) {
 	}
 	m.err = e
 	close(m.ended)
-	rejected := e.Reason == ReasonUninitialized || e.Reason == ReasonBusy && m.received == 0
+	refused := e.Reason == ReasonUninitialized || e.Reason == ReasonBusy && m.received == 0
 	for id, f := range m.inFlight {
 		delete(m.inFlight, id)
 		c := *e
-		c.notSent = f.frame > m.sent || e.Reason == reasonStopped || rejected
-		c.lost = !c.notSent
-		if !rejected && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
+		switch {
+		case f.frame > m.sent || e.Reason == reasonStopped || refused:
+			c.outcome = notSent
+		case e.Reason != ReasonUnimplemented:
+			c.outcome = unknown
+		}
+		if !refused && c.Reason != ReasonClosed && c.Reason != ReasonUnimplemented {
 			c.Reason = ReasonUnavailable // the stream failed as a whole, so its reason says nothing about this call
 		}
 		f.err = &c
@@ -394,8 +396,10 @@ func (m *mux) failureLocked() *Error {
 		return nil
 	}
 	e := *m.err
-	e.notSent = true
-	return &e
+	if e.Reason == ReasonInvalid { // another call was at fault
+		e.Reason = ReasonUnavailable
+	}
+	return e.with(notSent)
 }
 
 // live returns the shared stream, or nil if none is open. It is on the path of every call, so it

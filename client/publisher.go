@@ -151,10 +151,10 @@ func (p *Publisher) run(l *publisherShard) {
 		}
 		// the client's Options.Timeout limits this call
 		results, err := p.events.Publish(context.Background(), p.topic, list...)
-		size, outcomes := 0, make([]outcome, len(batch))
+		size, outcomes := 0, make([]completion, len(batch))
 		for i := range batch {
 			size += batch[i].bytes
-			outcomes[i] = outcome{batch[i].done, results[i]}
+			outcomes[i] = completion{batch[i].done, results[i]}
 		}
 		before, callbacksDone := l.callbacksDone, make(chan struct{})
 		l.callbacksDone = callbacksDone
@@ -185,7 +185,7 @@ func (p *Publisher) run(l *publisherShard) {
 }
 
 // outcome pairs the result of an event with its callback.
-type outcome struct {
+type completion struct {
 	done   func(Published)
 	result Published
 }

@@ -81,13 +81,11 @@ func (r *requestIDs) assign(ctx context.Context, deadline time.Time, m *mux, id 
 				Remedy:  remedyOf(ReasonUnimplemented),
 			}
 		case <-ctx.Done():
-			e := contextError(ctx.Err(), &Error{
+			return contextError(ctx.Err(), &Error{
 				Message: "the server does not know the cluster's time, because the system range (range 1) has had no " +
 					"leader with a quorum since the server started",
 				Remedy: "check that a majority of the nodes is running: `almanac cluster status`",
-			})
-			e.notSent = true
-			return e
+			}).with(notSent)
 		}
 	}
 	r.mu.Lock()

@@ -29,7 +29,7 @@ func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 		start, end := s.bounds()
 		list = append(list, &almanacv1.RangeRequest{Keyspace: tx.keyspace, Key: start, End: end, ToEnd: len(end) == 0})
 	}
-	err := tx.reserve(transactional(ctx), list)
+	err := tx.reserve(ctx, tx.kv(""), list)
 	if err != nil {
 		tx.readFailed(err)
 	}
@@ -37,7 +37,7 @@ func (tx *Tx) LockForUpdate(ctx context.Context, spans ...Span) error {
 }
 
 // reserve acquires a key reservation on the spans, and advances the transaction's snapshot.
-func (t *transaction) reserve(ctx context.Context, spans []*almanacv1.RangeRequest) error {
+func (t *transaction) reserve(ctx context.Context, via *KV, spans []*almanacv1.RangeRequest) error {
 	if len(spans) == 0 {
 		return nil
 	}
@@ -46,7 +46,7 @@ func (t *transaction) reserve(ctx context.Context, spans []*almanacv1.RangeReque
 		r.Snapshot = t.snapshot
 	}
 	t.reserved = append(t.reserved, spans...)
-	reply, err := t.c.KV.roundTrip(ctx, t.request, Auto, nil,
+	reply, err := via.roundTrip(ctx, t.request, Auto, nil,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Turn{Turn: r}})
 	if err == nil {
 		t.snapshot = reply.GetTurn().GetSnapshot()

@@ -3,86 +3,47 @@ package client
 import (
 	"context"
 	"errors"
-	"io"
 	"math/rand/v2"
-	"strings"
 	"time"
-
-	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// retryClass classifies calls by when it is safe to retry them.
-type retryClass uint8
+// patience says how much a call would lose by giving up.
+type patience uint8
 
 const (
-	// An idempotent call is a read, or a write that has a request ID (see request.go).
-	idempotent retryClass = iota
-	// An unhedged call is a read that is too expensive to send to two servers at once. It can be
-	// retried after a failure.
-	unhedged
-	// A rerunnable call is a write that has no request ID, but can safely be executed twice in a
-	// row.
-	rerunnable
-	// A nonIdempotent call is a write that has no request ID and must not be executed twice. The
-	// client retries it only if the failed attempt certainly had no effect.
-	nonIdempotent
+	ordinary patience = iota
+	// A continuing call resumes a stream, or requests a later page. It waits for a rate limit,
+	// because starting over might never finish.
+	continuing
+	// A transactional call is also exempt from the default retry limits, because Client.Update
+	// retries a transaction until its context ends.
+	transactional
 )
 
-// mayRetry reports whether the client may retry a call of this class that failed with e.
-func (k retryClass) mayRetry(e *Error) bool {
-	if e.Reason == ReasonDeadline || e.Reason == ReasonCancelled || e.Reason == ReasonClosed ||
-		e.Reason == ReasonUnauthenticated || e.Reason == ReasonUnimplemented || e.ended != nil {
-		return false
-	}
-	if e.notSent {
-		return true
-	}
-	switch e.Reason {
-	case ReasonNotLeader, ReasonBusy, ReasonUninitialized:
-		return true
-	case ReasonUnavailable, ReasonUnknownOutcome, "range_not_found", "wrong_range", "restamp", "locked", reasonStopped:
-		return k != nonIdempotent
-	}
-	return false
-}
-
-// shouldFailOver reports whether a call that failed with e might succeed on another server.
-func shouldFailOver(e *Error) bool {
-	switch e.Reason {
-	case ReasonUnavailable, ReasonUninitialized, ReasonUnknownOutcome, "range_not_found", reasonStopped:
-		return true
-	}
-	return e.notSent
+// target selects the server of a call.
+type target struct {
+	in  place
+	to  ReadSource // which replica of the key's range to use
+	key []byte     // the routing key; nil means that any node will do
 }
 
 // attempts holds the retry state of one call.
 type attempts struct {
-	c                *Client
-	kind             retryClass
-	id               *almanacv1.RequestId // the request ID of a write; nil for other calls
-	ambiguous        *Error               // error of an earlier attempt whose outcome is unknown, or nil
-	began            time.Time            // when the call, or its last attempt, began
-	until            time.Time            // no attempt starts after this time
-	n                int
-	lastErr          *Error // the error of the previous attempt; nil during the first one
-	in               place
-	to               ReadSource // which replica of the key's range to use
-	key              []byte     // the routing key; nil means that any node will do
-	next             *server    // overrides routing for the next attempt; may be nil
-	unreachableSince time.Time  // when all servers became unreachable; zero while any server is reachable
-	notified         bool       // Options.Trying has been called for this outage
-	singleServer     bool       // never connect to another server
-	// reserves is set if the call reserves keys for a transaction. Such a call has a request ID,
-	// but writes nothing.
-	reserves bool
-	resumed  bool // an earlier attempt has made progress
-}
+	c        *Client
+	kind     retryClass
+	patience patience
+	id       *almanacv1.RequestId // nil if the call has no request ID
+	target   target
 
-// writes reports whether the call may change the state of the cluster.
-func (a *attempts) writes() bool {
-	return a.id != nil && !a.reserves || a.kind == rerunnable || a.kind == nonIdempotent
+	began       time.Time // when the call, or its last attempt, began
+	until       time.Time // no attempt starts after this time
+	n           int       // the number of retries so far
+	lastErr     *Error    // the error of the previous attempt; nil during the first one
+	ambiguous   *Error    // the error of an earlier attempt of a write whose outcome is unknown, or nil
+	next        *server   // overrides the target for the next attempt; may be nil
+	unreachable unreachable
 }
 
 // expired returns an error if a call's context has ended or its deadline has passed. The argument
@@ -99,94 +60,15 @@ func expired(ctx context.Context, left time.Duration) *Error {
 	e := fromContext(err)
 	// Clear the cause, because the request was never sent. If the cause were a deadline error,
 	// backOff would wrongly conclude that the server is hung.
-	e.notSent, e.ended, e.cause = true, err, nil
+	e.outcome, e.ended, e.cause = notSent, err, nil
 	return e
 }
 
 // neverStarted reports whether a call failed because its context had ended before its first
 // attempt.
 func neverStarted(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && e != nil && e.notSent && e.ended != nil && e.before == nil && e.cause == nil
-}
-
-// resume runs the retry loop of a resumable call. Each attempt continues from the point where the
-// previous one failed. The callback `attempt` returns true if it made progress, which resets the
-// backoff and the retry time limit.
-func (c *Client) resume(ctx context.Context, k retryClass, attempt func(*server) (further bool, e *Error)) *Error {
-	a := attempts{c: c, kind: k}
-	for {
-		s, e := a.reach(ctx, a.server())
-		if e == nil {
-			var further bool
-			if further, e = attempt(s); e == nil {
-				return nil
-			}
-			if further {
-				a.resumed = true
-				a.n = 0 // reset the attempt counter, so that the backoff starts over
-			}
-		}
-		if e = a.handleFailure(ctx, s, e); e != nil {
-			return e
-		}
-	}
-}
-
-// streamed makes one attempt of a server-streaming call. It passes each message to the callback
-// `take`, until the callback returns false. The boolean result reports whether any message arrived.
-func streamed[Request, Response any](
-	ctx context.Context, call func(
-		context.Context, *Request, ...grpc.CallOption,
-	) (grpc.ServerStreamingClient[Response], error), r *Request,
-	take func(*Response) (more bool),
-) (got bool, e *Error) {
-	deadline, _ := ctx.Deadline()
-	if e := expired(ctx, remaining(deadline)); e != nil {
-		return false, e
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	stream, err := call(ctx, r)
-	if err != nil {
-		return false, fromStatus(err) // the stream was not opened, so no server has the request
-	}
-	for err == nil {
-		var piece *Response
-		switch piece, err = stream.Recv(); {
-		case errors.Is(err, io.EOF):
-			return got, nil
-		case err == nil && !take(piece):
-			return true, nil
-		case err == nil:
-			got = true
-		}
-	}
-	e = fromStatus(err)
-	e.lost = e.cause != nil // only errors from gRPC itself have a cause; errors that a server sent have none
-	return got, e
-}
-
-// resumeWithProgress is like Client.resume, but for a write that reports progress. Each attempt
-// calls its `report` callback with the number of events that it has changed so far.
-// resumeWithProgress adds the counts of earlier attempts, and passes the total to the `progress`
-// callback.
-func (c *Client) resumeWithProgress(
-	ctx context.Context, progress func(done uint64), attempt func(s *server, report func(done uint64)) *Error,
-) error {
-	total := uint64(0)
-	failed := c.resume(ctx, rerunnable, func(s *server) (bool, *Error) {
-		before := total
-		e := attempt(s, func(done uint64) {
-			total = before + done
-			progress(total)
-		})
-		return total > before, e
-	})
-	if failed != nil {
-		return failed
-	}
-	return nil
+	e, ok := errors.AsType[*Error](err)
+	return ok && e != nil && e.outcome == notSent && e.ended != nil && e.cause == nil
 }
 
 // withTimeout adds the client's default timeout to ctx if ctx has no deadline.
@@ -202,8 +84,8 @@ func (a *attempts) server() *server {
 	if a.next != nil {
 		return a.next
 	}
-	if a.key != nil {
-		if s := a.c.routes.server(a.to, a.in, a.key); s != nil {
+	if r := &a.target; r.key != nil {
+		if s := a.c.routes.server(r.to, r.in, r.key); s != nil {
 			return s
 		}
 	}
@@ -216,16 +98,16 @@ func (a *attempts) server() *server {
 // Otherwise it returns the call's final error. That error has ReasonUnknownOutcome if any attempt
 // of a write may have taken effect.
 func (a *attempts) handleFailure(ctx context.Context, from *server, e *Error) *Error {
-	if a.id != nil || a.writes() {
-		e = markAmbiguous(e)
+	if a.id != nil || a.kind.writes() {
+		e = asWrite(e)
 	}
 	if a.id != nil && e.Reason == ReasonUnknownOutcome {
 		a.id.Again = true
 	}
-	if a.writes() && e.ambiguous() {
+	if a.kind.writes() && e.outcome == unknown {
 		a.ambiguous = e
 	}
-	if e = a.backOff(ctx, from, e); e == nil || a.ambiguous == nil || e.final() {
+	if e = a.backOff(ctx, from, e); e == nil || a.ambiguous == nil || e.conclusive() {
 		return e
 	}
 	return unknownOutcome(a.ambiguous, e)
@@ -244,41 +126,34 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	if errors.Is(e.cause, context.DeadlineExceeded) { // the node may be hung, so make later calls avoid it
 		a.c.failOver(from)
 	}
-	outlasts := outlastsServer(ctx, e)
-	if e.Reason == ReasonDeadline && e.Remedy == "" && a.lastErr != nil && !outlasts {
-		// The deadline expired during this attempt. The previous attempt's error is more
-		// informative.
-		return contextError(context.DeadlineExceeded, a.lastErr)
-	}
-	if e.Reason == ReasonRateLimited && a.c.opts.RetryFor >= 0 && a.waitsForRateLimit(ctx) {
-		return a.awaitRateLimit(ctx, from, e)
-	}
-	if !a.kind.mayRetry(e) && !outlasts || a.c.opts.RetryFor < 0 {
+	// A write with an unknown outcome must wait for a rate limit, to learn that outcome.
+	limited := e.Reason == ReasonRateLimited && (a.patience > ordinary || a.ambiguous != nil)
+	retry := a.kind.mayRetry(e) || limited || a.outlastsServer(ctx, e)
+	switch {
+	case !retry && e.Reason == ReasonDeadline && e.Remedy == "" && a.lastErr != nil:
+		return contextError(context.DeadlineExceeded, a.lastErr) // the previous attempt says more
+	case !retry || a.c.opts.RetryFor < 0:
 		return e
 	}
-	a.lastErr = e
 	now := time.Now()
 	if a.n == 0 {
-		a.until = now.Add(a.c.retryFor(ctx))
+		a.until = now.Add(a.retryLimit(ctx, a.c.opts.RetryFor, a.c.explicit.retryFor != 0))
 	}
-	pause := a.c.opts.pause(a.n)
-	a.n++
-	hint := a.c.hinted(e)
-	if hint == nil && shouldFailOver(e) {
+	pause, until := a.c.opts.pause(a.n), a.until
+	a.lastErr, a.next, a.n = e, a.c.hinted(e), a.n+1
+	switch {
+	case limited: // another server would multiply the limit
+		a.next, pause = from, pause+e.RetryAfter
+	case a.next == nil && e.shouldFailOver():
 		a.c.failOver(from)
-	}
-	if hint != nil && hint != from && a.n <= 3 {
-		// Follow the first few leader hints immediately. Back off before following later hints, in
-		// case two nodes point to each other.
+	case a.next != nil && a.next != from && a.n <= 3: // later hints may come from nodes that point to each other
 		pause = 0
 	}
-	a.next = hint
-	until := a.until
-	if e.unreachable {
-		if by := a.unreachableSince.Add(a.c.connectFor(ctx)); by.Before(until) {
+	if since := a.unreachable.since; !since.IsZero() && e.outcome == notSent {
+		if by := since.Add(a.connectFor(ctx)); by.Before(until) {
 			until = by
 		}
-		if now.Add(pause).After(a.unreachableSince.Add(quietFor)) {
+		if now.Add(pause).After(since.Add(quietFor)) {
 			a.notifyTrying(a.c.candidates(a.server()))
 		}
 	}
@@ -288,97 +163,37 @@ func (a *attempts) backOff(ctx context.Context, from *server, e *Error) *Error {
 	return sleep(ctx, pause, e)
 }
 
-// waitsForRateLimit reports whether a rate limit delays the call instead of failing it. A write
-// must learn the outcome of its earlier attempt. A transaction, a resumed stream or a later page
-// would lose its work, and might never finish.
-func (a *attempts) waitsForRateLimit(ctx context.Context) bool {
-	return a.ambiguous != nil || a.resumed || ctx.Value(transactionalKey{}) != nil ||
-		ctx.Value(laterPageKey{}) != nil
+// retryLimits holds the values that the application passed for Options.RetryFor and
+// Options.ConnectFor, without defaults. Zero means that the option was not set.
+type retryLimits struct{ retryFor, connectFor time.Duration }
+
+// connectFor returns how long the call tries to connect to a node.
+func (a *attempts) connectFor(ctx context.Context) time.Duration {
+	return a.retryLimit(ctx, a.c.opts.ConnectFor, a.c.explicit.connectFor > 0 || a.c.explicit.retryFor != 0)
 }
 
-type laterPageKey struct{}
-
-// forLaterPages returns the context for the calls that continue a paged operation.
-func forLaterPages(ctx context.Context) context.Context {
-	if ctx.Value(laterPageKey{}) != nil {
-		return ctx
+func (a *attempts) retryLimit(ctx context.Context, limit time.Duration, chosen bool) time.Duration {
+	const unlimited = 100 * 365 * 24 * time.Hour
+	if chosen || a.patience < transactional {
+		return limit
 	}
-	return context.WithValue(ctx, laterPageKey{}, true)
+	if _, bounded := ctx.Deadline(); bounded || a.c.opts.Timeout < 0 {
+		return unlimited
+	}
+	return a.c.opts.Timeout // a scan has no default timeout, so its retries would never end
 }
 
-// awaitRateLimit waits until the server admits requests again, and keeps the next attempt on that
-// server, because moving to another would multiply the limit.
-func (a *attempts) awaitRateLimit(ctx context.Context, from *server, e *Error) *Error {
-	now := time.Now()
-	if a.n == 0 {
-		a.until = now.Add(a.c.retryFor(ctx))
-	}
-	// The usual backoff keeps the calls that were rejected together from returning together.
-	pause := e.RetryAfter + a.c.opts.pause(a.n)
-	if a.lastErr, a.next, a.n = e, from, a.n+1; now.Add(pause).After(a.until) {
-		return e
-	}
-	return sleep(ctx, pause, e)
-}
+// minRetryTime is how much time must remain for a retry after a server's timeout. A last-moment
+// retry would still be in flight at the deadline, and would turn a definite failure into an unknown
+// outcome.
+const minRetryTime = time.Second
 
-const remedyUnknownOutcome = "the write may or may not have taken effect: read the data before you retry"
-
-// markAmbiguous handles a write whose connection was lost after the request was sent. In that case,
-// it converts the error to one with ReasonUnknownOutcome.
-func markAmbiguous(e *Error) *Error {
-	if e.notSent || !e.lost || e.Reason != ReasonUnavailable && e.Reason != ReasonInternal && e.Reason != ReasonClosed {
-		return e
-	}
-	return &Error{
-		Reason:  ReasonUnknownOutcome,
-		Message: "the connection was lost before the response arrived: " + e.Message,
-		Remedy:  remedyUnknownOutcome,
-		cause:   e,
-	}
-}
-
-// ambiguous reports whether a write that failed with e may have taken effect, or may still do so.
-//
-// A timeout is ambiguous only if the client gave up after sending the write. The same is true of a
-// cancellation. If the server reports the timeout, it has written nothing. A timeout from the
-// server is recognized by its nil e.cause.
-func (e *Error) ambiguous() bool {
-	stopped := (e.Reason == ReasonDeadline || e.Reason == ReasonCancelled) && e.cause != nil
-	return e.Reason == ReasonUnknownOutcome || stopped && !e.notSent
-}
-
-// final reports whether e proves that no earlier attempt of the same write took effect. Most errors
-// do not prove this, because their cause may have arisen after an earlier attempt succeeded. For
-// example, a token may have expired, a keyspace may have been deleted, or the retry may have
-// reached a busy node.
-func (e *Error) final() bool {
-	switch e.Reason {
-	case ReasonCompareFailed, ReasonConflict, ReasonItemRefused, ReasonCompacted, "future_revision":
-		return true // a range returns these errors only after checking that no earlier attempt was applied
-	case ReasonInvalid:
-		return !e.unreachable // the earlier attempts sent the same request, so they were invalid too
-	}
-	return false
-}
-
-// unknownOutcome returns the error for a write that may have taken effect. It combines two errors:
-// `earlier` comes from an attempt with an unknown outcome, and `last` comes from the final attempt.
-// If `last` is a context error, errors.Is still finds it in the result.
-func unknownOutcome(earlier, last *Error) *Error {
-	if last.Reason == ReasonUnknownOutcome {
-		return last
-	}
-	e := &Error{Reason: ReasonUnknownOutcome, Message: last.Message, Remedy: remedyUnknownOutcome, cause: last}
-	if !strings.Contains(last.Message, earlier.Message) && earlier.Reason == ReasonUnknownOutcome {
-		e.Message = earlier.Message + "; after that: " + last.Message
-	}
-	if earlier.Reason == ReasonUnknownOutcome && earlier.Remedy != "" {
-		e.Remedy = earlier.Remedy
-	}
-	if last.Remedy != "" && last.Remedy != e.Remedy {
-		e.Remedy = last.Remedy + "; " + e.Remedy
-	}
-	return e
+// outlastsServer reports whether a server has given up on a transaction's call while the caller
+// still has time. A retry is safe, because the server has written nothing.
+func (a *attempts) outlastsServer(ctx context.Context, e *Error) bool {
+	deadline, bounded := ctx.Deadline()
+	return a.patience == transactional && e.Reason == ReasonDeadline && e.outcome == rejected &&
+		ctx.Err() == nil && (!bounded || time.Until(deadline) > minRetryTime)
 }
 
 // sleep waits for d. If ctx ends earlier, it returns an error that also mentions the last failure

@@ -116,7 +116,7 @@ func (c *Client) follow(ctx context.Context) {
 			_ = sleep(ctx, time.Second, nil)
 			continue
 		}
-		a, began := attempts{c: c, notified: true}, time.Now()
+		a, began := attempts{c: c, unreachable: unreachable{notified: true}}, time.Now()
 		s, e := a.reach(ctx, c.current())
 		if e == nil {
 			e = s.followRoutes(ctx, "", func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {

@@ -25,22 +25,17 @@ type ScanOptions struct {
 // the scan itself fails, the iterator yields the error and stops. Only ctx limits the duration;
 // Options.Timeout does not apply.
 func (kv *KV) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyValue, error] {
-	return kv.scan(ctx, span, o, false)
-}
-
-// scan implements Scan. The argument `snapshot` is true if the scan is part of a transaction.
-// o.Revision is then that transaction's snapshot.
-func (kv *KV) scan(ctx context.Context, span Span, o ScanOptions, snapshot bool) iter.Seq2[KeyValue, error] {
 	return func(yield func(KeyValue, error) bool) {
 		r := &almanacv1.ScanRequest{
 			Keyspace:     kv.keyspace,
 			Revision:     o.Revision,
 			KeysOnly:     o.KeysOnly,
 			Reverse:      o.Reverse,
-			SameKeyspace: snapshot,
+			SameKeyspace: kv.patience == transactional, // o.Revision is then the transaction's snapshot
 		}
 		r.Start, r.End = span.bounds()
-		e := kv.c.resume(ctx, idempotent, func(s *server) (bool, *Error) {
+		a := attempts{c: kv.c, patience: kv.patience}
+		e := a.resume(ctx, func(s *server) (bool, *Error) {
 			found, e := s.scan(ctx, r, yield)
 			if found && len(r.End) > 0 && bytes.Compare(r.Start, r.End) >= 0 {
 				return true, nil // all keys of the span have arrived, so any later error does not matter

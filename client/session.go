@@ -79,9 +79,9 @@ func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e 
 	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
-	a.unreachableSince = time.Time{} // restart the connect timeout for the next stream
+	a.unreachable.since = time.Time{} // restart the connect timeout for the next stream
 	a.next = s.c.hinted(e)
-	if a.next == nil && (shouldFailOver(e) || broken) {
+	if a.next == nil && (e.shouldFailOver() || broken) {
 		s.c.failOver(from)
 	}
 	return sleep(ctx, s.c.opts.pause(n), e)
@@ -104,9 +104,7 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	defer cancel()
 	stream, err := almanacv1.NewEventsClient(server.conn).Subscribe(ctx)
 	if err != nil {
-		e := fromStatus(err)
-		e.notSent = true
-		return e
+		return fromStatus(err).with(notSent)
 	}
 	if err := stream.Send(s.restart()); err != nil && !errors.Is(err, io.EOF) {
 		return fromStatus(err)

@@ -77,7 +77,7 @@ func (c *Client) update(ctx context.Context, f func(*Tx) error) (uint64, error) 
 		if n >= reserveAfter {
 			// Ignore a failure to reserve the keys. This attempt then runs optimistically, as the
 			// earlier attempts did.
-			_ = t.reserve(ctx, last.touched(n > reserveAfter))
+			_ = t.reserve(ctx, c.KV, last.touched(n > reserveAfter))
 		}
 		last = t
 		revision, err := t.run(ctx, f)
@@ -118,10 +118,17 @@ func (t *transaction) run(ctx context.Context, f func(*Tx) error) (uint64, error
 
 // Revision returns a revision that includes every write acknowledged before the call. Reads that
 // pass this revision to [At] all see the same snapshot, on any node.
-func (c *Client) Revision(ctx context.Context) (uint64, error) {
-	reply, err := c.KV.roundTrip(ctx, nil, Auto, nil,
+func (c *Client) Revision(ctx context.Context) (uint64, error) { return c.KV.revision(ctx) }
+
+func (kv *KV) revision(ctx context.Context) (uint64, error) {
+	reply, err := kv.roundTrip(ctx, nil, Auto, nil,
 		&almanacv1.StreamCall{Request: &almanacv1.StreamCall_Begin{Begin: &almanacv1.BeginRequest{}}})
 	return reply.GetBegin().GetSnapshot(), err
+}
+
+// kv returns the KV through which the transaction calls the cluster.
+func (t *transaction) kv(keyspace string) *KV {
+	return &KV{c: t.c, keyspace: keyspace, patience: transactional}
 }
 
 // WithKeyspace returns a Tx that belongs to the same transaction but operates on another keyspace.
@@ -160,7 +167,7 @@ func (tx *Tx) Get(ctx context.Context, key []byte) (*KeyValue, error) {
 // read reads a key at the transaction's snapshot. If the transaction has no snapshot yet, the same
 // request obtains one, which saves a round trip.
 func (tx *Tx) read(ctx context.Context, key []byte) (*KeyValue, error) {
-	ctx, kv := transactional(ctx), tx.c.WithKeyspace(tx.keyspace)
+	kv := tx.kv(tx.keyspace)
 	if tx.snapshot != 0 {
 		return kv.Get(ctx, key, atSnapshot(tx.snapshot))
 	}
@@ -227,7 +234,7 @@ func (tx *Tx) Scan(ctx context.Context, span Span, o ScanOptions) iter.Seq2[KeyV
 			}
 			return false
 		}
-		for kv, err := range tx.c.WithKeyspace(tx.keyspace).scan(transactional(ctx), span, at, true) {
+		for kv, err := range tx.kv(tx.keyspace).Scan(ctx, span, at) {
 			if err != nil {
 				tx.readFailed(err)
 				yield(KeyValue{}, err)
@@ -327,7 +334,7 @@ func (t *transaction) begin(ctx context.Context) (err error) {
 		return errClosed("the transaction")
 	}
 	if t.snapshot == 0 {
-		if t.snapshot, err = t.c.Revision(transactional(ctx)); err != nil {
+		if t.snapshot, err = t.kv("").revision(ctx); err != nil {
 			t.readFailed(err)
 		}
 	}
@@ -370,8 +377,7 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 		first = order[0]
 	}
 	call := &almanacv1.StreamCall{Request: &almanacv1.StreamCall_Commit{Commit: r}}
-	reply, err := t.c.WithKeyspace(first.keyspace).roundTrip(transactional(ctx), r.RequestId, Leader,
-		[]byte(first.key), call)
+	reply, err := t.kv(first.keyspace).roundTrip(ctx, r.RequestId, Leader, []byte(first.key), call)
 	if err != nil {
 		return 0, err
 	}
