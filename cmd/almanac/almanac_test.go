@@ -6,8 +6,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"regexp"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,16 +18,18 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
+	"github.com/almanacdb/almanac/almanactest"
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/client/clienttest"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// shell runs commands against an in-memory server.
+// shell runs commands against a development node, which has the address a:1.
 type shell struct {
 	t      *testing.T
-	server *clienttest.Server
+	node   func() *almanactest.Server // starts the node when the first command connects
+	server *clienttest.Server         // replaces the node if it is set
 
 	terminal    bool              // treat stdin and stderr as a terminal
 	terminalOut bool              // treat stdout as a terminal
@@ -32,6 +37,12 @@ type shell struct {
 }
 
 func newShell(t *testing.T) *shell {
+	return &shell{t: t, node: sync.OnceValue(func() *almanactest.Server { return almanactest.Start(t) })}
+}
+
+// newFakeShell is for tests that inject faults or timeouts, or states that one healthy node cannot
+// have.
+func newFakeShell(t *testing.T) *shell {
 	s := clienttest.Start()
 	t.Cleanup(s.Stop)
 	return &shell{t: t, server: s}
@@ -52,8 +63,16 @@ func (s *shell) input(in string, args ...string) result {
 func (s *shell) app(in string, out, errOut io.Writer) *cli.App {
 	a := &cli.App{In: strings.NewReader(in), Out: out, Err: errOut, Terminal: s.terminal, TerminalOut: s.terminalOut}
 	a.Dial = func(ctx context.Context, o client.Options) (*client.Client, error) {
-		o.RetryFor = 50 * time.Millisecond
-		o.DialOptions = append([]grpc.DialOption{clienttest.Network{"a:1": s.server}.DialOption()}, s.dial...)
+		o.DialOptions = slices.Clone(s.dial)
+		if s.server != nil {
+			o.RetryFor = 50 * time.Millisecond
+			o.DialOptions = append(o.DialOptions, clienttest.Network{"a:1": s.server}.DialOption())
+		} else if slices.Equal(o.Endpoints, []string{"a:1"}) {
+			o.Endpoints = []string{s.node().Endpoint()}
+		} else if !slices.Equal(o.Endpoints, []string{s.node().Endpoint()}) { // bench connects to each node
+			s.t.Errorf("a shell cannot connect to %q", o.Endpoints)
+			return nil, net.ErrClosed
+		}
 		return client.Open(ctx, o)
 	}
 	return a
@@ -119,7 +138,7 @@ func TestKVConditions(t *testing.T) {
 	}
 	lost := s.run("kv", "put", "k", "2", "--if-absent", "-o", "json")
 	s.want(lost.err,
-		`{"error":"the compare did not hold","reason":"compare_failed","remedy":"remedy of compare_failed"}`+"\n")
+		`{"error":"the key exists","reason":"compare_failed","remedy":"drop if_absent to overwrite it"}`+"\n")
 	if lost.code != 1 || lost.out != "" {
 		t.Errorf("exit %d, output %q", lost.code, lost.out)
 	}
@@ -197,7 +216,7 @@ func TestUsage(t *testing.T) {
 }
 
 func TestTopicCommands(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	const topic = `{"topic":"t","partitions":4,"protocol":"raft","replicas":3,"retention_ms":3600000,"retention_bytes":0,"retention_hard":false,"quota_bytes":0,"rate_events":0,"rate_bytes":0,"max_event_bytes":0,"max_horizon_ms":0,"dedup_window_ms":604800000,"key_index":false,"in":"zone=a","leaders_in":"zone=b","ranges":0,"bytes":0}` + "\n"
 	s.want(s.ok("topic", "create", "t", "--partitions", "4", "--retention", "1h", "--in", "zone=a", "--leaders-in",
 		"zone=b", "-o", "json"), topic)
@@ -227,7 +246,7 @@ func TestTopicCommands(t *testing.T) {
 
 // Sizes, durations and lists are written the same way everywhere.
 func TestTopicLimitsAcceptUnits(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	out := s.ok("topic", "create", "t", "--quota-bytes", "1GiB", "--retention-bytes", "2 GiB", "--rate-bytes", "1MB",
 		"--max-event-bytes", "1000", "--retention", "7 days", "-o", "json")
 	for _, part := range []string{
@@ -283,7 +302,7 @@ func TestPublishCommand(t *testing.T) {
 
 func TestSubscribeCommand(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newShell(t)
+		s := newFakeShell(t)
 		s.ok("topic", "create", "t", "--partitions", "1")
 		s.ok("event", "publish", "t", "p", "--count", "3", "--id", "i", "--key", "k")
 		got := s.ok("event", "subscribe", "t", "--group", "g", "--count", "1", "-o", "json")
@@ -336,7 +355,7 @@ func TestSubscribeCommand(t *testing.T) {
 }
 
 func TestClusterCommands(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.server.StatusAnswer = &almanacv1.StatusResponse{
 		ClusterId: "cafe", NodesAlive: 2, NodesTotal: 3, Ranges: 5, RangesBelowTarget: 1,
 		Oracle:       almanacv1.OracleState_ORACLE_STATE_READY,
@@ -378,7 +397,7 @@ func TestClusterCommands(t *testing.T) {
 
 // Text output lists the nodes of a chain in order. JSON output has all details of each member.
 func TestClusterChains(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.server.ChainList = []*almanacv1.Chain{
 		{RangeId: 3, Keyspace: "k", Epoch: 8, Term: 7, Effective: true, State: "repairing", Head: 2, Tail: 1,
 			WaitingFor: "node 3", TargetReplicas: 4, Members: []*almanacv1.ChainMember{
@@ -425,7 +444,7 @@ func TestClusterChains(t *testing.T) {
 // The command waits until the new replica is serving at its position in the chain.
 func TestChainAddWaitsForReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newShell(t)
+		s := newFakeShell(t)
 		s.server.ChainList = []*almanacv1.Chain{{RangeId: 3, Epoch: 9, Effective: true,
 			Members: []*almanacv1.ChainMember{
 				{NodeId: 2, Role: "serving", Position: 1}, {NodeId: 1, Role: "serving", Position: 2},
@@ -448,7 +467,7 @@ func TestChainAddWaitsForReplica(t *testing.T) {
 // connects, which is a different error.
 func TestDeadlineExit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newShell(t)
+		s := newFakeShell(t)
 		s.server.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
 			<-s.server.Stopped()
 			return nil
@@ -461,7 +480,7 @@ func TestDeadlineExit(t *testing.T) {
 
 func TestUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newShell(t)
+		s := newFakeShell(t)
 		r := s.run("kv", "get", "k", "--endpoints", "b:1,c:1", "-o", "json")
 		if r.code != 1 || !strings.Contains(r.err, `"reason":"unavailable"`) {
 			t.Errorf("got %+v", r)
@@ -471,7 +490,7 @@ func TestUnreachable(t *testing.T) {
 }
 
 func TestErrorInText(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.server.Faults.Call = func(*almanacv1.StreamCall) *almanacv1.StreamReply {
 		return clienttest.ErrorReply(codes.Internal, "corrupt", "range 2 is damaged")
 	}
@@ -484,7 +503,7 @@ func TestErrorInText(t *testing.T) {
 // TestBench checks that all bench commands report the same fields, with plausible numbers.
 func TestBench(t *testing.T) {
 	t.Parallel()
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.server.NodeList = []*almanacv1.Node{{NodeId: 1, Address: "a:1", Alive: true}}
 	s.server.RangeList = []*almanacv1.RangeInfo{{RangeId: 2, Keyspace: "default", Leader: 1}}
 	s.server.StatusAnswer = &almanacv1.StatusResponse{Node: &almanacv1.NodeStatus{RssBytes: 42}}

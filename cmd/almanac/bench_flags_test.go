@@ -61,7 +61,7 @@ func TestBenchFailsIfNoOperationSucceeds(t *testing.T) {
 }
 
 func TestBenchPrintsItsResultIfANodeIsGone(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.server.Faults.Publish = func(*almanacv1.NewEvent) *almanacv1.Published {
 		s.server.NodeList = []*almanacv1.Node{{NodeId: 1, Alive: true, Address: "gone:1"}}
 		return nil

@@ -32,7 +32,7 @@ func stubAdminCalls(
 // they print a table, even if stderr is a terminal, and JSON output is the same everywhere.
 func TestChangesAreConfirmedInOneLineOnTerminal(t *testing.T) {
 	for _, mode := range []string{"terminal", "pipe", "json"} {
-		s, dir := newShell(t), t.TempDir()
+		s, dir := newFakeShell(t), t.TempDir()
 		s.terminal, s.terminalOut = true, mode != "pipe"
 		s.dial = []grpc.DialOption{grpc.WithChainUnaryInterceptor(stubAdminCalls)}
 		for _, x := range []struct{ line, confirmation, firstField string }{
@@ -76,7 +76,7 @@ func TestChangesAreConfirmedInOneLineOnTerminal(t *testing.T) {
 }
 
 func TestProtocolChangeIsConfirmedInOneLineOnTerminal(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.dial = []grpc.DialOption{grpc.WithChainUnaryInterceptor(stubAdminCalls)}
 	args := []string{"keyspace", "alter", "k", "--protocol", "chain", "--no-wait"}
 	if out := s.ok(args...); strings.Count(out, "\n") != 5 {

@@ -38,7 +38,7 @@ func (s *broken) RecvMsg(m any) error {
 // A long operation shows its progress on a terminal. If it is interrupted, it reports how much was
 // done and how to resume.
 func TestInterruptedCommandReportsProgress(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.dial = append(s.dial, grpc.WithStreamInterceptor(func(
 		ctx context.Context, d *grpc.StreamDesc, c *grpc.ClientConn, method string, call grpc.Streamer,
 		o ...grpc.CallOption,

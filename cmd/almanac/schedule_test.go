@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"strings"
 	"testing"
 	"time"
@@ -34,17 +33,11 @@ func TestScheduleNextPrintsNotesToStderr(t *testing.T) {
 }
 
 func TestSchedulePutPrintsNotesAndTheNextThreeRuns(t *testing.T) {
-	node := almanactest.StartAt(t, time.Date(2090, 1, 1, 0, 0, 0, 0, time.UTC))
-	if _, err := node.Client().Events.CreateTopic(t.Context(), "t", client.TopicOptions{}); err != nil {
-		t.Fatal(err)
-	}
+	sh, node := newShell(t), almanactest.StartAt(t, time.Date(2090, 1, 1, 0, 0, 0, 0, time.UTC))
+	sh.node = func() *almanactest.Server { return node }
+	sh.ok("topic", "create", "t")
 	put := func(more ...string) result {
-		var out, errOut bytes.Buffer
-		code := run(t.Context(), &cli.App{In: strings.NewReader(""), Out: &out, Err: &errOut, Dial: client.Open},
-			append([]string{
-				"schedule", "put", "t", "s", "--cron", "0 9 * * *", "--tz", "+05:30", "--endpoints", node.Endpoint(),
-			}, more...))
-		return result{code, out.String(), errOut.String()}
+		return sh.run(append([]string{"schedule", "put", "t", "s", "--cron", "0 9 * * *", "--tz", "+05:30"}, more...)...)
 	}
 	const runs = "  Sun 2090-01-01 09:00:00 IST\n  Mon 2090-01-02 09:00:00 IST\n  Tue 2090-01-03 09:00:00 IST\n"
 	for range 2 { // the second put changes nothing

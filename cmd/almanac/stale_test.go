@@ -13,7 +13,7 @@ import (
 )
 
 func TestClusterListsAreStaleWithoutQuorum(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.server.NodeList = []*almanacv1.Node{{NodeId: 2, State: "unknown"}}
 	s.server.RangeList = []*almanacv1.RangeInfo{{RangeId: 1, State: "unknown", Replicas: []uint64{1, 2, 3}}}
 	s.dial = append(s.dial, grpc.WithChainUnaryInterceptor(func(
@@ -38,7 +38,7 @@ func TestClusterListsAreStaleWithoutQuorum(t *testing.T) {
 }
 
 func TestClusterStatusCheckFailsOnProblems(t *testing.T) {
-	s := newShell(t)
+	s := newFakeShell(t)
 	s.ok("cluster", "status", "--check")
 	s.server.StatusAnswer = &almanacv1.StatusResponse{Problems: []string{"node 2 is unreachable"}}
 	text := s.ok("cluster", "status")

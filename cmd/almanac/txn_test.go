@@ -29,6 +29,7 @@ func TestTxnReportsFailedCondition(t *testing.T) {
 
 func TestTxnWarnsOfUnboundedDelete(t *testing.T) {
 	s := newShell(t)
+	s.ok("keyspace", "create", "shop")
 	for script, want := range map[string]string{
 		"in shop\ndel \"\" prefix":                      "line 2 deleted every key in keyspace shop;",
 		"in shop\ndel a to ''":                          `line 2 deleted every key from "a" on in keyspace shop;`,

@@ -7,23 +7,18 @@ import (
 	"time"
 
 	"golang.org/x/text/encoding/unicode"
-	"google.golang.org/grpc"
 
+	"github.com/almanacdb/almanac/almanactest"
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
-	"github.com/almanacdb/almanac/client/clienttest"
 )
 
 func open(t *testing.T) *client.Client {
 	t.Helper()
-	s := clienttest.Start()
-	t.Cleanup(s.Stop)
-	c, err := client.Open(t.Context(), client.Options{
-		Endpoints: []string{"a:1"}, DialOptions: []grpc.DialOption{clienttest.Network{"a:1": s}.DialOption()},
-	})
-	if err != nil {
+	c := almanactest.Start(t).Client()
+	if _, err := c.Keyspaces.Create(t.Context(), &almanacv1.KeyspacesCreateRequest{Name: "shop"}); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = c.Close() })
 	return c
 }
 
