@@ -22,6 +22,7 @@ import (
 // even if the values would exceed the memory limit of one response. This holds for both APIs and on
 // every node.
 func TestKeysOnlyReadIsNotChargedForValues(t *testing.T) {
+	tier.NeedProcesses(t)
 	tier.Long(t)
 	t.Parallel()
 	c := processesWithin(t, "512MiB", 3)

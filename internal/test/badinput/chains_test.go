@@ -5,10 +5,13 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // Chain commands that cannot be carried out are rejected and change nothing.
 func TestInvalidChainCommandsAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "keyspace", "create", "linked", "--protocol", "chain")

@@ -30,6 +30,7 @@ func awaitLog(t *testing.T, n *localcluster.Node, says string) {
 
 // A node that has data stays in its cluster if --join names another cluster, and logs the mismatch.
 func TestNodeIgnoresJoinOfAnotherCluster(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	other, _ := single(t)
 	c := processes(t, 1)
@@ -64,6 +65,7 @@ func (ignored) Receive(base.NodeID, []wire.Message) {}
 
 // A node rejects connections from a node of another cluster, and both nodes log the reason.
 func TestNodeRejectsPeerOfAnotherCluster(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	g, err := transport.NewLinks(transport.Options{
@@ -81,6 +83,7 @@ func TestNodeRejectsPeerOfAnotherCluster(t *testing.T) {
 
 // A node rejects each invalid message of a peer individually.
 func TestNodeRejectsInvalidPeerMessages(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	c := connect(t, client.Options{}, n.Address)
@@ -167,6 +170,7 @@ func received(t *testing.T, n *localcluster.Node) (total float64) {
 
 // Requests to a range that has no quorum fail with an error that names the range.
 func TestLostQuorumErrorNamesRange(t *testing.T) {
+	tier.NeedProcesses(t)
 	tier.Long(t)
 	t.Parallel()
 	c := processes(t, 3)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // Exit codes.
@@ -18,6 +19,7 @@ const (
 )
 
 func TestInvalidCommandsAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t")
@@ -118,6 +120,7 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 }
 
 func TestInvalidStartIsRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	dir := t.TempDir()
@@ -168,6 +171,7 @@ func TestInvalidStartIsRejected(t *testing.T) {
 }
 
 func TestTooFewOpenFilesAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	path, err := binary()
 	if err != nil {
@@ -184,6 +188,7 @@ func TestTooFewOpenFilesAreRejected(t *testing.T) {
 }
 
 func TestInvalidClusterChangesAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t", "--partitions", "2")
@@ -236,6 +241,7 @@ func TestInvalidClusterChangesAreRejected(t *testing.T) {
 // Before the cluster is bootstrapped, every command fails with an error that names the command that
 // bootstraps it.
 func TestCommandsSuggestInitBeforeBootstrap(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	c := processes(t, 2)
 	n := c.Nodes[0]

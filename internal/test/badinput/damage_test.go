@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/node"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const damageKeys = 300
@@ -129,6 +130,7 @@ func wantNamed(t *testing.T, dir string, err error) {
 }
 
 func TestCorruptFormatFile(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")
 	n, err := node.Start(quick(dir))
@@ -182,6 +184,7 @@ func TestCorruptFormatFile(t *testing.T) {
 
 // This test flips a byte in every file of both stores, truncates it, or removes it.
 func TestCorruptStoreFiles(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	dir := written(t)
 	r := rand.New(rand.NewPCG(7, 8))
@@ -236,6 +239,7 @@ func TestCorruptStoreFiles(t *testing.T) {
 // A torn write, which a power cut has interrupted, is a normal end of a log. All earlier writes
 // must be recovered.
 func TestTornLog(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	dir := written(t)
 	var last string
@@ -295,6 +299,7 @@ func TestTornLog(t *testing.T) {
 // Corruption in the middle of a log must not be treated as a torn write, because ignoring the rest
 // of the log would lose acknowledged writes.
 func TestCorruptLogIsNotMistakenForTornWrite(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")
 	n, err := node.Start(quick(dir))

@@ -35,6 +35,7 @@ func smallDisk(t *testing.T, mib int) (dir string, grow func(mib int)) {
 }
 
 func TestUnwritableDataDirectory(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	disk, _ := smallDisk(t, 1)
 	if err := os.Mkdir(disk+"/data", 0o700); err != nil {
@@ -107,6 +108,7 @@ func refusedForSpace(t *testing.T, what string, err error) {
 // A node that has only its disk reserve left rejects new data, and reports that in its status,
 // metrics and errors. It serves all other requests, and accepts data again when space is available.
 func TestLowDiskSpaceRejectsNewData(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	c, disks, _ := onDisks(t, 1)
 	if err := c.StartAll(); err != nil {
@@ -167,6 +169,7 @@ func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 
 // A node that fills its own disk stops accepting data before the disk is full, and keeps running.
 func TestNodeStopsWritingBeforeDiskIsFull(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	c, _, grow := onDisks(t, 1)
 	grow[0](256) // this disk is memory, and a fast node would use up a smaller reserve between two looks at it
@@ -209,6 +212,7 @@ func TestNodeStopsWritingBeforeDiskIsFull(t *testing.T) {
 // If other programs use up the reserve too, a node that cannot write its log stops with the
 // reason. After a restart with enough space it has all acknowledged writes.
 func TestDiskFull(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	c, disks, _ := onDisks(t, 1)
 	if err := c.StartAll(); err != nil {
@@ -270,6 +274,7 @@ func TestDiskFull(t *testing.T) {
 
 // One of three disks is full: leaderships move to the other nodes, and the cluster continues.
 func TestOneFullDiskOfThree(t *testing.T) {
+	tier.NeedProcesses(t)
 	tier.Long(t)
 	t.Parallel()
 	c, disks, _ := onDisks(t, 3)

@@ -15,6 +15,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/server/node"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // eventsAPI are the services for events of a node in this process.
@@ -91,6 +92,7 @@ type badRequest struct {
 }
 
 func TestInvalidPublishesAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	api := serveEvents(t)
 	for name, c := range map[string]*almanacv1.CreateTopicRequest{
@@ -164,6 +166,7 @@ func TestInvalidPublishesAreRejected(t *testing.T) {
 }
 
 func TestInvalidGroupRequestsAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	api := serveEvents(t)
 	for _, name := range []string{"t", "other"} {

@@ -9,11 +9,13 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // Commands fail with a clear error if they are invalid or refer to groups, dead letters or events
 // that no longer exist.
 func TestInvalidGroupCommandsAreRejected(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t", "--partitions", "2")
@@ -77,6 +79,7 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 // A group member settles deliveries that it does not hold, and its topic is deleted while it is
 // subscribed.
 func TestMisbehavingGroupMembers(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	s.ok(t, "topic", "create", "t", "--partitions", "1")

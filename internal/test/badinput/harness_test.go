@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"regexp"
@@ -34,10 +33,6 @@ var binary = sync.OnceValues(func() (string, error) {
 
 func TestMain(m *testing.M) {
 	tier.ClearEnvironment()
-	if !tier.Processes() {
-		fmt.Println("these tests start other programs: set ALMANAC_E2E=1")
-		return
-	}
 	code := m.Run()
 	if built != "" {
 		os.RemoveAll(built)

@@ -20,7 +20,6 @@ import (
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
 	"golang.org/x/sys/unix"
-
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
@@ -29,6 +28,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // hostileGrowth is how many bytes the memory of a frugal node may grow in these tests.
@@ -129,6 +129,7 @@ func several(t *testing.T) int {
 }
 
 func TestIdleConnections(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
 	check := meanwhile(t, n)
@@ -219,6 +220,7 @@ func (r *rawHTTP2) begin(id uint32, method string, more ...hpack.HeaderField) er
 
 // A node rejects streams above its stream limit, and streams for which it has no memory.
 func TestTooManyStreams(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
 	check := meanwhile(t, n)
@@ -262,6 +264,7 @@ func TestTooManyStreams(t *testing.T) {
 
 // A node rejects headers above 64 KiB, or above 16 KiB on the HTTP port.
 func TestHugeHeaders(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
 	check := meanwhile(t, n)
@@ -307,6 +310,7 @@ func TestHugeHeaders(t *testing.T) {
 // A node rejects a message above its receive limit without reading it, and the error names the
 // limit. A smaller message can still exceed a limit that a flag sets.
 func TestMessageAboveTheLimit(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
 	check := meanwhile(t, n)

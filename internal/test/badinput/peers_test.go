@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/network/transport"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // greeting returns the first bytes on a connection between nodes.
@@ -42,6 +43,7 @@ func post(path string, greeting []byte) []byte {
 // logs their address, and nothing else is disturbed. If a peer stops in the middle of a frame,
 // the node keeps only what has arrived, and a new connection of the peer replaces the old one.
 func TestMisbehavingPeerConnections(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
 	st, err := connect(t, client.Options{}, n.Address).Cluster.Status(t.Context())

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func wantRefusal(t *testing.T, err error, reason client.Reason, says string) {
@@ -34,6 +35,7 @@ func wantRefusal(t *testing.T, err error, reason client.Reason, says string) {
 }
 
 func TestRequestsAboveTheLimits(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	c := connect(t, client.Options{}, n.Address)
@@ -73,6 +75,7 @@ func TestRequestsAboveTheLimits(t *testing.T) {
 }
 
 func TestHTTPRequestsAboveTheLimits(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	// The client sends a body only once the server asks for it. Else a refusal could get lost.
@@ -122,6 +125,7 @@ func etcdClient(t *testing.T, address string) *etcd.Client {
 }
 
 func TestEtcdRequestsAboveTheLimits(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	c := etcdClient(t, n.Address)
@@ -214,6 +218,7 @@ func call(ctx context.Context, conn *grpc.ClientConn, method string, body []byte
 }
 
 func TestGarbageInRequests(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	r := rand.New(rand.NewPCG(1, 2))
@@ -245,6 +250,7 @@ func TestGarbageInRequests(t *testing.T) {
 }
 
 func TestGarbageOnPorts(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
 	r := rand.New(rand.NewPCG(3, 4))
@@ -287,6 +293,7 @@ func TestGarbageOnPorts(t *testing.T) {
 // On a node that has not joined a cluster, the etcd API returns the same error messages as the
 // native API.
 func TestEtcdErrorsBeforeBootstrap(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	c := processes(t, 2)
 	n := c.Nodes[0]

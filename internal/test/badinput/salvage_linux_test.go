@@ -11,11 +11,13 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // The scratch directory fills up while the directories are copied, or while their logs are applied.
 // In the second case, the storage engine blocks its writers instead of returning an error.
 func TestSalvageWithTooLittleScratchSpace(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	n, _ := single(t)
 	c := connect(t, client.Options{}, n.Address)

@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // stuck runs a node whose stderr is a full pipe. unread is the end that nobody reads.
@@ -89,6 +90,7 @@ func ends(t *testing.T, cmd *exec.Cmd, sig syscall.Signal, within time.Duration)
 
 // A node works and stops normally even if no process reads its log output.
 func TestBlockedStderrDoesNotStallNode(t *testing.T) {
+	tier.NeedProcesses(t)
 	t.Parallel()
 	t.Run("and it is told to stop", func(t *testing.T) {
 		cmd, address, _ := stuck(t)
