@@ -2,7 +2,6 @@ package archive
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -20,13 +19,14 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var seaweedPort = flag.Int("seaweed-port", 23600, "the first of four loopback ports for SeaweedFS; gRPC adds 10000")
+// seaweedPort is the first of four loopback ports for SeaweedFS. Its gRPC ports are 10000 higher.
+const seaweedPort = 23600
 
 // startSeaweedFS runs a real S3 server with one bucket on loopback, and points the environment to
 // it.
 func startSeaweedFS(t *testing.T, bucketName string) {
 	program := tier.Program(t, "ALMANAC_WEED", "set it to the path of SeaweedFS's weed program")
-	port, dir := *seaweedPort, t.TempDir()
+	port, dir := seaweedPort, t.TempDir()
 	fakes3.New(t) // This clears the developer's own AWS settings.
 	t.Setenv("AWS_ENDPOINT_URL", fmt.Sprintf("http://127.0.0.1:%d", port))
 	t.Setenv("AWS_ACCESS_KEY_ID", "almanac")

@@ -1,8 +1,6 @@
 package raft
 
 import (
-	"cmp"
-	"flag"
 	"fmt"
 	"slices"
 	"testing"
@@ -255,13 +253,11 @@ func TestFormerSoleVoterKeepsVoteLeaseAfterRestart(t *testing.T) {
 	}
 }
 
-var memberSeeds = flag.Int("memberseeds", 0, "how many random schedules change members")
-
 // Membership changes at random while messages are lost. A departing leader must not be the only
 // holder of the end of the log, or the others would need its vote.
 func TestRandomMembers(t *testing.T) {
 	tier.ReplayOnFailure(t)
-	seeds := cmp.Or(*memberSeeds, tier.Size(t, 10, 30))
+	seeds := tier.Size(t, 10, 30)
 	epochs, replicas := 0, 0
 	for seed := range seeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

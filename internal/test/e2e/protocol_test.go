@@ -19,11 +19,8 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var (
-	changes = flag.Int("changes", 4,
-		"how many times TestProtocolSwitchUnderLoad changes the protocol while all nodes run; even")
-	counting = flag.Int("counting", 8, "how many clients write and read keys meanwhile")
-)
+var changes = flag.Int("changes", 4,
+	"how many times TestProtocolSwitchUnderLoad changes the protocol while all nodes run; even")
 
 // counters are keys that clients count up, each its own. Every read must return the last value that
 // was written.
@@ -90,7 +87,7 @@ func TestProtocolSwitchUnderLoad(t *testing.T) {
 	others.group = "others"
 	members := []<-chan error{events.join(memberCtx, 2), others.join(memberCtx, 1)}
 	etcd := proctest.Etcd{KV: proctest.NewEtcdClient(t, strings.Split(c.Endpoints(), ",")...)}
-	for i := range *counting {
+	for i := range 8 {
 		keys.clients.Add(1)
 		if key := fmt.Sprintf("%c%d", 0x20*(i%8)+1, i); i%2 == 0 {
 			go keys.count(running, proctest.Almanac{KV: c.Client.WithKeyspace("k")}, key)

@@ -17,10 +17,10 @@ import (
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
-var (
-	scaleRanges = flag.Int("scale-ranges", 0, "how many ranges TestScale makes; 0 skips it")
-	scaleMiB    = flag.Int("scale-mib", 1024, "how much data TestScale writes")
-)
+var scaleRanges = flag.Int("scale-ranges", 0, "how many ranges TestScale makes; 0 skips it")
+
+// scaleMiB is how much data TestScale writes.
+const scaleMiB = 1024
 
 // TestScale fills a keyspace of many ranges on five nodes and kills one node permanently. Without
 // an operator's command, the other nodes replace its replicas and a sixth node receives its share.
@@ -56,12 +56,12 @@ func TestScale(t *testing.T) {
 		}
 		return b
 	}
-	took(fmt.Sprintf("%d MiB", *scaleMiB), func() {
+	took(fmt.Sprintf("%d MiB", scaleMiB), func() {
 		const writers, size = 16, 64 << 10
 		var wg sync.WaitGroup
 		for range writers {
 			wg.Go(func() {
-				for range *scaleMiB << 20 / size / writers {
+				for range scaleMiB << 20 / size / writers {
 					if _, err := kv.Put(ctx, random(16), random(size)); err != nil {
 						t.Errorf("put: %v", err)
 					}
