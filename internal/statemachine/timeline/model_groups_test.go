@@ -144,7 +144,7 @@ func (m *modelPartition) fail(
 		})
 		g.buried++
 		return Dead
-	case !listed && len(g.retries) >= int(g.policy.RetryLimit):
+	case !listed && len(g.retries) >= int(g.policy.RetryLimit) && f.Kind != FailureSnooze:
 		return Full
 	}
 	g.retries[pos] = entry

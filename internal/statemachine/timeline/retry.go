@@ -71,7 +71,9 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 			return Full, err
 		}
 		return Dead, nil
-	case !listed && s.g.Retrying >= s.g.Policy.RetryLimit:
+	// A refused snooze would become a missed deadline, and count against the event. The list can
+	// exceed its limit only by the deliveries in flight, because the dispatcher stops at the limit.
+	case !listed && s.g.Retrying >= s.g.Policy.RetryLimit && f.Kind != FailureSnooze:
 		return Full, nil
 	case !listed:
 		s.g.Retrying++
