@@ -14,8 +14,8 @@ import (
 
 const pushHelp = `With --push, the cluster delivers the group's events itself, each as an HTTP POST with a JSON
 body. A 2xx status acks the event. Signs of an outage, such as no response, 404, 429 or a status
-above 500, are retried for up to six hours. A status such as 400 or 500 is a nack. Private addresses
-and plain HTTP must be allowed on the nodes, with "almanac start --push-allow".`
+above 500, are retried for at least six hours. A status such as 400 or 500 is a nack. Private
+addresses and plain HTTP must be allowed on the nodes, with "almanac start --push-allow".`
 
 // pushFlags are the flags that make a consumer group push its events to a URL.
 type pushFlags struct{ url, secretFile string }

@@ -127,8 +127,9 @@ func (s *sender) attempt(waits, requests context.Context, j *job) verdict {
 		}
 		j.delivery.Event, j.unloaded = *event, false
 	}
-	changed := s.targetChanged()
+	changed, began := s.targetChanged(), time.Now()
 	v := s.tracedPost(requests, &j.delivery)
+	v.took = time.Since(began)
 	if v.result == noRequest || v.result != observe.PushAcked && requests.Err() != nil {
 		return none
 	}

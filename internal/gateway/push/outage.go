@@ -39,6 +39,7 @@ type health struct {
 	downSince, downUntil time.Time
 	cause                string
 
+	slowUntil      time.Time // until then, it matters that a request has failed slowly
 	throttledUntil time.Time // the target has asked for no requests until then
 }
 
@@ -49,6 +50,9 @@ func (h *health) note(d *wire.Delivery, v verdict) verdict {
 	if v.result != observe.PushUnavailable {
 		h.downUntil = time.Time{}
 		return v
+	}
+	if v.took >= maxRest {
+		h.slowUntil = now.Add(2 * maxBackoff)
 	}
 	if n/maxSnoozes > d.Failures {
 		return verdict{result: observe.PushFailed, cause: truncate(fmt.Sprintf(

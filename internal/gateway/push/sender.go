@@ -252,11 +252,13 @@ func (s *sender) throttleDelay() time.Duration {
 	return max(time.Until(s.health.throttledUntil), 0)
 }
 
-// laneOf returns the part of the memory budget that a job's request must use.
+// laneOf returns the part of the memory budget that a job's request must use. Only a target that
+// fails slowly holds memory for long. One that fails quickly must not wait behind those, or its
+// retries would keep the group's other events out of their slots.
 func (s *sender) laneOf(j *job) lane {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if snoozes(&j.delivery) > 0 || s.health.downFor() >= maxRest {
+	if time.Now().Before(s.health.slowUntil) && (snoozes(&j.delivery) > 0 || s.health.downFor() >= maxRest) {
 		return s.budget.failing
 	}
 	return s.budget.healthy

@@ -405,3 +405,30 @@ func TestSenderIsNotDelayedByTheRetriesOfOthers(t *testing.T) {
 		})
 	}
 }
+
+func TestQuickFailuresDoNotWaitBehindHangingTargets(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		shared := newBudget(admission.NewPool(16 << 20))
+		for range 4 {
+			_, stop := startRig(t, 100, 200, func(r *rig) {
+				r.budget, r.payload, r.delay = shared, make([]byte, maxSmallBytes-1000), time.Minute
+			})
+			defer stop()
+		}
+		<-time.After(20 * time.Minute)
+		const others = 2000
+		r, _ := startRig(t, maxInFlight+others, 200, func(r *rig) {
+			r.budget, r.respond = shared, func(seq uint64) (int, string, time.Duration) {
+				if seq <= maxInFlight {
+					return 503, "", time.Second / 20
+				}
+				return 200, "", time.Second / 10
+			}
+		})
+		r.after(20*time.Second, func() {
+			if len(r.settled) != others {
+				t.Errorf("%d of %d events are settled", len(r.settled), others)
+			}
+		})
+	})
+}

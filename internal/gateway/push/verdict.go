@@ -21,6 +21,7 @@ type verdict struct {
 	retryAfter time.Duration // how long the event must wait
 	throttled  bool          // the target's Retry-After applies to all events
 	rest       time.Duration // how long the sender must leave the request's slot unused
+	took       time.Duration // how long the request lasted
 }
 
 // noRequest stands for the result of an attempt that ended without a verdict on the target.
