@@ -31,8 +31,22 @@ type KV interface {
 	// writes and Commit.
 	NewBatch(indexed bool) Batch
 
+	// Files lists the engine's current files, in ascending order of their numbers.
+	Files() ([]File, error)
+
+	// Verify checks all checksums of a file that Files has listed, unless the engine no longer
+	// needs the file. It fails with fault.Corrupt if the file is corrupt or unreadable.
+	Verify(File) error
+
 	// Close closes the engine. It does not flush.
 	Close() error
+}
+
+// File describes a file of an engine. A newer file has a higher number.
+type File struct {
+	Number, Bytes uint64
+	// Lower and Upper bound the keys of an SSTable: [Lower, Upper). They are nil for other files.
+	Lower, Upper []byte
 }
 
 // Engine is the storage engine of the state store, which holds the replicas' applied state. It has
@@ -73,6 +87,11 @@ type Engine interface {
 	// version that the files write or delete. The caller must invalidate any other affected
 	// versions with storage.Forgetter before they are read.
 	Ingest(lower, upper []byte, names ...string) error
+
+	// Replace is like Ingest, but atomically drops everything in [lower, upper) first. It does not
+	// read a file whose bounds lie in that interval, so it can remove a corrupt one. The engine
+	// must not be in use for anything else.
+	Replace(lower, upper []byte, names ...string) error
 
 	// Compact reclaims the disk space of deleted data in [lower, upper), and has no other effect.
 	// It may take a minute. It returns early if the engine is closed.

@@ -2,8 +2,6 @@ package pebbleengine
 
 import (
 	"cmp"
-	"context"
-	"errors"
 	"math/bits"
 	"sync"
 	"sync/atomic"
@@ -133,17 +131,9 @@ func (p *Pebble) ingestIDs(paths []string, ingest func() error) error {
 }
 
 func (p *Pebble) eachStagedID(path string, visit func(key []byte)) (err error) {
-	file, err := p.fs.Open(path)
+	r, _, err := p.openTable(path)
 	if err != nil {
 		return err
-	}
-	readable, err := sstable.NewSimpleReadable(file)
-	if err != nil {
-		return errors.Join(err, file.Close())
-	}
-	r, err := sstable.NewReader(context.Background(), readable, p.po.MakeReaderOptions())
-	if err != nil {
-		return errors.Join(err, readable.Close())
 	}
 	defer func() { err = cmp.Or(err, r.Close()) }()
 	it, err := r.NewIter(sstable.NoTransforms, firstID, afterIDs, sstable.AssertNoBlobHandles)

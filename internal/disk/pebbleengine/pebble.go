@@ -27,6 +27,7 @@ import (
 // timer flushes the memtables so that no commit stays in memory for longer than Options.FlushAge.
 type Pebble struct {
 	opts          Options
+	dir           string
 	db            *pebble.DB
 	po            *pebble.Options
 	fs            vfs.FS
@@ -66,7 +67,7 @@ var _ engine.Engine = (*Pebble)(nil)
 func Open(dir string, opts Options) (engine.Engine, error) {
 	p := &Pebble{
 		opts: opts, backgroundErr: make(chan error, 1), failed: make(chan struct{}), closing: make(chan struct{}),
-		sequences: newSequences(),
+		sequences: newSequences(), dir: dir,
 	}
 	if p.opts.FlushAge <= 0 {
 		p.opts.FlushAge = defaultFlushAge
@@ -123,8 +124,11 @@ func OpenError(dir string, err error) error {
 	if errors.Is(err, os.ErrNotExist) {
 		f = fault.New(fault.Corrupt, "a file of the store is missing")
 	}
-	return fault.Wrap(f.Kind, err, "cannot open the store in %s", dir).
-		WithRemedy("check the disk, and restore the store from a copy if its files are corrupt")
+	remedy := "check the disk, and restore the store from a copy if its files are corrupt"
+	if f.Kind == fault.DiskFull {
+		remedy = f.Remedy
+	}
+	return fault.Wrap(f.Kind, err, "cannot open the store in %s", dir).WithRemedy("%s", remedy)
 }
 
 func (p *Pebble) closeFS() {

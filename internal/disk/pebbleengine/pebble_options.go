@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
+	"math"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -29,6 +30,9 @@ type Options struct {
 	// write-ahead log, data becomes durable only through a flush or an ingestion. Only the log
 	// stores of earlier releases set WAL.
 	WAL bool
+	// Repair opens a store that may have corrupt SSTables. The engine then reads no file unless the
+	// caller asks it to.
+	Repair bool
 	// Cache is a shared block cache. If Cache is nil, the engine creates a private cache of size
 	// CacheBytes.
 	Cache *Cache
@@ -56,12 +60,14 @@ type Options struct {
 }
 
 // Listener holds callbacks for storage events. Each may be nil. They run on the engine's
-// goroutines, so they must return quickly and must not do I/O.
+// goroutines, so they must return quickly.
 type Listener struct {
 	// WriteStall is called when writes start or stop waiting for flushes or compactions.
 	WriteStall func(stalled bool, reason string)
 	DiskSlow   func(path, op string, elapsed time.Duration) // an operation took too long
-	DiskFull   func()                                       // an operation failed because the disk is full
+	// DiskFull is called when an operation has failed because the disk is full. A write is then
+	// tried once more.
+	DiskFull func()
 	// BackgroundError is called when a flush or compaction has failed. Pebble retries the
 	// operation.
 	BackgroundError func(error)
@@ -159,6 +165,10 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		LBaseMaxBytes:               64 << 20,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, 2 },
 		MaxOpenFiles:                engine.OpenTables(),
+	}
+	po.DisableAutomaticCompactions, po.DisableConsistencyCheck, po.DisableTableStats = o.Repair, o.Repair, o.Repair
+	if o.Repair { // a flush would otherwise wait for a compaction of L0
+		po.L0StopWritesThreshold = math.MaxInt
 	}
 	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector}
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }

@@ -132,6 +132,11 @@ func (p *Pebble) Unstage(names ...string) {
 // flushes the memtables that overlap the files, and then syncs the files' hard links and its
 // manifest.
 func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
+	return p.ingest(names, func(paths []string) error { return p.db.Ingest(context.Background(), paths) })
+}
+
+// ingest passes the paths of staged files to the callback `add`, which hands them to Pebble.
+func (p *Pebble) ingest(names []string, add func(paths []string) error) error {
 	if err := p.acquire(); err != nil {
 		return err
 	}
@@ -146,7 +151,7 @@ func (p *Pebble) Ingest(_, _ []byte, names ...string) error {
 			return fault.Wrap(fault.NotFound, err, "staged file %q does not exist", n)
 		}
 	}
-	if err := p.ingestIDs(paths, func() error { return p.db.Ingest(context.Background(), paths) }); err != nil {
+	if err := p.ingestIDs(paths, func() error { return add(paths) }); err != nil {
 		return MapError(err)
 	}
 	p.version.Add(1)

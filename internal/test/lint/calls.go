@@ -98,6 +98,8 @@ var injectionExceptions = map[string]string{
 	"internal/route/events crypto/rand":       "webhook IDs must differ between clusters",
 	"internal/route/events math/rand/v2":      "to choose a partition for events without a key",
 	"internal/disk/statestore os":             "the disk layer opens files",
+	"internal/disk/statestore syscall":        "to recognize the error for a bad sector",
+	"internal/disk/datadir math/rand/v2":      "a generator with a fixed seed fills the ballast",
 	"internal/disk/pebbleengine os":           "the disk layer opens files",
 	"internal/disk/pebbleengine syscall":      "to recognize the error for a full disk",
 	"internal/disk/logstore os":               "the disk layer opens files",

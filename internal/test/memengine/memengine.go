@@ -48,6 +48,7 @@ type Engine struct {
 	durable *tree
 	pending [][]op // commits that are not durable yet, oldest first
 	staged  map[string]*stagedFile
+	damaged []damage
 	failed  error // set by the first failed write; all later ones return it
 	closed  bool
 }
@@ -124,8 +125,10 @@ func (m *Engine) writable() error {
 func (m *Engine) Get(key []byte) ([]byte, bool, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.closed {
-		return nil, false, errClosed
+	if m.closed || len(m.damaged) > 0 {
+		if err := m.readable(key, append(bytes.Clone(key), 0)); err != nil {
+			return nil, false, err
+		}
 	}
 	v, ok := getFrom(m.current, key)
 	return v, ok, nil
@@ -135,8 +138,8 @@ func (m *Engine) Get(key []byte) ([]byte, bool, error) {
 func (m *Engine) NewIter(lower, upper []byte) (storage.Iterator, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.closed {
-		return nil, errClosed
+	if err := m.readable(lower, upper); err != nil {
+		return nil, err
 	}
 	return newIterator(m.current.Clone(), lower, upper), nil
 }
@@ -276,7 +279,7 @@ func (m *Engine) Crash(survive func(n int) int) *Engine {
 func (m *Engine) CrashClone(survive func(n int) int) *Engine {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	c := &Engine{opts: m.opts, current: m.durable.Clone(), staged: map[string]*stagedFile{}}
+	c := &Engine{opts: m.opts, current: m.durable.Clone(), staged: map[string]*stagedFile{}, damaged: m.damaged}
 	if m.opts.WAL && survive != nil && len(m.pending) > 0 {
 		for _, ops := range m.pending[:min(survive(len(m.pending)), len(m.pending))] {
 			for _, o := range ops {

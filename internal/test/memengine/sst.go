@@ -159,7 +159,10 @@ func (m *Engine) Unstage(names ...string) {
 // Ingest implements engine.Engine, and imitates Pebble's durability. If the files overlap any
 // unflushed write, it first flushes everything. Otherwise only the files become durable, ahead of
 // older commits to other keys.
-func (m *Engine) Ingest(_, _ []byte, names ...string) error {
+func (m *Engine) Ingest(_, _ []byte, names ...string) error { return m.ingest(nil, names) }
+
+// ingest applies `first`, unless it is nil, and then the staged files.
+func (m *Engine) ingest(first *stagedFile, names []string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if err := m.writable(); err != nil {
@@ -183,6 +186,9 @@ func (m *Engine) Ingest(_, _ []byte, names ...string) error {
 	}
 	if err := m.fail(OpIngest); err != nil {
 		return err
+	}
+	if first != nil {
+		files = slices.Insert(files, 0, first)
 	}
 	if m.touchesPending(files) {
 		m.persist()
