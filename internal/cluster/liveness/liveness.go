@@ -62,6 +62,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		Full:      r.reported == nil,
 		Capacity:  r.Capacity(),
 		Stopping:  r.Stopping,
+		Damaged:   r.Store.Damaged(),
 	}
 	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports the removals
 	for _, id := range r.due() {

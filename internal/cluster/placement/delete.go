@@ -230,11 +230,11 @@ func (d *deletion) ended(x *base.RangeDescriptor) bool {
 	for at := x.Span.Start; bytes.Compare(at, x.Span.End) < 0; {
 		end, ended := d.ends[string(at)]
 		if !ended {
-			goes := commits
+			goes := x.Commits
 			if !d.closed { // wait for x if it can recover; other ranges may need its transaction outcomes
-				goes = survives
+				goes = x.Survives
 			}
-			return !goes(x, d.lost(x))
+			return !goes(d.lost(x))
 		}
 		at = end
 	}

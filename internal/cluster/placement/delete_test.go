@@ -173,10 +173,10 @@ func TestCommits(t *testing.T) {
 		for _, r := range x.gone {
 			gone[r] = true
 		}
-		if commits(&d, gone) != x.want {
+		if d.Commits(gone) != x.want {
 			t.Errorf("%s: it can commit: %v", what, !x.want)
 		}
-		if survives(&d, gone) != x.goes {
+		if d.Survives(gone) != x.goes {
 			t.Errorf("%s: it goes on: %v", what, !x.goes)
 		}
 	}

@@ -81,6 +81,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	node := t.view.Report(from, report.Full, report.Replicas, report.Gone)
 	node.LastHeard, node.CatalogueAsOf, node.Capacity = t.now, report.NodesAsOf, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
+	node.Damaged = report.Damaged
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
 		// A range is switching its replication protocol, and blocks requests until the placement
 		// service has written its new descriptor. Run the planner now to keep that pause short.

@@ -61,6 +61,7 @@ func (t *planner) plan() {
 	t.sizes.splitHot(pass.Hot())
 	t.histories.raise(pass)
 	t.merges.plan(pass)
+	t.operators.shed(pass.Shed())
 	t.scheduleAt(pass.NextTimeout())
 }
 

@@ -108,6 +108,26 @@ func (t *operators) cancelMove(r *request, id base.RangeID) error {
 				"`almanac cluster set balance off`")
 }
 
+// shed records the moves that relieve full disks.
+func (t *operators) shed(moves []catalogue.Move) {
+	if len(moves) == 0 {
+		return
+	}
+	t.later(func(t *term) {
+		var ops []mvcc.Op
+		for _, m := range moves {
+			if cat := t.view.Catalogue; cat.Moves.Get(catalogue.MoveKey(m.Range)) == nil &&
+				cat.MergeOf(m.Range) == nil {
+				t.opts.Logger.Info("moving a replica off a full disk", "range", m.Range, "from", m.From, "to", m.To)
+				ops = append(ops, put(catalogue.MoveKey(m.Range), catalogue.MoveTable.Encode(&m)))
+			}
+		}
+		if len(ops) > 0 {
+			t.write(ops, func(base.Timestamp, error) {}) // after a failure, a later pass decides again
+		}
+	})
+}
+
 // endMoves deletes the catalogue records of moves that have completed or become impossible.
 func (t *operators) endMoves(moves []catalogue.Move, reason []string) {
 	for i, m := range moves {

@@ -79,7 +79,7 @@ func (t *term) destroy(
 		gone := t.lost(d)
 		enough := func(r base.ReplicaDescriptor) bool {
 			gone[r.Replica] = true
-			return !commits(d, gone)
+			return !d.Commits(gone)
 		}
 		t.callReplicas(d, enough, until, func(r base.ReplicaDescriptor, done func(error)) {
 			t.removeReplica(d, r, replicaTimeout, done)
@@ -88,53 +88,15 @@ func (t *term) destroy(
 }
 
 // lost returns the replicas of a range that are permanently lost, because their nodes lost their
-// stores or were removed.
+// stores or were removed, or because all of them are damaged.
 func (t *term) lost(d *base.RangeDescriptor) map[base.ReplicaID]bool {
 	lost := make(map[base.ReplicaID]bool)
 	for _, r := range d.Replicas {
-		if t.removed(r.Node) || t.view.Lost(r) {
+		if t.removed(r.Node) || t.view.Lost(r) || t.view.Unrepairable(d) {
 			lost[r.Replica] = true
 		}
 	}
 	return lost
-}
-
-// commits reports whether a range could still commit writes if it lost the given replicas. A chain
-// needs its entire write path. Raft needs a quorum of voters. In a joint configuration, it needs a
-// quorum of both the old and the new voters.
-func commits(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
-	if d.Protocol == base.ProtocolChain {
-		return !slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-			return r.Role.Writes() && gone[r.Replica]
-		})
-	}
-	for _, votes := range [...]func(base.Role) bool{base.Role.IsOldVoter, base.Role.IsNewVoter} {
-		all, left := 0, 0
-		for _, r := range d.Replicas {
-			if votes(r.Role) {
-				all++
-				if !gone[r.Replica] {
-					left++
-				}
-			}
-		}
-		if left <= all/2 {
-			return false
-		}
-	}
-	return true
-}
-
-// survives reports whether a range could keep working if it lost the given replicas. For Raft, it
-// gives the same answer as the function `commits`. For a chain, it assumes that the lost replicas
-// will be evicted.
-func survives(d *base.RangeDescriptor, gone map[base.ReplicaID]bool) bool {
-	if d.Protocol == base.ProtocolChain {
-		return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
-			return r.Role.Newest() && !gone[r.Replica]
-		})
-	}
-	return commits(d, gone)
 }
 
 // counter waits for a fixed number of results. It then passes the number of successes to the

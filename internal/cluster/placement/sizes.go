@@ -133,6 +133,7 @@ func (t *sizes) problems() (list []wire.Problem) {
 		if d := t.view.Catalogue.Range(id); d != nil && t.view.Larger(d, t.view.SplitBytes(d), t.now) > 0 {
 			list = append(list, wire.Problem{
 				Text: t.unsplittable[id].reason + "; it can't be split", Ranges: []base.RangeID{id},
+				Advice: d.Topic != 0, // a large partition works, but takes longer to move
 			})
 		}
 	}

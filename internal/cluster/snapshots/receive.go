@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -110,6 +111,17 @@ func (s *Snapshots) Tidy() {
 	now := s.opts.Clock.Mono()
 	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.lastFileAt.Add(abandonTimeout) < now })
 }
+
+// Receiving reports whether a snapshot of the range is arriving, and its sender seems to be alive.
+func (s *Snapshots) Receiving(r base.RangeID) bool {
+	s.incoming.mu.Lock()
+	defer s.incoming.mu.Unlock()
+	in := s.incoming.ranges[r]
+	return in != nil && s.opts.Clock.Mono() < in.lastFileAt.Add(maxFilePause)
+}
+
+// maxFilePause is the longest time between two files of a transfer that is making progress.
+const maxFilePause = 3 * time.Second
 
 // take removes and returns the snapshot of range r that was taken at log position `mark`. It
 // returns nil unless that snapshot has been received completely.

@@ -79,11 +79,8 @@ func (s *Store) loadChanges(c *ChangesCall, found *replica.FoundChanges) (reply 
 		reply.List, reply.Next, err = feed.Read(s.opts.Engine, page, c.WithPrev, maxBytes)
 		reply.More = reply.Next.Before(found.End)
 	}
-	if fault.KindOf(err) == fault.Corrupt {
-		s.opts.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
-	}
 	if err != nil {
-		return reply, err
+		return reply, s.failIfCorrupt(err)
 	}
 	// Check that the store still had the versions. The check uses the stored state, because a
 	// snapshot replaces the data shortly before the replica publishes its new state.

@@ -1,13 +1,18 @@
 package store
 
 import (
+	"bytes"
 	"cmp"
+	"slices"
 	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // Disk applies backpressure when the node runs low on disk space. It is safe for concurrent use.
@@ -15,8 +20,8 @@ import (
 // Each node keeps some disk space in reserve. While free space is below that reserve, the ranges
 // that this node leads reject new data. They still serve reads, deletes, acks and other commands
 // that free space. Below half of the reserve, the node's follower replicas also stop accepting
-// entries, because a failed log write would stop the node. Both restrictions end automatically when
-// space is available again.
+// entries with new data, because a failed log write would stop the node. Both restrictions end
+// automatically when space is available again.
 //
 // The system range is exempt: all reads depend on it, and it barely grows.
 type Disk struct {
@@ -26,12 +31,15 @@ type Disk struct {
 	dropBackups func()                      // releases the engine snapshots of the backups in progress
 	scarce      atomic.Pointer[fault.Error] // the error with which to reject writes; nil while there is enough space
 	spare       atomic.Uint64               // free bytes above the reserve
-	full        atomic.Bool                 // followers have stopped accepting entries
+	full        atomic.Bool                 // followers have stopped accepting new data
+	crowded     atomic.Bool                 // see allocator.Capacity.Crowded
+	stalled     atomic.Pointer[fault.Error] // the error with which to reject all requests; usually nil
 }
 
 // Set decides from the disk's current free space whether to reject new data and log entries.
 func (d *Disk) Set(c allocator.Capacity) {
 	d.spare.Store(c.DiskFree - min(c.DiskFree, c.Reserve()))
+	d.crowded.Store(c.Crowded())
 	var f *fault.Error
 	if c.LowDisk() {
 		f = cmp.Or(d.cause, fault.New(fault.DiskFull,
@@ -63,3 +71,40 @@ func (d *Disk) Scarce(r base.RangeID) error {
 // Full reports whether a local follower of range r has stopped accepting entries for lack of disk
 // space. Reads should then go to the leader.
 func (d *Disk) Full(r base.RangeID) bool { return d.full.Load() && r != base.SystemRange }
+
+// refuses reports whether a follower must drop a message for lack of disk space.
+func (d *Disk) refuses(m *replication.Message) bool {
+	return d.Full(m.Range) && slices.ContainsFunc(m.Entries, func(e base.Entry) bool {
+		return e.Type == base.EntryCommand && command.Grows(e.Data)
+	})
+}
+
+// SetStalled makes the store reject all requests with the given error, unless it is nil. They would
+// otherwise wait for workers that are blocked in a write.
+func (d *Disk) SetStalled(err *fault.Error) { d.stalled.Store(err) }
+
+// Stalled returns the error that Disk.SetStalled has set, or nil.
+func (s *Store) Stalled() error {
+	if f := s.disk.stalled.Load(); f != nil {
+		return f
+	}
+	return nil
+}
+
+// reclaim frees the space of a deleted span now if the disk is crowded. The engine would do so only
+// when later writes cause compactions, and a full disk accepts none.
+func (s *Store) reclaim(span base.Span) {
+	if !s.disk.crowded.Load() || bytes.Equal(span.Start, span.End) {
+		return
+	}
+	s.flusher.flush(func() {
+		s.opts.After(0, func() {
+			for _, f := range keys.SpanFamilies {
+				lower, upper := keys.FamilySpan(f, span)
+				if n, err := s.opts.Engine.DiskUsage(lower, upper); err == nil && n > 0 {
+					_ = s.opts.Engine.Compact(lower, upper) // the engine reports a failure itself
+				}
+			}
+		})
+	})
+}

@@ -22,10 +22,7 @@ func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventRead
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
 	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, req)
-	if fault.KindOf(err) == fault.Corrupt {
-		s.opts.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
-	}
-	return reply, s.redirect(err, r, req.Span())
+	return reply, s.redirect(s.failIfCorrupt(err), r, req.Span())
 }
 
 // Survey returns two statistics of a topic's range: the number of pending events, and the lag of
@@ -38,10 +35,7 @@ func (s *Store) Survey(r base.RangeID) (timeline.Survey, error) {
 		return timeline.Survey{}, err
 	}
 	found, err := timeline.ReadSurvey(snapshot, st.Descriptor.Span, st.Clock.Millis())
-	if fault.KindOf(err) == fault.Corrupt {
-		s.opts.Fatal(err)
-	}
-	return found, err
+	return found, s.failIfCorrupt(err)
 }
 
 func stateOf(snapshot storage.Reader, r base.RangeID) (*command.State, error) {

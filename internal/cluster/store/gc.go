@@ -9,7 +9,6 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -207,11 +206,8 @@ func (c *collector) walk() (err error) {
 		}
 	}
 	garbage, more, err := p.walk.Next(o.Collect.VersionsPerStep)
-	if fault.KindOf(err) == fault.Corrupt {
-		o.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
-	}
 	if err != nil {
-		return err
+		return c.s.failIfCorrupt(err)
 	}
 	p.freed += garbage.Bytes
 	if next, between := p.walk.Rest(); !more || between && p.walk.Bytes >= o.Collect.PieceBytes {

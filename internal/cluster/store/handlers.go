@@ -59,7 +59,7 @@ func (h handlers) replicated(m *replication.Message) {
 		h.store.snapshots.Arrived(m)
 		return
 	}
-	if len(m.Entries) > 0 && h.store.disk.Full(m.Range) {
+	if h.store.disk.refuses(m) {
 		return
 	}
 	item, ok := replica.Arrive(m, h.store.unsaved(m.Range))

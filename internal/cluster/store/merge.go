@@ -42,6 +42,7 @@ func (e env) StopNeighbour(left base.RangeID) bool {
 	s := e.store
 	right := s.spans.claimNeighbour(left)
 	if right == nil {
+		s.abandonMerge(left)
 		return false
 	}
 	id := right.Range()

@@ -12,7 +12,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
-	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
@@ -102,11 +101,15 @@ func (s *Store) own(d *base.RangeDescriptor) (base.ReplicaDescriptor, error) {
 // CreateReplica creates this node's replica of a new range, unless the replica already exists or
 // has been removed. The argument asOf is the timestamp at which d was read from the catalogue. The
 // replica is durable when CreateReplica returns (S3). If it is the first replica listed in d, it
-// starts an election immediately.
+// starts an election immediately. A damaged replica asks the members in d for a snapshot instead.
 func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error {
 	own, err := s.own(&d)
 	if err != nil {
 		return err
+	}
+	if s.damaged.has(d.Range) {
+		s.repairFrom(&d, own)
+		return nil
 	}
 	v := s.Replica(d.Range)
 	if v != nil && v.Next == d.Protocol || d.Protocol == base.ProtocolChain && (v != nil || !command.IsInitial(&d)) {
@@ -128,7 +131,7 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 		return err
 	}
 	defer s.spans.release(d.Range)
-	if s.Replica(d.Range) != nil {
+	if s.Replica(d.Range) != nil || s.damaged.has(d.Range) {
 		return nil
 	}
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {
@@ -187,11 +190,9 @@ func (s snapshotStore) follow(d *base.RangeDescriptor, own base.ReplicaDescripto
 	if err := s.mayBegin(d.Range, own.Replica); err != nil {
 		return err
 	}
-	req := wire.SnapshotRequest{Replica: own.Replica, Instance: s.opts.Instance}
 	for _, r := range slices.Backward(d.Replicas) {
 		if r.Role == base.RoleServing {
-			s.opts.Peers.Call(r.Node, wire.MethodSnapshotRequest, d.Range, wire.Encode(s.Level(), &req),
-				s.opts.ElectionTimeout(), func([]byte, error) {})
+			s.requestSnapshot(r.Node, d.Range, own.Replica)
 			break
 		}
 	}

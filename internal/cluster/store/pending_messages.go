@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"sync"
 	"time"
 
@@ -9,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
-	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
@@ -90,7 +90,8 @@ func (e *pendingMessages) take(now clock.Mono, r base.RangeID, ttl time.Duration
 // about to create the replica, so the node first waits for one election timeout. After that, it
 // asks the sender for a snapshot and creates the replica from the snapshot.
 //
-// There are two reasons why the replica might never appear otherwise:
+// There are three reasons why the replica might never appear otherwise:
+//   - The replica is damaged.
 //   - This node's replica of the parent range caught up from a snapshot, and so never applied the
 //     split.
 //   - The request to create the range arrived too late.
@@ -99,9 +100,7 @@ func (h handlers) missingReplica(m *replication.Message) {
 	if !s.pending.keep(s.opts.Clock.Mono(), m, s.opts.ElectionTimeout()) || s.mayBegin(m.Range, m.To) != nil {
 		return
 	}
-	req := wire.SnapshotRequest{Replica: m.To, Instance: s.opts.Instance}
-	s.opts.Peers.Call(m.Node, wire.MethodSnapshotRequest, m.Range, wire.Encode(s.Level(), &req),
-		s.opts.ElectionTimeout(), func([]byte, error) {})
+	s.requestSnapshot(m.Node, m.Range, m.To)
 }
 
 // mayBegin returns an error if this node has a tombstone for the given replica. Such a replica was
@@ -138,7 +137,7 @@ func (h snapshotStore) claimFor(st *command.State, id base.ReplicaID) error {
 		return err
 	}
 	// holding the claim keeps the replica from being removed during this check
-	if err := h.mayBegin(d.Range, id); err != nil {
+	if err := cmp.Or(h.mayBegin(d.Range, id), h.damaged.accepts(d.Range, st.Applied.Index)); err != nil {
 		h.spans.release(d.Range)
 		return err
 	}

@@ -174,11 +174,8 @@ func (s *Store) evaluate(
 		}
 		o.At = cmp.Or(o.At, reply.At)
 		res, err := mvcc.Range(from, reads[i].Span, o, reserve)
-		if fault.KindOf(err) == fault.Corrupt {
-			s.opts.Fatal(err) // after corruption, none of this node's data can be trusted (S6)
-		}
 		if err != nil {
-			return reply, err
+			return reply, s.failIfCorrupt(err)
 		}
 		reply.Results[i] = res
 	}

@@ -21,6 +21,11 @@ func (s *Store) recover() error {
 	if err != nil {
 		return err
 	}
+	for _, id := range s.opts.Log.Ranges() {
+		if l := s.opts.Log.Log(id); l.Damaged() && states[id] == nil {
+			s.damaged.add(l)
+		}
+	}
 	// Reopen in range ID order, so that startup is deterministic in the simulator.
 	for _, id := range slices.Sorted(maps.Keys(states)) {
 		rep, err := s.reopen(states[id])
@@ -144,7 +149,7 @@ func (l *leftovers) finishRemovals() error {
 // could now belong to other ranges.
 func (l *leftovers) addFirstStates() error {
 	for _, id := range l.log.Ranges() {
-		if l.states[id] != nil {
+		if l.states[id] != nil || l.log.Log(id).Damaged() {
 			continue
 		}
 		first, err := firstState(l.log.Log(id))
@@ -191,6 +196,10 @@ func (s *Store) reopen(st *command.State) (*replica.Replica, error) {
 	if rec.Reset {
 		b.Reset(log, st.Applied)
 	}
+	if log.Damaged() { // a snapshot has restored the state
+		b.SetDamaged(log, false)
+		s.damaged.remove(log.Range())
+	}
 	if rec.HardState != log.HardState() {
 		b.SetHardState(log, rec.HardState)
 	}
@@ -213,7 +222,8 @@ func (l *leftovers) checkBothStores() error {
 	}
 	for _, r := range l.log.Ranges() {
 		removed := slices.ContainsFunc(tombstones, func(t logstore.Tombstone) bool { return t.Range == r })
-		if l.states[r] == nil && !removed && l.log.Log(r).Truncated().Index > command.FirstMark.Index {
+		log := l.log.Log(r)
+		if l.states[r] == nil && !removed && !log.Damaged() && log.Truncated().Index > command.FirstMark.Index {
 			return fault.New(fault.Corrupt, "range %d is in the log store but missing from the state store",
 				r).OnRange(r)
 		}

@@ -71,7 +71,10 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 				end(err)
 				return
 			}
-			s.opts.After(0, func() { end(s.destroy(rep.Visible(), rep.Visible().Descriptor)) })
+			s.opts.After(0, func() {
+				end(s.destroy(rep.Visible(), rep.Visible().Descriptor))
+				s.reclaim(spanOf(rep))
+			})
 		})
 	}) {
 		end(fault.New(fault.Stopped, "node %d is shutting down", s.opts.Node))
@@ -86,13 +89,14 @@ func (s *Store) RemoveReplica(r base.RangeID, id base.ReplicaID) error {
 // delayed request cannot create it.
 func (s *Store) tombstoneAbsent(r base.RangeID, id base.ReplicaID) error {
 	t := logstore.Tombstone{Range: r, Replica: id}
-	if gone, err := s.opts.Log.HasTombstone(t); gone || err != nil {
+	if gone, err := s.opts.Log.HasTombstone(t); gone && !s.damaged.has(r) || err != nil {
 		return err
 	}
+	defer s.damaged.remove(r)
 	b := s.opts.Log.NewBatch()
 	b.SetTombstone(t)
-	// A log can exist without a replica: a split created the log, and a crash then lost the
-	// replica's state.
+	// A log can exist without a replica: the replica is damaged, or a split created the log and a
+	// crash then lost the replica's state.
 	if s.spans.get(r) == nil && s.opts.Log.Has(r) {
 		b.DeleteRange(r)
 	}

@@ -25,7 +25,8 @@ func (e env) ClaimSplit(r base.RangeID, split *command.Split) (removed, ok bool)
 	if err != nil {
 		s.opts.Fatal(err)
 	}
-	return removed, true
+	// The log of a damaged replica may have left the split behind. It then needs a snapshot.
+	return removed || s.damaged.accepts(split.Right, command.FirstMark.Index) != nil, true
 }
 
 // EndSplit implements replica.Env.

@@ -192,6 +192,7 @@ type Store struct {
 	scans    *semaphore.Weighted
 
 	spans        spanTable
+	damaged      damagedReplicas
 	pending      pendingMessages
 	lastReported atomic.Pointer[logstore.Tombstone] // the tombstone that Store.Removed returned most recently
 	liveCounter  liveCounter
@@ -221,6 +222,7 @@ func Open(o Options) (*Store, error) {
 		backlog: admission.NewPool(maxBacklogEntries),
 		begun:   o.Clock.Mono(),
 		pending: pendingMessages{ranges: make(map[base.RangeID]pendingMessage)},
+		damaged: damagedReplicas{ranges: make(map[base.RangeID]damagedReplica)},
 		lease:   nodeLease{steady: o.Steady},
 		scans:   semaphore.NewWeighted(int64(cmp.Or(o.Limits.Scans, math.MaxInt))),
 	}
@@ -368,7 +370,11 @@ func (s *Store) Post(r base.RangeID, item replica.Item) error {
 // Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it
 // immediately.
 func (s *Store) Submit(r base.RangeID, item replica.Item) {
-	if err := s.Post(r, item); err != nil {
+	err := s.Stalled()
+	if err == nil {
+		err = s.Post(r, item)
+	}
+	if err != nil {
 		item.Reject(err)
 	}
 }

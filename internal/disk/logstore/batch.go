@@ -182,6 +182,16 @@ func (b *Batch) SetInitial(l *Log, record []byte) {
 	b.set(appendRecord(b.key[:0], l.r, recordInitial), append(newValue(b.val), record...))
 }
 
+// SetDamaged records whether a replica has lost its state (S10).
+func (b *Batch) SetDamaged(l *Log, damaged bool) {
+	m, key := b.touch(l), appendRecord(b.key[:0], l.r, recordDamaged)
+	if m.exists, m.damaged = true, damaged; damaged {
+		b.set(key, newValue(b.val))
+	} else {
+		b.recordError(b.b.Delete(key))
+	}
+}
+
 // DeleteRange deletes all of a range's records from the log store, except the tombstones of its
 // replicas. Rule S3 specifies when that is safe. Do not use the range's Log handle after this
 // batch. Call Store.Log to get a new handle.

@@ -19,6 +19,7 @@ import (
 //	0x03 range 0x02                 truncated mark; absent means (0, 0)
 //	0x03 range 0x03                 initial state record
 //	0x03 range 0x04                 protocol epoch; absent until the range changes its protocol
+//	0x03 range 0x05                 present while the replica is damaged; needs feature level 5
 //	0x03 range 0x10 index           entry
 //	0x04                            timestamp of the last ForgetTombstones
 //
@@ -33,6 +34,7 @@ const (
 	recordTruncated     = 0x02
 	recordInitial       = 0x03
 	recordProtocolEpoch = 0x04
+	recordDamaged       = 0x05
 	recordEntry         = 0x10
 )
 

@@ -19,6 +19,7 @@ var (
 // meta is the metadata of a log, which a Log caches in memory.
 type meta struct {
 	exists        bool // the store has at least one record of the range
+	damaged       bool
 	protocolEpoch *ProtocolEpoch
 	hard          replication.HardState
 	truncated     base.LogMark
@@ -78,6 +79,9 @@ func (l *Log) ProtocolEpoch() *ProtocolEpoch { return l.published.protocolEpoch 
 
 // Exists reports whether the store has any record of the range.
 func (l *Log) Exists() bool { return l.published.exists }
+
+// Damaged reports whether Batch.SetDamaged has recorded that the replica has lost its state.
+func (l *Log) Damaged() bool { return l.published.damaged }
 
 // Initial returns the state record that the replica started with when it was created (S3). The
 // second result is false if the log does not store one.
@@ -187,6 +191,8 @@ func (l *Log) load(key, value []byte) (err error) {
 		m.hard, err = decodeHard(l.r, key, value)
 	case recordProtocolEpoch:
 		m.protocolEpoch, err = decodeProtocolEpoch(l.r, key, value)
+	case recordDamaged:
+		m.damaged, err = true, decodeNumbers(l.r, "the mark of a damaged replica", key, value)
 	case recordTruncated:
 		err = decodeNumbers(l.r, "truncated mark", key, value, &m.truncated.Index, &m.truncated.Term)
 		m.last = m.truncated

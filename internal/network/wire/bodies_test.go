@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"maps"
 	"reflect"
+	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -62,6 +63,8 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"GroupHour":         bodies[GroupHour](),
 		"Reservation":       bodies[Reservation](),
 		"Coordinates":       bodies[Coordinates](),
+		"Verify":            bodies[Verify](),
+		"Verification":      bodies[Verification](),
 		"Problems":          bodies[Problems](),
 		"BackupHold":        bodies[BackupHold](),
 		"BackupHeld":        bodies[BackupHeld](),
@@ -208,12 +211,31 @@ var records = func() rapid.MakeConfig {
 
 func fresh(b payload) payload { return reflect.New(reflect.TypeOf(b).Elem()).Interface() }
 
+// clearLevel5 clears the fields that the positional encoding lacks.
+func clearLevel5(v reflect.Value) {
+	switch v = reflect.Indirect(v); v.Kind() {
+	case reflect.Slice:
+		for _, element := range v.Seq2() {
+			clearLevel5(element)
+		}
+	case reflect.Struct:
+		for field, value := range v.Fields() {
+			if clearLevel5(value); slices.Contains(level5, v.Type().Name()+"."+field.Name) {
+				value.SetZero()
+			}
+		}
+	}
+}
+
 func TestBodiesRoundTrip(t *testing.T) {
 	for name, gen := range bodyGens() {
 		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			want := gen.Draw(t, "body")
-			got := fresh(want)
-			if err := decode(encode(rapid.SampledFrom(levels).Draw(t, "level"), want), got); err != nil {
+			got, level := fresh(want), rapid.SampledFrom(levels).Draw(t, "level")
+			if _, ok := want.(positional); ok && level < command.ProtobufLevel {
+				clearLevel5(reflect.ValueOf(want))
+			}
+			if err := decode(encode(level, want), got); err != nil {
 				t.Fatal(err)
 			}
 			normal(reflect.ValueOf(want))
@@ -251,6 +273,9 @@ func TestSessionCloseIsCompatibleWithReleases(t *testing.T) {
 
 func TestDecodeHandlesCorruptBodies(t *testing.T) {
 	for name, gen := range bodyGens() {
+		if EncodedFor(encode(levels[0], gen.Example(0))) != 0 {
+			continue // it has only the protobuf encoding, whose decoder has its own tests
+		}
 		t.Run(name, property.MakeCheck(func(t *rapid.T) {
 			body := gen.Draw(t, "body")
 			whole := encode(levels[0], body)

@@ -48,6 +48,8 @@ func (*ReplicaCreate) control()     {}
 func (*ReplicaRemove) control()     {}
 func (*SnapshotRequest) control()   {}
 func (*Stats) control()             {}
+func (*Verification) control()      {}
+func (*Verify) control()            {}
 
 // protobufMarker is a varint that is not in its shortest form, so no positional encoding starts
 // with it.

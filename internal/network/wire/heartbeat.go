@@ -4,6 +4,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // Heartbeat is a node's periodic status report to the placement service (R1).
@@ -35,6 +36,17 @@ type Heartbeat struct {
 	// Permissions is the version number of the access control rules that the node enforces. See
 	// rbac.Rules.Changes.
 	Permissions uint64
+	// Damaged lists all ranges whose replicas on this node have lost their state. It is sorted.
+	Damaged []base.RangeID
+}
+
+// Encode encodes the heartbeat for a feature level. A node that has just started may not know the
+// level, but a damaged replica shows that the upgrade is finalized.
+func (h *Heartbeat) Encode(level uint32) []byte {
+	if len(h.Damaged) > 0 {
+		level = command.RepairLevel
+	}
+	return Encode(level, h)
 }
 
 // MaxRemoved is the maximum number of entries in Heartbeat.Removed.

@@ -109,6 +109,8 @@ type Problem struct {
 	// feature level command.NamesLevel or above can decode these two fields.
 	Nodes  []base.NodeID
 	Ranges []base.RangeID
+	// Advice is set if the cluster is healthy all the same. It needs command.ProtobufLevel.
+	Advice bool
 }
 
 // CreateTopic asks the placement service to create a topic and its ranges.

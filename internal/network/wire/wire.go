@@ -107,6 +107,8 @@ const (
 	// replies are empty.
 	MethodConfirmRelease Method = 50
 	MethodConvert        Method = 51
+
+	MethodVerify Method = 52 // body: Verify; reply: Verification
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

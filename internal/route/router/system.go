@@ -134,7 +134,7 @@ func (r *Router) Heartbeat(ctx context.Context, h *wire.Heartbeat) (*wire.Heartb
 	if !r.heard.Load() && h.Number%2 == 0 {
 		level = command.ProtobufLevel
 	}
-	body, err := r.callSystem(ctx, r.opts.Timeout, wire.MethodHeartbeat, wire.Encode(level, h), &Request{})
+	body, err := r.callSystem(ctx, r.opts.Timeout, wire.MethodHeartbeat, h.Encode(level), &Request{})
 	if err != nil {
 		return nil, err
 	}

@@ -60,7 +60,8 @@ type Node struct {
 	Process       base.Incarnation
 	Number        uint64 // sequence number of the process's latest report
 	Capacity      Capacity
-	Stopping      bool // the node is shutting down
+	Stopping      bool           // the node is shutting down
+	Damaged       []base.RangeID // ranges whose replicas on the node have lost their state; sorted
 
 	holds       map[base.RangeID]bool // ranges that have a replica on the node
 	leaders     int                   // number of its replicas that lead their ranges
@@ -70,6 +71,8 @@ type Node struct {
 	needsReview map[base.RangeID]bool // ranges whose state on the node may differ from the catalogue
 
 	overloadedSince clock.Mono // 0 unless its load is far above the average
+	shedding        bool       // replicas are leaving its disk, because that was nearly full
+	shedAt          clock.Mono // when more of them may leave
 }
 
 // Capacity describes a node's hardware resources. Disk and memory sizes are in bytes.

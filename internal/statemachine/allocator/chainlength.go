@@ -98,5 +98,5 @@ func (c *Chain) shortened(d *base.RangeDescriptor, on base.NodeID) (next Decisio
 // moved returns the chain's member list after the move that a user has requested, and the reason
 // for the change.
 func (c *Chain) moved() ([]base.ReplicaDescriptor, string) {
-	return positioned(c.replicas(), c.Move), moveReason(c.Move)
+	return positioned(c.replicas(), c.Move), requestReason(c.Move)
 }

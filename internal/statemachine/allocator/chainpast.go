@@ -85,7 +85,7 @@ func (p *ChainPast) Recall(c *Chain, now clock.Mono) {
 	for i := range c.Members {
 		m := &c.Members[i]
 		if f := p.fences[m.Replica]; f.epoch == c.Epoch && f.reason != "" {
-			m.Fenced = f.done
+			m.Fenced = m.Fenced || f.done
 			if m.Fails == "" {
 				m.Fails = f.reason
 			}

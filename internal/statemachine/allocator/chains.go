@@ -181,7 +181,10 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 			m.Fails = fmt.Sprintf("node %d is shutting down", r.Node)
 		}
 	}
-	if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch &&
+	if p.damaged(r.Node, d.Range) {
+		// The replica does not run, and will restart as inactive.
+		m.Fails, m.Fenced = fmt.Sprintf("the replica on node %d is damaged", r.Node), true
+	} else if r.Role != base.RoleSyncing && d.ConfigEpoch > base.FirstEpoch &&
 		p.Pasts.Of(d.Range).missingTooLong(r.Replica, m.Alive && !p.Nodes[r.Node].holds[d.Range], p.now) {
 		m.Fails = noReplica(r.Node)
 		m.Leaves = m.Fails
@@ -191,7 +194,7 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	} else if reason != "" {
 		m.Leaves = reason
 	} else if move := p.moves[d.Range]; move.From == r.Node {
-		m.Leaves = moveReason(move)
+		m.Leaves = p.moveReason(move)
 	} else if m.diskStalled() && m.waited() > p.DownAfter {
 		m.Leaves = fmt.Sprintf("the disk of node %d has been stalled for %v", r.Node, m.waited().Round(time.Second))
 	}

@@ -207,7 +207,9 @@ func (m *Member) describe(now clock.Mono) string {
 
 // mayReturn reports whether a replica can still come back with its data: its node has not been
 // removed and has not lost its stores.
-func (p *Pass) mayReturn(r base.ReplicaDescriptor) bool { return p.hosts[r.Node] != nil && !p.Lost(r) }
+func (v *View) mayReturn(r base.ReplicaDescriptor) bool {
+	return v.Catalogue.Node(r.Node) != nil && !v.Lost(r)
+}
 
 // notServingReason explains why replica m is not fully serving, in words meant for an
 // administrator. It returns "" if the replica is fully serving.

@@ -1,6 +1,7 @@
 package allocator
 
 import (
+	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -128,7 +129,8 @@ func (p *Pass) lowest(x area) *host {
 		return best
 	}
 	for _, h := range p.spares {
-		if h.at.In(x.in) && slices.Contains(h.around, x.at) && (best == nil || h.replicas < best.replicas) {
+		if !h.crowded && h.at.In(x.in) && slices.Contains(h.around, x.at) &&
+			(best == nil || h.replicas < best.replicas) {
 			best = h
 		}
 	}
@@ -150,7 +152,8 @@ func (p *Pass) bestNearness(x replicaShape) int64 {
 	if !known {
 		_, sum = farthest(slices.DeleteFunc(p.Catalogue.Nodes.All(), func(d *catalogue.Node) bool {
 			h := p.hosts[d.Node]
-			return !h.alive || h.leaveReason != "" || !h.at.In(x.in) || p.Nodes[h.id].Capacity.LowDisk()
+			return !h.alive || h.leaveReason != "" || h.crowded || !h.at.In(x.in) ||
+				p.Nodes[h.id].Capacity.LowDisk()
 		}), x.replicas)
 		p.minNearness[x] = sum
 	}
@@ -173,8 +176,9 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 }
 
 // spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
-// It prefers the node that shares the fewest failure domains with the replicas that the range will
-// keep. In a tie, it picks the node with the fewest replicas.
+// It prefers a node with room for the replica, and then the one that shares the fewest failure
+// domains with the replicas that the range will keep. In a tie, it picks the node with the fewest
+// replicas.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -187,7 +191,11 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 		if !p.accepts(h, d) {
 			continue
 		}
-		if n := nearTo(h, others, nil); best == nil || n < least || n == least && h.replicas < best.replicas {
+		n := nearTo(h, others, nil)
+		if !p.fits(h, d.Range) {
+			n += math.MaxInt64 / 2
+		}
+		if best == nil || n < least || n == least && h.replicas < best.replicas {
 			best, least = h, n
 		}
 	}
@@ -221,7 +229,7 @@ func (p *Pass) diversityMove(d *base.RangeDescriptor, hosts []*host) (from, to *
 		for i, h := range hosts {
 			n := now - own[i] + all - its[i]
 			if (n < least || n == least && to != nil && s.replicas-h.replicas < to.replicas-from.replicas) &&
-				p.accepts(s, d) {
+				p.accepts(s, d) && p.fits(s, d.Range) {
 				from, to, least = h, s, n
 			}
 		}
@@ -242,7 +250,7 @@ func (p *Pass) balanceMove(d *base.RangeDescriptor, hosts []*host) (from, to *ho
 		for _, at := range h.around {
 			s := p.lowest(area{at, in})
 			if s != nil && h.replicas-s.replicas > maxGap &&
-				p.accepts(s, d) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
+				p.accepts(s, d) && p.fits(s, d.Range) && nearTo(s, hosts, h) <= nearTo(h, hosts, h) {
 				from, to, maxGap = h, s, h.replicas-s.replicas
 			}
 		}

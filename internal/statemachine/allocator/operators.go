@@ -84,7 +84,7 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	}
 	o.Reason = fmt.Sprintf("it has %d of %d replicas", serve, p.wanted(d))
 	if move, moves := p.moves[d.Range]; moves {
-		if o.Ordered, o.Reason, o.Step = true, moveReason(move), max(o.Step, 1); move.From != 0 {
+		if o.Ordered, o.Reason, o.Step = true, p.moveReason(move), max(o.Step, 1); move.From != 0 {
 			o.Kind = KindMove
 		}
 		if to, _ := d.ReplicaOn(move.To); to.Role == base.RoleServing {
@@ -94,8 +94,16 @@ func (p *Pass) chainOperator(d *base.RangeDescriptor) Operator {
 	return o
 }
 
-// moveReason returns the reason shown for a move that a user requested.
-func moveReason(move catalogue.Move) string {
+// moveReason returns the reason shown for a move that has a record in the catalogue.
+func (v *View) moveReason(move catalogue.Move) string {
+	if n := v.Nodes[move.From]; n != nil && n.shedding {
+		return fmt.Sprintf("the disk of node %d is %d %% full", move.From, n.Capacity.UsedPercent())
+	}
+	return requestReason(move)
+}
+
+// requestReason returns the reason shown for a move that a user requested.
+func requestReason(move catalogue.Move) string {
 	if move.Position > 0 {
 		return fmt.Sprintf("a user requested that the replica on node %d take position %d", move.To, move.Position)
 	}
@@ -137,7 +145,7 @@ func (p *Pass) raftOperator(d *base.RangeDescriptor, leader Replica) Operator {
 			"its replicas are better distributed with one on node %d instead of node %d",
 			move.To, move.From)
 		if p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) != nil {
-			o.Ordered, o.Reason = true, moveReason(move)
+			o.Ordered, o.Reason = true, p.moveReason(move)
 		}
 	case voters > wanted:
 		o.Kind, o.Reason = KindReduce, fmt.Sprintf("it needs only %d replicas", wanted)

@@ -27,6 +27,7 @@ type Pass struct {
 	moves     map[base.RangeID]catalogue.Move
 	// stayingNodes is the number of nodes that are not being decommissioned or replaced.
 	stayingNodes int
+	room         bool           // some node's disk is not crowded
 	spares       []*host        // nodes that can accept another replica now
 	lowestCache  map[area]*host // caches the results of the method Pass.lowest
 
@@ -57,6 +58,8 @@ type host struct {
 	alive       bool
 	leaveReason string // why replicas should move off this node; empty if they can stay
 	mayLead     bool   // it is eligible to receive range leadership
+	crowded     bool   // its disk is crowded, and another node has room
+	incoming    int64  // bytes of the replicas that are moving to it
 	replicas    int
 	arriving    int // number of replicas on this node that are still catching up
 	leaders     int // number of ranges that it leads, excluding the system range
@@ -85,6 +88,7 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		total += h.replicas
 	}
 	v.lastHosts = p.hosts
+	p.markCrowded()
 	p.slack, p.slackLeaders = slack(total, p.stayingNodes), slack(v.Catalogue.Ranges.Len(), p.stayingNodes)
 	if p.oracle = p.hosts[v.Leader(base.SystemRange, now)]; p.oracle != nil && p.oracle.leaders > 0 {
 		p.oracle.leaders--
@@ -230,7 +234,7 @@ func (p *Pass) wanted(d *base.RangeDescriptor) int {
 // that was removed from the range still counts until the node has destroyed it.
 func (p *Pass) accepts(h *host, d *base.RangeDescriptor) bool {
 	_, member := d.ReplicaOn(h.id)
-	return !member && !p.Nodes[h.id].holds[d.Range] && h.at.In(p.domains(d).In)
+	return !member && !p.Nodes[h.id].holds[d.Range] && !p.damaged(h.id, d.Range) && h.at.In(p.domains(d).In)
 }
 
 // arrive updates the counts of node h after the pass has planned a new replica on it.

@@ -14,7 +14,8 @@ import (
 type Review struct {
 	Remove []Replica // replicas that no range needs any more
 	// Create lists the range descriptors from which the node must create or update a replica. A
-	// descriptor is listed in two cases:
+	// descriptor is listed in three cases:
+	//   - The node's replica is damaged.
 	//   - The range is new, and the node has not created its initial replica yet.
 	//   - The node has not installed the latest configuration of a chain, or of a range that has
 	//     just switched its protocol.
@@ -67,6 +68,7 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 			delete(node.needsReview, id)
 		}
 	}
+	v.reviewDamaged(from, now, &r)
 	return r
 }
 

@@ -32,6 +32,7 @@ func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescrip
 		return nil, ""
 	}
 	from.replicas--
+	to.incoming += p.size(d.Range)
 	p.arrive(to)
 	return arriving(d, to), cause
 }

@@ -21,6 +21,7 @@ type Survey struct {
 	Waiting         RangeSample // chains with no reachable serving replica
 	LostChains      RangeSample // chains whose serving replicas are all permanently lost
 	Orphaned        RangeSample // chains that still have orphans: replicas that a recovery abandoned
+	Unrepairable    RangeSample // ranges whose remaining replicas are all damaged
 
 	Sums []Sum
 	Next []byte // catalogue key at which the next page starts; nil on the last page
@@ -63,6 +64,7 @@ func (s *Survey) Add(o *Survey) {
 	s.Waiting.add(o.Waiting)
 	s.LostChains.add(o.LostChains)
 	s.Orphaned.add(o.Orphaned)
+	s.Unrepairable.add(o.Unrepairable)
 	s.lostOn(o.LostOn...)
 	for _, sum := range o.Sums {
 		s.sum(sum)
@@ -142,7 +144,9 @@ func (v *View) Survey(of base.Span, now clock.Mono) *Survey {
 		}
 		s.Ranges++
 		leader := v.leaderReport(v.reports.of(d.Range), now)
-		if leader.node == 0 {
+		if v.Unrepairable(d) {
+			s.Unrepairable.add(one(d.Range))
+		} else if leader.node == 0 {
 			s.Leaderless.add(one(d.Range))
 		}
 		if v.underReplicated(d, target) {

@@ -145,7 +145,8 @@ type Deletion struct {
 	Topic    base.TopicID
 }
 
-// Move records a user's request to move a replica of a range, or its leadership, to another node.
+// Move records that a replica of a range, or its leadership, must move to another node. The cause
+// is a user's request or a full disk.
 type Move struct {
 	Range base.RangeID
 	From  base.NodeID // the node that loses its replica; 0 if none does

@@ -131,6 +131,9 @@ const SnoozeLevel = 5
 // ProtobufLevel is the feature level from which nodes encode control messages in protobuf.
 const ProtobufLevel = 5
 
+// RepairLevel is the feature level from which nodes verify their files and repair single replicas.
+const RepairLevel = 5
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
