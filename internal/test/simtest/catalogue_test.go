@@ -98,7 +98,7 @@ func (n *node) heartbeat() {
 	}
 	reporter, report := n.reporter, n.reporter.Report()
 	n.reported = report.Number
-	n.peers.Call(to, wire.MethodHeartbeat, base.SystemRange, wire.Encode(n.store.Level(), report), time.Second,
+	n.peers.Call(to, wire.MethodHeartbeat, base.SystemRange, report.Encode(n.store.Level()), time.Second,
 		func(b []byte, err error) {
 			reply := &wire.HeartbeatReply{}
 			n.placedBy = to
@@ -156,6 +156,9 @@ func (w *World) found() {
 	set := func(name, value string) {
 		txn.Then = append(txn.Then, put(catalogue.SettingKey(name),
 			catalogue.SettingTable.Encode(&catalogue.Setting{Name: name, Value: value})))
+	}
+	if w.cfg.Damage || w.cfg.Seed%4 != 3 { // the other runs stay at the previous release's feature level
+		txn.Then = append(txn.Then, put(catalogue.ConvertedKey(command.Level), nil))
 	}
 	if w.cfg.Grow {
 		set("moves-per-node", "10")

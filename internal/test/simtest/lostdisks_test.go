@@ -23,7 +23,7 @@ func (n *node) freshDisks() {
 // loseDisks is the fault.
 func (m *nemesis) loseDisks(n *node) {
 	w := m.w
-	if len(w.nodes) < 3 || w.nodes[0].placement == nil || !w.catalogued || !w.spares(n) {
+	if len(w.nodes) < 3 || w.cfg.Damage || w.nodes[0].placement == nil || !w.catalogued || !w.spares(n) {
 		return // there is no second copy, or nobody to make one
 	}
 	m.lose(n)

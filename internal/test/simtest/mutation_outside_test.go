@@ -22,6 +22,7 @@ const (
 	stopsClock          // both clocks of a node stop while it is cut off
 	otherEntry          // a replica's log sometimes saves another command than it received
 	startsEmpty         // a node that lost its disks creates its replicas anew
+	discardsLog         // a damaged replica gives up its log and its votes without asking anyone
 )
 
 // is says whether this is the bug of the run.

@@ -97,6 +97,9 @@ var mutations = []Mutation{
 	{name: "node that lost its disks starts empty", rule: "invariant 1", where: "node",
 		caught: `two orderers|invariant (1|7)|did not recover|` + logEndLost, outside: startsEmpty,
 		focus: disksLost, nodes: 3, placed: true},
+	{name: "discard without confirmation", rule: "S10", where: "store/damage.go",
+		caught: `two orderers|invariant (1|7)|did not recover|` + logEndLost, outside: discardsLog,
+		focus: corruptions, nodes: 3, placed: true},
 	{name: "order for an old instance obeyed", rule: "R7", where: "store/open.go, allocator/lost.go",
 		caught: `two orderers|invariant (1|7)|` + logEndLost,
 		bugs:   []mutation.Bug{mutation.InstanceIgnored},
@@ -284,6 +287,9 @@ var (
 	}}
 	disksLost = &focus{"disks lost", func(m *nemesis) []func(*node) {
 		return []func(*node){m.loseDisks, func(*node) { m.partition() }}
+	}}
+	corruptions = &focus{"corruptions", func(m *nemesis) []func(*node) {
+		return []func(*node){m.damage, func(*node) { m.partition() }}
 	}}
 	handOvers = &focus{"hand-overs unheard", func(m *nemesis) []func(*node) {
 		return []func(*node){m.handOverUnheard}

@@ -40,6 +40,9 @@ func (m *nemesis) start() {
 	if w.cfg.LoseDisks && w.chained() {
 		m.faults = slices.Repeat([]func(*node){m.loseOthers}, 30)
 	}
+	if w.cfg.Damage {
+		m.faults = slices.Repeat([]func(*node){m.damage}, 40)
+	}
 	kinds := m.kinds()
 	if w.chained() {
 		kinds = append(kinds, m.kindsOfChains()...)
@@ -317,6 +320,8 @@ func (w *World) settle() {
 		}
 	}
 	w.await(w.load.settled, func() string { return "the cluster did not recover: " + w.load.unsettled() })
+	w.await(func() bool { return w.unrepaired() == "" },
+		func() string { return "the cluster did not recover: " + w.unrepaired() })
 	w.awaitUnlocked()
 	if w.cfg.Grow && w.catalogued { // no policy holds up the last node that leaves
 		w.alter("")

@@ -48,6 +48,7 @@ type node struct {
 	clock    nodeClock
 	log      *memengine.Engine // the disks
 	state    *memengine.Engine
+	corrupt  bool // the state store needs a repair
 
 	up      bool
 	leaves  bool // a user wants it removed
@@ -180,6 +181,9 @@ func (n *node) start() {
 func (n *node) open() error {
 	logs, err := logstore.Open(n.w.cfg.Mutation.logEngine(n))
 	if err != nil {
+		return err
+	}
+	if err := n.repair(logs); err != nil {
 		return err
 	}
 	n.logs = logs

@@ -27,6 +27,8 @@ type Config struct {
 	Mutation *Mutation
 	// LoseDisks makes nodes lose their disks more often than other faults happen.
 	LoseDisks bool
+	// Damage makes blocks of the state stores unreadable. Nodes then lose no disks.
+	Damage bool
 	// Grow makes ranges split more often, replicas move, and nodes join and leave. Every sixth seed
 	// does so too.
 	Grow bool
@@ -105,6 +107,7 @@ type World struct {
 // Counts says what happened in a run, so that a test can tell whether it was eventful.
 type Counts struct {
 	Crashes, Kills, PowerCuts, PointCrashes, RecoveryCrashes, Restarts int
+	Corruptions, Damaged                                               int // Damaged counts replicas
 	DiskErrors, SyncErrors, SlowDisks, HungDisks, DisksLost            int // DiskErrors includes SyncErrors
 	Pauses, WallSteps, Transfers                                       int
 	// the last four count messages and connections
