@@ -264,6 +264,14 @@ func (k *Cluster) Locks(ctx context.Context, request *almanacv1.LocksRequest) (*
 	return response, nil
 }
 
+// Verify makes every node verify the checksums of its files, and returns their progress at once. To
+// poll, repeat the call with the same ID, which should be a random number.
+func (k *Cluster) Verify(ctx context.Context, id uint64) ([]*almanacv1.NodeVerification, error) {
+	request, response := &almanacv1.VerifyRequest{Id: id}, new(almanacv1.VerifyResponse)
+	err := k.c.unary(ctx, idempotent, almanacv1.Cluster_Verify_FullMethodName, request, response)
+	return response.GetNodes(), err
+}
+
 // Chains returns the ranges that use chain replication. To narrow the result, pass a range ID, a
 // keyspace or a topic. With zero values, Chains returns all such ranges.
 func (k *Cluster) Chains(

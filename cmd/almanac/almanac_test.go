@@ -379,7 +379,7 @@ func TestClusterCommands(t *testing.T) {
 		t.Errorf("got %s", text)
 	}
 	s.want(s.ok("cluster", "nodes", "-o", "json"),
-		`{"node_id":1,"address":"h:1","peer":"h:2","alive":true,"state":"up","locality":"","ranges":5,"leaders":2,"heads":3,"tails":1,"replicas":5,"learners":1,"bytes":7,"free_bytes":8,"version":"v1"}`+"\n")
+		`{"node_id":1,"address":"h:1","peer":"h:2","alive":true,"state":"up","locality":"","ranges":5,"leaders":2,"heads":3,"tails":1,"replicas":5,"learners":1,"bytes":7,"free_bytes":8,"disk_used_percent":0,"version":"v1"}`+"\n")
 	s.want(s.ok("cluster", "ranges", "-o", "json"),
 		`{"range_id":2,"keyspace":"default","topic":"","start":"","end_base64":"/w==","span_epoch":1,"config_epoch":4,"state":"up","protocol":"raft","replicas":[1,2,3],"learners":[],"leader":2,"bytes":2048,"live_bytes":0,"old_bytes":0,"ops_per_s":0,"next_due_ms":0}`+"\n"+
 			`{"range_id":3,"keyspace":"","topic":"t","start":"0","end":"","span_epoch":0,"config_epoch":0,"state":"no_leader","protocol":"raft","replicas":[],"learners":[],"leader":null,"bytes":4096,"live_bytes":0,"old_bytes":0,"ops_per_s":0,"next_due_ms":0}`+"\n")

@@ -98,10 +98,25 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	case <-ctx.Done():
 	case failed = <-n.Failed():
 	}
-	stop, cancel := context.WithTimeout(context.Background(), stopTimeout)
-	defer cancel()
-	n.Stop(stop)
+	stopWithin(stopTimeout, n.Stop, o.Logger)
 	return failed
+}
+
+// stopWithin stops a node, and returns after the given time even if a stalled disk blocks that. The
+// process then exits as in a crash, which loses no acknowledged write.
+func stopWithin(limit time.Duration, stop func(context.Context), logger *slog.Logger) {
+	ctx, cancel := context.WithTimeout(context.Background(), limit*8/10) // leaves time to close the stores
+	defer cancel()
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		stop(ctx)
+	}()
+	select {
+	case <-stopped:
+	case <-time.After(limit * 19 / 20):
+		logger.Warn("exiting without closing the stores, because the disk is full or stalled")
+	}
 }
 
 // redirectStderr replaces a.Err with a non-blocking log writer. It also sends the logs of the

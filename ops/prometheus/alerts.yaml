@@ -20,6 +20,24 @@ groups:
         annotations:
           summary: A node's storage has failed.
           description: Read the node's log, and restart it.
+      - alert: AlmanacReplicaDamaged
+        expr: >-
+          almanac_replicas_damaged > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A replica has lost its data to corruption, and has not been repaired.
+          description: Run `almanac cluster status`, and check the node's disk.
+      - alert: AlmanacScrubOverdue
+        expr: >-
+          time() - almanac_scrub_last_success_timestamp_seconds > 15 * 86400
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node has not verified its files for more than two weeks.
+          description: Read the node's log, and run `almanac cluster verify`.
       - alert: AlmanacRangeWithoutLeader
         expr: >-
           almanac_ranges_without_leader > 0

@@ -9,6 +9,8 @@ tests:
       - {series: 'almanac_node_up{job="almanac",instance="a"}', values: 0x40}
       - {series: 'almanac_ranges_without_leader{job="almanac",instance="a"}', values: 1x40}
       - {series: 'almanac_chains_unavailable{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_replicas_damaged{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_scrub_last_success_timestamp_seconds{job="almanac",instance="a"}', values: -1300000x40}
       - {series: 'almanac_oracle_phase{job="almanac",instance="a",phase="issuing"}', values: 0x40}
       - {series: 'almanac_oracle_clocks_outside{job="almanac",instance="a"}', values: 1x40}
       - {series: 'almanac_events_overdue_seconds{job="almanac",instance="a"}', values: 5x40}
@@ -25,6 +27,8 @@ tests:
         exp_samples:
           - {labels: '{alertname="AlmanacNodeUnreachable"}', value: 1}
           - {labels: '{alertname="AlmanacNodeFailed"}', value: 1}
+          - {labels: '{alertname="AlmanacReplicaDamaged"}', value: 1}
+          - {labels: '{alertname="AlmanacScrubOverdue"}', value: 1}
           - {labels: '{alertname="AlmanacRangeWithoutLeader"}', value: 1}
           - {labels: '{alertname="AlmanacChainUnavailable"}', value: 1}
           - {labels: '{alertname="AlmanacNoTimestamps"}', value: 1}

@@ -347,7 +347,9 @@ type StatusResponse struct {
 	// the cluster has recorded no backup, and unset if the node cannot read the record.
 	LastBackupMs *int64 `protobuf:"varint,12,opt,name=last_backup_ms,json=lastBackupMs,proto3,oneof" json:"last_backup_ms,omitempty"`
 	// The state of the upgrade to the responding node's release; unset if the node does not know it.
-	Upgrade       *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
+	Upgrade *Upgrade `protobuf:"bytes,13,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
+	// Descriptions of conditions that are worth knowing, but do not make the cluster unhealthy.
+	Advice        []string `protobuf:"bytes,14,rep,name=advice,proto3" json:"advice,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -469,6 +471,13 @@ func (x *StatusResponse) GetLastBackupMs() int64 {
 func (x *StatusResponse) GetUpgrade() *Upgrade {
 	if x != nil {
 		return x.Upgrade
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetAdvice() []string {
+	if x != nil {
+		return x.Advice
 	}
 	return nil
 }
@@ -1410,9 +1419,11 @@ type Node struct {
 	// Number of chains whose tail is on this node. The tail commits the writes.
 	Tails uint32 `protobuf:"varint,16,opt,name=tails,proto3" json:"tails,omitempty"`
 	// Size of the node's disk, in bytes; 0 if the node is not sending heartbeats.
-	DiskBytes     uint64 `protobuf:"varint,17,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DiskBytes uint64 `protobuf:"varint,17,opt,name=disk_bytes,json=diskBytes,proto3" json:"disk_bytes,omitempty"`
+	// How much of the disk's usable space is taken, from 0 to 100. The node's reserve is not usable.
+	DiskUsedPercent uint32 `protobuf:"varint,18,opt,name=disk_used_percent,json=diskUsedPercent,proto3" json:"disk_used_percent,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1560,6 +1571,13 @@ func (x *Node) GetTails() uint32 {
 func (x *Node) GetDiskBytes() uint64 {
 	if x != nil {
 		return x.DiskBytes
+	}
+	return 0
+}
+
+func (x *Node) GetDiskUsedPercent() uint32 {
+	if x != nil {
+		return x.DiskUsedPercent
 	}
 	return 0
 }
@@ -4702,6 +4720,190 @@ func (x *LevelResponse) GetLevel() uint32 {
 	return 0
 }
 
+// VerifyRequest starts or polls a verification.
+type VerifyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number that identifies the verification.
+	Id            uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyRequest) Reset() {
+	*x = VerifyRequest{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyRequest) ProtoMessage() {}
+
+func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
+func (*VerifyRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *VerifyRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+// VerifyResponse is the response to VerifyRequest.
+type VerifyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The nodes, in the order of their IDs.
+	Nodes         []*NodeVerification `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyResponse) Reset() {
+	*x = VerifyResponse{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyResponse) ProtoMessage() {}
+
+func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
+func (*VerifyResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *VerifyResponse) GetNodes() []*NodeVerification {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+// NodeVerification is one node's progress in a verification. A node that finds corruption exits,
+// and begins again after its restart.
+type NodeVerification struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node.
+	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// True once the node has found all its files intact.
+	Done bool `protobuf:"varint,2,opt,name=done,proto3" json:"done,omitempty"`
+	// How much the node has verified.
+	VerifiedBytes uint64 `protobuf:"varint,3,opt,name=verified_bytes,json=verifiedBytes,proto3" json:"verified_bytes,omitempty"`
+	// The size of the node's files; 0 until it has begun.
+	TotalBytes uint64 `protobuf:"varint,4,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	// The ranges whose replicas on the node are damaged, and have not been repaired yet.
+	DamagedRanges []uint64 `protobuf:"varint,5,rep,packed,name=damaged_ranges,json=damagedRanges,proto3" json:"damaged_ranges,omitempty"`
+	// Why the node has not responded; empty if it has.
+	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeVerification) Reset() {
+	*x = NodeVerification{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeVerification) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeVerification) ProtoMessage() {}
+
+func (x *NodeVerification) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeVerification.ProtoReflect.Descriptor instead.
+func (*NodeVerification) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{65}
+}
+
+func (x *NodeVerification) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *NodeVerification) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+func (x *NodeVerification) GetVerifiedBytes() uint64 {
+	if x != nil {
+		return x.VerifiedBytes
+	}
+	return 0
+}
+
+func (x *NodeVerification) GetTotalBytes() uint64 {
+	if x != nil {
+		return x.TotalBytes
+	}
+	return 0
+}
+
+func (x *NodeVerification) GetDamagedRanges() []uint64 {
+	if x != nil {
+		return x.DamagedRanges
+	}
+	return nil
+}
+
+func (x *NodeVerification) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 var File_almanac_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_almanac_v1_cluster_proto_rawDesc = "" +
@@ -4720,7 +4922,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\"\x0f\n" +
-	"\rStatusRequest\"\x95\x04\n" +
+	"\rStatusRequest\"\xad\x04\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1f\n" +
@@ -4738,7 +4940,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	" \x01(\v2\x16.almanac.v1.NodeStatusR\x04node\x12\x1a\n" +
 	"\bproblems\x18\v \x03(\tR\bproblems\x12)\n" +
 	"\x0elast_backup_ms\x18\f \x01(\x03H\x00R\flastBackupMs\x88\x01\x01\x12-\n" +
-	"\aupgrade\x18\r \x01(\v2\x13.almanac.v1.UpgradeR\aupgradeB\x11\n" +
+	"\aupgrade\x18\r \x01(\v2\x13.almanac.v1.UpgradeR\aupgrade\x12\x16\n" +
+	"\x06advice\x18\x0e \x03(\tR\x06adviceB\x11\n" +
 	"\x0f_last_backup_ms\"g\n" +
 	"\aUpgrade\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\tR\x05state\x12 \n" +
@@ -4815,7 +5018,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"last_known\x18\x03 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\tlastKnown\"M\n" +
 	"\rNodesResponse\x12&\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x10.almanac.v1.NodeR\x05nodes\x12\x14\n" +
-	"\x05total\x18\x02 \x01(\rR\x05total\"\xcb\x03\n" +
+	"\x05total\x18\x02 \x01(\rR\x05total\"\xf7\x03\n" +
 	"\x04Node\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12!\n" +
@@ -4836,7 +5039,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x05heads\x18\x0f \x01(\rR\x05heads\x12\x14\n" +
 	"\x05tails\x18\x10 \x01(\rR\x05tails\x12\x1d\n" +
 	"\n" +
-	"disk_bytes\x18\x11 \x01(\x04R\tdiskBytes\"J\n" +
+	"disk_bytes\x18\x11 \x01(\x04R\tdiskBytes\x12*\n" +
+	"\x11disk_used_percent\x18\x12 \x01(\rR\x0fdiskUsedPercent\"J\n" +
 	"\fDrainRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
 	"\fonly_leaders\x18\x02 \x01(\bR\vonlyLeaders\"5\n" +
@@ -5045,12 +5249,24 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\fLevelRequest\x12\x19\n" +
 	"\bat_least\x18\x01 \x01(\rR\aatLeast\"%\n" +
 	"\rLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\rR\x05level*{\n" +
+	"\x05level\x18\x01 \x01(\rR\x05level\"\x1f\n" +
+	"\rVerifyRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"D\n" +
+	"\x0eVerifyResponse\x122\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x1c.almanac.v1.NodeVerificationR\x05nodes\"\xc4\x01\n" +
+	"\x10NodeVerification\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
+	"\x04done\x18\x02 \x01(\bR\x04done\x12%\n" +
+	"\x0everified_bytes\x18\x03 \x01(\x04R\rverifiedBytes\x12\x1f\n" +
+	"\vtotal_bytes\x18\x04 \x01(\x04R\n" +
+	"totalBytes\x12%\n" +
+	"\x0edamaged_ranges\x18\x05 \x03(\x04R\rdamagedRanges\x12\x14\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error*{\n" +
 	"\vOracleState\x12\x1c\n" +
 	"\x18ORACLE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ORACLE_STATE_READY\x10\x01\x12\x18\n" +
 	"\x14ORACLE_STATE_WAITING\x10\x02\x12\x1c\n" +
-	"\x18ORACLE_STATE_UNAVAILABLE\x10\x032\xd0\f\n" +
+	"\x18ORACLE_STATE_UNAVAILABLE\x10\x032\x91\r\n" +
 	"\aCluster\x129\n" +
 	"\x04Init\x12\x17.almanac.v1.InitRequest\x1a\x18.almanac.v1.InitResponse\x129\n" +
 	"\x04Join\x12\x17.almanac.v1.JoinRequest\x1a\x18.almanac.v1.JoinResponse\x12?\n" +
@@ -5075,7 +5291,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\bSettings\x12\x1b.almanac.v1.SettingsRequest\x1a\x1c.almanac.v1.SettingsResponse\x126\n" +
 	"\x03Set\x12\x16.almanac.v1.SetRequest\x1a\x17.almanac.v1.SetResponse\x12E\n" +
 	"\bFinalize\x12\x1b.almanac.v1.FinalizeRequest\x1a\x1c.almanac.v1.FinalizeResponse\x12<\n" +
-	"\x05Level\x12\x18.almanac.v1.LevelRequest\x1a\x19.almanac.v1.LevelResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\x05Level\x12\x18.almanac.v1.LevelRequest\x1a\x19.almanac.v1.LevelResponse\x12?\n" +
+	"\x06Verify\x12\x19.almanac.v1.VerifyRequest\x1a\x1a.almanac.v1.VerifyResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_cluster_proto_rawDescOnce sync.Once
@@ -5090,7 +5307,7 @@ func file_almanac_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
+var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
 var file_almanac_v1_cluster_proto_goTypes = []any{
 	(OracleState)(0),               // 0: almanac.v1.OracleState
 	(*InitRequest)(nil),            // 1: almanac.v1.InitRequest
@@ -5156,10 +5373,13 @@ var file_almanac_v1_cluster_proto_goTypes = []any{
 	(*FinalizeResponse)(nil),       // 61: almanac.v1.FinalizeResponse
 	(*LevelRequest)(nil),           // 62: almanac.v1.LevelRequest
 	(*LevelResponse)(nil),          // 63: almanac.v1.LevelResponse
-	nil,                            // 64: almanac.v1.NodeOverview.NowEntry
-	(*EventCount)(nil),             // 65: almanac.v1.EventCount
-	(GroupState)(0),                // 66: almanac.v1.GroupState
-	(*Route)(nil),                  // 67: almanac.v1.Route
+	(*VerifyRequest)(nil),          // 64: almanac.v1.VerifyRequest
+	(*VerifyResponse)(nil),         // 65: almanac.v1.VerifyResponse
+	(*NodeVerification)(nil),       // 66: almanac.v1.NodeVerification
+	nil,                            // 67: almanac.v1.NodeOverview.NowEntry
+	(*EventCount)(nil),             // 68: almanac.v1.EventCount
+	(GroupState)(0),                // 69: almanac.v1.GroupState
+	(*Route)(nil),                  // 70: almanac.v1.Route
 }
 var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.StatusResponse.oracle:type_name -> almanac.v1.OracleState
@@ -5171,19 +5391,19 @@ var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	13, // 6: almanac.v1.OverviewResponse.groups:type_name -> almanac.v1.GroupOverview
 	14, // 7: almanac.v1.OverviewResponse.series:type_name -> almanac.v1.Series
 	15, // 8: almanac.v1.OverviewResponse.topics:type_name -> almanac.v1.TopicOverview
-	65, // 9: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
-	65, // 10: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
+	68, // 9: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
+	68, // 10: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
 	18, // 11: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
-	64, // 12: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
-	66, // 13: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
-	65, // 14: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
+	67, // 12: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
+	69, // 13: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
+	68, // 14: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
 	18, // 15: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
 	18, // 16: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
 	18, // 17: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
 	18, // 18: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
 	18, // 19: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
 	29, // 20: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
-	67, // 21: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
+	70, // 21: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
 	18, // 22: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
 	42, // 23: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
 	45, // 24: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
@@ -5193,59 +5413,62 @@ var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	50, // 28: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
 	57, // 29: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
 	57, // 30: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
-	1,  // 31: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
-	3,  // 32: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
-	5,  // 33: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
-	9,  // 34: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
-	16, // 35: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
-	27, // 36: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
-	30, // 37: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
-	32, // 38: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
-	34, // 39: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
-	19, // 40: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
-	21, // 41: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
-	23, // 42: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
-	25, // 43: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
-	36, // 44: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
-	38, // 45: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
-	40, // 46: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
-	46, // 47: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
-	48, // 48: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
-	52, // 49: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
-	43, // 50: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
-	55, // 51: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
-	58, // 52: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
-	60, // 53: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
-	62, // 54: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
-	2,  // 55: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
-	4,  // 56: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
-	6,  // 57: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
-	10, // 58: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
-	17, // 59: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
-	28, // 60: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
-	31, // 61: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
-	33, // 62: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
-	35, // 63: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
-	20, // 64: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
-	22, // 65: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
-	24, // 66: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
-	26, // 67: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
-	37, // 68: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
-	39, // 69: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
-	41, // 70: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
-	47, // 71: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
-	49, // 72: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
-	54, // 73: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
-	44, // 74: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
-	56, // 75: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
-	59, // 76: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
-	61, // 77: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
-	63, // 78: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
-	55, // [55:79] is the sub-list for method output_type
-	31, // [31:55] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	66, // 31: almanac.v1.VerifyResponse.nodes:type_name -> almanac.v1.NodeVerification
+	1,  // 32: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
+	3,  // 33: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
+	5,  // 34: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
+	9,  // 35: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
+	16, // 36: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
+	27, // 37: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
+	30, // 38: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
+	32, // 39: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
+	34, // 40: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
+	19, // 41: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
+	21, // 42: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
+	23, // 43: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
+	25, // 44: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
+	36, // 45: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
+	38, // 46: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
+	40, // 47: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
+	46, // 48: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
+	48, // 49: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
+	52, // 50: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
+	43, // 51: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
+	55, // 52: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
+	58, // 53: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
+	60, // 54: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
+	62, // 55: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
+	64, // 56: almanac.v1.Cluster.Verify:input_type -> almanac.v1.VerifyRequest
+	2,  // 57: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
+	4,  // 58: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
+	6,  // 59: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
+	10, // 60: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
+	17, // 61: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
+	28, // 62: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
+	31, // 63: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
+	33, // 64: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
+	35, // 65: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
+	20, // 66: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
+	22, // 67: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
+	24, // 68: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
+	26, // 69: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
+	37, // 70: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
+	39, // 71: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
+	41, // 72: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
+	47, // 73: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
+	49, // 74: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
+	54, // 75: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
+	44, // 76: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
+	56, // 77: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
+	59, // 78: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
+	61, // 79: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
+	63, // 80: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
+	65, // 81: almanac.v1.Cluster.Verify:output_type -> almanac.v1.VerifyResponse
+	57, // [57:82] is the sub-list for method output_type
+	32, // [32:57] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_cluster_proto_init() }
@@ -5272,7 +5495,7 @@ func file_almanac_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_cluster_proto_rawDesc), len(file_almanac_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   64,
+			NumMessages:   67,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

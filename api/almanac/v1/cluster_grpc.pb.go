@@ -43,6 +43,7 @@ const (
 	Cluster_Set_FullMethodName            = "/almanac.v1.Cluster/Set"
 	Cluster_Finalize_FullMethodName       = "/almanac.v1.Cluster/Finalize"
 	Cluster_Level_FullMethodName          = "/almanac.v1.Cluster/Level"
+	Cluster_Verify_FullMethodName         = "/almanac.v1.Cluster/Verify"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -128,6 +129,9 @@ type ClusterClient interface {
 	// Level returns the cluster's feature level, which never falls. A client calls it before it sets
 	// a field that has the option `level`. Releases with a level below 5 lack this call.
 	Level(ctx context.Context, in *LevelRequest, opts ...grpc.CallOption) (*LevelResponse, error)
+	// Verify makes every node verify the checksums of its files, and returns their progress at once.
+	// To poll, repeat the call with the same ID. It needs a finalized upgrade.
+	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
 }
 
 type clusterClient struct {
@@ -387,6 +391,16 @@ func (c *clusterClient) Level(ctx context.Context, in *LevelRequest, opts ...grp
 	return out, nil
 }
 
+func (c *clusterClient) Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VerifyResponse)
+	err := c.cc.Invoke(ctx, Cluster_Verify_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -470,6 +484,9 @@ type ClusterServer interface {
 	// Level returns the cluster's feature level, which never falls. A client calls it before it sets
 	// a field that has the option `level`. Releases with a level below 5 lack this call.
 	Level(context.Context, *LevelRequest) (*LevelResponse, error)
+	// Verify makes every node verify the checksums of its files, and returns their progress at once.
+	// To poll, repeat the call with the same ID. It needs a finalized upgrade.
+	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -551,6 +568,9 @@ func (UnimplementedClusterServer) Finalize(context.Context, *FinalizeRequest) (*
 }
 func (UnimplementedClusterServer) Level(context.Context, *LevelRequest) (*LevelResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Level not implemented")
+}
+func (UnimplementedClusterServer) Verify(context.Context, *VerifyRequest) (*VerifyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Verify not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -998,6 +1018,24 @@ func _Cluster_Level_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_Verify_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VerifyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Verify(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Verify_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Verify(ctx, req.(*VerifyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1096,6 +1134,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Level",
 			Handler:    _Cluster_Level_Handler,
+		},
+		{
+			MethodName: "Verify",
+			Handler:    _Cluster_Verify_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -33,7 +33,7 @@ Each range has replicas on several nodes, and one replica is the range's leader.
 		newChainCommand(a), newRoutingCommand(a), newLocksCommand(a), newSplitCommand(a), newMergeCommand(a),
 		newJoinCommand(a), newDrainCommand(a), newUndrainCommand(a), newRemoveCommand(a), newLeaveCommand(a),
 		newMoveCommand(a), newTransferCommand(a), newOperatorsCommand(a), newSettingsCommand(a), newSetCommand(a),
-		newFinalizeCommand(a))
+		newFinalizeCommand(a), newVerifyCommand(a))
 	return cluster
 }
 
@@ -101,6 +101,9 @@ func statusRecord(s *almanacv1.StatusResponse) *cli.Record {
 	r.Texts("problems", s.GetProblems(), "; ")
 	if len(s.GetProblems()) == 0 {
 		r.Shown("none")
+	}
+	if len(s.GetAdvice()) > 0 {
+		r.Texts("advice", s.GetAdvice(), "; ")
 	}
 	return r
 }

@@ -60,6 +60,8 @@ func nodeListRecord(n *almanacv1.Node, stale bool) *cli.Record {
 		Num("replicas", int64(n.GetReplicas())).Num("learners", int64(n.GetLearners()))
 	r.Num("bytes", int64(n.GetBytes())).As("size", cli.ByteCount(n.GetBytes()))
 	r.Num("free_bytes", int64(n.GetFreeBytes())).As("free", cli.ByteCount(n.GetFreeBytes()))
+	r.Num("disk_used_percent", int64(n.GetDiskUsedPercent())).Named("disk").
+		Shown(fmt.Sprint(n.GetDiskUsedPercent(), "%"))
 	return r.Str("version", n.GetVersion())
 }
 

@@ -94,6 +94,13 @@ func (d *Dir) Finalize() error {
 	return err
 }
 
+// Finalized reports whether the directory has FinalFormat.
+func (d *Dir) Finalized() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.format == FinalFormat
+}
+
 // ReplaceLog installs a converted log store, called the journal, and deletes the old Pebble log
 // store. `from` is the directory of the converted store. The caller must first make that directory
 // durable, and check that any existing journal is empty.

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"syscall"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -17,8 +18,9 @@ var tableFile = regexp.MustCompile(`^\d+\.sst$`)
 
 // Copy copies the stores and the identity of a stopped node to the new directory `to`, and changes
 // nothing in the original. It fails with Unavailable if a node is running there, and with Corrupt
-// if the disk cannot read a file.
-func Copy(ctx context.Context, from, to string) error {
+// if the disk cannot read a file. A suffix from Quarantined selects those stores instead of the
+// current ones.
+func Copy(ctx context.Context, from, suffix, to string) error {
 	if err := checkPlatform(); err != nil {
 		return err
 	}
@@ -38,11 +40,15 @@ func Copy(ctx context.Context, from, to string) error {
 		return ioFault(err, "cannot open the lock file of data directory %s", from)
 	}
 	original := &Dir{path: from}
-	for _, name := range []string{
-		formatFile, instanceFile, identityFile, convertedDir,
-		filepath.Base(original.Log()), filepath.Base(original.OldLog()), filepath.Base(original.State()),
-	} {
-		err := copyTree(ctx, filepath.Join(from, name), filepath.Join(to, name))
+	stores := []string{
+		convertedDir, filepath.Base(original.Log()), filepath.Base(original.OldLog()), filepath.Base(original.State()),
+	}
+	for _, name := range append([]string{formatFile, instanceFile, identityFile}, stores...) {
+		source := filepath.Join(from, name)
+		if slices.Contains(stores, name) {
+			source += suffix
+		}
+		err := copyTree(ctx, source, filepath.Join(to, name))
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()

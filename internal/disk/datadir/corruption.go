@@ -48,26 +48,44 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 	return record, true, nil
 }
 
-// MarkCorrupt durably writes the marker file `DAMAGED`, which records that a store is corrupt and
-// why. The marker makes the next startup quarantine both stores. An existing marker is left
-// unchanged.
-func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
-	if _, ok, err := d.Corruption(); ok || err != nil {
-		return err
-	}
-	return d.writeFile(corruptionFile, now.UTC().Format(quarantineTimeLayout)+"\n"+reason+"\n")
+// Marker is the content of a file that records corruption.
+type Marker struct {
+	Reason string
+	At     time.Time // zero if an operator has created the file by hand
 }
 
-// Corruption returns the reason that MarkCorrupt wrote to the marker file. ok is false if there is
-// no marker file.
-func (d *Dir) Corruption() (reason string, ok bool, err error) {
-	text, ok, err := d.readFile(corruptionFile)
-	head, rest, _ := strings.Cut(strings.TrimSpace(text), "\n")
-	if _, err := time.Parse(quarantineTimeLayout, head); err != nil {
-		rest = strings.TrimSpace(text) // the file has no timestamp line, so an operator created it by hand
+// mark durably writes a marker file, unless it exists.
+func (d *Dir) mark(name, reason string, now time.Time) error {
+	if m, err := d.marker(name); m != nil || err != nil {
+		return err
 	}
-	return rest, ok, err
+	return d.writeFile(name, now.UTC().Format(quarantineTimeLayout)+"\n"+reason+"\n")
 }
+
+func (d *Dir) marker(name string) (*Marker, error) {
+	text, ok, err := d.readFile(name)
+	if !ok {
+		return nil, err
+	}
+	head, rest, _ := strings.Cut(strings.TrimSpace(text), "\n")
+	at, err := time.Parse(quarantineTimeLayout, head)
+	if err != nil {
+		return &Marker{Reason: strings.TrimSpace(text)}, nil
+	}
+	return &Marker{rest, at}, nil
+}
+
+// MarkCorrupt durably writes the marker file `DAMAGED`, which makes the next startup quarantine
+// both stores. An existing marker is left unchanged.
+func (d *Dir) MarkCorrupt(reason string, now time.Time) error {
+	return d.mark(corruptionFile, reason, now)
+}
+
+// Corruption returns what MarkCorrupt has recorded, or nil.
+func (d *Dir) Corruption() (*Marker, error) { return d.marker(corruptionFile) }
+
+// CorruptionPath returns the path of the marker file that MarkCorrupt writes.
+func (d *Dir) CorruptionPath() string { return filepath.Join(d.path, corruptionFile) }
 
 // Quarantine moves both stores aside if the directory is marked as corrupt, so that the node can
 // create new stores. It returns the paths to which it moved the stores. The caller must then save
@@ -105,10 +123,12 @@ func (d *Dir) Quarantine(now time.Time) (quarantined []string, err error) {
 	return quarantined, syncDir(d.path)
 }
 
-// ClearCorruption completes a quarantine by durably removing the marker that MarkCorrupt wrote.
-func (d *Dir) ClearCorruption() error {
-	if err := os.Remove(filepath.Join(d.path, corruptionFile)); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return ioFault(err, "cannot remove the corruption marker from %s after quarantining its stores", d.path)
+// ClearCorruption completes a quarantine by durably removing the markers.
+func (d *Dir) ClearCorruption() error { return errors.Join(d.ClearRepair(), d.remove(corruptionFile)) }
+
+func (d *Dir) remove(name string) error {
+	if err := os.Remove(filepath.Join(d.path, name)); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return ioFault(err, "cannot remove %s from data directory %s", name, d.path)
 	}
 	return syncDir(d.path)
 }

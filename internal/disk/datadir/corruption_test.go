@@ -86,8 +86,8 @@ func TestQuarantine(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if reason, ok, err := d.Corruption(); !ok || err != nil || reason != "file 7 is damaged" {
-		t.Errorf("%q %v %v", reason, ok, err)
+	if m, err := d.Corruption(); m == nil || m.Reason != "file 7 is damaged" {
+		t.Errorf("%+v %v", m, err)
 	}
 	// Quarantine is interrupted after the first rename and called again.
 	mark, _, _ := strings.Cut(read(t, filepath.Join(d.Path(), "DAMAGED")), "\n")
@@ -98,13 +98,13 @@ func TestQuarantine(t *testing.T) {
 	if len(first) != 1 || exists(d.Log()) || exists(d.State()) {
 		t.Errorf("set aside: %v", first)
 	}
-	if _, ok, _ := d.Corruption(); !ok {
+	if m, _ := d.Corruption(); m == nil {
 		t.Error("a crash now would leave stores that nobody made")
 	}
 	if err := d.ClearCorruption(); err != nil {
 		t.Fatal(err)
 	}
-	if _, ok, _ := d.Corruption(); ok {
+	if m, _ := d.Corruption(); m != nil {
 		t.Error("still marked")
 	}
 	// The first ones stay: they may hold the only copy of something.
@@ -125,8 +125,8 @@ func TestQuarantineAcceptsHandWrittenMarker(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(d.Path(), "DAMAGED"), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if reason, ok, err := d.Corruption(); !ok || err != nil || reason != strings.TrimSpace(text) {
-			t.Errorf("%q %v %v", reason, ok, err)
+		if m, err := d.Corruption(); m == nil || m.Reason != strings.TrimSpace(text) {
+			t.Errorf("%+v %v", m, err)
 		}
 		if aside := setAside(t, d); len(aside) != 2 {
 			t.Errorf("set aside: %v", aside)

@@ -28,7 +28,10 @@ var _ Member = struct {
 	*oracleclient.Fetcher
 	*events.Surveys
 	*watch.Hub
+	scrubber
 }{}
+
+type scrubber interface{ LastScrub() int64 }
 
 const wallMS = 1_763_683_200_000
 
@@ -54,6 +57,12 @@ func (c *cluster) WatchStats() watch.Stats      { return watch.Stats{} }
 func (c *cluster) Reads() store.Reads           { return c.reads }
 
 func (c *cluster) Level() uint32 { return 4 }
+
+func (c *cluster) Damaged() []base.RangeID { return []base.RangeID{7} }
+
+func (c *cluster) Stalled() error { return nil }
+
+func (c *cluster) LastScrub() int64 { return wallMS / 1000 }
 
 func (c *cluster) LastBackup() (base.Timestamp, bool) { return 0, true }
 func (c *cluster) StateBytes() (uint64, error)        { return 40, nil }

@@ -25,6 +25,12 @@ type Member interface {
 	LastBackup() (at base.Timestamp, known bool)
 	// Level returns the cluster's feature level, or 0 if this node has not learned it yet.
 	Level() uint32
+	// Damaged lists the ranges whose replicas on this node have lost their state.
+	Damaged() []base.RangeID
+	// LastScrub returns the Unix time at which the last complete scrub began, or 0.
+	LastScrub() int64
+	// Stalled returns an error while the state store accepts no writes.
+	Stalled() error
 	// StateBytes estimates the size of the state store's files.
 	StateBytes() (uint64, error)
 	// Reads returns statistics about the reads that this node's replicas have served.

@@ -108,6 +108,9 @@ func (s *Server) notReadyReasons(ctx context.Context) []string {
 			"this node has not joined a cluster yet; create one with: almanac init --endpoints " + s.opts.Address(),
 		}
 	}
+	if err := m.Stalled(); err != nil {
+		return []string{explain(err)}
+	}
 	reasons := leaderlessReasons(m.Replicas())
 	if err := checkOracle(ctx, m); err != nil {
 		reasons = append(reasons, "the timestamp oracle is unavailable: "+explain(err))

@@ -144,6 +144,10 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	}
 	s.collectBacklogs(ch, m, &sum.dispatch)
 	collectOracle(ch, sum.oracle)
+	ch.put(replicasDamaged, float64(len(m.Damaged())))
+	if at := m.LastScrub(); at != 0 {
+		ch.put(scrubLastSuccess, float64(at))
+	}
 	if level := m.Level(); level > 0 {
 		ch.put(upgradeFinalized, boolValue(level >= command.Level))
 	}

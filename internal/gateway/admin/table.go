@@ -97,6 +97,11 @@ var (
 		"Lines that could not be written to the audit log (`--audit`).")
 	nodeCertificate = read("almanac_node_certificate_end_seconds", gauge, "seconds", nil,
 		"Expiry time of the node's certificate, as a Unix time. 0 if the node does not use TLS.")
+	scrubLastSuccess = read("almanac_scrub_last_success_timestamp_seconds", gauge, "seconds", nil,
+		"Unix time at which the last complete verification of the node's files began. It is missing until the first "+
+			"one has ended.")
+	replicasDamaged = read("almanac_replicas_damaged", gauge, "replicas", nil,
+		"Replicas on this node that have lost their data to corruption, and have not been repaired yet.")
 	upgradeFinalized = read("almanac_upgrade_finalized", gauge, "", nil,
 		"1 if the cluster has enabled all features of this node's release, and 0 until the upgrade is finalized.")
 	backupLastSuccess = read("almanac_backup_last_success_timestamp_seconds", gauge, "seconds", nil,

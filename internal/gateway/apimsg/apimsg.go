@@ -19,6 +19,7 @@ func Node(r *wire.NodeReport) *almanacv1.Node {
 		Ranges: r.Status.Ranges, Learners: r.Status.Learners, Leaders: r.Status.Leaders,
 		Replicas: r.Status.Replicas, Bytes: r.Status.Bytes, FreeBytes: r.Heartbeat.Capacity.DiskFree,
 		Heads: r.Status.Heads, Tails: r.Status.Tails, DiskBytes: r.Heartbeat.Capacity.DiskTotal,
+		DiskUsedPercent: r.Heartbeat.Capacity.UsedPercent(),
 	}
 }
 

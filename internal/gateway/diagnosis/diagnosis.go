@@ -52,6 +52,8 @@ type Node interface {
 	Stats(context.Context, base.NodeID) (*wire.Stats, error)
 	// Problems returns the problems that a node has detected locally.
 	Problems(context.Context, base.NodeID) ([]string, error)
+	// Verify starts or polls the verification of a node's files.
+	Verify(ctx context.Context, node base.NodeID, id uint64) (wire.Verification, error)
 	// Locks returns the transaction locks in the ranges that a node leads.
 	Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks, error)
 	// Parts asks a node for the state of two-phase transactions in the ranges that it leads. The

@@ -91,12 +91,14 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 		problems = slices.Concat(problems, found.summarize(resp), placementReply.Problems, s.oldLocks(ctx, found.Nodes))
 	}
 	problems = append(problems, s.nodeProblems(ctx, found)...)
-	for i := range problems {
-		problems[i].Text = strings.ToValidUTF8(problems[i].Text, "\uFFFD")
-		resp.Problems = append(resp.Problems, problems[i].Text)
+	for _, p := range problems {
+		if p.Text = strings.ToValidUTF8(p.Text, "\uFFFD"); p.Advice {
+			resp.Advice = append(resp.Advice, p.Text)
+		} else {
+			resp.Problems, state.problems = append(resp.Problems, p.Text), append(state.problems, p)
+		}
 	}
 	groups.Wait()
-	state.problems = problems
 	return state
 }
 
@@ -183,8 +185,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 			scarce = append(scarce, v.Nodes[i].Node.Node)
 		}
 	}
-	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges, v.Leaderless.Count,
-		v.UnderReplicated.Count
+	resp.Ranges, resp.RangesWithoutLeader, resp.RangesBelowTarget = v.Ranges,
+		v.Leaderless.Count+v.Unrepairable.Count, v.UnderReplicated.Count
 	if len(down) > 0 {
 		text := enumerate("node", "is", "are", down) + " unreachable (no recent heartbeat)"
 		if v.Touched > 0 {
@@ -202,6 +204,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 		one, many, text string
 	}{
 		{v.Leaderless, "has", "have", "no known leader" + salvageHint},
+		{v.Unrepairable, "has", "have", "only damaged replicas; restore the data from a backup, and delete the " +
+			"keyspace or topic; the damaged files are kept, see almanac backup salvage --help"},
 		{v.UnderReplicated, "has", "have", "fewer replicas than the policy requires"},
 		{v.Waiting, "waits", "wait",
 			"for the only nodes that have all the data; run almanac cluster chains to see which nodes, and " +

@@ -51,6 +51,15 @@ func (s *clusterServer) Status(ctx context.Context, _ *almanacv1.StatusRequest) 
 	return s.inspector.Status(ctx), nil
 }
 
+// Verify implements almanacv1.ClusterServer.
+func (s *clusterServer) Verify(ctx context.Context, r *almanacv1.VerifyRequest) (*almanacv1.VerifyResponse, error) {
+	response, err := s.inspector.Verify(ctx, r.Id)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return response, nil
+}
+
 // Overview implements almanacv1.ClusterServer.
 func (s *clusterServer) Overview(
 	ctx context.Context, _ *almanacv1.OverviewRequest,

@@ -353,6 +353,10 @@ func (node) Locks(context.Context, base.NodeID, *wire.LocksRequest) (*wire.Locks
 	return &wire.Locks{}, nil
 }
 
+func (node) Verify(context.Context, base.NodeID, uint64) (wire.Verification, error) {
+	return wire.Verification{Done: true}, nil
+}
+
 func (node) Parts(context.Context, base.NodeID, *wire.PartsRequest) (*wire.Parts, error) {
 	return &wire.Parts{}, nil
 }

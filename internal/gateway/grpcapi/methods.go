@@ -112,6 +112,7 @@ var Methods = auth.Methods{
 		"add_at"),
 	almanacv1.Cluster_Set_FullMethodName:       auth.Recorded(needsAdmin, "name", "value"),
 	almanacv1.Cluster_Finalize_FullMethodName:  auth.Recorded(needsAdmin),
+	almanacv1.Cluster_Verify_FullMethodName:    auth.Recorded(needsAdmin, "id"),
 	almanacv1.Cluster_Level_FullMethodName:     auth.Unmetered(auth.Always()),
 	almanacv1.Cluster_Status_FullMethodName:    auth.Unmetered(needsView),
 	almanacv1.Cluster_Overview_FullMethodName:  auth.Unmetered(needsView),

@@ -46,6 +46,8 @@ type Member struct {
 	Register func(context.Context, *base.NodeDescriptor) (base.NodeID, []base.NodeDescriptor, error)
 	// Level returns the cluster's feature level, as last seen by this node.
 	Level func() uint32
+	// ConfirmRebuild returns nil if every range can do without the stores of the given node.
+	ConfirmRebuild func(ctx context.Context, node base.NodeID, request uint64) error
 }
 
 // Options configure a Bootstrapper.

@@ -66,7 +66,7 @@ func (f *Bootstrapper) Register(s grpc.ServiceRegistrar) {
 		HandlerType: (*any)(nil),
 		Methods: []grpc.MethodDesc{
 			method("Describe", f.describe), method("Init", f.init),
-			method("Offer", f.offer), method("Register", f.register),
+			method("Offer", f.offer), method("Register", f.register), method("ConfirmRebuild", f.confirmRebuild),
 		},
 	}, f)
 }

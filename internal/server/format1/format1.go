@@ -34,11 +34,11 @@ import (
 
 // Convert converts a data directory from format 1. The old stores are kept in a separate directory.
 func Convert(d *datadir.Dir, logger *slog.Logger) error {
-	switch what, damaged, err := d.Corruption(); {
+	switch damaged, err := d.Corruption(); {
 	case err != nil:
 		return err
-	case damaged:
-		return needsOldRelease("data directory %s is marked as corrupt: %s", d.Path(), what)
+	case damaged != nil:
+		return needsOldRelease("data directory %s is marked as corrupt: %s", d.Path(), damaged.Reason)
 	}
 	logger.Info("converting the data directory to a new format; this needs free space equal to its current size",
 		"directory", d.Path(),

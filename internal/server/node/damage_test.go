@@ -89,6 +89,7 @@ var fileKinds = []fileKind{
 	{pattern: "INSTANCE", want: all(unharmed), reason: "the log store has it too"},
 	{pattern: "LOCK", want: all(unharmed), reason: noContent},
 	{pattern: "DAMAGED", want: all(rebuilt), reason: noContent, stopped: markDamaged},
+	{pattern: "SCRUB", want: all(unharmed), reason: "at worst, a scrub begins anew"},
 	{pattern: "journal/*.log", want: [5]fate{rebuilt, rebuilt, either, either, either}, reason: walEnd},
 	{pattern: "journal/spare", want: all(unharmed), reason: "what it has is not needed any more", prepare: spare},
 	{pattern: "state/LOCK", want: all(unharmed), reason: noContent},
@@ -355,7 +356,7 @@ func (v *victims) damage(t *testing.T, i int, kind fileKind, d int) fate {
 		}
 	}
 	f := unharmed
-	if !slices.Equal(before, aside(t, dir)) {
+	if !slices.Equal(before, aside(t, dir)) || strings.Contains(v.logs[i].String(), "the state store is corrupt") {
 		f = rebuilt
 	}
 	if failed != nil && f != rebuilt {

@@ -36,7 +36,8 @@ func (d *Development) fullError() *fault.Error {
 func (n *Node) disk() (size, free uint64) {
 	d := n.opts.Development
 	if d == nil {
-		return n.stores.disk()
+		c := n.stores.space()
+		return c.DiskTotal, c.DiskFree
 	}
 	// The node rejects new data when only the reserve is free, so the reserve comes on top.
 	limit := allocator.Capacity{DiskTotal: uint64(d.StoreLimit)}

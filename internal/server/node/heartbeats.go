@@ -188,9 +188,3 @@ func (h *heartbeats) capacity() allocator.Capacity {
 	c.DiskTotal, c.DiskFree = h.node.disk()
 	return c
 }
-
-// watchDisk reports the free disk space to the store until ctx is done. It polls frequently, so
-// that writes cannot use up the reserved disk space between two polls.
-func (h *heartbeats) watchDisk(ctx context.Context) {
-	every(ctx, 100*time.Millisecond, func() { h.store.Disk().Set(h.capacity()) })
-}

@@ -37,6 +37,7 @@ import (
 	"github.com/almanacdb/almanac/internal/route/upgrade"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
+	"github.com/almanacdb/almanac/internal/server/scrub"
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -60,6 +61,7 @@ type member struct {
 	backups    *backups.Backups
 	upgrades   *upgrade.Upgrades
 	authorizer *auth.Authorizer
+	scrubber   *scrub.Scrubber
 	stats      *statsServer
 	servers    *servers
 	// stopping is set during shutdown. The node's heartbeats then ask the placement service to
@@ -155,6 +157,7 @@ func newMember(n *Node) (m *member, err error) {
 		Audit:       n.audit.log,
 		RateLimited: func() { n.listener.Busy(observe.UserRate) },
 	})
+	m.scrubber = newScrubber(m)
 	m.stats = newStatsServer(m)
 	m.servers = newServers(m)
 	return m, nil
@@ -172,7 +175,9 @@ func (n *Node) pushAllow() []netip.Prefix {
 // start starts the member's components and servers.
 func (m *member) start(ctx context.Context) error {
 	n := m.node
-	n.bootstrapper.SetMember(&bootstrap.Member{Directory: m.directory, Register: m.register, Level: m.store.Level})
+	n.bootstrapper.SetMember(&bootstrap.Member{
+		Directory: m.directory, Register: m.register, Level: m.store.Level, ConfirmRebuild: m.confirmRebuild,
+	})
 	// Accept peer connections before starting the store. Messages that arrive early simply wait in
 	// the workers' mailboxes. If the store started first, its replicas would request votes but
 	// could not receive the responses.
@@ -190,7 +195,8 @@ func (m *member) start(ctx context.Context) error {
 		*oracleclient.Fetcher
 		*events.Surveys
 		*watch.Hub
-	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches})
+		*scrub.Scrubber
+	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches, m.scrubber})
 	h := newHeartbeats(m)
 	// Do not cancel heartbeats together with ctx. The placement service must keep receiving them
 	// while the node shuts down.
@@ -206,6 +212,11 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
 	n.work.Go(func() { m.upgrades.Run(ctx) })
+	n.work.Go(func() { m.scrub(ctx) })
+	if n.opts.OwnsProcess && n.opts.Development == nil {
+		n.work.Go(func() { n.stores.keepBallast(ctx) })
+	}
+	n.work.Go(func() { m.dropKeptStates(ctx) })
 	pushing, stopPushing := context.WithCancel(ctx)
 	var pusher sync.WaitGroup
 	pusher.Go(func() { m.pusher.Run(pushing) })

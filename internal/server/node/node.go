@@ -20,7 +20,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/gateway/admin"
 	"github.com/almanacdb/almanac/internal/gateway/dashboard"
@@ -139,11 +138,15 @@ func (n *Node) open() (err error) {
 	n.self.FormsWithAccessControl = o.encrypts() && !o.Insecure
 	n.stores = stores{
 		self: n.self, memory: n.memory, adjust: o.Storage, logger: o.Logger, listener: n.listener, fail: n.failure.set,
+		dial: sync.OnceValues(func() (bootstrap.Dial, error) {
+			err := n.encrypt()
+			return n.dial, err
+		}),
 	}
 	if err := n.stores.open(o.DataDir); err != nil {
 		return err
 	}
-	if err := n.encrypt(); err != nil {
+	if _, err := n.stores.dial(); err != nil {
 		return err
 	}
 	joining := bootstrap.Options{Join: o.Join, Dial: n.dial, Resolver: o.Resolver, Logger: o.Logger}
@@ -211,13 +214,12 @@ func (n *Node) serve(ctx context.Context) error {
 	if err := n.startTracing(); err != nil {
 		return err
 	}
-	m, err := newMember(n)
-	if fault.KindOf(err) == fault.Corrupt {
-		if err = n.stores.repair(err); err == nil {
-			m, err = newMember(n)
-		}
+	var m *member
+	create := func() (err error) {
+		m, err = newMember(n)
+		return err
 	}
-	if err != nil {
+	if err := n.stores.recoverFrom(create(), create); err != nil {
 		return err
 	}
 	n.mu.Lock()

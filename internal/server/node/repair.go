@@ -1,30 +1,33 @@
 package node
 
 import (
+	"cmp"
 	"errors"
-	"strings"
+	"slices"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/store"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/format1"
-	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
 // A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
-// At the next start, the node quarantines both stores and creates empty stores. It keeps its node
-// ID but gets a new instance ID, which tells the cluster that the node's data is gone. The cluster
-// then replaces the replicas that the node held.
-//
-// If the node finds the corruption while opening its stores, it quarantines them immediately
-// instead of exiting.
+// The next start repairs the state store, which costs only the replicas that are unreadable (S10).
+// If that is not possible or does not help, the node rebuilds; see rebuild.go. If the node finds
+// the corruption while opening its stores, it takes these steps without exiting.
 
 // open opens the data directory and both stores, repairing them first if necessary.
 func (s *stores) open(path string) (err error) {
 	if s.dir, err = datadir.Open(path); err != nil {
 		return err
+	}
+	if _, free := s.disk(); free < s.dir.Ballast() { // a start writes files that no store covers
+		s.releaseBallast()
 	}
 	if reason, refused, err := s.dir.Rejection(); err != nil || refused {
 		return errors.Join(err, rejectedDirectoryError(s.dir.Path(), reason))
@@ -34,94 +37,123 @@ func (s *stores) open(path string) (err error) {
 			return err
 		}
 	}
-	what, damaged, err := s.dir.Corruption()
+	rebuild, err := s.dir.Corruption()
 	if err != nil {
 		return err
 	}
-	if damaged {
-		if err := s.repairable(fault.New(fault.Corrupt, "the data directory is marked as corrupt: %s",
-			what)); err != nil {
+	repair, err := s.dir.Repair()
+	switch {
+	case err != nil:
+		return err
+	case rebuild != nil:
+		if err := s.rebuild(rebuild); err != nil {
 			return err
 		}
-		if err := s.quarantine(what); err != nil {
-			return err
-		}
+	case repair != nil:
+		return s.recoverFrom(fault.New(fault.Corrupt, "%s", repair.Reason), nil)
 	}
-	if err = s.openEngines(); fault.KindOf(err) == fault.Corrupt {
-		err = s.repair(err)
+	return s.recoverFrom(s.openEngines(), nil)
+}
+
+// recoverFrom handles an error from opening or using the stores at startup. If the error is
+// corruption, recoverFrom reopens the stores after each remedy, and then calls `retry` unless it is
+// nil.
+func (s *stores) recoverFrom(err error, retry func() error) error {
+	for _, remedy := range []func(cause error) error{s.repairState, s.markAndRebuild} {
+		if fault.KindOf(err) != fault.Corrupt {
+			break
+		}
+		if err := s.closeEngines(); err != nil {
+			s.logger.Warn("cannot close a corrupt store", "err", err)
+		}
+		if err = remedy(err); err == nil {
+			err = s.openEngines()
+		}
+		if err == nil && retry != nil {
+			err = retry()
+		}
 	}
 	return err
 }
 
-// repair quarantines the corrupt stores and opens empty ones. The node keeps its node ID, but gets
-// a new instance ID because its data is gone.
-func (s *stores) repair(cause error) error {
+func (s *stores) markAndRebuild(cause error) error {
 	if err := s.repairable(cause); err != nil {
 		return err
-	}
-	if err := s.closeEngines(); err != nil {
-		s.logger.Warn("cannot close a corrupt store", "err", err)
 	}
 	if err := s.dir.MarkCorrupt(cause.Error(), time.Now()); err != nil {
 		return err
 	}
-	if err := s.quarantine(cause.Error()); err != nil {
-		return err
-	}
-	return s.openEngines()
-}
-
-func (s *stores) quarantine(what string) error {
-	aside, err := s.dir.Quarantine(time.Now())
-	if err == nil {
-		err = bootstrap.Renew(s.dir)
-	}
-	if err == nil {
-		err = s.dir.ClearCorruption()
-	}
+	m, err := s.dir.Corruption()
 	if err != nil {
 		return err
 	}
-	s.logger.Error("a store is corrupt; both stores were quarantined and their replicas are lost; the cluster "+
-		"recreates the replicas of every range that still has a quorum",
-		"damage", what, "set_aside", strings.Join(aside, " "),
-		"remedy", "check the disk; remove the quarantined stores once `almanac cluster status` reports no problems")
-	return nil
+	return s.rebuild(m)
 }
 
-// repairable returns nil if the node can recover from the corruption by replicating from other
-// nodes. Otherwise it returns an error that explains why not.
-func (s *stores) repairable(corruption error) error {
-	f := fault.As(corruption)
+// repairOptions returns the options for opening a state store that may be corrupt.
+func (s *stores) repairOptions() pebbleengine.Options {
+	o := s.options("state")
+	o.Repair, o.Listener.Corruption = true, nil
+	return o
+}
+
+// repairState removes the corrupt files of the state store, and marks the replicas that depended on
+// them as damaged. It returns a Corrupt error if only a rebuild can help.
+func (s *stores) repairState(cause error) (err error) {
 	id, err := bootstrap.SavedIdentity(s.dir)
-	switch {
-	case err != nil:
-		return fault.Wrap(f.Kind, corruption,
-			"cannot repair the corrupt store, because the backup copy of the node's identity is unreadable too: %v",
-			err).
-			WithRemedy("%s", fault.As(err).Remedy)
-	case id == nil:
-		return f
+	if !s.dir.Finalized() || id == nil || err != nil {
+		return cause
 	}
-	const remedy = "check the disk, and restore %s from a copy; automatic repair requires at least three nodes"
-	nodes := 0
-	for _, n := range id.Known {
-		if n.Peer != "" { // an empty address means that another node has replaced node n
-			nodes++
+	defer func() { err = cmp.Or(err, s.closeEngines()) }()
+	if err := s.openLog(); err != nil {
+		return err
+	}
+	var plan *store.Repair
+	if s.states, err = pebbleengine.Open(s.dir.State(), s.repairOptions()); err == nil {
+		plan, err = store.PlanRepair(s.log, s.states)
+	}
+	damaged := s.log.Ranges()
+	if err == nil {
+		damaged = plan.Damaged
+	} else if fault.KindOf(err) != fault.Corrupt {
+		return err
+	}
+	if _, own := id.System.ReplicaOn(id.Node); own && len(id.System.Replicas) == 1 &&
+		slices.Contains(damaged, base.SystemRange) {
+		return cause // no range can work without the system range, so the files stay as they are
+	}
+	kept, err := s.dropDamaged(plan, damaged, cause)
+	if err != nil {
+		return err
+	}
+	if len(damaged) > 0 {
+		s.logger.Error("the state store is corrupt; the damaged replicas will get their data from other nodes",
+			"damage", cause, "ranges", damaged, "set_aside", kept, "remedy", "check the disk")
+	}
+	return s.dir.ClearRepair()
+}
+
+// dropDamaged runs a repair, or quarantines the whole state store if there is no plan for one. It
+// returns the path of the files that it keeps for salvage.
+func (s *stores) dropDamaged(plan *store.Repair, damaged []base.RangeID, cause error) (kept string, err error) {
+	// From here on, the marker makes a start after a crash repeat the repair.
+	if err := s.dir.MarkRepair(cause.Error(), time.Now()); err != nil {
+		return "", err
+	}
+	if plan == nil {
+		if err := cmp.Or(store.MarkDamaged(s.log, damaged), s.closeEngines()); err != nil {
+			return "", err
 		}
+		return s.dir.QuarantineState(time.Now())
 	}
-	if nodes = max(nodes, len(id.Bootstrap.Nodes)); catalogue.DefaultReplicas(nodes) == 1 {
-		return fault.Wrap(f.Kind, corruption,
-			"a cluster of %d nodes keeps only one replica of each range, so there is nothing to repair this node from",
-			nodes).
-			WithRemedy(remedy, s.dir.Path())
+	m, err := s.dir.Repair()
+	if err == nil && len(damaged) > 0 {
+		kept, err = s.dir.KeepState(m)
 	}
-	if _, ok := id.System.ReplicaOn(id.Node); ok && len(id.System.Replicas) == 1 {
-		return fault.Wrap(f.Kind, corruption,
-			"this node holds the only replica of the system range, so there is nothing to repair this node from").
-			WithRemedy(remedy, s.dir.Path())
+	if err != nil {
+		return "", err
 	}
-	return nil
+	return kept, plan.Run()
 }
 
 // onCorruption stops the node after corruption was detected in a store. It is called when a file
@@ -130,25 +162,29 @@ func (s *stores) repairable(corruption error) error {
 func (s *stores) onCorruption(store string, err error) {
 	s.listener.Corrupted(observe.StoreError{Store: store, Err: err})
 	err = fault.Wrap(fault.Corrupt, err, "the %s store is corrupt", store)
+	// Only the first report counts. A replica that has failed to read the state store also reports
+	// it, and cannot tell which store it was. The lock makes it wait for the marker.
 	s.mu.Lock()
-	opening := s.opening
-	if opening {
-		s.corruption = err
-	}
-	s.mu.Unlock()
-	if opening {
+	defer s.mu.Unlock()
+	if s.corruption != nil {
 		return
 	}
-	if repairErr := s.repairable(err); repairErr != nil {
-		s.fail(repairErr)
+	if s.corruption = err; s.opening {
 		return
 	}
-	if merr := s.dir.MarkCorrupt(err.Error(), time.Now()); merr != nil {
-		s.logger.Error("cannot record that a store is corrupt", "err", merr)
+	mark := s.dir.MarkRepair
+	if store != "state" || !s.dir.Finalized() {
+		if err := s.repairable(err); err != nil {
+			s.fail(err)
+			return
+		}
+		mark = s.dir.MarkCorrupt
 	}
-	s.fail(fault.Wrap(fault.Corrupt, err, "this node must stop, because its stores have to be replaced").
-		WithRemedy("check the disk, then start the node again; the node then quarantines its corrupt stores and gets " +
-			"new replicas from other nodes"))
+	if err := mark(err.Error(), time.Now()); err != nil {
+		s.logger.Error("cannot record that a store is corrupt", "err", err)
+	}
+	s.fail(fault.Wrap(fault.Corrupt, err, "this node must restart to repair itself").
+		WithRemedy("check the disk, then start the node again; it then gets what it has lost from other nodes"))
 }
 
 // failRejected stops the node because the cluster has rejected its data directory. The directory is

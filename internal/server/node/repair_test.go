@@ -133,8 +133,8 @@ func aside(t *testing.T, dir string) []string {
 	return list
 }
 
-// A node with a corrupt store starts, quarantines both stores, and gets new replicas in place of
-// the lost ones. It keeps its node ID.
+// A node with a corrupt store starts, quarantines what it cannot use, and gets the data from other
+// nodes. It keeps its node ID.
 func TestCorruptNodeGetsNewReplicas(t *testing.T) {
 	tier.Long(t)
 	t.Parallel()
@@ -159,16 +159,17 @@ func TestCorruptNodeGetsNewReplicas(t *testing.T) {
 			n = start(nodesEnd, options[round])
 			nodes[round] = n
 			whole(t, n)
+			// Only the loss of its journal makes it another instance.
+			rebuilt := strings.HasPrefix(pattern, "journal")
 			if got := n.self.Identity(); got.Node != id.Node || got.Bootstrap.Cluster != id.Bootstrap.Cluster ||
-				got.Instance == id.Instance {
+				got.Instance != id.Instance != rebuilt {
 				t.Errorf("it is %+v, and was %+v", got, id)
 			}
-			if list := aside(t, options[round].DataDir); len(list) != 2 {
-				t.Errorf("set aside: %v", list)
-			}
-			if v := localValue(t, n, fmt.Sprint("without", round)); v != "1" {
-				t.Errorf("it reads %q", v)
-			}
+			kept := map[bool]int{true: 2}[rebuilt]
+			poll.True(t, "it has the data, and keeps only the stores of a rebuild", func() bool {
+				return len(aside(t, options[round].DataDir)) == kept &&
+					localValue(t, n, fmt.Sprint("without", round)) == "1"
+			})
 			if held := len(memberOf(n).store.Replicas()); held < 3 {
 				t.Errorf("it holds %d replicas", held)
 			}
@@ -180,7 +181,7 @@ func TestCorruptNodeGetsNewReplicas(t *testing.T) {
 			// A restart finds its stores whole.
 			stop(n)
 			nodes[round] = start(nodesEnd, options[round])
-			if len(aside(t, options[round].DataDir)) != 2 {
+			if len(aside(t, options[round].DataDir)) != kept {
 				t.Error("its stores are set aside again")
 			}
 			wantValue(t, connect(t, nodes[round]), fmt.Sprint("majority", round), "1")
@@ -197,11 +198,7 @@ func TestStatusReportsLostReplicas(t *testing.T) {
 	put(t, connect(t, nodes...), "a", "1")
 	lose := func(i int) {
 		stop(nodes[i])
-		dir, err := datadir.Open(options[i].DataDir)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := errors.Join(dir.MarkCorrupt("the test says so", time.Now()), dir.Close()); err != nil {
+		if err := os.WriteFile(filepath.Join(options[i].DataDir, "DAMAGED"), []byte("force"), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -241,10 +238,47 @@ func TestCorruptionAtRunTimeIsRepairedOnRestart(t *testing.T) {
 	stop(nodes[1])
 	put(t, c, "a", "2")
 	n := start(t, options[1])
-	whole(t, n)
-	if v := localValue(t, n, "a"); v != "2" {
-		t.Errorf("it reads %q", v)
+	poll.True(t, "it catches up", func() bool { return localValue(t, n, "a") == "2" })
+	if list := aside(t, options[1].DataDir); len(list) > 0 {
+		t.Errorf("its files are intact, but it has set aside %v", list)
 	}
+}
+
+// A node with a corrupt journal must not rebuild while another replica of its ranges is corrupt
+// too, although that node does not know it yet.
+func TestRebuildFindsTheSecondBitFirst(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	options, nodes := three(t)
+	c := connect(t, nodes...)
+	put(t, c, "a", "1")
+	for _, n := range nodes {
+		poll.True(t, "the first scrub", func() bool {
+			return memberOf(n).scrubber.LastScrub() != 0 && localValue(t, n, "a") == "1"
+		})
+	}
+	flush(t, nodes[1])
+	damage(t, options[1].DataDir, "state/*.sst")
+	stop(nodes[0])
+	damage(t, options[0].DataDir, "journal/*.log")
+	started := make(chan error)
+	go func() {
+		var err error
+		nodes[0], err = Start(options[0])
+		started <- err
+	}()
+	wantFault(t, <-nodes[1].Failed(), fault.Corrupt)
+	if list := aside(t, options[0].DataDir); len(list) > 0 {
+		t.Errorf("set aside: %v", list)
+	}
+	stop(nodes[1])
+	start(t, options[1])
+	if err := <-started; err != nil {
+		t.Fatal(err)
+	}
+	defer stop(nodes[0])
+	whole(t, nodes[0])
+	wantValue(t, connect(t, nodes[0]), "a", "1")
 }
 
 // A log that has lost its last entries looks intact. The leader, which relies on those entries,

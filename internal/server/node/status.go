@@ -37,6 +37,9 @@ func (s status) Status() diagnosis.NodeStatus {
 // problems returns the problems that this node detects in its own state.
 func (m *member) problems() []string {
 	list := m.node.warnings(m.node.now())
+	if damaged := m.store.Damaged(); len(damaged) > 0 {
+		list = append(list, diagnosis.DamagedReplicas(m.store.Node(), damaged))
+	}
 	for _, v := range m.store.Replicas() {
 		// Report a restore in progress only for the default keyspace. Other keyspaces are restored
 		// under a temporary name, so no client depends on them yet.

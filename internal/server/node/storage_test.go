@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -17,6 +18,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
+	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/test/faultfs"
@@ -170,4 +172,35 @@ func TestNodeStopsWhenAReadFindsCorruption(t *testing.T) {
 	if f := fault.As(err); f.Kind != fault.Corrupt || f.Remedy == "" || !strings.Contains(err.Error(), damaged) {
 		t.Errorf("the node stops because of %v (%v)", err, f.Remedy)
 	}
+}
+
+// A node whose state store accepts no writes says so, instead of letting requests hang.
+func TestStalledStoreRejectsRequests(t *testing.T) {
+	t.Parallel()
+	var notify func(stalled bool, reason string)
+	o := testOptions(t.TempDir())
+	o.Storage = func(store string, o *pebbleengine.Options) {
+		if store == "state" {
+			notify = o.Listener.WriteStall
+		}
+	}
+	n := start(t, o)
+	put(t, connect(t, n), "a", "1")
+	notify(true, "the memtables are full")
+	poll.True(t, "the node is not ready", func() bool {
+		w := httptest.NewRecorder()
+		n.admin.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/readyz", nil))
+		return w.Code == http.StatusServiceUnavailable && strings.Contains(w.Body.String(), "is stalled")
+	})
+	c, err := client.Open(t.Context(), client.Options{Endpoints: []string{n.Address()}, RetryFor: -1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	if _, err := c.KV.Delete(t.Context(), client.Key([]byte("a"))); err == nil ||
+		!strings.Contains(err.Error(), "is stalled") {
+		t.Errorf("a delete: %v", err)
+	}
+	notify(false, "")
+	put(t, connect(t, n), "a", "2")
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -31,12 +32,14 @@ type stores struct {
 	adjust   func(store string, o *pebbleengine.Options) // Options.Storage; may be nil
 	logger   *slog.Logger
 	listener *observe.Listener
-	fail     func(error) // reports a fatal error
+	fail     func(error)                    // reports a fatal error
+	dial     func() (bootstrap.Dial, error) // prepares connections to other nodes
+
+	stalledSince atomic.Pointer[time.Time] // nil unless the state store is delaying writes
 
 	mu sync.Mutex
-	// opening is true while the stores are being opened. If a background operation detects
-	// corruption during that time, it saves its error in the field `corruption`. openEngines then
-	// returns that error.
+	// corruption is the first corruption that a store has reported since it was opened. While
+	// `opening` is true, it does not stop the node, because openEngines returns it.
 	opening    bool
 	corruption error
 }
@@ -55,10 +58,7 @@ func (s *stores) openEngines() (err error) {
 			err = s.corruption
 		}
 	}()
-	if err := s.upgradeLog(); err != nil {
-		return err
-	}
-	if s.logs, err = journal.Open(s.dir.Log(), s.journalOptions()); err != nil {
+	if err := s.openLog(); err != nil {
 		return err
 	}
 	s.cache = pebbleengine.NewCache(s.memory.cache)
@@ -67,9 +67,20 @@ func (s *stores) openEngines() (err error) {
 	if s.states, err = pebbleengine.Open(s.dir.State(), o); err != nil {
 		return err
 	}
-	if s.log, err = logstore.Open(s.logs); err == nil && s.self != nil {
+	if s.self != nil {
 		err = s.self.Load(s.log, s.dir)
 	}
+	return unreadable(s.dir.Log(), err)
+}
+
+func (s *stores) openLog() (err error) {
+	if err := s.upgradeLog(); err != nil {
+		return err
+	}
+	if s.logs, err = journal.Open(s.dir.Log(), s.journalOptions()); err != nil {
+		return err
+	}
+	s.log, err = logstore.Open(s.logs)
 	return unreadable(s.dir.Log(), err)
 }
 
@@ -78,12 +89,16 @@ func (s *stores) options(store string) pebbleengine.Options {
 	o := pebbleengine.Options{Logger: s.logger, Fatal: s.fail}
 	o.Listener = pebbleengine.Listener{
 		WriteStall: func(now bool, reason string) {
+			s.noteStall(now)
 			s.listener.WriteStall(observe.Stall{Store: store, Stalled: now, Reason: reason})
 		},
 		DiskSlow: func(path, op string, took time.Duration) {
 			s.listener.DiskSlow(observe.SlowOperation{Store: store, Path: path, Operation: op, Took: took})
 		},
-		DiskFull:        func() { s.listener.DiskFull(store) },
+		DiskFull: func() {
+			s.releaseBallast()
+			s.listener.DiskFull(store)
+		},
 		BackgroundError: func(err error) { s.listener.FlushFailed(observe.StoreError{Store: store, Err: err}) },
 		Corruption:      func(err error) { s.onCorruption(store, err) },
 		Flushed:         func() { s.listener.Flushed(store) },

@@ -19,10 +19,21 @@ import (
 // memoryBudget is divided among the stores of all directories, like a node's --memory.
 const memoryBudget = 256 << 20
 
+// location identifies the current stores of a data directory, or the quarantined ones whose names
+// have a suffix.
+type location struct{ path, suffix string }
+
+func (l location) String() string {
+	if l.suffix == "" {
+		return l.path
+	}
+	return filepath.Join(l.path, "*"+l.suffix)
+}
+
 // directories holds open copies of data directories.
 type directories struct {
 	scratch string
-	paths   []string
+	paths   []location
 	failed  context.CancelCauseFunc
 	open    []*node.Stores
 	sources []*Source
@@ -32,7 +43,8 @@ type directories struct {
 
 // Directories copies data directories to a new directory below scratch, salvages the copies, and
 // calls `use` with the result. It skips a directory whose stores are corrupt or empty, as long as
-// another one is usable. It deletes the copies before it returns.
+// another one is usable. Quarantined stores count as further directories. It deletes the copies
+// before it returns.
 //
 // If ctx ends or the scratch directory fails, a store may be blocked in a write. Directories then
 // abandons the stores without closing them, so the process should exit.
@@ -43,7 +55,12 @@ func Directories(ctx context.Context, scratch string, paths []string, use func(c
 	if err != nil {
 		return fault.Wrap(fault.Invalid, err, "cannot create a scratch directory").WithRemedy(scratchRemedy)
 	}
-	d := &directories{scratch: scratch, paths: paths, failed: cancel}
+	d := &directories{scratch: scratch, failed: cancel}
+	for _, path := range paths {
+		for _, suffix := range append([]string{""}, datadir.Quarantined(path)...) {
+			d.paths = append(d.paths, location{path, suffix})
+		}
+	}
 	var s *Salvage
 	err = await(ctx, func() (err error) {
 		s, err = d.salvage(ctx)
@@ -80,8 +97,9 @@ func await(ctx context.Context, f func() error) error {
 func (d *directories) copyOf(i int) string { return filepath.Join(d.scratch, strconv.Itoa(i+1)) }
 
 func (d *directories) salvage(ctx context.Context) (*Salvage, error) {
-	for i, path := range d.paths {
-		err := datadir.Copy(ctx, path, d.copyOf(i))
+	for i, from := range d.paths {
+		path := from.String()
+		err := datadir.Copy(ctx, from.path, from.suffix, d.copyOf(i))
 		if err == nil {
 			err = d.add(path, d.copyOf(i))
 		}
@@ -112,8 +130,12 @@ func (d *directories) salvage(ctx context.Context) (*Salvage, error) {
 // describe returns the first line of an error about a copy, with the paths of the originals.
 func (d *directories) describe(text string) string {
 	text, _, _ = strings.Cut(text, "\n")
-	for i, path := range slices.Backward(d.paths) { // the copy "10" comes before its prefix "1"
-		text = strings.ReplaceAll(text, d.copyOf(i), path)
+	for i, from := range slices.Backward(d.paths) { // the copy "10" comes before its prefix "1"
+		for _, store := range []string{"journal", "state"} {
+			text = strings.ReplaceAll(text, filepath.Join(d.copyOf(i), store),
+				filepath.Join(from.path, store+from.suffix))
+		}
+		text = strings.ReplaceAll(text, d.copyOf(i), from.path)
 	}
 	return strings.TrimSpace(text)
 }

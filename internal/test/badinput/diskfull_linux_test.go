@@ -353,3 +353,94 @@ func leaderOf(t *testing.T, c *localcluster.Cluster, cl *client.Client, r base.R
 	}
 	return -1
 }
+
+// fillKeyspace writes incompressible values until `enough` returns true or a write fails.
+func fillKeyspace(t *testing.T, kv *client.KV, enough func(written int) bool) (err error) {
+	value := make([]byte, 256<<10)
+	for i := 0; err == nil && !enough(i*len(value)); i++ {
+		_, _ = rand.Read(value)
+		_, err = kv.Put(t.Context(), fmt.Append(nil, rand.Text()), value)
+	}
+	return err
+}
+
+func awaitBallast(t *testing.T, n *localcluster.Node) {
+	t.Helper()
+	poll.True(t, "the ballast file", func() bool {
+		info, err := os.Stat(n.Dir + "/BALLAST")
+		return err == nil && info.Size() > 0
+	})
+}
+
+// A node starts on a disk without a free byte, and the deletion of a keyspace frees space.
+func TestDeletionRecoversAFullDisk(t *testing.T) {
+	tier.NeedProcesses(t)
+	t.Parallel()
+	c, disks, grow := onDisks(t, 1)
+	grow[0](256)
+	if err := c.StartAll(); err != nil {
+		t.Fatal(err)
+	}
+	n, s := c.Nodes[0], shell{c.Endpoints()}
+	s.ok(t, "kv", "put", "witness", "unharmed")
+	s.ok(t, "keyspace", "create", "unneeded")
+	cl := connect(t, client.Options{}, n.Address)
+	if err := fillKeyspace(t, cl.KV.In("unneeded"), func(written int) bool { return written > 50<<20 }); err != nil {
+		t.Fatal(err)
+	}
+	awaitBallast(t, n)
+	n.Kill()
+	ballast(t, disks[0], 0)
+	if err := n.Start(); err != nil {
+		t.Fatal(err)
+	}
+	unharmed(t, n, s)
+	s.ok(t, "keyspace", "delete", "unneeded", "--yes")
+	poll.True(t, "writes are accepted", func() bool {
+		_, err := cl.KV.Put(t.Context(), []byte("after"), []byte("1"))
+		return err == nil
+	})
+}
+
+// Replicas leave a disk that another program fills, and new ranges avoid it.
+func TestReplicasLeaveAFullDisk(t *testing.T) {
+	tier.NeedProcesses(t)
+	tier.Long(t)
+	t.Parallel()
+	c, disks, grow := onDisks(t, 4)
+	for i := range grow {
+		grow[i](256 + 64*i)
+	}
+	if err := c.StartAll(); err != nil {
+		t.Fatal(err)
+	}
+	s := shell{c.Endpoints()}
+	for _, n := range c.Nodes {
+		awaitLog(t, n, "almanac init")
+	}
+	s.ok(t, "init")
+	cl := connect(t, client.Options{}, strings.Split(c.Endpoints(), ",")...)
+	for i := range 4 {
+		name := fmt.Sprint("k", i)
+		s.ok(t, "keyspace", "create", name)
+		if err := fillKeyspace(t, cl.KV.In(name), func(written int) bool { return written > 2<<20 }); err != nil {
+			t.Fatal(err)
+		}
+	}
+	ballast(t, disks[0], 1)
+	for _, then := range []string{"before", "after"} {
+		poll.Until(t, time.Minute, "only the system range is left", func(ctx context.Context) string {
+			nodes, err := cl.Cluster.Nodes(ctx)
+			for _, n := range nodes {
+				if n.GetAddress() == c.Nodes[0].Address && n.GetDiskUsedPercent() == 100 && n.GetRanges() <= 1 {
+					return ""
+				}
+			}
+			return fmt.Sprint(nodes, err)
+		})
+		s.ok(t, "topic", "create", then)
+		if list, err := cl.Cluster.Ranges(t.Context(), "", then); err != nil || len(list) != 3 {
+			t.Errorf("a new topic has the ranges %v: %v", list, err)
+		}
+	}
+}

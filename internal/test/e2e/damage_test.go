@@ -53,7 +53,11 @@ func TestDamagedStoresAreRepaired(t *testing.T) {
 		before := c.memberships()
 		c.damage(n, pattern)
 		c.progress(l, 200)
-		c.repaired(n, before)
+		if strings.HasPrefix(pattern, "journal") {
+			c.repaired(n, before)
+		} else if a := c.verify(); a.code != 0 {
+			t.Fatalf("%+v", a)
+		}
 		c.holdsAll(l, n)
 		c.Kill(other, "the repaired node must make the majority")
 		c.progress(l, 200)

@@ -97,7 +97,7 @@ var siblingImports = map[string][]string{
 	"gateway/push":       {"apimsg"},
 
 	"server/format1": {"bootstrap"},
-	"server/node":    {"bootstrap", "format1", "logging", "tracing"},
+	"server/node":    {"bootstrap", "format1", "logging", "scrub", "tracing"},
 	"server/config":  {"node", "userinput"},
 	"server/salvage": {"node"},
 	"server/dev":     {"node"},

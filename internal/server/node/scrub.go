@@ -1,0 +1,72 @@
+package node
+
+import (
+	"context"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/cluster/rpc"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/server/scrub"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+)
+
+// newScrubber creates the member's scrubber, and lets other nodes request scrubs.
+func newScrubber(m *member) *scrub.Scrubber {
+	s := &m.node.stores
+	scrubber := scrub.New(scrub.Options{
+		Log: s.logs, State: s.states, Saved: s.dir.Scrub(), Save: s.dir.SaveScrub, Logger: s.logger,
+	})
+	m.peers.Handle(wire.MethodVerify, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
+		var req wire.Verify
+		if err := wire.Decode(c.Body, &req); err != nil {
+			done(nil, err)
+			return
+		}
+		p := scrubber.Request(req.ID)
+		done(wire.Encode(command.RepairLevel, &wire.Verification{
+			// A node that has found corruption is about to restart, and is not sound until then.
+			Done: p.Done && m.node.failure.get() == nil, Bytes: p.Bytes, Total: p.Total, Damaged: m.store.Damaged(),
+		}), nil)
+	})
+	return scrubber
+}
+
+// scrub runs the scrubber until ctx is done. It starts only once the upgrade is finalized, because
+// until then a node that finds corruption discards all its replicas.
+func (m *member) scrub(ctx context.Context) {
+	if await(ctx, m.node.stores.dir.Finalized) {
+		m.scrubber.Run(ctx)
+	}
+}
+
+// dropKeptStates frees the space of the quarantined state stores once no replica is damaged.
+func (m *member) dropKeptStates(ctx context.Context) {
+	s := &m.node.stores
+	if await(ctx, func() bool { return len(m.store.Damaged()) == 0 }) && s.dir.Finalized() {
+		if err := s.dir.DropKeptStates(); err != nil {
+			s.logger.Warn("cannot delete a quarantined state store", "err", err)
+		}
+	}
+}
+
+// await waits until a condition holds. It returns false if ctx is done first.
+func await(ctx context.Context, holds func() bool) bool {
+	for !holds() {
+		select {
+		case <-ctx.Done():
+			return false
+		case <-time.After(250 * time.Millisecond):
+		}
+	}
+	return true
+}
+
+// Verify implements diagnosis.Node.
+func (s status) Verify(ctx context.Context, node base.NodeID, id uint64) (v wire.Verification, err error) {
+	if !s.node.stores.dir.Finalized() {
+		return v, command.NotEnabled(command.RepairLevel, "the verification of files")
+	}
+	err = s.callNode(ctx, node, wire.MethodVerify, wire.Encode(command.RepairLevel, &wire.Verify{ID: id}), &v)
+	return v, err
+}
