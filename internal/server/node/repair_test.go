@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -415,5 +416,44 @@ func TestLoneNodeIsNotRepaired(t *testing.T) {
 	}
 	if list := aside(t, o.DataDir); len(list) > 0 {
 		t.Errorf("set aside: %v", list)
+	}
+}
+
+// Until the upgrade is finalized, a node cannot repair single replicas or ask for a verification.
+// It rebuilds as the previous release does, unless that would discard the only copy of a range.
+func TestUnfinalizedNodeKeepsTheOnlyCopy(t *testing.T) {
+	t.Parallel()
+	options, nodes := three(t)
+	c := connect(t, nodes...)
+	solo := &almanacv1.KeyspacesCreateRequest{Name: "solo", Replicas: 1}
+	if _, err := c.Keyspaces.Create(t.Context(), solo); err != nil {
+		t.Fatal(err)
+	}
+	put(t, c, "a", "1")
+	if _, err := c.KV.In("solo").Put(t.Context(), []byte("a"), []byte("1")); err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range nodes {
+		poll.True(t, "it has its replicas", func() bool { return localValue(t, n, "a") == "1" })
+	}
+	for _, n := range nodes {
+		stop(n)
+	}
+	refused := 0
+	for _, o := range options {
+		damage(t, o.DataDir, "journal/*.log")
+		if err := os.WriteFile(filepath.Join(o.DataDir, "FORMAT"), []byte("almanac data directory, format 10\n"),
+			0o600); err != nil {
+			t.Fatal(err)
+		}
+		n, err := Start(o)
+		if kept := len(aside(t, o.DataDir)) == 0; err == nil && !kept {
+			stop(n)
+		} else if refused++; !kept || !strings.Contains(fmt.Sprint(err), "holds the only copy of range") {
+			t.Errorf("set aside %v: %v", aside(t, o.DataDir), err)
+		}
+	}
+	if refused != 1 {
+		t.Errorf("%d nodes refuse to rebuild", refused)
 	}
 }
