@@ -79,8 +79,8 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	for _, warning := range c.Warnings {
 		o.Logger.Warn(warning)
 	}
-	n, err := node.Start(o)
-	if err != nil {
+	n, err := startUnlessCancelled(ctx, o)
+	if n == nil {
 		return err
 	}
 	scheme := "http"
@@ -100,6 +100,28 @@ func start(ctx context.Context, a *cli.App, c *config.Config) error {
 	}
 	stopWithin(stopTimeout, n.Stop, o.Logger)
 	return failed
+}
+
+// startUnlessCancelled starts a node. A start can take long, for example to repair a store, and is
+// safe to interrupt. If ctx ends and the start does not, both results are therefore nil.
+func startUnlessCancelled(ctx context.Context, o node.Options) (*node.Node, error) {
+	var n *node.Node
+	started := make(chan error, 1)
+	go func() {
+		var err error
+		n, err = node.Start(o)
+		started <- err
+	}()
+	for cancelled, abandon := ctx.Done(), (<-chan time.Time)(nil); ; {
+		select {
+		case err := <-started:
+			return n, err
+		case <-cancelled:
+			cancelled, abandon = nil, time.After(stopTimeout/5)
+		case <-abandon:
+			return nil, nil
+		}
+	}
 }
 
 // stopWithin stops a node, and returns after the given time even if a stalled disk blocks that. The

@@ -161,6 +161,7 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		}
 	}
 	r.Store.Learn(cluster)
+	r.Store.Disk().SetPeers(reply.LowDisk, reply.Silent)
 	r.describe = make(map[base.RangeID]bool)
 	for _, id := range reply.Describe {
 		r.describe[id] = true

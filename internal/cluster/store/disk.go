@@ -32,6 +32,8 @@ type Disk struct {
 	scarce      atomic.Pointer[fault.Error] // the error with which to reject writes; nil while there is enough space
 	spare       atomic.Uint64               // free bytes above the reserve
 	full        atomic.Bool                 // followers have stopped accepting new data
+	exhausted   atomic.Bool                 // even followers that their ranges need have stopped
+	peers       atomic.Pointer[peerDisks]   // nil unless some node is low on disk space
 	crowded     atomic.Bool                 // see allocator.Capacity.Crowded
 	stalled     atomic.Pointer[fault.Error] // the error with which to reject all requests; usually nil
 }
@@ -40,6 +42,7 @@ type Disk struct {
 func (d *Disk) Set(c allocator.Capacity) {
 	d.spare.Store(c.DiskFree - min(c.DiskFree, c.Reserve()))
 	d.crowded.Store(c.Crowded())
+	d.exhausted.Store(c.DiskFree < min(c.Reserve()/8, 16<<20))
 	var f *fault.Error
 	if c.LowDisk() {
 		f = cmp.Or(d.cause, fault.New(fault.DiskFull,
@@ -72,11 +75,62 @@ func (d *Disk) Scarce(r base.RangeID) error {
 // space. Reads should then go to the leader.
 func (d *Disk) Full(r base.RangeID) bool { return d.full.Load() && r != base.SystemRange }
 
-// refuses reports whether a follower must drop a message for lack of disk space.
-func (d *Disk) refuses(m *replication.Message) bool {
-	return d.Full(m.Range) && slices.ContainsFunc(m.Entries, func(e base.Entry) bool {
-		return e.Type == base.EntryCommand && command.Grows(e.Data)
-	})
+// peerDisks is what the placement service knows about the other nodes.
+type peerDisks struct{ low, silent []base.NodeID }
+
+// SetPeers records which nodes are low on disk space, and which send no heartbeats.
+func (d *Disk) SetPeers(low, silent []base.NodeID) {
+	if len(low) == 0 {
+		d.peers.Store(nil)
+	} else {
+		d.peers.Store(&peerDisks{low, silent})
+	}
+}
+
+// neededLowDisk returns a node that is low on disk space, and without which range r cannot commit.
+// It returns 0 if there is none.
+func (s *Store) neededLowDisk(r base.RangeID) (node base.NodeID) {
+	peers := s.disk.peers.Load()
+	if peers == nil || r == base.SystemRange {
+		return 0
+	}
+	v := s.Replica(r)
+	if v == nil {
+		return 0
+	}
+	gone := make(map[base.ReplicaID]bool)
+	for _, member := range v.Descriptor.Replicas {
+		low := slices.Contains(peers.low, member.Node)
+		if gone[member.Replica] = low || slices.Contains(peers.silent, member.Node); low {
+			node = member.Node
+		}
+	}
+	if v.Descriptor.Commits(gone) {
+		return 0
+	}
+	return node
+}
+
+// noRoom returns an error if range r cannot store new data, on this node or on a quorum.
+func (s *Store) noRoom(r base.RangeID) error {
+	if err := s.disk.Scarce(r); err != nil {
+		return err
+	}
+	if node := s.neededLowDisk(r); node != 0 {
+		return fault.New(fault.DiskFull, "range %d needs node %d to store new data, but its disk is nearly full", r, node).
+			WithRemedy("free up space on that disk or delete unneeded data; writes then resume automatically")
+	}
+	return nil
+}
+
+// refuses reports whether a follower must drop a message for lack of disk space. If its range needs
+// it, the leader has stopped accepting new data. The follower then takes what is already in the
+// log, as long as it can, because deletions would wait behind those entries.
+func (s *Store) refuses(m *replication.Message) bool {
+	return s.disk.Full(m.Range) && (s.disk.exhausted.Load() || s.neededLowDisk(m.Range) == 0) &&
+		slices.ContainsFunc(m.Entries, func(e base.Entry) bool {
+			return e.Type == base.EntryCommand && command.Grows(e.Data)
+		})
 }
 
 // SetStalled makes the store reject all requests with the given error, unless it is nil. They would

@@ -59,7 +59,7 @@ func (h handlers) replicated(m *replication.Message) {
 		h.store.snapshots.Arrived(m)
 		return
 	}
-	if h.store.disk.refuses(m) {
+	if h.store.refuses(m) {
 		return
 	}
 	item, ok := replica.Arrive(m, h.store.unsaved(m.Range))

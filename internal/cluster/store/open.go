@@ -56,7 +56,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		Unsaved:          s.unsaved(d.Range),
 		Watches:          s.opts.Watches,
 		TimeJumps:        s.opts.TimeJumps,
-		LowDisk:          func() bool { return s.Disk().Scarce(d.Range) != nil },
+		LowDisk:          func() bool { return s.noRoom(d.Range) != nil },
 	}
 	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)

@@ -65,7 +65,7 @@ func (s *Store) Propose(
 // checkSpace returns an error if a command would add data to a nearly full disk, or to a keyspace
 // that has reached its quota. A restore may exceed a quota.
 func (s *Store) checkSpace(r base.RangeID, env []byte) error {
-	if err := s.disk.Scarce(r); err != nil && command.Grows(env) {
+	if err := s.noRoom(r); err != nil && command.Grows(env) {
 		return err
 	}
 	q := s.quotas.Load()

@@ -86,7 +86,7 @@ func Open(dir string, opts Options) (engine.Engine, error) {
 	var db *pebble.DB
 	err := p.checkFiles(dir)
 	if err == nil {
-		db, err = pebble.Open(dir, p.po)
+		db, err = p.openDB()
 	}
 	if err == nil {
 		p.db = db
@@ -100,6 +100,37 @@ func Open(dir string, opts Options) (engine.Engine, error) {
 		return nil, OpenError(dir, err)
 	}
 	return p, nil
+}
+
+// openDB opens Pebble, and gives up after a fatal error. Pebble expects the process to exit then,
+// and may otherwise never return.
+func (p *Pebble) openDB() (*pebble.DB, error) {
+	type result struct {
+		db  *pebble.DB
+		err error
+	}
+	opened := make(chan result)
+	go func() {
+		db, err := pebble.Open(p.dir, p.po)
+		select {
+		case opened <- result{db, err}:
+		case <-p.closing:
+			if err == nil {
+				db.Close()
+			}
+		}
+	}()
+	for failed, abandon := p.failed, (<-chan time.Time)(nil); ; {
+		select {
+		case r := <-opened:
+			return r.db, r.err
+		case <-failed:
+			failed, abandon = nil, time.After(time.Second)
+		case <-abandon:
+			close(p.closing)
+			return nil, p.failure
+		}
+	}
 }
 
 func (p *Pebble) prepare() error {

@@ -249,6 +249,10 @@ func (g pebbleLogger) Errorf(format string, args ...any) {
 }
 
 func (g pebbleLogger) Fatalf(format string, args ...any) {
+	if g.p.err() != nil { // Pebble may repeat the operation in a tight loop until the process exits
+		<-time.After(10 * time.Millisecond)
+		return
+	}
 	err := MapError(fmt.Errorf("storage failed: %w", firstErr(format, args)))
 	if g.l != nil {
 		g.l.Error(err.Error())

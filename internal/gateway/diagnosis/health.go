@@ -197,7 +197,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	if len(scarce) > 0 {
 		problems = append(problems, wire.Problem{Nodes: apimsg.First(scarce, maxListedIDs),
 			Text: enumerate("node", "is", "are", scarce) +
-				" low on disk space, so ranges whose leader is there reject new data; free up disk space"})
+				" low on disk space, so ranges that need such a node as leader or for a quorum reject new data; " +
+				"free up disk space"})
 	}
 	for _, kind := range []struct {
 		of              allocator.RangeSample

@@ -85,6 +85,9 @@ type HeartbeatReply struct {
 	Permissions uint64
 	// Quotas is nil if the feature level is below command.LimitsLevel.
 	Quotas *Quotas
+	// LowDisk lists the live nodes that are low on disk space. If there is any, Silent lists the
+	// nodes that send no heartbeats. Both need command.ProtobufLevel.
+	LowDisk, Silent []base.NodeID
 }
 
 // Quotas lists the keyspaces that have reached their quotas.

@@ -40,6 +40,8 @@ type View struct {
 	swaps    map[base.RangeID]pendingSwap
 	nextSwap clock.Mono // when the loads will reflect the last swap
 
+	lowDisk, silent []base.NodeID // see WithoutRoom
+
 	reports      reports
 	usage        usage
 	tallies      map[base.NodeID]tally

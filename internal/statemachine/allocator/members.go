@@ -63,6 +63,8 @@ func (p *Pass) next(d *base.RangeDescriptor, leader Replica) ([]base.ReplicaDesc
 			return nil, "" // the range will exit the Raft joint configuration automatically
 		case r.Role == base.RoleLearner && reason != "":
 			return without(d.Replicas, r), reason
+		case r.Role == base.RoleLearner && p.overfills(d, r):
+			return without(d.Replicas, r), fmt.Sprintf("the disk of node %d has filled up", r.Node)
 		case r.Role == base.RoleLearner:
 			learners = append(learners, r)
 		case reason != "" || r.Node == move.From:

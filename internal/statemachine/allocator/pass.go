@@ -88,7 +88,7 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		total += h.replicas
 	}
 	v.lastHosts = p.hosts
-	p.markCrowded()
+	p.markCrowded(nodes)
 	p.slack, p.slackLeaders = slack(total, p.stayingNodes), slack(v.Catalogue.Ranges.Len(), p.stayingNodes)
 	if p.oracle = p.hosts[v.Leader(base.SystemRange, now)]; p.oracle != nil && p.oracle.leaders > 0 {
 		p.oracle.leaders--
@@ -112,8 +112,10 @@ func (v *View) Pass(now clock.Mono) *Pass {
 		v.dirty[d.Range] = true
 		p.busy = append(p.busy, s)
 		for _, r := range d.Replicas {
-			if h := p.hosts[r.Node]; h != nil && r.Role == base.RoleLearner && !p.caughtUp(s.leader.Replica, r) {
-				h.arriving++
+			if h := p.hosts[r.Node]; h != nil && r.Role == base.RoleLearner {
+				if h.incoming += p.size(d.Range); !p.caughtUp(s.leader.Replica, r) {
+					h.arriving++
+				}
 			}
 		}
 	}

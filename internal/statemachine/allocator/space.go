@@ -25,6 +25,10 @@ const (
 	maxShedMoves = 16
 	// shedPause is how long a node gets to free the space of the replicas that have left it.
 	shedPause = 3 * time.Second
+	// refillDelay is how long a node that has shed replicas counts as crowded in any case.
+	refillDelay = 10 * time.Minute
+	// logBytes estimates the space that a replica's log takes besides its state.
+	logBytes = 8 << 20
 )
 
 // excess returns by how many bytes the disk's use exceeds a percentage of its usable space, which
@@ -45,29 +49,54 @@ func (c Capacity) UsedPercent() uint32 {
 
 // markCrowded marks the nodes that should get no new replica. If all disks are crowded, as they are
 // when the nodes share one, their use is no reason to prefer any of them.
-func (p *Pass) markCrowded() {
-	for id, h := range p.hosts {
-		if h.alive && h.leaveReason == "" && !p.Nodes[id].Capacity.Crowded() {
+func (p *Pass) markCrowded(nodes []*catalogue.Node) {
+	p.lowDisk, p.silent = nil, nil
+	for _, n := range nodes {
+		switch h := p.hosts[n.Node]; {
+		case !h.alive:
+			p.silent = append(p.silent, h.id)
+		case p.Nodes[h.id].Capacity.LowDisk():
+			p.lowDisk = append(p.lowDisk, h.id)
+		case h.leaveReason == "" && !p.Nodes[h.id].Capacity.Crowded():
 			p.room = true
 		}
 	}
 	for id, h := range p.hosts {
-		h.crowded = p.room && h.alive && p.Nodes[id].Capacity.Crowded()
+		n := p.Nodes[id]
+		h.crowded = p.room && h.alive && (n.Capacity.Crowded() || n.shedAt != 0 && p.now.Sub(n.shedAt) < refillDelay)
 	}
+}
+
+// WithoutRoom returns the nodes that were low on disk space in the last pass. If there are any, it
+// also returns the nodes that were silent, because a quorum can do without neither kind.
+func (v *View) WithoutRoom() (lowDisk, silent []base.NodeID) {
+	if len(v.lowDisk) == 0 {
+		return nil, nil
+	}
+	return v.lowDisk, v.silent
+}
+
+// overfills reports whether a learner is the target of a rebalancing move, on a disk that has
+// filled up since the move began.
+func (p *Pass) overfills(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool {
+	return p.hosts[r.Node].crowded && p.Nodes[r.Node].Capacity.excess(relievedPercent) > 0 &&
+		d.Voters() >= p.wanted(d) && p.Catalogue.Moves.Get(catalogue.MoveKey(d.Range)) == nil &&
+		p.Catalogue.MergeOf(d.Range) == nil &&
+		!slices.ContainsFunc(d.Replicas, func(o base.ReplicaDescriptor) bool { return p.leaveReason(d, o) != "" })
 }
 
 // fits reports whether node h can take a replica of a range without becoming crowded.
 func (p *Pass) fits(h *host, id base.RangeID) bool {
 	c := p.Nodes[h.id].Capacity
-	return !p.room || c.DiskTotal == 0 || c.excess(crowdedPercent)+h.incoming+p.size(id) <= 0
+	return !p.room || c.DiskTotal == 0 || !h.crowded && c.excess(crowdedPercent)+h.incoming+p.size(id) <= 0
 }
 
-// size returns the size of a range's largest replica.
+// size estimates the disk space of a replica of a range.
 func (v *View) size(id base.RangeID) (bytes int64) {
 	for _, r := range v.reports.of(id) {
 		bytes = max(bytes, int64(r.Bytes))
 	}
-	return bytes
+	return bytes + logBytes
 }
 
 // Shed returns new moves of replicas away from disks that are nearly full. The caller must store
@@ -80,8 +109,10 @@ func (p *Pass) Shed() (moves []catalogue.Move) {
 		if n := p.Nodes[m.From]; n != nil && n.shedding {
 			n.shedAt = p.now.Add(shedPause)
 		}
-		if h := p.hosts[m.To]; h != nil && m.From != 0 {
-			h.incoming += p.size(m.Range)
+		if h, d := p.hosts[m.To], p.Catalogue.Range(m.Range); h != nil && d != nil {
+			if _, counted := d.ReplicaOn(m.To); !counted { // the pass counts every learner
+				h.incoming += p.size(m.Range)
+			}
 		}
 	}
 	for _, id := range p.alive(p.now) {

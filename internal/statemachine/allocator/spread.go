@@ -111,6 +111,8 @@ func (p *Pass) ended(m *catalogue.Move) (over bool, cause string) {
 		return true, ""
 	case h == nil || h.leaveReason != "" || transfers && !h.mayLead:
 		return true, fmt.Sprintf("node %d is no longer an eligible target", m.To)
+	case m.From != 0 && !to.Role.Settled() && h.alive && p.Nodes[m.To].Capacity.LowDisk():
+		return true, noSpace(m.To)
 	case !stays && !there:
 		return true, "neither the source nor the target node has a replica of the range"
 	}

@@ -444,3 +444,46 @@ func TestReplicasLeaveAFullDisk(t *testing.T) {
 		}
 	}
 }
+
+// The leader has room, but its quorum has none. It rejects new data, and a deletion gets past the
+// writes that it had already accepted.
+func TestTwoFullDisksOfThree(t *testing.T) {
+	tier.NeedProcesses(t)
+	tier.Long(t)
+	t.Parallel()
+	c, disks, _ := onDisks(t, 3)
+	if err := c.StartAll(); err != nil {
+		t.Fatal(err)
+	}
+	s := shell{c.Endpoints()}
+	for _, n := range c.Nodes {
+		awaitLog(t, n, "almanac init")
+	}
+	s.ok(t, "init")
+	s.ok(t, "keyspace", "create", "unneeded")
+	cl := connect(t, client.Options{}, strings.Split(c.Endpoints(), ",")...)
+	ranges, err := cl.Cluster.Ranges(t.Context(), "unneeded", "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	leader := -1
+	poll.True(t, "the leader is known", func() bool {
+		leader = leaderOf(t, c, cl, base.RangeID(ranges[0].GetRangeId()))
+		return leader >= 0
+	})
+	refusal := make(chan error)
+	go func() {
+		var err error
+		for err == nil {
+			_, err = cl.KV.In("unneeded").Put(t.Context(), []byte("k"), []byte("1"))
+		}
+		refusal <- err
+	}()
+	for i, n := range c.Nodes {
+		if awaitBallast(t, n); i != leader {
+			ballast(t, disks[i], 0)
+		}
+	}
+	refusedForSpace(t, "put", <-refusal)
+	s.ok(t, "keyspace", "delete", "unneeded", "--yes")
+}
