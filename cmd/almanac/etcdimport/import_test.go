@@ -153,9 +153,15 @@ func TestImportWritesDifferencesAndAsksBeforeDeleting(t *testing.T) {
 func TestImportCompactsTheKeyspace(t *testing.T) {
 	r := newImportRun(t)
 	r.source.put("a", "1")
+	before, err := r.target.Get(t.Context(), "a")
+	if err != nil {
+		t.Fatal(err)
+	}
 	r.want(0, "written: 1")
-	if response := <-r.target.Watch(t.Context(), "a", clientv3.WithRev(1234)); response.CompactRevision == 0 {
-		t.Errorf("a watch from one of etcd's revisions got %v", response)
+	for _, revision := range []int64{1234, before.Header.Revision} { // the first is one of etcd's
+		if response := <-r.target.Watch(t.Context(), "a", clientv3.WithRev(revision)); response.CompactRevision == 0 {
+			t.Errorf("a watch from revision %d got %v", revision, response)
+		}
 	}
 }
 
