@@ -265,8 +265,8 @@ var (
 		"Runs of schedules, in ranges that this node leads: `published` (as a pending event, ahead of its time) or "+
 			"`skipped` (too long overdue after an outage).")
 	pushRequests = counted("almanac_push_requests_total", counter, "requests", []string{"result"},
-		"Attempts of this node to push an event to a URL: `acked` (a 2xx status), `unavailable` (no connection, "+
-			"429, 502 or 503) or `failed` (any other result, which nacks the event).")
+		"Attempts of this node to push an event to a URL: `acked` (a 2xx status), `unavailable` (a sign of an "+
+			"outage, such as a timeout or 503) or `failed` (any other result, which nacks the event).")
 	eventsRefused = counted("almanac_events_refused_total", counter, "events", []string{"by"},
 		"Events that were rejected because they exceeded a limit of their topic, in ranges that this node leads. The "+
 			"label `by` names the limit: `quota` or `rate`.")

@@ -240,7 +240,7 @@ func (s *sender) note(changed <-chan struct{}, j *job, v verdict) verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if changed != s.changed {
-		return verdict{result: v.result, cause: v.cause}
+		return verdict{result: v.result, cause: v.cause, retryAfter: v.retryAfter}
 	}
 	return s.health.note(&j.delivery, v)
 }
