@@ -244,6 +244,19 @@ func Split(k []byte) int {
 	return len(k)
 }
 
+// Owner returns a prefix of a physical key: its family, and its keyspace or partition. If an ID
+// contains a zero byte, the prefix is shorter, and covers some neighbouring IDs too.
+func Owner(k []byte) []byte {
+	if len(k) < 3 || Family(k[0]) == FamilyRangeState {
+		return k[:min(len(k), 1)]
+	}
+	n := 3 + int(k[2])
+	if k[1] == tagTopic && n < len(k) {
+		n += 1 + int(k[n])
+	}
+	return k[:min(n, len(k))]
+}
+
 // OfOneKey reports whether the physical key interval [lower, upper) can contain only MVCC versions
 // of a single logical key.
 func OfOneKey(lower, upper []byte) bool {

@@ -38,8 +38,7 @@ const (
 	sectorBytes    = 512 // the smallest unit that a disk writes
 )
 
-// checkFiles returns a Corrupt error if the newest OPTIONS file, the manifest or the newest
-// write-ahead log is corrupt.
+// checkFiles returns a Corrupt error if the manifest or the newest write-ahead log is corrupt.
 func (p *Pebble) checkFiles(dir string) error {
 	fs := p.fs
 	desc, err := pebble.Peek(dir, fs)
@@ -71,7 +70,8 @@ func (p *Pebble) checkFiles(dir string) error {
 	return checkFile(fs, dir, fmt.Sprintf("%06d.log", newest), uint32(newest))
 }
 
-// checkOptions checks Pebble's newest OPTIONS file for corruption.
+// checkOptions removes Pebble's newest OPTIONS file if it is corrupt. The file holds no data, and
+// Pebble writes a new one when it opens the store.
 //
 // At startup, Pebble compares some of its options with this file, and reports a mismatch as a
 // configuration error. Almanac never changes those options, so a mismatch really means that the
@@ -86,8 +86,8 @@ func (p *Pebble) checkOptions(dir, path string) error {
 	if err != nil {
 		return fault.Wrap(fault.Internal, err, "cannot read %s", path)
 	}
-	if err := p.po.CheckCompatibility(dir, string(b)); err != nil {
-		return CorruptFile(path, err)
+	if p.po.CheckCompatibility(dir, string(b)) != nil {
+		return p.fs.Remove(path)
 	}
 	return nil
 }

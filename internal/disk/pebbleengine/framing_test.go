@@ -185,8 +185,8 @@ func checked(dir string) error {
 	return p.checkFiles(dir)
 }
 
-// A modified OPTIONS file is reported as corruption, not as a configuration error.
-func TestCorruptOptionsFileIsReported(t *testing.T) {
+// A corrupt OPTIONS file holds no data, so it must not cost the store.
+func TestCorruptOptionsFileIsReplaced(t *testing.T) {
 	for name, spoil := range map[string]func(b []byte) []byte{
 		"comparer": func(b []byte) []byte { return bytes.Replace(b, []byte("almanac.v1"), []byte("almanac.v3"), 1) },
 		"syntax":   func(b []byte) []byte { b[0] ^= 0x10; return b },
@@ -212,12 +212,10 @@ func TestCorruptOptionsFileIsReported(t *testing.T) {
 				t.Fatal(err)
 			}
 			e, err = Open(dir, Options{WAL: true})
-			if err == nil {
-				e.Close()
+			if err != nil {
+				t.Fatal(err)
 			}
-			if fault.KindOf(err) != fault.Corrupt || !strings.Contains(err.Error(), list[0]) {
-				t.Errorf("error %v", err)
-			}
+			e.Close()
 		})
 	}
 }

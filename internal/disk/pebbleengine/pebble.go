@@ -4,6 +4,7 @@
 package pebbleengine
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -264,6 +265,9 @@ func (p *Pebble) Get(key []byte) ([]byte, bool, error) {
 
 // NewIter implements Engine.
 func (p *Pebble) NewIter(lower, upper []byte) (storage.Iterator, error) {
+	if p.opts.Repair {
+		return p.newFilteredIter(lower, upper, ownerFilter{bytes.Clone(lower), bytes.Clone(upper)})
+	}
 	if err := p.acquire(); err != nil {
 		return nil, err
 	}

@@ -170,7 +170,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 	if o.Repair { // a flush would otherwise wait for a compaction of L0
 		po.L0StopWritesThreshold = math.MaxInt
 	}
-	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector}
+	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector, newOwnerCollector}
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	po.Experimental.EnableColumnarBlocks = func() bool { return true }
 	po.Experimental.L0CompactionConcurrency = l0SecondCompaction

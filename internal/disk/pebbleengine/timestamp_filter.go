@@ -39,17 +39,6 @@ func (timestampMapper) MapRangeKeys(sstable.Span) (sstable.BlockInterval, error)
 
 // NewVersionIter implements storage.VersionFilter.
 func (p *Pebble) NewVersionIter(lower, upper []byte, first, last base.Timestamp) (storage.Iterator, error) {
-	if err := p.acquire(); err != nil {
-		return nil, err
-	}
-	defer p.release()
-	o := iterOptions(lower, upper)
-	o.PointKeyFilters = []pebble.BlockPropertyFilter{
-		sstable.NewBlockIntervalFilter(timestampProperty, uint64(first), uint64(last)+1, nil),
-	}
-	it, err := p.db.NewIter(&o)
-	if err != nil {
-		return nil, MapError(err)
-	}
-	return &pebbleIter{Iterator: it}, nil
+	return p.newFilteredIter(lower, upper,
+		sstable.NewBlockIntervalFilter(timestampProperty, uint64(first), uint64(last)+1, nil))
 }

@@ -119,7 +119,7 @@ func (in *Inspection) read(r base.RangeID) error {
 			}
 			found := false
 			err := in.e.Scan(part.lower, part.upper, func(_, _ []byte) error { found = true; return nil })
-			// A seek in an empty interval reads the block of another range's key.
+			// In a file of an earlier release, even a seek in an empty interval reads a block.
 			if err != nil && (found || !unreadable(err) || uses(&st.Descriptor, keys.Family(v.lower[0]))) {
 				return err
 			}

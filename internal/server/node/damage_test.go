@@ -71,7 +71,7 @@ func all(f fate) [5]fate { return [5]fate{f, f, f, f, f} }
 
 const (
 	noContent = "only that it is there, or its name, means something"
-	options   = "only the names of comparer and merger and the log's directory are read"
+	options   = "it holds no data, and is written anew"
 	manifest  = "a manifest that is cut off ends like one whose last record was never written; that files are " +
 		"missing then, or old ones back, may show"
 	unread = "a block that nobody reads any more shows when it is compacted, what reads it is refused; and the " +
@@ -94,7 +94,7 @@ var fileKinds = []fileKind{
 	{pattern: "journal/spare", want: all(unharmed), reason: "what it has is not needed any more", prepare: spare},
 	{pattern: "state/LOCK", want: all(unharmed), reason: noContent},
 	{pattern: "state/marker.*", want: all(unharmed), reason: noContent},
-	{pattern: "state/OPTIONS-*", want: [5]fate{rebuilt, either, either, either, unharmed}, reason: options},
+	{pattern: "state/OPTIONS-*", want: all(unharmed), reason: options},
 	{pattern: "state/MANIFEST-*", want: [5]fate{rebuilt, rebuilt, rebuilt, either, rebuilt}, reason: manifest},
 	{pattern: "state/*.log", want: all(unharmed), reason: "the state store has no write-ahead log: it is empty"},
 	{pattern: "state/*.sst", want: all(either), reason: unread, prepare: flush},
