@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/format1"
 )
@@ -40,6 +41,12 @@ func OpenCopy(path string, memory int64, failed func(error)) (_ *Stores, err err
 		self: bootstrap.NewSelf(base.NodeDescriptor{}, logger), memory: divideBudget(memory), logger: logger,
 		listener: observe.Join(observe.Listener{FlushFailed: func(e observe.StoreError) { report(e.Err) }}),
 		fail:     report,
+		// Only reads may find corruption in the state store, so that it costs only their ranges.
+		adjust: func(store string, o *pebbleengine.Options) {
+			if store == "state" {
+				o.Repair, o.Listener.Corruption = true, nil
+			}
+		},
 	}
 	if s.dir, err = datadir.Open(path); err == nil && s.dir.Outdated() {
 		err = format1.Convert(s.dir, logger)

@@ -101,7 +101,7 @@ func (d *directories) salvage(ctx context.Context) (*Salvage, error) {
 		path := from.String()
 		err := datadir.Copy(ctx, from.path, from.suffix, d.copyOf(i))
 		if err == nil {
-			err = d.add(path, d.copyOf(i))
+			err = d.add(from, d.copyOf(i))
 		}
 		if fault.KindOf(err) == fault.Corrupt {
 			d.skipped = append(d.skipped, d.describe(path+": "+err.Error()))
@@ -150,7 +150,8 @@ func explainFull(err error) error {
 	return err
 }
 
-func (d *directories) add(path, copied string) error {
+func (d *directories) add(from location, copied string) error {
+	path := from.String()
 	stores, err := node.OpenCopy(copied, memoryBudget/int64(len(d.paths)), d.failed)
 	switch kind := fault.KindOf(err); kind {
 	case 0:
@@ -170,7 +171,9 @@ func (d *directories) add(path, copied string) error {
 			d.sources[0].Name, d.cluster, path, stores.Cluster).
 			WithRemedy("specify only the data directories of one cluster")
 	}
-	if stores.LogLost != nil {
+	// A repair quarantines a state store without its log.
+	if _, err := os.Stat(filepath.Join(from.path, "journal"+from.suffix)); stores.LogLost != nil &&
+		(from.suffix == "" || err == nil) {
 		d.skipped = append(d.skipped, d.describe(
 			fmt.Sprintf("the log of %s, so that directory lacks its most recent writes: %v", path, stores.LogLost)))
 	}

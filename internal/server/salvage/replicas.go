@@ -117,6 +117,14 @@ func (c *candidates) mostAdvanced() map[base.RangeID]base.LogMark {
 	return ends
 }
 
+// lacksCommitted reports whether the log of a damaged replica proves that r is out of date.
+func (c *candidates) lacksCommitted(r *candidate) bool {
+	return slices.ContainsFunc(c.sources, func(source *Source) bool {
+		log := source.Log.Log(r.id())
+		return log.Damaged() && log.HardState().Commit > r.state.Applied.Index
+	})
+}
+
 // replayAll applies the logs of all replicas, including those that their splits create. After a
 // replica has been dropped, another call continues where this one has stopped.
 func (c *candidates) replayAll(ctx context.Context) error {

@@ -94,6 +94,10 @@ func From(ctx context.Context, cluster base.ClusterID, sources []*Source) (*Salv
 		}
 		for _, p := range own {
 			snapshot.Ranges = append(snapshot.Ranges, s.include(o, p))
+			if p.candidate != nil && c.lacksCommitted(p.candidate) {
+				s.Report.Missing = append(s.Report.Missing,
+					"the latest writes to "+describeSpan(o, p.span)+", which only damaged replicas had")
+			}
 		}
 	}
 	s.reportUnlisted(system, pieces, owners, unused)
