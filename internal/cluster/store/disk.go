@@ -117,7 +117,8 @@ func (s *Store) noRoom(r base.RangeID) error {
 		return err
 	}
 	if node := s.neededLowDisk(r); node != 0 {
-		return fault.New(fault.DiskFull, "range %d needs node %d to store new data, but its disk is nearly full", r, node).
+		return fault.New(fault.DiskFull,
+			"range %d needs node %d to store new data, but its disk is nearly full", r, node).
 			WithRemedy("free up space on that disk or delete unneeded data; writes then resume automatically")
 	}
 	return nil

@@ -83,6 +83,16 @@ func Quarantined(path string) (suffixes []string) {
 	return suffixes
 }
 
+// MendFormat rewrites the FORMAT file if it has changed since the directory was opened.
+func (d *Dir) MendFormat() error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if text, _, _ := d.readFile(formatFile); text == formatText(d.format) {
+		return nil
+	}
+	return d.writeFile(formatFile, formatText(d.format))
+}
+
 // SaveScrub durably stores the position of the scrubber.
 func (d *Dir) SaveScrub(text string) error { return d.writeFile(scrubFile, text) }
 

@@ -254,7 +254,8 @@ func lostRanges(s *allocator.Survey) (problems []wire.Problem) {
 			Text: fmt.Sprintf(
 				"%s permanently lost, because at least half of the replicas were in the stores that %s lost; "+
 					"the old data is in the quarantined directories; restore the cluster from a backup, or "+
-					"delete the topic; to recover the remaining replicas, see almanac backup salvage --help",
+					"delete the topic or keyspace; to recover the remaining replicas, see "+
+					"almanac backup salvage --help",
 				ranges(s.Lost, "is", "are"), enumerate("node", "has", "have", s.LostOn))})
 	}
 	return problems

@@ -89,6 +89,9 @@ func Renew(d *datadir.Dir) error {
 // there is none.
 func SavedIdentity(d *datadir.Dir) (*Identity, error) { return identityIn(d.Identity()) }
 
+// LoggedIdentity reads the identity in the log store. It returns nil if there is none.
+func LoggedIdentity(log *logstore.Store) (*Identity, error) { return identityIn(log.Node()) }
+
 // identityIn takes the three results of a record lookup, and decodes the record as an Identity. It
 // returns nil if the record does not exist.
 func identityIn(record []byte, ok bool, err error) (*Identity, error) {

@@ -24,6 +24,8 @@ type Self struct {
 	// starts with access control enabled.
 	FormsWithAccessControl bool
 
+	saving sync.Mutex // held while the identity is written
+
 	mu sync.Mutex
 	id *Identity
 }
@@ -42,7 +44,7 @@ func NewSelf(advertised base.NodeDescriptor, logger *slog.Logger) *Self {
 // call Load again.
 func (s *Self) Load(log *logstore.Store, dir *datadir.Dir) error {
 	s.log, s.dir = log, dir
-	id, err := identityIn(log.Node())
+	id, err := LoggedIdentity(log)
 	if err != nil {
 		return err
 	}
@@ -154,8 +156,21 @@ func (s *Self) SetAccessControl(on bool) error {
 	return s.adopt(&next)
 }
 
+// MendCopy rewrites the copy of the identity in the data directory if it is corrupt or missing.
+func (s *Self) MendCopy() error {
+	s.saving.Lock()
+	defer s.saving.Unlock()
+	if id, _ := SavedIdentity(s.dir); id != nil {
+		return nil
+	}
+	s.logger.Warn("the copy of the node's identity is unreadable; rewriting it")
+	return s.dir.SaveIdentity(s.Identity().Encode())
+}
+
 // adopt persists an identity and then makes it the node's current one.
 func (s *Self) adopt(id *Identity) error {
+	s.saving.Lock()
+	defer s.saving.Unlock()
 	if err := id.save(s.log, s.dir); err != nil {
 		return err
 	}

@@ -37,8 +37,8 @@ func (s *stores) rebuild(m *datadir.Marker) error {
 		if err := s.safeToRebuild(m); err != nil {
 			return fault.Wrap(fault.Corrupt, cause,
 				"this node keeps its files and does not rebuild yet, because %v", err).
-				WithRemedy("fix that and start the node again; to rebuild anyway, which loses every range that "+
-					"depends on this node, run: echo force > %s", fault.ShellQuote(s.dir.CorruptionPath()))
+				WithRemedy("start the node again once that has changed; to rebuild anyway, which loses every range "+
+					"that depends on this node, run: echo force > %s", fault.ShellQuote(s.dir.CorruptionPath()))
 		}
 	}
 	aside, err := s.dir.Quarantine(time.Now())
@@ -117,7 +117,8 @@ func (s *stores) repairable(corruption error) error {
 	case id == nil:
 		return f
 	}
-	const remedy = "check the disk, and restore %s from a copy; automatic repair requires at least three nodes"
+	const remedy = "check the disk, and restore %s from a copy, or see almanac backup salvage --help; " +
+		"automatic repair requires at least three nodes"
 	nodes := 0
 	for _, n := range id.Known {
 		if n.Peer != "" { // an empty address means that another node has replaced node n

@@ -100,13 +100,16 @@ func (s *stores) repairOptions() pebbleengine.Options {
 // repairState removes the corrupt files of the state store, and marks the replicas that depended on
 // them as damaged. It returns a Corrupt error if only a rebuild can help.
 func (s *stores) repairState(cause error) (err error) {
-	id, err := bootstrap.SavedIdentity(s.dir)
-	if !s.dir.Finalized() || id == nil || err != nil {
+	if !s.dir.Finalized() {
 		return cause
 	}
 	defer func() { err = cmp.Or(err, s.closeEngines()) }()
 	if err := s.openLog(); err != nil {
 		return err
+	}
+	id, err := bootstrap.LoggedIdentity(s.log)
+	if id == nil {
+		return cmp.Or(err, cause)
 	}
 	var plan *store.Repair
 	if s.states, err = pebbleengine.Open(s.dir.State(), s.repairOptions()); err == nil {

@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
@@ -16,6 +17,7 @@ func newScrubber(m *member) *scrub.Scrubber {
 	s := &m.node.stores
 	scrubber := scrub.New(scrub.Options{
 		Log: s.logs, State: s.states, Saved: s.dir.Scrub(), Save: s.dir.SaveScrub, Logger: s.logger,
+		Mend: func() error { return errors.Join(s.dir.MendFormat(), m.node.self.MendCopy()) },
 	})
 	m.peers.Handle(wire.MethodVerify, func(_ base.NodeID, c *wire.Call, done rpc.Done) {
 		var req wire.Verify

@@ -28,9 +28,11 @@ const (
 // Options configure a Scrubber.
 type Options struct {
 	Log, State engine.KV
-	Saved      string             // what Save last received, in any earlier process
-	Save       func(string) error // must be atomic
-	Logger     *slog.Logger
+	// Mend rewrites the small files outside the stores if they are corrupt.
+	Mend   func() error
+	Saved  string             // what Save last received, in any earlier process
+	Save   func(string) error // must be atomic
+	Logger *slog.Logger
 }
 
 // position is what the scrubber saves. The times are Unix times in seconds, or 0.
@@ -141,6 +143,9 @@ func (s *Scrubber) begin() (requested, ok bool) {
 // scrub verifies the files that exist now. A later file needs no check, because it is either new,
 // or the output of a compaction that has checked its input. A regular scrub yields to a request.
 func (s *Scrubber) scrub(ctx context.Context, requested bool) error {
+	if err := s.opts.Mend(); err != nil {
+		return err
+	}
 	segments, err := s.opts.Log.Files()
 	if err != nil {
 		return err

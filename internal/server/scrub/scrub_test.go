@@ -44,6 +44,7 @@ func (d *disk) Verify(f engine.File) error {
 func (d *disk) start(t *testing.T) (s *Scrubber, stop func()) {
 	s = New(Options{
 		Log: &disk{}, State: d, Saved: d.saved, Logger: slog.New(slog.DiscardHandler),
+		Mend: func() error { return nil },
 		Save: func(text string) error { d.saved = text; return nil },
 	})
 	ctx, cancel := context.WithCancel(t.Context())

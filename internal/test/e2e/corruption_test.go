@@ -146,7 +146,7 @@ func TestFlippedBitsAreRepaired(t *testing.T) {
 		{"three ranges", []flip{{"a", 100, inValue}, {"b", 100, inValue}, {"chain", 100, inValue}}, 1},
 		{"one range twice", []flip{{"b", 50, inValue}, {"b", 150, inValue}}, 1},
 		{"one chain twice", []flip{{"chain", 50, inValue}, {"chain", 150, inValue}}, 1},
-		{"boundaries", []flip{{"a", storedValues - 1, inValue}, {"b", 0, inValue}}, 0},
+		{"shared block", []flip{{"a", storedValues - 1, inValue}, {"b", 0, inValue}}, 0},
 		{"index and footer", []flip{{"a", 100, inIndex}, {"b", 100, inFooter}}, 0},
 	} {
 		t.Run(test.name, func(t *testing.T) {
@@ -202,6 +202,14 @@ func TestDamagedRangeWithoutACopy(t *testing.T) {
 	n := c.Nodes[0]
 	c.fill("lost")
 	c.fill("intact")
+	for _, name := range []string{"FORMAT", "IDENTITY"} { // the verification must rewrite these
+		if err := os.WriteFile(filepath.Join(n.Dir, name), []byte("garbage"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if a := c.verify(); a.code != 0 {
+		t.Fatalf("%+v", a)
+	}
 	c.flip(n, "lost", 100, inValue)
 	if a := c.verify("--wait", "3s"); a.code == 0 || !strings.Contains(a.err, "node 1 has damaged replicas") {
 		t.Fatalf("%+v", a)
