@@ -46,6 +46,7 @@ func verify(
 	ctx context.Context, a *cli.App, c *client.Client, patience time.Duration,
 ) ([]*almanacv1.NodeVerification, error) {
 	id, last, changed, shown := rand.Uint64(), "", time.Now(), time.Now()
+	noted := make(map[uint64]bool)
 	for {
 		nodes, err := c.Cluster.Verify(ctx, id)
 		// The only endpoint may be the node that restarts.
@@ -53,11 +54,14 @@ func verify(
 			return nil, err
 		}
 		var verified, total uint64
-		sound, working, damaged := 0, false, 0
+		sound, damaged := 0, 0
 		for _, n := range nodes {
 			verified, total = verified+n.GetVerifiedBytes(), total+n.GetTotalBytes()
 			damaged += len(n.GetDamagedRanges())
-			working = working || !n.GetDone() && n.GetError() == "" && n.GetVerifiedBytes() == 0
+			if (n.GetError() != "" || len(n.GetDamagedRanges()) > 0) && !noted[n.GetNodeId()] {
+				noted[n.GetNodeId()] = true
+				a.Note(fmt.Sprintf("node %d is down or damaged; check its log and its disk", n.GetNodeId()))
+			}
 			if n.GetDone() && len(n.GetDamagedRanges()) == 0 {
 				sound++
 			}
@@ -67,7 +71,7 @@ func verify(
 		if err == nil && text != last {
 			last, changed = text, time.Now()
 		}
-		if err == nil && (sound == len(nodes) || time.Since(changed) > patience && !working) {
+		if err == nil && (sound == len(nodes) || time.Since(changed) > patience) {
 			return nodes, nil
 		}
 		if time.Since(shown) >= 2*time.Second && changed.After(shown) {

@@ -32,6 +32,7 @@ type Pebble struct {
 	db            *pebble.DB
 	po            *pebble.Options
 	fs            vfs.FS
+	unlisted      *unlistedFS
 	fsCloser      io.Closer
 	staging       string
 	version       atomic.Uint64 // number of commits and ingestions so far
@@ -74,7 +75,8 @@ func Open(dir string, opts Options) (engine.Engine, error) {
 		p.opts.FlushAge = defaultFlushAge
 	}
 	p.fs, p.fsCloser = WatchedFS(opts.FS, opts.Listener)
-	p.fs = tableFS{p.fs, p}
+	p.unlisted = &unlistedFS{FS: p.fs, dir: dir, keep: opts.KeepUnlisted}
+	p.fs = tableFS{p.unlisted, p}
 	if !opts.WAL {
 		p.memFilter = &memtableFilter{}
 	}
@@ -189,6 +191,8 @@ func MapError(err error) error {
 			return CorruptFile(i.Path, err)
 		}
 		return fault.Wrap(fault.Corrupt, err, "stored data is corrupt")
+	case strings.Contains(err.Error(), "unknown to the objstorage provider"):
+		return fault.Wrap(fault.Corrupt, err, "a file of the store is missing")
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return fault.Wrap(fault.DiskFull, err, "the disk is full").WithRemedy("free some disk space, or add a disk")
 	case errors.Is(err, pebble.ErrClosed):

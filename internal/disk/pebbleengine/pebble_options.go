@@ -33,6 +33,8 @@ type Options struct {
 	// Repair opens a store that may have corrupt SSTables. The engine then reads no file unless the
 	// caller asks it to.
 	Repair bool
+	// KeepUnlisted keeps the SSTables that Pebble would delete, until DropUnlisted is called.
+	KeepUnlisted bool
 	// Cache is a shared block cache. If Cache is nil, the engine creates a private cache of size
 	// CacheBytes.
 	Cache *Cache

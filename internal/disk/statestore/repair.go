@@ -73,7 +73,7 @@ func Inspect(e engine.Engine, expected []base.RangeID) (*Inspection, error) {
 }
 
 func unreadable(err error) bool {
-	return fault.KindOf(err) == fault.Corrupt || errors.Is(err, syscall.EIO) || errors.Is(err, syscall.ENOENT)
+	return fault.KindOf(err) == fault.Corrupt || errors.Is(err, syscall.EIO)
 }
 
 func (in *Inspection) verifyFiles() error {

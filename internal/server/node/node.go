@@ -222,6 +222,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if err := n.stores.recoverFrom(create(), create); err != nil {
 		return err
 	}
+	n.stores.dropUnlisted()
 	n.mu.Lock()
 	w := n.waiting
 	n.waiting, n.member = nil, m

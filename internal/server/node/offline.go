@@ -44,7 +44,7 @@ func OpenCopy(path string, memory int64, failed func(error)) (_ *Stores, err err
 		// Only reads may find corruption in the state store, so that it costs only their ranges.
 		adjust: func(store string, o *pebbleengine.Options) {
 			if store == "state" {
-				o.Repair, o.Listener.Corruption = true, nil
+				o.Repair, o.KeepUnlisted, o.Listener.Corruption = true, false, nil
 			}
 		},
 	}

@@ -37,8 +37,9 @@ func (s *stores) rebuild(m *datadir.Marker) error {
 		if err := s.safeToRebuild(m); err != nil {
 			return fault.Wrap(fault.Corrupt, cause,
 				"this node keeps its files and does not rebuild yet, because %v", err).
-				WithRemedy("start the node again once that has changed; to rebuild anyway, which loses every range "+
-					"that depends on this node, run: echo force > %s", fault.ShellQuote(s.dir.CorruptionPath()))
+				WithRemedy("start the node again if that can change; otherwise force the rebuild, after which only "+
+					"`almanac backup salvage` can recover the ranges that depend on this node: "+
+					"echo force > %s", fault.ShellQuote(s.dir.CorruptionPath()))
 		}
 	}
 	aside, err := s.dir.Quarantine(time.Now())
@@ -164,6 +165,9 @@ func (m *member) confirmRebuild(ctx context.Context, node base.NodeID, request u
 	}
 	results := diagnosis.VerifyNodes(ctx, status{m}, others, request)
 	for _, d := range ranges {
+		if len(d.Replicas) == 1 {
+			return fault.New(fault.Unavailable, "it holds the only copy of range %d", d.Range)
+		}
 		unsound, reasons := make(map[base.ReplicaID]bool), ""
 		for _, r := range d.Replicas {
 			var reason string

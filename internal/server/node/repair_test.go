@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -455,5 +457,52 @@ func TestUnfinalizedNodeKeepsTheOnlyCopy(t *testing.T) {
 	}
 	if refused != 1 {
 		t.Errorf("%d nodes refuse to rebuild", refused)
+	}
+}
+
+// A state store that has lost a file, or the end of its manifest, is repaired. Until then, none of
+// its other files is deleted, because they may hold the only copy of a range.
+func TestLostFilesOfTheStateStore(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	for _, pattern := range []string{"*.sst", "marker.manifest.*", "MANIFEST-*"} {
+		t.Run(pattern, func(t *testing.T) {
+			options, nodes := three(t)
+			c, state := connect(t, nodes...), filepath.Join(options[0].DataDir, "state")
+			for i := range 3 {
+				put(t, c, "a", fmt.Sprint(i))
+				poll.True(t, "it has the value", func() bool { return localValue(t, nodes[0], "a") == fmt.Sprint(i) })
+				flush(t, nodes[0])
+			}
+			stop(nodes[0])
+			list, _ := filepath.Glob(filepath.Join(state, pattern))
+			info, err := os.Stat(slices.Max(list))
+			if err == nil && pattern == "MANIFEST-*" {
+				err = os.Truncate(slices.Max(list), info.Size()/2)
+			} else if err == nil {
+				err = os.Remove(slices.Max(list))
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			tables, _ := filepath.Glob(filepath.Join(state, "*.sst"))
+			s := &stores{
+				memory: divideBudget(256 << 20), logger: slog.New(slog.DiscardHandler), listener: observe.Join(),
+				fail: func(err error) { t.Error(err) },
+			}
+			if err := errors.Join(s.open(options[0].DataDir), s.close()); err != nil {
+				t.Fatal(err)
+			}
+			for _, path := range tables {
+				listed, _ := filepath.Glob(filepath.Join(state+"*", filepath.Base(path)))
+				unlisted, _ := filepath.Glob(filepath.Join(state+"*", "unlisted", filepath.Base(path)))
+				if len(listed)+len(unlisted) == 0 {
+					t.Errorf("%s was deleted", path)
+				}
+			}
+			n := start(t, options[0])
+			whole(t, n)
+			poll.True(t, "it has the value", func() bool { return localValue(t, n, "a") == "2" })
+		})
 	}
 }

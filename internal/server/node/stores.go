@@ -86,7 +86,7 @@ func (s *stores) openLog() (err error) {
 
 // options returns the engine options that both stores share. store is "log" or "state".
 func (s *stores) options(store string) pebbleengine.Options {
-	o := pebbleengine.Options{Logger: s.logger, Fatal: s.fail}
+	o := pebbleengine.Options{Logger: s.logger, Fatal: s.fail, KeepUnlisted: store == "state"}
 	o.Listener = pebbleengine.Listener{
 		WriteStall: func(now bool, reason string) {
 			s.noteStall(now)
@@ -127,6 +127,14 @@ func unreadable(dir string, err error) error {
 		remedy = "check the disk, and restore the store from a copy"
 	}
 	return fault.Wrap(f.Kind, err, "cannot read the store in %s", dir).WithRemedy("%s", cmp.Or(f.Remedy, remedy))
+}
+
+// dropUnlisted frees the space of the files that the state store does not list. The caller must
+// have checked that the store matches the log.
+func (s *stores) dropUnlisted() {
+	if err := s.states.(*pebbleengine.Pebble).DropUnlisted(); err != nil {
+		s.logger.Warn("cannot delete obsolete files of the state store", "err", err)
+	}
 }
 
 // closeEngines closes both stores; the data directory stays locked.

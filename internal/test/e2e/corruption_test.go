@@ -250,7 +250,7 @@ func TestRebuildWaitsForOtherCopies(t *testing.T) {
 	if err := n.Start(); err != nil {
 		t.Fatal(err)
 	}
-	want := fmt.Sprintf("range %d has too few verified replicas", ranges[0].GetRangeId())
+	want := fmt.Sprintf("it holds the only copy of range %d", ranges[0].GetRangeId())
 	poll.True(t, want, func() bool { return strings.Contains(n.LogTail(1<<20), want) })
 	n.Kill()
 	if kept, _ := filepath.Glob(filepath.Join(n.Dir, "*.damaged-*")); len(kept) > 0 {
