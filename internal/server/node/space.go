@@ -34,10 +34,11 @@ func (s *stores) keepBallast(ctx context.Context) {
 	warned := false
 	every(ctx, ballastRetryDelay, func() {
 		c := s.space()
-		if s.dir.Ballast() > 0 || c.LowDisk() {
+		size := min(maxBallastBytes, c.Reserve()/2)
+		if s.dir.Ballast() > 0 || c.DiskFree < size*3/2 {
 			return
 		}
-		if err := s.dir.CreateBallast(min(maxBallastBytes, c.Reserve()/2)); err != nil && !warned {
+		if err := s.dir.CreateBallast(size); err != nil && !warned {
 			warned = true
 			s.logger.Warn("this node may be unable to delete data on a full disk", "err", err)
 		}

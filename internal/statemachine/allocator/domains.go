@@ -1,7 +1,6 @@
 package allocator
 
 import (
-	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -176,9 +175,8 @@ func (p *Pass) voters(d *base.RangeDescriptor) (hosts []*host) {
 }
 
 // spare picks the node for an additional replica of a range, or returns nil if no node is eligible.
-// It prefers a node with room for the replica, and then the one that shares the fewest failure
-// domains with the replicas that the range will keep. In a tie, it picks the node with the fewest
-// replicas.
+// It prefers the node that shares the fewest failure domains with the replicas that the range will
+// keep. In a tie, it picks a node with room, and then the one with the fewest replicas.
 func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 	var others []*host
 	for _, r := range d.Replicas {
@@ -191,9 +189,9 @@ func (p *Pass) spare(d *base.RangeDescriptor) (best *host) {
 		if !p.accepts(h, d) {
 			continue
 		}
-		n := nearTo(h, others, nil)
+		n := 2 * nearTo(h, others, nil)
 		if !p.fits(h, d.Range) {
-			n += math.MaxInt64 / 2
+			n++
 		}
 		if best == nil || n < least || n == least && h.replicas < best.replicas {
 			best, least = h, n

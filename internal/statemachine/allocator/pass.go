@@ -27,7 +27,7 @@ type Pass struct {
 	moves     map[base.RangeID]catalogue.Move
 	// stayingNodes is the number of nodes that are not being decommissioned or replaced.
 	stayingNodes int
-	room         bool           // some node's disk is not crowded
+	limit        uint64         // see useLimit
 	spares       []*host        // nodes that can accept another replica now
 	lowestCache  map[area]*host // caches the results of the method Pass.lowest
 

@@ -3,10 +3,12 @@ package allocator
 import (
 	"cmp"
 	"maps"
+	"math"
 	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
 
@@ -18,14 +20,17 @@ const (
 	// A node above shedPercent gives replicas to other nodes, until it is down to relievedPercent.
 	shedPercent     = 90
 	relievedPercent = 85
+	// For refillDelay after that, it counts as crowded unless its use falls to refillPercent.
+	refillPercent = 60
+	// similarPercent is the difference below which two crowded disks count as equally full.
+	similarPercent = 3
 )
 
 const (
 	// maxShedMoves limits how many replicas leave a full disk at once.
 	maxShedMoves = 16
 	// shedPause is how long a node gets to free the space of the replicas that have left it.
-	shedPause = 3 * time.Second
-	// refillDelay is how long a node that has shed replicas counts as crowded in any case.
+	shedPause   = 3 * time.Second
 	refillDelay = 10 * time.Minute
 	// logBytes estimates the space that a replica's log takes besides its state.
 	logBytes = 8 << 20
@@ -47,23 +52,35 @@ func (c Capacity) UsedPercent() uint32 {
 	return uint32(min(100, (c.DiskTotal-min(c.DiskTotal, c.DiskFree))*100/usable))
 }
 
-// markCrowded marks the nodes that should get no new replica. If all disks are crowded, as they are
-// when the nodes share one, their use is no reason to prefer any of them.
-func (p *Pass) markCrowded(nodes []*catalogue.Node) {
-	p.lowDisk, p.silent = nil, nil
-	for _, n := range nodes {
-		switch h := p.hosts[n.Node]; {
-		case !h.alive:
-			p.silent = append(p.silent, h.id)
-		case p.Nodes[h.id].Capacity.LowDisk():
-			p.lowDisk = append(p.lowDisk, h.id)
-		case h.leaveReason == "" && !p.Nodes[h.id].Capacity.Crowded():
-			p.room = true
+// useLimit returns the use above which a disk should get no more replicas. If all disks are
+// crowded, it follows the emptiest one. Nodes that share a disk are therefore all below it.
+func (v *View) useLimit(now clock.Mono) uint64 {
+	lowest := uint64(100)
+	for id, n := range v.Nodes {
+		if v.Alive(id, now) && !v.drained(id) {
+			lowest = min(lowest, uint64(n.Capacity.UsedPercent()))
 		}
 	}
-	for id, h := range p.hosts {
-		n := p.Nodes[id]
-		h.crowded = p.room && h.alive && (n.Capacity.Crowded() || n.shedAt != 0 && p.now.Sub(n.shedAt) < refillDelay)
+	if lowest < crowdedPercent {
+		return crowdedPercent
+	}
+	return min(lowest+similarPercent, 100)
+}
+
+// markCrowded marks the nodes that should get no new replica.
+func (p *Pass) markCrowded(nodes []*catalogue.Node) {
+	p.limit, p.lowDisk, p.silent = p.useLimit(p.now), nil, nil
+	for _, d := range nodes {
+		h, n := p.hosts[d.Node], p.Nodes[d.Node]
+		if !h.alive {
+			p.silent = append(p.silent, h.id)
+			continue
+		}
+		if n.Capacity.LowDisk() {
+			p.lowDisk = append(p.lowDisk, h.id)
+		}
+		h.crowded = n.Capacity.excess(p.limit) > 0 ||
+			n.shedAt != 0 && p.now.Sub(n.shedAt) < refillDelay && n.Capacity.excess(refillPercent) > 0
 	}
 }
 
@@ -88,7 +105,7 @@ func (p *Pass) overfills(d *base.RangeDescriptor, r base.ReplicaDescriptor) bool
 // fits reports whether node h can take a replica of a range without becoming crowded.
 func (p *Pass) fits(h *host, id base.RangeID) bool {
 	c := p.Nodes[h.id].Capacity
-	return !p.room || c.DiskTotal == 0 || !h.crowded && c.excess(crowdedPercent)+h.incoming+p.size(id) <= 0
+	return c.DiskTotal == 0 || !h.crowded && c.excess(p.limit)+h.incoming+p.size(id) <= 0
 }
 
 // size estimates the disk space of a replica of a range.
@@ -102,7 +119,7 @@ func (v *View) size(id base.RangeID) (bytes int64) {
 // Shed returns new moves of replicas away from disks that are nearly full. The caller must store
 // them in the catalogue.
 func (p *Pass) Shed() (moves []catalogue.Move) {
-	if !p.room || !p.Complete(p.now) {
+	if p.limit > crowdedPercent || !p.Complete(p.now) {
 		return nil
 	}
 	for _, m := range p.moves {
@@ -142,12 +159,11 @@ func (p *Pass) shed(from *host) (moves []catalogue.Move) {
 			slices.ContainsFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return r.Role.Joint() }) {
 			continue
 		}
-		p.moves[id] = catalogue.Move{Range: id, From: from.id}
-		m, to := p.moves[id], p.spare(d)
-		if delete(p.moves, id); to == nil || !p.fits(to, id) {
+		to := p.relief(d, from)
+		if to == nil {
 			continue
 		}
-		if m.To = to.id; p.MayMove(m) == nil {
+		if m := (catalogue.Move{Range: id, From: from.id, To: to.id}); p.MayMove(m) == nil {
 			p.moves[id], moves = m, append(moves, m)
 			to.replicas, to.incoming, excess = to.replicas+1, to.incoming+p.size(id), excess-p.size(id)
 		}
@@ -155,22 +171,49 @@ func (p *Pass) shed(from *host) (moves []catalogue.Move) {
 	return moves
 }
 
-// withRoom returns the nodes on which to place new ranges with n replicas. It includes crowded
-// nodes only as far as they are needed, the emptiest first.
-func (v *View) withRoom(alive []*catalogue.Node, n int) []*catalogue.Node {
-	var roomy, crowded []*catalogue.Node
-	for _, d := range alive {
-		if v.Nodes[d.Node].Capacity.Crowded() {
-			crowded = append(crowded, d)
-		} else {
-			roomy = append(roomy, d)
+// relief returns the best node that has room for a replica that leaves a full disk, or nil. The
+// range gives up its spread over failure domains only if that replica can store no more data.
+func (p *Pass) relief(d *base.RangeDescriptor, from *host) (best *host) {
+	var others []*host
+	for _, r := range d.Replicas {
+		if h := p.hosts[r.Node]; h != nil && h != from {
+			others = append(others, h)
 		}
 	}
-	if len(roomy) == 0 {
-		return alive
+	least := nearTo(from, others, nil)
+	if p.Nodes[from.id].Capacity.LowDisk() {
+		least = math.MaxInt64
+	}
+	for _, h := range p.spares {
+		if n := nearTo(h, others, nil); p.accepts(h, d) && p.fits(h, d.Range) &&
+			(n < least || n == least && (best == nil || h.replicas < best.replicas)) {
+			best, least = h, n
+		}
+	}
+	return best
+}
+
+// withRoom returns the nodes on which to place new ranges with n replicas. It includes crowded
+// nodes, the emptiest first, only if they are needed for that count or for another failure domain.
+func (v *View) withRoom(alive []*catalogue.Node, n int, now clock.Mono) (list []*catalogue.Node) {
+	var crowded []*catalogue.Node
+	limit := v.useLimit(now)
+	for _, d := range alive {
+		if v.Nodes[d.Node].Capacity.excess(limit) > 0 {
+			crowded = append(crowded, d)
+		} else {
+			list = append(list, d)
+		}
 	}
 	slices.SortStableFunc(crowded, func(a, b *catalogue.Node) int {
 		return cmp.Compare(v.Nodes[a.Node].Capacity.UsedPercent(), v.Nodes[b.Node].Capacity.UsedPercent())
 	})
-	return append(roomy, crowded[:min(len(crowded), max(0, n-len(roomy)))]...)
+	for _, d := range crowded {
+		_, without := farthest(list, n)
+		if _, with := farthest(append(list, d), n); len(list) < n ||
+			with < without && !v.Nodes[d.Node].Capacity.LowDisk() {
+			list = append(list, d)
+		}
+	}
+	return list
 }

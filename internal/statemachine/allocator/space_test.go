@@ -80,7 +80,8 @@ func TestNothingMovesIfAllDisksAreFull(t *testing.T) {
 	if s.run(); s.steps != steps {
 		t.Errorf("the planner took %d steps", s.steps-steps)
 	}
-	if hosts, err := s.Hosts(0, catalogue.Domains{}, s.now); err != nil || len(hosts.Nodes) != 4 {
+	if hosts, err := s.Hosts(0, catalogue.Domains{}, s.now); err != nil ||
+		len(hosts.Nodes) != 3 || slices.Contains(idsOf(hosts.Nodes), 4) {
 		t.Errorf("new ranges go to %v: %v", idsOf(hosts.Nodes), err)
 	}
 }
@@ -91,5 +92,30 @@ func TestBalancerDoesNotCrowdADisk(t *testing.T) {
 	s.foreign[4] = 70
 	if used, late := s.run(); used[3] > crowdedPercent || used[3] < 75 || late > 0 {
 		t.Errorf("the use is %v, and the planner still took %d steps", used, late)
+	}
+}
+
+func TestBalancerAvoidsTheFullestOfCrowdedDisks(t *testing.T) {
+	s := withDisks(t, 3, 15)
+	before, _ := s.run()
+	s.join()
+	for i, used := range before {
+		s.foreign[base.NodeID(i+1)] = 82 - uint64(used)
+	}
+	s.foreign[4] = 90
+	if used, _ := s.run(); used[3] != 90 {
+		t.Errorf("the use is %v", used)
+	}
+}
+
+func TestCrowdedDiskKeepsItsZoneInUse(t *testing.T) {
+	s := &disks{zoned(t, 12, 2, 1, 1), make(map[base.NodeID]uint64)}
+	before, _ := s.run()
+	s.foreign[4] = 95 - uint64(before[3])
+	if used, _ := s.run(); used[3] != 95 {
+		t.Errorf("the use is %v", used)
+	}
+	if hosts, err := s.Hosts(0, catalogue.Domains{}, s.now); err != nil || !slices.Contains(idsOf(hosts.Nodes), 4) {
+		t.Errorf("new ranges go to %v: %v", idsOf(hosts.Nodes), err)
 	}
 }

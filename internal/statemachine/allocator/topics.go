@@ -57,7 +57,7 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 			"only %d of %d nodes are alive, which is too few to host a majority of the %d replicas of a new range",
 			len(alive), len(all), n).WithRemedy("restart the nodes that are down")
 	}
-	alive = v.withRoom(alive, n)
+	alive = v.withRoom(alive, n, now)
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
 	// Order the nodes so that neighbours in the list are in different failure domains. Each range
 	// starts picking nodes at a different offset in the list, so the load is spread evenly.
