@@ -147,7 +147,8 @@ func (s *Store) Stalled() error {
 }
 
 // reclaim frees the space of a deleted span now if the disk is crowded. The engine would do so only
-// when later writes cause compactions, and a full disk accepts none.
+// when later writes cause compactions, and a full disk accepts none. A compaction rewrites the
+// neighbouring data too, so it must free at least a thousandth of the spare space.
 func (s *Store) reclaim(span base.Span) {
 	if !s.disk.crowded.Load() || bytes.Equal(span.Start, span.End) {
 		return
@@ -156,7 +157,7 @@ func (s *Store) reclaim(span base.Span) {
 		s.opts.After(0, func() {
 			for _, f := range keys.SpanFamilies {
 				lower, upper := keys.FamilySpan(f, span)
-				if n, err := s.opts.Engine.DiskUsage(lower, upper); err == nil && n > 0 {
+				if n, err := s.opts.Engine.DiskUsage(lower, upper); err == nil && n > s.disk.spare.Load()/1000 {
 					_ = s.opts.Engine.Compact(lower, upper) // the engine reports a failure itself
 				}
 			}
