@@ -5,6 +5,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
 // Files implements engine.KV. It lists the segments.
@@ -34,6 +35,7 @@ func (j *Journal) Verify(f engine.File) error {
 	p.readers++
 	j.mu.Unlock()
 	defer j.release(p)
+	pebbleengine.Evict(p.file)
 	file := make([]byte, f.Bytes)
 	_, err := p.file.ReadAt(file, 0)
 	if err == nil {

@@ -100,6 +100,7 @@ func checkFile(fs vfs.FS, dir, name string, number uint32) error {
 		return nil // leave it to pebble.Open, which gives a better error message
 	}
 	defer f.Close()
+	Evict(f)
 	b, err := io.ReadAll(f)
 	if err != nil {
 		return fault.Wrap(fault.Internal, err, "cannot read %s", name)

@@ -89,6 +89,10 @@ func (l Listener) Verified(path string, err error) error {
 // verifyTable checks every block of an SSTable. Pebble's ValidateBlockChecksums would omit the
 // blocks that hold the values of old versions, and would decompress the others.
 func (p *Pebble) verifyTable(path string) (err error) {
+	if cached, err := p.fs.Open(path); err == nil {
+		Evict(cached)
+		cached.Close()
+	}
 	r, file, err := p.openTable(path)
 	if err != nil {
 		return err
