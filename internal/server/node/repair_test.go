@@ -432,7 +432,7 @@ func TestUnfinalizedNodeKeepsTheOnlyCopy(t *testing.T) {
 		t.Fatal(err)
 	}
 	put(t, c, "a", "1")
-	if _, err := c.KV.In("solo").Put(t.Context(), []byte("a"), []byte("1")); err != nil {
+	if _, err := c.WithKeyspace("solo").Put(t.Context(), []byte("a"), []byte("1")); err != nil {
 		t.Fatal(err)
 	}
 	for _, n := range nodes {

@@ -23,11 +23,13 @@ type candidate struct {
 	state  *command.State
 	end    base.LogMark // the last entry of its log, or of its state if the log is obsolete
 	commit uint64       // the highest index that it knows to be committed
+	// borrowed is the log of a damaged replica, from which this one takes its further entries.
+	borrowed *logstore.Log
 }
 
 func (r *candidate) id() base.RangeID { return r.state.Descriptor.Range }
 
-func (r *candidate) log() *logstore.Log { return r.source.Log.Log(r.id()) }
+func (r *candidate) log() *logstore.Log { return cmp.Or(r.borrowed, r.source.Log.Log(r.id())) }
 
 func compareMarks(a, b base.LogMark) int {
 	return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.Index, b.Index))
@@ -117,6 +119,21 @@ func (c *candidates) mostAdvanced() map[base.RangeID]base.LogMark {
 	return ends
 }
 
+// borrowLog makes r continue with the log of a damaged replica, if one extends its state.
+func (c *candidates) borrowLog(r *candidate) bool {
+	for _, source := range c.sources {
+		log := source.Log.Log(r.id())
+		if !log.Damaged() || compareMarks(log.LastMark(), r.end) <= 0 {
+			continue
+		}
+		if term, err := log.Term(r.state.Applied.Index); err == nil && term == r.state.Applied.Term {
+			r.borrowed, r.end, r.commit = log, log.LastMark(), log.HardState().Commit
+			return true
+		}
+	}
+	return false
+}
+
 // lacksCommitted reports whether the log of a damaged replica proves that r is out of date.
 func (c *candidates) lacksCommitted(r *candidate) bool {
 	return slices.ContainsFunc(c.sources, func(source *Source) bool {
@@ -139,6 +156,8 @@ func (c *candidates) replayAll(ctx context.Context) error {
 				return err
 			}
 			ends, i = c.mostAdvanced(), -1
+		} else if c.borrowLog(r) {
+			i--
 		}
 	}
 	return nil

@@ -385,7 +385,7 @@ func TestDeletionRecoversAFullDisk(t *testing.T) {
 	s.ok(t, "kv", "put", "witness", "unharmed")
 	s.ok(t, "keyspace", "create", "unneeded")
 	cl := connect(t, client.Options{}, n.Address)
-	if err := fillKeyspace(t, cl.KV.In("unneeded"), func(written int) bool { return written > 50<<20 }); err != nil {
+	if err := fillKeyspace(t, cl.WithKeyspace("unneeded"), func(written int) bool { return written > 50<<20 }); err != nil {
 		t.Fatal(err)
 	}
 	awaitBallast(t, n)
@@ -423,7 +423,7 @@ func TestReplicasLeaveAFullDisk(t *testing.T) {
 	for i := range 4 {
 		name := fmt.Sprint("k", i)
 		s.ok(t, "keyspace", "create", name)
-		if err := fillKeyspace(t, cl.KV.In(name), func(written int) bool { return written > 2<<20 }); err != nil {
+		if err := fillKeyspace(t, cl.WithKeyspace(name), func(written int) bool { return written > 2<<20 }); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -475,7 +475,7 @@ func TestTwoFullDisksOfThree(t *testing.T) {
 	go func() {
 		var err error
 		for err == nil {
-			_, err = cl.KV.In("unneeded").Put(t.Context(), []byte("k"), []byte("1"))
+			_, err = cl.WithKeyspace("unneeded").Put(t.Context(), []byte("k"), []byte("1"))
 		}
 		refusal <- err
 	}()

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/rand"
 	varint "encoding/binary"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -40,7 +41,7 @@ func (c *corruptible) fill(keyspace string, flags ...string) {
 	for i := range storedValues {
 		value := make([]byte, valueBytes)
 		_, _ = rand.Read(value)
-		if _, err := c.Client.KV.In(keyspace).Put(c.t.Context(), fmt.Appendf(nil, "%04d", i), value); err != nil {
+		if _, err := c.Client.WithKeyspace(keyspace).Put(c.t.Context(), fmt.Appendf(nil, "%04d", i), value); err != nil {
 			c.t.Fatal(err)
 		}
 		c.values[keyspace] = append(c.values[keyspace], value)
@@ -110,7 +111,7 @@ func (c *corruptible) wantAll(n *localcluster.Node, keyspaces ...string) {
 
 func (c *corruptible) wantValues(n *localcluster.Node, keyspace string) {
 	c.t.Helper()
-	kv := c.NewClient(client.Options{Endpoints: []string{n.Address}}).KV.In(keyspace)
+	kv := c.NewClient(client.Options{Endpoints: []string{n.Address}}).WithKeyspace(keyspace)
 	poll.Until(c.t, 30*time.Second, "the values of "+keyspace, func(ctx context.Context) string {
 		r, err := kv.Range(ctx, client.Prefix(nil), client.RangeOptions{}, client.Local())
 		if err != nil && strings.Contains(err.Error(), "corrupt") {
@@ -247,7 +248,8 @@ func TestRebuildWaitsForOtherCopies(t *testing.T) {
 	if err := os.WriteFile(segments[0], []byte("garbage"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := n.Start(); err != nil {
+	// A marker that is corrupt itself must not force anything.
+	if err := errors.Join(os.WriteFile(filepath.Join(n.Dir, "DAMAGED"), []byte("202&"), 0o600), n.Start()); err != nil {
 		t.Fatal(err)
 	}
 	want := fmt.Sprintf("it holds the only copy of range %d", ranges[0].GetRangeId())
@@ -277,4 +279,41 @@ func TestRebuildWaitsForOtherCopies(t *testing.T) {
 		t.Fatalf("%+v", a)
 	}
 	restored.wantAll(restored.Nodes[0], "solo")
+}
+
+// The only intact state of a range is stale. Salvage takes the later writes from the logs of the
+// damaged replicas.
+func TestSalvageUsesTheLogsOfDamagedReplicas(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	c := &corruptible{start(t, 3), make(map[string][][]byte)}
+	c.fill("a")
+	c.wantAll(c.Nodes[2], "a")
+	c.Terminate(c.Nodes[2])
+	c.values["a"][0] = []byte("late")
+	if _, err := c.Client.WithKeyspace("a").Put(t.Context(), []byte("0000"), c.values["a"][0]); err != nil {
+		t.Fatal(err)
+	}
+	backup := filepath.Join(t.TempDir(), "salvaged")
+	args := []string{"backup", "salvage", backup, "--data-dir", c.Nodes[2].Dir}
+	for _, n := range c.Nodes[:2] {
+		c.flip(n, "a", 100, inValue)
+	}
+	for _, n := range c.Nodes[:2] {
+		if err := os.WriteFile(filepath.Join(n.Dir, "REPAIR"), nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		c.Restart(n)
+		poll.True(t, "the repair", func() bool { return strings.Contains(n.LogTail(1<<20), "damaged replicas") })
+		c.Kill(n, "so that its replica stays damaged")
+		args = append(args, "--data-dir", n.Dir)
+	}
+	if a := c.cli(args...); a.code != 0 {
+		t.Fatalf("%+v", a)
+	}
+	restored := &corruptible{start(t, 1), c.values}
+	if a := restored.cli("restore", backup, "--keyspace", "a"); a.code != 0 {
+		t.Fatalf("%+v", a)
+	}
+	restored.wantAll(restored.Nodes[0], "a")
 }
