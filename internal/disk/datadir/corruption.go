@@ -51,8 +51,11 @@ func (d *Dir) Identity() (record []byte, ok bool, err error) {
 // Marker is the content of a file that records corruption.
 type Marker struct {
 	Reason string
-	At     time.Time // zero if an operator has created the file by hand
+	At     time.Time // zero if an operator has created the file by hand, or it is corrupt
 }
+
+// Forced reports whether an operator has asked to act without any confirmation.
+func (m *Marker) Forced() bool { return m.Reason == "force" }
 
 // mark durably writes a marker file, unless it exists.
 func (d *Dir) mark(name, reason string, now time.Time) error {

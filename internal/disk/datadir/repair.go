@@ -60,13 +60,14 @@ func (d *Dir) QuarantineState(now time.Time) (string, error) {
 	return to, syncDir(d.path)
 }
 
-// DropKeptStates deletes the state stores that repairs have quarantined. It keeps those that were
-// quarantined together with a log store, because no later check has covered their replicas.
+// DropKeptStates deletes the state stores that repairs have quarantined since the last rebuild. An
+// older one may hold a replica that the rebuild has discarded instead of repairing it.
 func (d *Dir) DropKeptStates() (err error) {
 	for _, suffix := range Quarantined(d.path) {
-		if !exists(d.Log()+suffix) && !exists(d.OldLog()+suffix) {
-			err = errors.Join(err, os.RemoveAll(d.State()+suffix))
+		if exists(d.Log()+suffix) || exists(d.OldLog()+suffix) {
+			break
 		}
+		err = errors.Join(err, os.RemoveAll(d.State()+suffix))
 	}
 	return err
 }

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -33,7 +34,7 @@ func (s *stores) rebuild(m *datadir.Marker) error {
 	if err := s.repairable(cause); err != nil {
 		return err
 	}
-	if !m.At.IsZero() {
+	if !m.Forced() {
 		if err := s.safeToRebuild(m); err != nil {
 			return fault.Wrap(fault.Corrupt, cause,
 				"this node keeps its files and does not rebuild yet, because %v", err).
@@ -61,9 +62,6 @@ func (s *stores) rebuild(m *datadir.Marker) error {
 
 // safeToRebuild returns an error that says what a rebuild could destroy, or what it must wait for.
 func (s *stores) safeToRebuild(m *datadir.Marker) error {
-	if !s.dir.Finalized() { // the other nodes may be unable to verify their files
-		return s.holdsNoOnlyCopy()
-	}
 	id, err := bootstrap.SavedIdentity(s.dir)
 	if err != nil {
 		return err
@@ -72,9 +70,19 @@ func (s *stores) safeToRebuild(m *datadir.Marker) error {
 	if err != nil {
 		return err
 	}
+	request := uint64(cmp.Or(m.At, time.Now()).UnixNano())
+	if !s.dir.Finalized() {
+		// No node verifies its files yet, and one of the previous release cannot answer at all. An
+		// answer still helps, because the state store may lack the newest ranges.
+		err := bootstrap.ConfirmRebuild(context.Background(), dial, id, request)
+		if fault.KindOf(err) == fault.NotFound {
+			return err
+		}
+		return s.holdsNoOnlyCopy()
+	}
 	reported := ""
 	for until := time.Now().Add(confirmTimeout); ; time.Sleep(250 * time.Millisecond) {
-		err := bootstrap.ConfirmRebuild(context.Background(), dial, id, uint64(m.At.UnixNano()))
+		err := bootstrap.ConfirmRebuild(context.Background(), dial, id, request)
 		if err == nil || time.Now().After(until) {
 			return err
 		}
@@ -141,7 +149,8 @@ func (s *stores) repairable(corruption error) error {
 }
 
 // confirmRebuild runs on another node than the one that must rebuild. It returns nil once every
-// range of that node can do without it, counting only replicas that have just been verified.
+// range of that node can do without it, counting only replicas that have just been verified. Its
+// error has the kind NotFound if a range has no other replica.
 func (m *member) confirmRebuild(ctx context.Context, node base.NodeID, request uint64) error {
 	ranges, err := m.router.Ranges(ctx, catalogue.RangesSpan(), 0)
 	if err != nil {
@@ -157,17 +166,21 @@ func (m *member) confirmRebuild(ctx context.Context, node base.NodeID, request u
 		return !member || own.Instance != instance[node] // the latter was lost in an earlier rebuild
 	})
 	for _, d := range ranges {
+		if own, _ := d.ReplicaOn(node); d.Voters() < 2 && own.Role.Settled() {
+			return fault.New(fault.NotFound, "it holds the only copy of range %d", d.Range)
+		}
 		for _, r := range d.Replicas {
 			if r.Node != node && !slices.Contains(others, r.Node) {
 				others = append(others, r.Node)
 			}
 		}
 	}
+	if !m.node.stores.dir.Finalized() {
+		return fault.New(fault.Unavailable,
+			"node %d cannot verify files until the upgrade is finalized", m.store.Node())
+	}
 	results := diagnosis.VerifyNodes(ctx, status{m}, others, request)
 	for _, d := range ranges {
-		if len(d.Replicas) == 1 {
-			return fault.New(fault.Unavailable, "it holds the only copy of range %d", d.Range)
-		}
 		unsound, reasons := make(map[base.ReplicaID]bool), ""
 		for _, r := range d.Replicas {
 			var reason string
