@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -58,7 +59,10 @@ func TestOldLogIsConverted(t *testing.T) {
 	}
 	put(t, c, "after", "1")
 	stop(n) // a running node may be replacing FORMAT, through a temporary file
-	if names, err := filepath.Glob(filepath.Join(o.DataDir, "*")); err != nil || len(names) != 6 {
+	names, err := filepath.Glob(filepath.Join(o.DataDir, "*"))
+	// The first scrub may or may not have ended.
+	names = slices.DeleteFunc(names, func(path string) bool { return filepath.Base(path) == "SCRUB" })
+	if err != nil || len(names) != 6 {
 		t.Errorf("the directory has %v, %v", names, err)
 	}
 	damage(t, damaged, "log/MANIFEST-*")

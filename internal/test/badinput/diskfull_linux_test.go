@@ -354,14 +354,16 @@ func leaderOf(t *testing.T, c *localcluster.Cluster, cl *client.Client, r base.R
 	return -1
 }
 
-// fillKeyspace writes incompressible values until `enough` returns true or a write fails.
-func fillKeyspace(t *testing.T, kv *client.KV, enough func(written int) bool) (err error) {
+// fillKeyspace writes that many bytes of incompressible values.
+func fillKeyspace(t *testing.T, kv *client.KV, bytes int) {
+	t.Helper()
 	value := make([]byte, 256<<10)
-	for i := 0; err == nil && !enough(i*len(value)); i++ {
+	for range bytes / len(value) {
 		_, _ = rand.Read(value)
-		_, err = kv.Put(t.Context(), fmt.Append(nil, rand.Text()), value)
+		if _, err := kv.Put(t.Context(), []byte(rand.Text()), value); err != nil {
+			t.Fatal(err)
+		}
 	}
-	return err
 }
 
 func awaitBallast(t *testing.T, n *localcluster.Node) {
@@ -385,9 +387,7 @@ func TestDeletionRecoversAFullDisk(t *testing.T) {
 	s.ok(t, "kv", "put", "witness", "unharmed")
 	s.ok(t, "keyspace", "create", "unneeded")
 	cl := connect(t, client.Options{}, n.Address)
-	if err := fillKeyspace(t, cl.WithKeyspace("unneeded"), func(written int) bool { return written > 50<<20 }); err != nil {
-		t.Fatal(err)
-	}
+	fillKeyspace(t, cl.WithKeyspace("unneeded"), 50<<20)
 	awaitBallast(t, n)
 	n.Kill()
 	ballast(t, disks[0], 0)
@@ -423,9 +423,7 @@ func TestReplicasLeaveAFullDisk(t *testing.T) {
 	for i := range 4 {
 		name := fmt.Sprint("k", i)
 		s.ok(t, "keyspace", "create", name)
-		if err := fillKeyspace(t, cl.WithKeyspace(name), func(written int) bool { return written > 2<<20 }); err != nil {
-			t.Fatal(err)
-		}
+		fillKeyspace(t, cl.WithKeyspace(name), 2<<20)
 	}
 	ballast(t, disks[0], 1)
 	for _, then := range []string{"before", "after"} {

@@ -569,7 +569,7 @@ func shellCluster(s shell) {
 	}
 	leaders, replicas := int64(0), int64(0)
 	for i, n := range s.wants(s.do(0, "cluster", "nodes"), 3, "node_id address peer state ranges replicas learners "+
-		"leaders heads tails bytes free_bytes alive locality version") {
+		"leaders heads tails bytes free_bytes disk_used_percent alive locality version") {
 		if n.num("node_id") != int64(i+1) || n["alive"] != true || s.At(n["address"].(string)) == nil {
 			s.t.Errorf("node %v", n)
 		}

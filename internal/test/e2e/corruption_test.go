@@ -41,7 +41,8 @@ func (c *corruptible) fill(keyspace string, flags ...string) {
 	for i := range storedValues {
 		value := make([]byte, valueBytes)
 		_, _ = rand.Read(value)
-		if _, err := c.Client.WithKeyspace(keyspace).Put(c.t.Context(), fmt.Appendf(nil, "%04d", i), value); err != nil {
+		key := fmt.Appendf(nil, "%04d", i)
+		if _, err := c.Client.WithKeyspace(keyspace).Put(c.t.Context(), key, value); err != nil {
 			c.t.Fatal(err)
 		}
 		c.values[keyspace] = append(c.values[keyspace], value)
