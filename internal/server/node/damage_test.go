@@ -221,6 +221,9 @@ func filesByKind(t *testing.T, dir string) map[string][]string {
 	t.Helper()
 	found := map[string][]string{}
 	err := fs.WalkDir(os.DirFS(dir), ".", func(name string, d fs.DirEntry, err error) error {
+		if err == nil && d.IsDir() && strings.Contains(path.Dir(name), ".damaged-") {
+			return fs.SkipDir // nothing reads the subdirectories of a quarantined store either
+		}
 		if err != nil || d.IsDir() {
 			return err
 		}

@@ -50,7 +50,8 @@ func TestUnwritableDataDirectory(t *testing.T) {
 	}
 }
 
-// ballast fills a disk until only this many MiB are free. release frees the space.
+// ballast fills a disk until only this many MiB are free. Unless that is 0, it also takes the space
+// of the node's own ballast file, which counts as free. release frees the space.
 func ballast(t *testing.T, disk string, left uint64) (release func()) {
 	t.Helper()
 	f, err := os.Create(disk + "/ballast")
@@ -58,17 +59,21 @@ func ballast(t *testing.T, disk string, left uint64) (release func()) {
 		t.Fatal(err)
 	}
 	defer f.Close()
-	for { // the node writes too, so what was free a moment ago may no longer be
+	own := disk + "/data/BALLAST"
+	for size := int64(0); ; { // the node writes too, so what was free a moment ago may no longer be
+		if left > 0 {
+			_ = os.Remove(own) // the node may not have created it yet
+		}
 		var fs syscall.Statfs_t
 		if err := syscall.Statfs(disk, &fs); err != nil {
 			t.Fatal(err)
 		}
 		free := int64(fs.Bavail*uint64(fs.Bsize)) - int64(left<<20)
-		if free <= 0 {
+		if _, err := os.Stat(own); free <= 0 && (left == 0 || err != nil) {
 			break
 		}
-		if err := syscall.Fallocate(int(f.Fd()), 0, 0, free); err == nil {
-			break
+		if err := syscall.Fallocate(int(f.Fd()), 0, size, max(free, 1)); err == nil {
+			size += max(free, 1)
 		} else if !errors.Is(err, syscall.ENOSPC) {
 			t.Fatal(err)
 		}
@@ -425,7 +430,7 @@ func TestReplicasLeaveAFullDisk(t *testing.T) {
 		s.ok(t, "keyspace", "create", name)
 		fillKeyspace(t, cl.WithKeyspace(name), 2<<20)
 	}
-	ballast(t, disks[0], 1)
+	ballast(t, disks[0], 20)
 	for _, then := range []string{"before", "after"} {
 		poll.Until(t, time.Minute, "only the system range is left", func(ctx context.Context) string {
 			nodes, err := cl.Cluster.Nodes(ctx)
@@ -479,7 +484,9 @@ func TestTwoFullDisksOfThree(t *testing.T) {
 	}()
 	for i, n := range c.Nodes {
 		if awaitBallast(t, n); i != leader {
+			n.Pause() // or it might release its ballast while the disk is still being filled
 			ballast(t, disks[i], 0)
+			n.Resume()
 		}
 	}
 	refusedForSpace(t, "put", <-refusal)
