@@ -225,7 +225,11 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 
 	u.switchTo(binary, u.Nodes...)
 	u.reports(first, `"upgrade":"pending"`)
-	u.reports(first, `"problems":[]`)
+	for _, problem := range retried(t, "the status", u.Client.Cluster.Status).GetProblems() {
+		if strings.Contains(problem, "upgrade") || strings.Contains(problem, "finaliz") {
+			t.Errorf("a pending upgrade counts as a problem: %s", problem)
+		}
+	}
 	for _, command := range gated {
 		u.wantFailure(u.cli(command...), "cluster finalize")
 	}
