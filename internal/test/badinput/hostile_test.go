@@ -90,7 +90,8 @@ func meanwhile(t *testing.T, n *localcluster.Node) (check func()) {
 		grew := rss(t, n) - before
 		for deadline := time.Now().Add(2 * time.Minute); (puts.Load() < at+2 || grew > hostileGrowth) &&
 			time.Now().Before(deadline) && !t.Failed(); {
-			<-time.After(100 * time.Millisecond)
+			// A node returns memory only while it allocates little, and each scrape allocates.
+			<-time.After(time.Second)
 			grew = rss(t, n) - before
 		}
 		cancel()
