@@ -42,6 +42,9 @@ func three(t *testing.T, changes ...func(*Options)) ([]Options, []*Node) {
 		t.Fatal(err)
 	}
 	members(t, nodes)
+	for _, n := range nodes { // until then, a node handles corruption as the previous release does
+		poll.True(t, "the data directory has the final format", n.stores.dir.Finalized)
+	}
 	return options, nodes
 }
 
