@@ -71,7 +71,7 @@ func all(f fate) [5]fate { return [5]fate{f, f, f, f, f} }
 
 const (
 	noContent = "only that it is there, or its name, means something"
-	options   = "it holds no data, and is written anew"
+	options   = "it holds no data, and Pebble replaces it at each start"
 	manifest  = "a manifest that is cut off ends like one whose last record was never written; that files are " +
 		"missing then, or old ones back, may show"
 	unread = "a block that nobody reads any more shows when it is compacted, what reads it is refused; and the " +
@@ -89,7 +89,7 @@ var fileKinds = []fileKind{
 	{pattern: "INSTANCE", want: all(unharmed), reason: "the log store has it too"},
 	{pattern: "LOCK", want: all(unharmed), reason: noContent},
 	{pattern: "DAMAGED", want: all(rebuilt), reason: noContent, stopped: markDamaged},
-	{pattern: "SCRUB", want: all(unharmed), reason: "at worst, a scrub begins anew"},
+	{pattern: "SCRUB", want: all(unharmed), reason: "at worst, the scrubber restarts at its first file"},
 	{pattern: "journal/*.log", want: [5]fate{rebuilt, rebuilt, either, either, either}, reason: walEnd},
 	{pattern: "journal/spare", want: all(unharmed), reason: "what it has is not needed any more", prepare: spare},
 	{pattern: "state/LOCK", want: all(unharmed), reason: noContent},
