@@ -140,12 +140,17 @@ func (s *stores) repairable(corruption error) error {
 			nodes).
 			WithRemedy(remedy, s.dir.Path())
 	}
-	if _, ok := id.System.ReplicaOn(id.Node); ok && len(id.System.Replicas) == 1 {
+	if holdsOnlySystemReplica(id) {
 		return fault.Wrap(f.Kind, corruption,
 			"this node holds the only replica of the system range, so there is nothing to repair this node from").
 			WithRemedy(remedy, s.dir.Path())
 	}
 	return nil
+}
+
+func holdsOnlySystemReplica(id *bootstrap.Identity) bool {
+	_, own := id.System.ReplicaOn(id.Node)
+	return own && len(id.System.Replicas) == 1
 }
 
 // confirmRebuild runs on another node than the one that must rebuild. It returns nil once every

@@ -121,8 +121,7 @@ func (s *stores) repairState(cause error) (err error) {
 	} else if fault.KindOf(err) != fault.Corrupt {
 		return err
 	}
-	if _, own := id.System.ReplicaOn(id.Node); own && len(id.System.Replicas) == 1 &&
-		slices.Contains(damaged, base.SystemRange) {
+	if holdsOnlySystemReplica(id) && slices.Contains(damaged, base.SystemRange) {
 		return cause // no range can work without the system range, so the files stay as they are
 	}
 	kept, err := s.dropDamaged(plan, damaged, cause)
