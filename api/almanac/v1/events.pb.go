@@ -148,7 +148,7 @@ const (
 	AckOutcome_ACK_OUTCOME_UNSPECIFIED AckOutcome = 0
 	// The event is now acked.
 	AckOutcome_ACK_OUTCOME_DONE AckOutcome = 1
-	// The event was already acked, or this delivery was already nacked.
+	// The event was already acked or was cancelled, or this delivery was already nacked.
 	AckOutcome_ACK_OUTCOME_ALREADY AckOutcome = 2
 	// The event does not exist or is not due yet.
 	AckOutcome_ACK_OUTCOME_NOT_FOUND AckOutcome = 3
@@ -156,13 +156,15 @@ const (
 	// were acked out of order (GroupPolicy.window), or the retry list is full.
 	AckOutcome_ACK_OUTCOME_WINDOW_FULL AckOutcome = 4
 	// The delivery is obsolete, and the event will be redelivered. A delivery becomes obsolete when
-	// the group is reset. In an ordered group, a delivery also becomes obsolete when the event is
-	// redelivered or the range's leader changes.
+	// the group is reset. For an extension, and for an ack in an ordered group, it is also obsolete
+	// once the member has lost the event, for example by missing the ack deadline.
 	AckOutcome_ACK_OUTCOME_EXPIRED AckOutcome = 5
 	// The event was nacked and will be redelivered.
 	AckOutcome_ACK_OUTCOME_RETRYING AckOutcome = 6
 	// The event is in the group's dead-letter queue.
 	AckOutcome_ACK_OUTCOME_DEAD AckOutcome = 7
+	// The member still holds the event, and the new ack deadline applies.
+	AckOutcome_ACK_OUTCOME_EXTENDED AckOutcome = 8
 )
 
 // Enum value maps for AckOutcome.
@@ -176,6 +178,7 @@ var (
 		5: "ACK_OUTCOME_EXPIRED",
 		6: "ACK_OUTCOME_RETRYING",
 		7: "ACK_OUTCOME_DEAD",
+		8: "ACK_OUTCOME_EXTENDED",
 	}
 	AckOutcome_value = map[string]int32{
 		"ACK_OUTCOME_UNSPECIFIED": 0,
@@ -186,6 +189,7 @@ var (
 		"ACK_OUTCOME_EXPIRED":     5,
 		"ACK_OUTCOME_RETRYING":    6,
 		"ACK_OUTCOME_DEAD":        7,
+		"ACK_OUTCOME_EXTENDED":    8,
 	}
 )
 
@@ -214,6 +218,77 @@ func (x AckOutcome) Number() protoreflect.EnumNumber {
 // Deprecated: Use AckOutcome.Descriptor instead.
 func (AckOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{2}
+}
+
+// DeliveryAction is what a member does with a delivery.
+type DeliveryAction int32
+
+const (
+	// Not allowed.
+	DeliveryAction_DELIVERY_ACTION_UNSPECIFIED DeliveryAction = 0
+	// The member has processed the event.
+	DeliveryAction_DELIVERY_ACTION_ACK DeliveryAction = 1
+	// The member failed to process the event. It is retried after duration_ms, or after the group's
+	// backoff if that is 0.
+	DeliveryAction_DELIVERY_ACTION_NACK DeliveryAction = 2
+	// The failure is permanent: move the event to the dead-letter queue.
+	DeliveryAction_DELIVERY_ACTION_GIVE_UP DeliveryAction = 3
+	// Redeliver the event after duration_ms, and count neither a failure nor a delivery.
+	DeliveryAction_DELIVERY_ACTION_SNOOZE DeliveryAction = 4
+	// The member has not started on the event. Redeliver it at once, and count nothing.
+	DeliveryAction_DELIVERY_ACTION_RELEASE DeliveryAction = 5
+	// Set the ack deadline to duration_ms from now, at most a day. Any outcome other than
+	// ACK_OUTCOME_EXTENDED means that the member has lost the event, or that it was cancelled.
+	DeliveryAction_DELIVERY_ACTION_EXTEND DeliveryAction = 6
+)
+
+// Enum value maps for DeliveryAction.
+var (
+	DeliveryAction_name = map[int32]string{
+		0: "DELIVERY_ACTION_UNSPECIFIED",
+		1: "DELIVERY_ACTION_ACK",
+		2: "DELIVERY_ACTION_NACK",
+		3: "DELIVERY_ACTION_GIVE_UP",
+		4: "DELIVERY_ACTION_SNOOZE",
+		5: "DELIVERY_ACTION_RELEASE",
+		6: "DELIVERY_ACTION_EXTEND",
+	}
+	DeliveryAction_value = map[string]int32{
+		"DELIVERY_ACTION_UNSPECIFIED": 0,
+		"DELIVERY_ACTION_ACK":         1,
+		"DELIVERY_ACTION_NACK":        2,
+		"DELIVERY_ACTION_GIVE_UP":     3,
+		"DELIVERY_ACTION_SNOOZE":      4,
+		"DELIVERY_ACTION_RELEASE":     5,
+		"DELIVERY_ACTION_EXTEND":      6,
+	}
+)
+
+func (x DeliveryAction) Enum() *DeliveryAction {
+	p := new(DeliveryAction)
+	*p = x
+	return p
+}
+
+func (x DeliveryAction) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DeliveryAction) Descriptor() protoreflect.EnumDescriptor {
+	return file_almanac_v1_events_proto_enumTypes[3].Descriptor()
+}
+
+func (DeliveryAction) Type() protoreflect.EnumType {
+	return &file_almanac_v1_events_proto_enumTypes[3]
+}
+
+func (x DeliveryAction) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DeliveryAction.Descriptor instead.
+func (DeliveryAction) EnumDescriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{3}
 }
 
 // EventState is the scheduling state of an event.
@@ -261,11 +336,11 @@ func (x EventState) String() string {
 }
 
 func (EventState) Descriptor() protoreflect.EnumDescriptor {
-	return file_almanac_v1_events_proto_enumTypes[3].Descriptor()
+	return file_almanac_v1_events_proto_enumTypes[4].Descriptor()
 }
 
 func (EventState) Type() protoreflect.EnumType {
-	return &file_almanac_v1_events_proto_enumTypes[3]
+	return &file_almanac_v1_events_proto_enumTypes[4]
 }
 
 func (x EventState) Number() protoreflect.EnumNumber {
@@ -274,7 +349,7 @@ func (x EventState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EventState.Descriptor instead.
 func (EventState) EnumDescriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{4}
 }
 
 // EventStanding is the delivery state of an event in a group.
@@ -326,11 +401,11 @@ func (x EventStanding) String() string {
 }
 
 func (EventStanding) Descriptor() protoreflect.EnumDescriptor {
-	return file_almanac_v1_events_proto_enumTypes[4].Descriptor()
+	return file_almanac_v1_events_proto_enumTypes[5].Descriptor()
 }
 
 func (EventStanding) Type() protoreflect.EnumType {
-	return &file_almanac_v1_events_proto_enumTypes[4]
+	return &file_almanac_v1_events_proto_enumTypes[5]
 }
 
 func (x EventStanding) Number() protoreflect.EnumNumber {
@@ -339,7 +414,7 @@ func (x EventStanding) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EventStanding.Descriptor instead.
 func (EventStanding) EnumDescriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{5}
 }
 
 // EventStates selects events by state.
@@ -383,11 +458,11 @@ func (x EventStates) String() string {
 }
 
 func (EventStates) Descriptor() protoreflect.EnumDescriptor {
-	return file_almanac_v1_events_proto_enumTypes[5].Descriptor()
+	return file_almanac_v1_events_proto_enumTypes[6].Descriptor()
 }
 
 func (EventStates) Type() protoreflect.EnumType {
-	return &file_almanac_v1_events_proto_enumTypes[5]
+	return &file_almanac_v1_events_proto_enumTypes[6]
 }
 
 func (x EventStates) Number() protoreflect.EnumNumber {
@@ -396,7 +471,7 @@ func (x EventStates) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EventStates.Descriptor instead.
 func (EventStates) EnumDescriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{5}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{6}
 }
 
 // EventAnswer is the outcome of cancelling or rescheduling an event.
@@ -458,11 +533,11 @@ func (x EventAnswer) String() string {
 }
 
 func (EventAnswer) Descriptor() protoreflect.EnumDescriptor {
-	return file_almanac_v1_events_proto_enumTypes[6].Descriptor()
+	return file_almanac_v1_events_proto_enumTypes[7].Descriptor()
 }
 
 func (EventAnswer) Type() protoreflect.EnumType {
-	return &file_almanac_v1_events_proto_enumTypes[6]
+	return &file_almanac_v1_events_proto_enumTypes[7]
 }
 
 func (x EventAnswer) Number() protoreflect.EnumNumber {
@@ -471,7 +546,7 @@ func (x EventAnswer) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EventAnswer.Descriptor instead.
 func (EventAnswer) EnumDescriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{6}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{7}
 }
 
 // EventStep is the width of the time buckets in which events are counted.
@@ -515,11 +590,11 @@ func (x EventStep) String() string {
 }
 
 func (EventStep) Descriptor() protoreflect.EnumDescriptor {
-	return file_almanac_v1_events_proto_enumTypes[7].Descriptor()
+	return file_almanac_v1_events_proto_enumTypes[8].Descriptor()
 }
 
 func (EventStep) Type() protoreflect.EnumType {
-	return &file_almanac_v1_events_proto_enumTypes[7]
+	return &file_almanac_v1_events_proto_enumTypes[8]
 }
 
 func (x EventStep) Number() protoreflect.EnumNumber {
@@ -528,7 +603,7 @@ func (x EventStep) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use EventStep.Descriptor instead.
 func (EventStep) EnumDescriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{7}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{8}
 }
 
 // Topic is a named event stream.
@@ -2196,7 +2271,18 @@ type SubscribeOpen struct {
 	// here must match its policy.
 	Policy *GroupPolicy `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Equivalent to policy.mode.
-	Mode          GroupMode `protobuf:"varint,7,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
+	Mode GroupMode `protobuf:"varint,7,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`
+	// The member's name in lists of running events, at most 128 bytes. By default, the lists show the
+	// client's address.
+	Member string `protobuf:"bytes,8,opt,name=member,proto3" json:"member,omitempty"`
+	// A random number other than 0 that the client uses for all streams of one subscription. It lets
+	// the member keep its events if its node stops or crashes, provided that it reconnects within 6 s.
+	MemberId uint64 `protobuf:"varint,9,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	// The number of streams that the client has opened before with this member_id.
+	Reconnects uint32 `protobuf:"varint,10,opt,name=reconnects,proto3" json:"reconnects,omitempty"`
+	// The events from earlier streams that the application is still processing, or whose ack or nack
+	// has not been confirmed. The member keeps these, and loses those that it had only prefetched.
+	Held          []*HeldEvent `protobuf:"bytes,11,rep,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2280,6 +2366,107 @@ func (x *SubscribeOpen) GetMode() GroupMode {
 	return GroupMode_GROUP_MODE_UNSPECIFIED
 }
 
+func (x *SubscribeOpen) GetMember() string {
+	if x != nil {
+		return x.Member
+	}
+	return ""
+}
+
+func (x *SubscribeOpen) GetMemberId() uint64 {
+	if x != nil {
+		return x.MemberId
+	}
+	return 0
+}
+
+func (x *SubscribeOpen) GetReconnects() uint32 {
+	if x != nil {
+		return x.Reconnects
+	}
+	return 0
+}
+
+func (x *SubscribeOpen) GetHeld() []*HeldEvent {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
+// HeldEvent identifies a delivery from an earlier stream. Its fields repeat those of the Delivery.
+type HeldEvent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The event's partition.
+	Partition uint32 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	// The event's position.
+	Position *Position `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
+	// The value of Delivery.generation.
+	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The value of Delivery.attempt.
+	Attempt       uint32 `protobuf:"varint,4,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldEvent) Reset() {
+	*x = HeldEvent{}
+	mi := &file_almanac_v1_events_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldEvent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldEvent) ProtoMessage() {}
+
+func (x *HeldEvent) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldEvent.ProtoReflect.Descriptor instead.
+func (*HeldEvent) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *HeldEvent) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *HeldEvent) GetPosition() *Position {
+	if x != nil {
+		return x.Position
+	}
+	return nil
+}
+
+func (x *HeldEvent) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *HeldEvent) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
 // SubscribeCredit allows the server to deliver more events. Every delivery uses one
 // credit.
 type SubscribeCredit struct {
@@ -2299,7 +2486,7 @@ type SubscribeCredit struct {
 
 func (x *SubscribeCredit) Reset() {
 	*x = SubscribeCredit{}
-	mi := &file_almanac_v1_events_proto_msgTypes[19]
+	mi := &file_almanac_v1_events_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2311,7 +2498,7 @@ func (x *SubscribeCredit) String() string {
 func (*SubscribeCredit) ProtoMessage() {}
 
 func (x *SubscribeCredit) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[19]
+	mi := &file_almanac_v1_events_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2324,7 +2511,7 @@ func (x *SubscribeCredit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeCredit.ProtoReflect.Descriptor instead.
 func (*SubscribeCredit) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{19}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SubscribeCredit) GetCredits() uint32 {
@@ -2352,7 +2539,7 @@ type SubscribeAcks struct {
 
 func (x *SubscribeAcks) Reset() {
 	*x = SubscribeAcks{}
-	mi := &file_almanac_v1_events_proto_msgTypes[20]
+	mi := &file_almanac_v1_events_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2364,7 +2551,7 @@ func (x *SubscribeAcks) String() string {
 func (*SubscribeAcks) ProtoMessage() {}
 
 func (x *SubscribeAcks) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[20]
+	mi := &file_almanac_v1_events_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2377,7 +2564,7 @@ func (x *SubscribeAcks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeAcks.ProtoReflect.Descriptor instead.
 func (*SubscribeAcks) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{20}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SubscribeAcks) GetAcks() []*Ack {
@@ -2416,7 +2603,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_almanac_v1_events_proto_msgTypes[21]
+	mi := &file_almanac_v1_events_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2428,7 +2615,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[21]
+	mi := &file_almanac_v1_events_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2441,7 +2628,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{21}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Ack) GetAckId() uint64 {
@@ -2498,7 +2685,7 @@ type SubscribeNacks struct {
 
 func (x *SubscribeNacks) Reset() {
 	*x = SubscribeNacks{}
-	mi := &file_almanac_v1_events_proto_msgTypes[22]
+	mi := &file_almanac_v1_events_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2510,7 +2697,7 @@ func (x *SubscribeNacks) String() string {
 func (*SubscribeNacks) ProtoMessage() {}
 
 func (x *SubscribeNacks) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[22]
+	mi := &file_almanac_v1_events_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2523,7 +2710,7 @@ func (x *SubscribeNacks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeNacks.ProtoReflect.Descriptor instead.
 func (*SubscribeNacks) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{22}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SubscribeNacks) GetNacks() []*Nack {
@@ -2556,14 +2743,17 @@ type Nack struct {
 	GiveUp bool `protobuf:"varint,7,opt,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
 	// A description of the failure, which is shown with the dead letter. The first 1,024 bytes are
 	// kept.
-	Error         string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
+	// Redeliver the events after delay_ms, and count neither a failure nor a delivery. Unless
+	// SubscribeOpened.keeps_events is set, the server treats this as an ordinary nack.
+	Snooze        bool `protobuf:"varint,9,opt,name=snooze,proto3" json:"snooze,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Nack) Reset() {
 	*x = Nack{}
-	mi := &file_almanac_v1_events_proto_msgTypes[23]
+	mi := &file_almanac_v1_events_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2575,7 +2765,7 @@ func (x *Nack) String() string {
 func (*Nack) ProtoMessage() {}
 
 func (x *Nack) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[23]
+	mi := &file_almanac_v1_events_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2588,7 +2778,7 @@ func (x *Nack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Nack.ProtoReflect.Descriptor instead.
 func (*Nack) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{23}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Nack) GetAckId() uint64 {
@@ -2647,9 +2837,15 @@ func (x *Nack) GetError() string {
 	return ""
 }
 
-// SubscribeExtend extends the ack deadline of events that the application is processing. The events
-// must have been delivered on this stream. The server sends no response. An expired deadline cannot
-// be extended: the delivery counts as failed, and the event is redelivered.
+func (x *Nack) GetSnooze() bool {
+	if x != nil {
+		return x.Snooze
+	}
+	return false
+}
+
+// SubscribeExtend extends the ack deadline of events that the application is processing. An expired
+// deadline cannot be extended: the delivery counts as failed, and the event is redelivered.
 type SubscribeExtend struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The partition of the events.
@@ -2657,14 +2853,23 @@ type SubscribeExtend struct {
 	// The positions of the events whose deadline is extended.
 	Positions []*Position `protobuf:"bytes,2,rep,name=positions,proto3" json:"positions,omitempty"`
 	// The new deadline, in milliseconds from now; at most a day.
-	ByMs          int64 `protobuf:"varint,3,opt,name=by_ms,json=byMs,proto3" json:"by_ms,omitempty"`
+	ByMs int64 `protobuf:"varint,3,opt,name=by_ms,json=byMs,proto3" json:"by_ms,omitempty"`
+	// If this is not 0, the server responds with an AckResult that has this ID. Any outcome other
+	// than ACK_OUTCOME_EXTENDED means that the member has lost the event. Set it only if
+	// SubscribeOpened.keeps_events is set.
+	AckId uint64 `protobuf:"varint,4,opt,name=ack_id,json=ackId,proto3" json:"ack_id,omitempty"`
+	// The value of Delivery.generation; required with ack_id.
+	Generation uint64 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The value of Delivery.attempt for each entry of `positions`, or one value for all; required
+	// with ack_id.
+	Attempts      []uint32 `protobuf:"varint,6,rep,packed,name=attempts,proto3" json:"attempts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeExtend) Reset() {
 	*x = SubscribeExtend{}
-	mi := &file_almanac_v1_events_proto_msgTypes[24]
+	mi := &file_almanac_v1_events_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2676,7 +2881,7 @@ func (x *SubscribeExtend) String() string {
 func (*SubscribeExtend) ProtoMessage() {}
 
 func (x *SubscribeExtend) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[24]
+	mi := &file_almanac_v1_events_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2689,7 +2894,7 @@ func (x *SubscribeExtend) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeExtend.ProtoReflect.Descriptor instead.
 func (*SubscribeExtend) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{24}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SubscribeExtend) GetPartition() uint32 {
@@ -2713,6 +2918,27 @@ func (x *SubscribeExtend) GetByMs() int64 {
 	return 0
 }
 
+func (x *SubscribeExtend) GetAckId() uint64 {
+	if x != nil {
+		return x.AckId
+	}
+	return 0
+}
+
+func (x *SubscribeExtend) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *SubscribeExtend) GetAttempts() []uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return nil
+}
+
 // AckResult is the response to one Ack or Nack. It is sent once the ack or nack has been committed
 // or has failed.
 type AckResult struct {
@@ -2731,7 +2957,7 @@ type AckResult struct {
 
 func (x *AckResult) Reset() {
 	*x = AckResult{}
-	mi := &file_almanac_v1_events_proto_msgTypes[25]
+	mi := &file_almanac_v1_events_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2743,7 +2969,7 @@ func (x *AckResult) String() string {
 func (*AckResult) ProtoMessage() {}
 
 func (x *AckResult) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[25]
+	mi := &file_almanac_v1_events_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2756,7 +2982,7 @@ func (x *AckResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResult.ProtoReflect.Descriptor instead.
 func (*AckResult) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{25}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *AckResult) GetAckId() uint64 {
@@ -2798,7 +3024,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[26]
+	mi := &file_almanac_v1_events_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2810,7 +3036,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[26]
+	mi := &file_almanac_v1_events_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2823,7 +3049,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{26}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SubscribeResponse) GetResponse() isSubscribeResponse_Response {
@@ -2912,14 +3138,17 @@ type SubscribeOpened struct {
 	AckTimeoutMs uint32 `protobuf:"varint,2,opt,name=ack_timeout_ms,json=ackTimeoutMs,proto3" json:"ack_timeout_ms,omitempty"`
 	// The group's ID. If it differs from the ID on the client's previous stream, the group was
 	// deleted and recreated. In that case, the client must not resend acks from the previous stream.
-	GroupId       uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	GroupId uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	// The cluster supports snoozing, SubscribeOpen.held and responses to SubscribeExtend. That is the
+	// case unless it has an upgrade to finalize.
+	KeepsEvents   bool `protobuf:"varint,4,opt,name=keeps_events,json=keepsEvents,proto3" json:"keeps_events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeOpened) Reset() {
 	*x = SubscribeOpened{}
-	mi := &file_almanac_v1_events_proto_msgTypes[27]
+	mi := &file_almanac_v1_events_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2931,7 +3160,7 @@ func (x *SubscribeOpened) String() string {
 func (*SubscribeOpened) ProtoMessage() {}
 
 func (x *SubscribeOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[27]
+	mi := &file_almanac_v1_events_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2944,7 +3173,7 @@ func (x *SubscribeOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeOpened.ProtoReflect.Descriptor instead.
 func (*SubscribeOpened) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{27}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SubscribeOpened) GetPartitions() uint32 {
@@ -2968,6 +3197,13 @@ func (x *SubscribeOpened) GetGroupId() uint64 {
 	return 0
 }
 
+func (x *SubscribeOpened) GetKeepsEvents() bool {
+	if x != nil {
+		return x.KeepsEvents
+	}
+	return false
+}
+
 // Deliveries is a batch of events that the server sends to a subscriber.
 type Deliveries struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2979,7 +3215,7 @@ type Deliveries struct {
 
 func (x *Deliveries) Reset() {
 	*x = Deliveries{}
-	mi := &file_almanac_v1_events_proto_msgTypes[28]
+	mi := &file_almanac_v1_events_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2991,7 +3227,7 @@ func (x *Deliveries) String() string {
 func (*Deliveries) ProtoMessage() {}
 
 func (x *Deliveries) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[28]
+	mi := &file_almanac_v1_events_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3004,7 +3240,7 @@ func (x *Deliveries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deliveries.ProtoReflect.Descriptor instead.
 func (*Deliveries) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{28}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Deliveries) GetEvents() []*Delivery {
@@ -3042,7 +3278,8 @@ type Delivery struct {
 	DeadlineMs int64 `protobuf:"varint,10,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// Set if the group had already settled the event, and a replay or redrive is delivering it again.
 	Replayed bool `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
-	// Identifies this delivery in a call of Settle. Only Receive sets it.
+	// Identifies this delivery in UpdateDeliveries, in Settle and in a transaction's ack. Only
+	// Receive sets it.
 	Id            string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3050,7 +3287,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_almanac_v1_events_proto_msgTypes[29]
+	mi := &file_almanac_v1_events_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3062,7 +3299,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[29]
+	mi := &file_almanac_v1_events_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3075,7 +3312,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{29}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Delivery) GetPartition() uint32 {
@@ -3172,14 +3409,17 @@ type ReceiveRequest struct {
 	// Maximum number of events to return, up to 1,000; 0 means 1.
 	Max uint32 `protobuf:"varint,3,opt,name=max,proto3" json:"max,omitempty"`
 	// How long to wait for the first event, in milliseconds, up to 60,000. If absent, it is 20,000.
-	WaitMs        *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
+	WaitMs *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
+	// The member's name in lists of running events, at most 128 bytes. By default, the lists show the
+	// client's address.
+	Member        string `protobuf:"bytes,5,opt,name=member,proto3" json:"member,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReceiveRequest) Reset() {
 	*x = ReceiveRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[30]
+	mi := &file_almanac_v1_events_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3431,7 @@ func (x *ReceiveRequest) String() string {
 func (*ReceiveRequest) ProtoMessage() {}
 
 func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[30]
+	mi := &file_almanac_v1_events_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3444,7 @@ func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveRequest.ProtoReflect.Descriptor instead.
 func (*ReceiveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{30}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ReceiveRequest) GetTopic() string {
@@ -3235,6 +3475,13 @@ func (x *ReceiveRequest) GetWaitMs() int64 {
 	return 0
 }
 
+func (x *ReceiveRequest) GetMember() string {
+	if x != nil {
+		return x.Member
+	}
+	return ""
+}
+
 // ReceiveResponse is the response to ReceiveRequest.
 type ReceiveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3246,7 +3493,7 @@ type ReceiveResponse struct {
 
 func (x *ReceiveResponse) Reset() {
 	*x = ReceiveResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[31]
+	mi := &file_almanac_v1_events_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3258,7 +3505,7 @@ func (x *ReceiveResponse) String() string {
 func (*ReceiveResponse) ProtoMessage() {}
 
 func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[31]
+	mi := &file_almanac_v1_events_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3271,12 +3518,196 @@ func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveResponse.ProtoReflect.Descriptor instead.
 func (*ReceiveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{31}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReceiveResponse) GetEvents() []*Delivery {
 	if x != nil {
 		return x.Events
+	}
+	return nil
+}
+
+// UpdateDeliveriesRequest reports on deliveries.
+type UpdateDeliveriesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of the group.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// The updates, at most 10,000.
+	Updates       []*DeliveryUpdate `protobuf:"bytes,3,rep,name=updates,proto3" json:"updates,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateDeliveriesRequest) Reset() {
+	*x = UpdateDeliveriesRequest{}
+	mi := &file_almanac_v1_events_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateDeliveriesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateDeliveriesRequest) ProtoMessage() {}
+
+func (x *UpdateDeliveriesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateDeliveriesRequest.ProtoReflect.Descriptor instead.
+func (*UpdateDeliveriesRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *UpdateDeliveriesRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *UpdateDeliveriesRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *UpdateDeliveriesRequest) GetUpdates() []*DeliveryUpdate {
+	if x != nil {
+		return x.Updates
+	}
+	return nil
+}
+
+// DeliveryUpdate reports on one delivery.
+type DeliveryUpdate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The delivery's ID.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// What to do with the delivery; required.
+	Action DeliveryAction `protobuf:"varint,2,opt,name=action,proto3,enum=almanac.v1.DeliveryAction" json:"action,omitempty"`
+	// A duration in milliseconds, whose meaning depends on the action.
+	DurationMs int64 `protobuf:"varint,3,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`
+	// Why the member failed to process the event, for DELIVERY_ACTION_NACK and
+	// DELIVERY_ACTION_GIVE_UP. The first 1,024 bytes are kept.
+	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeliveryUpdate) Reset() {
+	*x = DeliveryUpdate{}
+	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeliveryUpdate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeliveryUpdate) ProtoMessage() {}
+
+func (x *DeliveryUpdate) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeliveryUpdate.ProtoReflect.Descriptor instead.
+func (*DeliveryUpdate) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *DeliveryUpdate) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *DeliveryUpdate) GetAction() DeliveryAction {
+	if x != nil {
+		return x.Action
+	}
+	return DeliveryAction_DELIVERY_ACTION_UNSPECIFIED
+}
+
+func (x *DeliveryUpdate) GetDurationMs() int64 {
+	if x != nil {
+		return x.DurationMs
+	}
+	return 0
+}
+
+func (x *DeliveryUpdate) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+// UpdateDeliveriesResponse is the response to UpdateDeliveriesRequest.
+type UpdateDeliveriesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One result for each update, in the same order as in the request.
+	Results       []*Settled `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateDeliveriesResponse) Reset() {
+	*x = UpdateDeliveriesResponse{}
+	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateDeliveriesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateDeliveriesResponse) ProtoMessage() {}
+
+func (x *UpdateDeliveriesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateDeliveriesResponse.ProtoReflect.Descriptor instead.
+func (*UpdateDeliveriesResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *UpdateDeliveriesResponse) GetResults() []*Settled {
+	if x != nil {
+		return x.Results
 	}
 	return nil
 }
@@ -3296,7 +3727,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[32]
+	mi := &file_almanac_v1_events_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3308,7 +3739,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[32]
+	mi := &file_almanac_v1_events_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3321,7 +3752,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{32}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SettleRequest) GetTopic() string {
@@ -3362,7 +3793,7 @@ type Settlement struct {
 
 func (x *Settlement) Reset() {
 	*x = Settlement{}
-	mi := &file_almanac_v1_events_proto_msgTypes[33]
+	mi := &file_almanac_v1_events_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3374,7 +3805,7 @@ func (x *Settlement) String() string {
 func (*Settlement) ProtoMessage() {}
 
 func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[33]
+	mi := &file_almanac_v1_events_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3387,7 +3818,7 @@ func (x *Settlement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
 func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{33}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Settlement) GetId() string {
@@ -3422,7 +3853,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	mi := &file_almanac_v1_events_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3434,7 +3865,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	mi := &file_almanac_v1_events_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3447,7 +3878,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{34}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SettleResponse) GetResults() []*Settled {
@@ -3470,7 +3901,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	mi := &file_almanac_v1_events_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3482,7 +3913,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	mi := &file_almanac_v1_events_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3495,7 +3926,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{35}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Settled) GetOutcome() AckOutcome {
@@ -3523,7 +3954,7 @@ type AckResults struct {
 
 func (x *AckResults) Reset() {
 	*x = AckResults{}
-	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	mi := &file_almanac_v1_events_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3535,7 +3966,7 @@ func (x *AckResults) String() string {
 func (*AckResults) ProtoMessage() {}
 
 func (x *AckResults) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	mi := &file_almanac_v1_events_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3548,7 +3979,7 @@ func (x *AckResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResults.ProtoReflect.Descriptor instead.
 func (*AckResults) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{36}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AckResults) GetResults() []*AckResult {
@@ -3577,7 +4008,7 @@ type EventRef struct {
 
 func (x *EventRef) Reset() {
 	*x = EventRef{}
-	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3589,7 +4020,7 @@ func (x *EventRef) String() string {
 func (*EventRef) ProtoMessage() {}
 
 func (x *EventRef) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3602,7 +4033,7 @@ func (x *EventRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRef.ProtoReflect.Descriptor instead.
 func (*EventRef) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{37}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *EventRef) GetPartition() uint32 {
@@ -3667,7 +4098,7 @@ type StoredEvent struct {
 
 func (x *StoredEvent) Reset() {
 	*x = StoredEvent{}
-	mi := &file_almanac_v1_events_proto_msgTypes[38]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3679,7 +4110,7 @@ func (x *StoredEvent) String() string {
 func (*StoredEvent) ProtoMessage() {}
 
 func (x *StoredEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[38]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3692,7 +4123,7 @@ func (x *StoredEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredEvent.ProtoReflect.Descriptor instead.
 func (*StoredEvent) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{38}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *StoredEvent) GetPartition() uint32 {
@@ -3785,7 +4216,7 @@ type EventsGetRequest struct {
 
 func (x *EventsGetRequest) Reset() {
 	*x = EventsGetRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[39]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3797,7 +4228,7 @@ func (x *EventsGetRequest) String() string {
 func (*EventsGetRequest) ProtoMessage() {}
 
 func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[39]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3810,7 +4241,7 @@ func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetRequest.ProtoReflect.Descriptor instead.
 func (*EventsGetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{39}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *EventsGetRequest) GetTopic() string {
@@ -3840,7 +4271,7 @@ type EventsGetResponse struct {
 
 func (x *EventsGetResponse) Reset() {
 	*x = EventsGetResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[40]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3852,7 +4283,7 @@ func (x *EventsGetResponse) String() string {
 func (*EventsGetResponse) ProtoMessage() {}
 
 func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[40]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3865,7 +4296,7 @@ func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetResponse.ProtoReflect.Descriptor instead.
 func (*EventsGetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{40}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *EventsGetResponse) GetEvent() *StoredEvent {
@@ -3906,7 +4337,7 @@ type EventGroup struct {
 
 func (x *EventGroup) Reset() {
 	*x = EventGroup{}
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3918,7 +4349,7 @@ func (x *EventGroup) String() string {
 func (*EventGroup) ProtoMessage() {}
 
 func (x *EventGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3931,7 +4362,7 @@ func (x *EventGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventGroup.ProtoReflect.Descriptor instead.
 func (*EventGroup) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *EventGroup) GetGroup() string {
@@ -3998,7 +4429,7 @@ type EventFilter struct {
 
 func (x *EventFilter) Reset() {
 	*x = EventFilter{}
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4010,7 +4441,7 @@ func (x *EventFilter) String() string {
 func (*EventFilter) ProtoMessage() {}
 
 func (x *EventFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4023,7 +4454,7 @@ func (x *EventFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventFilter.ProtoReflect.Descriptor instead.
 func (*EventFilter) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *EventFilter) GetStates() EventStates {
@@ -4086,7 +4517,7 @@ type EventsListRequest struct {
 
 func (x *EventsListRequest) Reset() {
 	*x = EventsListRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4098,7 +4529,7 @@ func (x *EventsListRequest) String() string {
 func (*EventsListRequest) ProtoMessage() {}
 
 func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4111,7 +4542,7 @@ func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListRequest.ProtoReflect.Descriptor instead.
 func (*EventsListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *EventsListRequest) GetTopic() string {
@@ -4158,7 +4589,7 @@ type EventsListResponse struct {
 
 func (x *EventsListResponse) Reset() {
 	*x = EventsListResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4601,7 @@ func (x *EventsListResponse) String() string {
 func (*EventsListResponse) ProtoMessage() {}
 
 func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4614,7 @@ func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListResponse.ProtoReflect.Descriptor instead.
 func (*EventsListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EventsListResponse) GetEvents() []*StoredEvent {
@@ -4224,7 +4655,7 @@ type EventsCancelRequest struct {
 
 func (x *EventsCancelRequest) Reset() {
 	*x = EventsCancelRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4236,7 +4667,7 @@ func (x *EventsCancelRequest) String() string {
 func (*EventsCancelRequest) ProtoMessage() {}
 
 func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4249,7 +4680,7 @@ func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *EventsCancelRequest) GetTopic() string {
@@ -4284,7 +4715,7 @@ type EventsCancelResponse struct {
 
 func (x *EventsCancelResponse) Reset() {
 	*x = EventsCancelResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4296,7 +4727,7 @@ func (x *EventsCancelResponse) String() string {
 func (*EventsCancelResponse) ProtoMessage() {}
 
 func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4309,7 +4740,7 @@ func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *EventsCancelResponse) GetResults() []*EventChange {
@@ -4335,7 +4766,7 @@ type EventChange struct {
 
 func (x *EventChange) Reset() {
 	*x = EventChange{}
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4347,7 +4778,7 @@ func (x *EventChange) String() string {
 func (*EventChange) ProtoMessage() {}
 
 func (x *EventChange) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4360,7 +4791,7 @@ func (x *EventChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventChange.ProtoReflect.Descriptor instead.
 func (*EventChange) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *EventChange) GetAnswer() EventAnswer {
@@ -4407,7 +4838,7 @@ type EventsRescheduleRequest struct {
 
 func (x *EventsRescheduleRequest) Reset() {
 	*x = EventsRescheduleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4419,7 +4850,7 @@ func (x *EventsRescheduleRequest) String() string {
 func (*EventsRescheduleRequest) ProtoMessage() {}
 
 func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4432,7 +4863,7 @@ func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleRequest.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *EventsRescheduleRequest) GetTopic() string {
@@ -4488,7 +4919,7 @@ type EventsRescheduleResponse struct {
 
 func (x *EventsRescheduleResponse) Reset() {
 	*x = EventsRescheduleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4500,7 +4931,7 @@ func (x *EventsRescheduleResponse) String() string {
 func (*EventsRescheduleResponse) ProtoMessage() {}
 
 func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4513,7 +4944,7 @@ func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleResponse.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *EventsRescheduleResponse) GetResult() *EventChange {
@@ -4550,7 +4981,7 @@ type EventsCountRequest struct {
 
 func (x *EventsCountRequest) Reset() {
 	*x = EventsCountRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4562,7 +4993,7 @@ func (x *EventsCountRequest) String() string {
 func (*EventsCountRequest) ProtoMessage() {}
 
 func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4575,7 +5006,7 @@ func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountRequest.ProtoReflect.Descriptor instead.
 func (*EventsCountRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EventsCountRequest) GetTopic() string {
@@ -4639,7 +5070,7 @@ type EventsCountResponse struct {
 
 func (x *EventsCountResponse) Reset() {
 	*x = EventsCountResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4651,7 +5082,7 @@ func (x *EventsCountResponse) String() string {
 func (*EventsCountResponse) ProtoMessage() {}
 
 func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4664,7 +5095,7 @@ func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountResponse.ProtoReflect.Descriptor instead.
 func (*EventsCountResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *EventsCountResponse) GetCounts() []*EventCount {
@@ -4697,7 +5128,7 @@ type EventCount struct {
 
 func (x *EventCount) Reset() {
 	*x = EventCount{}
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4709,7 +5140,7 @@ func (x *EventCount) String() string {
 func (*EventCount) ProtoMessage() {}
 
 func (x *EventCount) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4722,7 +5153,7 @@ func (x *EventCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventCount.ProtoReflect.Descriptor instead.
 func (*EventCount) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *EventCount) GetStartMs() int64 {
@@ -4788,7 +5219,7 @@ type EventsCancelWhereRequest struct {
 
 func (x *EventsCancelWhereRequest) Reset() {
 	*x = EventsCancelWhereRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4800,7 +5231,7 @@ func (x *EventsCancelWhereRequest) String() string {
 func (*EventsCancelWhereRequest) ProtoMessage() {}
 
 func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4813,7 +5244,7 @@ func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *EventsCancelWhereRequest) GetTopic() string {
@@ -4870,7 +5301,7 @@ type EventsCancelWhereResponse struct {
 
 func (x *EventsCancelWhereResponse) Reset() {
 	*x = EventsCancelWhereResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4882,7 +5313,7 @@ func (x *EventsCancelWhereResponse) String() string {
 func (*EventsCancelWhereResponse) ProtoMessage() {}
 
 func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4895,7 +5326,7 @@ func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EventsCancelWhereResponse) GetCancelled() uint64 {
@@ -4966,7 +5397,7 @@ type EventsReplayRequest struct {
 
 func (x *EventsReplayRequest) Reset() {
 	*x = EventsReplayRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4978,7 +5409,7 @@ func (x *EventsReplayRequest) String() string {
 func (*EventsReplayRequest) ProtoMessage() {}
 
 func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4991,7 +5422,7 @@ func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayRequest.ProtoReflect.Descriptor instead.
 func (*EventsReplayRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *EventsReplayRequest) GetTopic() string {
@@ -5083,7 +5514,7 @@ type EventsReplayResponse struct {
 
 func (x *EventsReplayResponse) Reset() {
 	*x = EventsReplayResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5095,7 +5526,7 @@ func (x *EventsReplayResponse) String() string {
 func (*EventsReplayResponse) ProtoMessage() {}
 
 func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5108,7 +5539,7 @@ func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayResponse.ProtoReflect.Descriptor instead.
 func (*EventsReplayResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EventsReplayResponse) GetEvents() []*StoredEvent {
@@ -5300,7 +5731,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x04acks\x18\x03 \x01(\v2\x19.almanac.v1.SubscribeAcksH\x00R\x04acks\x122\n" +
 	"\x05nacks\x18\x04 \x01(\v2\x1a.almanac.v1.SubscribeNacksH\x00R\x05nacks\x125\n" +
 	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extendB\t\n" +
-	"\arequest\"\xff\x01\n" +
+	"\arequest\"\xff\x02\n" +
 	"\rSubscribeOpen\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +
@@ -5309,7 +5740,21 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\vtells_taken\x18\x05 \x01(\bR\n" +
 	"tellsTaken\x12/\n" +
 	"\x06policy\x18\x06 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12)\n" +
-	"\x04mode\x18\a \x01(\x0e2\x15.almanac.v1.GroupModeR\x04mode\"A\n" +
+	"\x04mode\x18\a \x01(\x0e2\x15.almanac.v1.GroupModeR\x04mode\x12\x16\n" +
+	"\x06member\x18\b \x01(\tR\x06member\x12\x1b\n" +
+	"\tmember_id\x18\t \x01(\x04R\bmemberId\x12\x1e\n" +
+	"\n" +
+	"reconnects\x18\n" +
+	" \x01(\rR\n" +
+	"reconnects\x12)\n" +
+	"\x04held\x18\v \x03(\v2\x15.almanac.v1.HeldEventR\x04held\"\x95\x01\n" +
+	"\tHeldEvent\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
+	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x03 \x01(\x04R\n" +
+	"generation\x12\x18\n" +
+	"\aattempt\x18\x04 \x01(\rR\aattempt\"A\n" +
 	"\x0fSubscribeCredit\x12\x18\n" +
 	"\acredits\x18\x01 \x01(\rR\acredits\x12\x14\n" +
 	"\x05taken\x18\x02 \x01(\x04R\x05taken\"4\n" +
@@ -5325,7 +5770,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x03(\rR\battempts\x12)\n" +
 	"\x05up_to\x18\x06 \x01(\v2\x14.almanac.v1.PositionR\x04upTo\"8\n" +
 	"\x0eSubscribeNacks\x12&\n" +
-	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\xf5\x01\n" +
+	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\x8d\x02\n" +
 	"\x04Nack\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1e\n" +
@@ -5336,11 +5781,17 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x03(\rR\battempts\x12\x19\n" +
 	"\bdelay_ms\x18\x06 \x01(\x03R\adelayMs\x12\x17\n" +
 	"\agive_up\x18\a \x01(\bR\x06giveUp\x12\x14\n" +
-	"\x05error\x18\b \x01(\tR\x05error\"x\n" +
+	"\x05error\x18\b \x01(\tR\x05error\x12\x16\n" +
+	"\x06snooze\x18\t \x01(\bR\x06snooze\"\xcb\x01\n" +
 	"\x0fSubscribeExtend\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x122\n" +
 	"\tpositions\x18\x02 \x03(\v2\x14.almanac.v1.PositionR\tpositions\x12\x13\n" +
-	"\x05by_ms\x18\x03 \x01(\x03R\x04byMs\"\x7f\n" +
+	"\x05by_ms\x18\x03 \x01(\x03R\x04byMs\x12\x15\n" +
+	"\x06ack_id\x18\x04 \x01(\x04R\x05ackId\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x05 \x01(\x04R\n" +
+	"generation\x12\x1a\n" +
+	"\battempts\x18\x06 \x03(\rR\battempts\"\x7f\n" +
 	"\tAckResult\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x122\n" +
 	"\boutcomes\x18\x02 \x03(\x0e2\x16.almanac.v1.AckOutcomeR\boutcomes\x12'\n" +
@@ -5354,13 +5805,14 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"ackResults\x12+\n" +
 	"\x06notice\x18\x04 \x01(\v2\x11.almanac.v1.ErrorH\x00R\x06noticeB\n" +
 	"\n" +
-	"\bresponse\"r\n" +
+	"\bresponse\"\x95\x01\n" +
 	"\x0fSubscribeOpened\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
 	"partitions\x12$\n" +
 	"\x0eack_timeout_ms\x18\x02 \x01(\rR\fackTimeoutMs\x12\x19\n" +
-	"\bgroup_id\x18\x03 \x01(\x04R\agroupId\":\n" +
+	"\bgroup_id\x18\x03 \x01(\x04R\agroupId\x12!\n" +
+	"\fkeeps_events\x18\x04 \x01(\bR\vkeepsEvents\":\n" +
 	"\n" +
 	"Deliveries\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"\x87\x03\n" +
@@ -5381,16 +5833,29 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	" \x01(\x03R\n" +
 	"deadlineMs\x12\x1a\n" +
 	"\breplayed\x18\v \x01(\bR\breplayed\x12\x0e\n" +
-	"\x02id\x18\f \x01(\tR\x02id\"x\n" +
+	"\x02id\x18\f \x01(\tR\x02id\"\x90\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +
 	"\x03max\x18\x03 \x01(\rR\x03max\x12\x1c\n" +
-	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01B\n" +
+	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12\x16\n" +
+	"\x06member\x18\x05 \x01(\tR\x06memberB\n" +
 	"\n" +
 	"\b_wait_ms\"?\n" +
 	"\x0fReceiveResponse\x12,\n" +
-	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"u\n" +
+	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"{\n" +
+	"\x17UpdateDeliveriesRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x124\n" +
+	"\aupdates\x18\x03 \x03(\v2\x1a.almanac.v1.DeliveryUpdateR\aupdates\"\x8b\x01\n" +
+	"\x0eDeliveryUpdate\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x122\n" +
+	"\x06action\x18\x02 \x01(\x0e2\x1a.almanac.v1.DeliveryActionR\x06action\x12\x1f\n" +
+	"\vduration_ms\x18\x03 \x01(\x03R\n" +
+	"durationMs\x12\x14\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\"I\n" +
+	"\x18UpdateDeliveriesResponse\x12-\n" +
+	"\aresults\x18\x01 \x03(\v2\x13.almanac.v1.SettledR\aresults\"u\n" +
 	"\rSettleRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x128\n" +
@@ -5542,7 +6007,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\tStartRule\x12\x1a\n" +
 	"\x16START_RULE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13START_RULE_EARLIEST\x10\x01\x12\x15\n" +
-	"\x11START_RULE_LATEST\x10\x02*\xd9\x01\n" +
+	"\x11START_RULE_LATEST\x10\x02*\xf3\x01\n" +
 	"\n" +
 	"AckOutcome\x12\x1b\n" +
 	"\x17ACK_OUTCOME_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -5552,7 +6017,16 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x17ACK_OUTCOME_WINDOW_FULL\x10\x04\x12\x17\n" +
 	"\x13ACK_OUTCOME_EXPIRED\x10\x05\x12\x18\n" +
 	"\x14ACK_OUTCOME_RETRYING\x10\x06\x12\x14\n" +
-	"\x10ACK_OUTCOME_DEAD\x10\a*\x8b\x01\n" +
+	"\x10ACK_OUTCOME_DEAD\x10\a\x12\x18\n" +
+	"\x14ACK_OUTCOME_EXTENDED\x10\b*\xd6\x01\n" +
+	"\x0eDeliveryAction\x12\x1f\n" +
+	"\x1bDELIVERY_ACTION_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13DELIVERY_ACTION_ACK\x10\x01\x12\x18\n" +
+	"\x14DELIVERY_ACTION_NACK\x10\x02\x12\x1b\n" +
+	"\x17DELIVERY_ACTION_GIVE_UP\x10\x03\x12\x1a\n" +
+	"\x16DELIVERY_ACTION_SNOOZE\x10\x04\x12\x1b\n" +
+	"\x17DELIVERY_ACTION_RELEASE\x10\x05\x12\x1a\n" +
+	"\x16DELIVERY_ACTION_EXTEND\x10\x06*\x8b\x01\n" +
 	"\n" +
 	"EventState\x12\x1b\n" +
 	"\x17EVENT_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -5585,7 +6059,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x16EVENT_STEP_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11EVENT_STEP_MINUTE\x10\x01\x12\x13\n" +
 	"\x0fEVENT_STEP_HOUR\x10\x02\x12\x12\n" +
-	"\x0eEVENT_STEP_DAY\x10\x032\xd9\t\n" +
+	"\x0eEVENT_STEP_DAY\x10\x032\xb8\n" +
+	"\n" +
 	"\x06Events\x12N\n" +
 	"\vCreateTopic\x12\x1e.almanac.v1.CreateTopicRequest\x1a\x1f.almanac.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -5604,7 +6079,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"Reschedule\x12#.almanac.v1.EventsRescheduleRequest\x1a$.almanac.v1.EventsRescheduleResponse\x12M\n" +
 	"\x06Replay\x12\x1f.almanac.v1.EventsReplayRequest\x1a .almanac.v1.EventsReplayResponse0\x01\x12L\n" +
 	"\tSubscribe\x12\x1c.almanac.v1.SubscribeRequest\x1a\x1d.almanac.v1.SubscribeResponse(\x010\x01\x12B\n" +
-	"\aReceive\x12\x1a.almanac.v1.ReceiveRequest\x1a\x1b.almanac.v1.ReceiveResponse\x12?\n" +
+	"\aReceive\x12\x1a.almanac.v1.ReceiveRequest\x1a\x1b.almanac.v1.ReceiveResponse\x12]\n" +
+	"\x10UpdateDeliveries\x12#.almanac.v1.UpdateDeliveriesRequest\x1a$.almanac.v1.UpdateDeliveriesResponse\x12?\n" +
 	"\x06Settle\x12\x19.almanac.v1.SettleRequest\x1a\x1a.almanac.v1.SettleResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
@@ -5619,189 +6095,201 @@ func file_almanac_v1_events_proto_rawDescGZIP() []byte {
 	return file_almanac_v1_events_proto_rawDescData
 }
 
-var file_almanac_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_almanac_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
+var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
 var file_almanac_v1_events_proto_goTypes = []any{
 	(PublishOutcome)(0),               // 0: almanac.v1.PublishOutcome
 	(StartRule)(0),                    // 1: almanac.v1.StartRule
 	(AckOutcome)(0),                   // 2: almanac.v1.AckOutcome
-	(EventState)(0),                   // 3: almanac.v1.EventState
-	(EventStanding)(0),                // 4: almanac.v1.EventStanding
-	(EventStates)(0),                  // 5: almanac.v1.EventStates
-	(EventAnswer)(0),                  // 6: almanac.v1.EventAnswer
-	(EventStep)(0),                    // 7: almanac.v1.EventStep
-	(*Topic)(nil),                     // 8: almanac.v1.Topic
-	(*CreateTopicRequest)(nil),        // 9: almanac.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),       // 10: almanac.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),         // 11: almanac.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),        // 12: almanac.v1.ListTopicsResponse
-	(*DescribeTopicRequest)(nil),      // 13: almanac.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),     // 14: almanac.v1.DescribeTopicResponse
-	(*AlterTopicRequest)(nil),         // 15: almanac.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),        // 16: almanac.v1.AlterTopicResponse
-	(*DeleteTopicRequest)(nil),        // 17: almanac.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 18: almanac.v1.DeleteTopicResponse
-	(*Position)(nil),                  // 19: almanac.v1.Position
-	(*Header)(nil),                    // 20: almanac.v1.Header
-	(*NewEvent)(nil),                  // 21: almanac.v1.NewEvent
-	(*PublishRequest)(nil),            // 22: almanac.v1.PublishRequest
-	(*PublishResponse)(nil),           // 23: almanac.v1.PublishResponse
-	(*Published)(nil),                 // 24: almanac.v1.Published
-	(*SubscribeRequest)(nil),          // 25: almanac.v1.SubscribeRequest
-	(*SubscribeOpen)(nil),             // 26: almanac.v1.SubscribeOpen
-	(*SubscribeCredit)(nil),           // 27: almanac.v1.SubscribeCredit
-	(*SubscribeAcks)(nil),             // 28: almanac.v1.SubscribeAcks
-	(*Ack)(nil),                       // 29: almanac.v1.Ack
-	(*SubscribeNacks)(nil),            // 30: almanac.v1.SubscribeNacks
-	(*Nack)(nil),                      // 31: almanac.v1.Nack
-	(*SubscribeExtend)(nil),           // 32: almanac.v1.SubscribeExtend
-	(*AckResult)(nil),                 // 33: almanac.v1.AckResult
-	(*SubscribeResponse)(nil),         // 34: almanac.v1.SubscribeResponse
-	(*SubscribeOpened)(nil),           // 35: almanac.v1.SubscribeOpened
-	(*Deliveries)(nil),                // 36: almanac.v1.Deliveries
-	(*Delivery)(nil),                  // 37: almanac.v1.Delivery
-	(*ReceiveRequest)(nil),            // 38: almanac.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),           // 39: almanac.v1.ReceiveResponse
-	(*SettleRequest)(nil),             // 40: almanac.v1.SettleRequest
-	(*Settlement)(nil),                // 41: almanac.v1.Settlement
-	(*SettleResponse)(nil),            // 42: almanac.v1.SettleResponse
-	(*Settled)(nil),                   // 43: almanac.v1.Settled
-	(*AckResults)(nil),                // 44: almanac.v1.AckResults
-	(*EventRef)(nil),                  // 45: almanac.v1.EventRef
-	(*StoredEvent)(nil),               // 46: almanac.v1.StoredEvent
-	(*EventsGetRequest)(nil),          // 47: almanac.v1.EventsGetRequest
-	(*EventsGetResponse)(nil),         // 48: almanac.v1.EventsGetResponse
-	(*EventGroup)(nil),                // 49: almanac.v1.EventGroup
-	(*EventFilter)(nil),               // 50: almanac.v1.EventFilter
-	(*EventsListRequest)(nil),         // 51: almanac.v1.EventsListRequest
-	(*EventsListResponse)(nil),        // 52: almanac.v1.EventsListResponse
-	(*EventsCancelRequest)(nil),       // 53: almanac.v1.EventsCancelRequest
-	(*EventsCancelResponse)(nil),      // 54: almanac.v1.EventsCancelResponse
-	(*EventChange)(nil),               // 55: almanac.v1.EventChange
-	(*EventsRescheduleRequest)(nil),   // 56: almanac.v1.EventsRescheduleRequest
-	(*EventsRescheduleResponse)(nil),  // 57: almanac.v1.EventsRescheduleResponse
-	(*EventsCountRequest)(nil),        // 58: almanac.v1.EventsCountRequest
-	(*EventsCountResponse)(nil),       // 59: almanac.v1.EventsCountResponse
-	(*EventCount)(nil),                // 60: almanac.v1.EventCount
-	(*EventsCancelWhereRequest)(nil),  // 61: almanac.v1.EventsCancelWhereRequest
-	(*EventsCancelWhereResponse)(nil), // 62: almanac.v1.EventsCancelWhereResponse
-	(*EventsReplayRequest)(nil),       // 63: almanac.v1.EventsReplayRequest
-	(*EventsReplayResponse)(nil),      // 64: almanac.v1.EventsReplayResponse
-	(*Guard)(nil),                     // 65: almanac.v1.Guard
-	(*RequestId)(nil),                 // 66: almanac.v1.RequestId
-	(*Error)(nil),                     // 67: almanac.v1.Error
-	(*GroupPolicy)(nil),               // 68: almanac.v1.GroupPolicy
-	(GroupMode)(0),                    // 69: almanac.v1.GroupMode
+	(DeliveryAction)(0),               // 3: almanac.v1.DeliveryAction
+	(EventState)(0),                   // 4: almanac.v1.EventState
+	(EventStanding)(0),                // 5: almanac.v1.EventStanding
+	(EventStates)(0),                  // 6: almanac.v1.EventStates
+	(EventAnswer)(0),                  // 7: almanac.v1.EventAnswer
+	(EventStep)(0),                    // 8: almanac.v1.EventStep
+	(*Topic)(nil),                     // 9: almanac.v1.Topic
+	(*CreateTopicRequest)(nil),        // 10: almanac.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),       // 11: almanac.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),         // 12: almanac.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),        // 13: almanac.v1.ListTopicsResponse
+	(*DescribeTopicRequest)(nil),      // 14: almanac.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),     // 15: almanac.v1.DescribeTopicResponse
+	(*AlterTopicRequest)(nil),         // 16: almanac.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),        // 17: almanac.v1.AlterTopicResponse
+	(*DeleteTopicRequest)(nil),        // 18: almanac.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 19: almanac.v1.DeleteTopicResponse
+	(*Position)(nil),                  // 20: almanac.v1.Position
+	(*Header)(nil),                    // 21: almanac.v1.Header
+	(*NewEvent)(nil),                  // 22: almanac.v1.NewEvent
+	(*PublishRequest)(nil),            // 23: almanac.v1.PublishRequest
+	(*PublishResponse)(nil),           // 24: almanac.v1.PublishResponse
+	(*Published)(nil),                 // 25: almanac.v1.Published
+	(*SubscribeRequest)(nil),          // 26: almanac.v1.SubscribeRequest
+	(*SubscribeOpen)(nil),             // 27: almanac.v1.SubscribeOpen
+	(*HeldEvent)(nil),                 // 28: almanac.v1.HeldEvent
+	(*SubscribeCredit)(nil),           // 29: almanac.v1.SubscribeCredit
+	(*SubscribeAcks)(nil),             // 30: almanac.v1.SubscribeAcks
+	(*Ack)(nil),                       // 31: almanac.v1.Ack
+	(*SubscribeNacks)(nil),            // 32: almanac.v1.SubscribeNacks
+	(*Nack)(nil),                      // 33: almanac.v1.Nack
+	(*SubscribeExtend)(nil),           // 34: almanac.v1.SubscribeExtend
+	(*AckResult)(nil),                 // 35: almanac.v1.AckResult
+	(*SubscribeResponse)(nil),         // 36: almanac.v1.SubscribeResponse
+	(*SubscribeOpened)(nil),           // 37: almanac.v1.SubscribeOpened
+	(*Deliveries)(nil),                // 38: almanac.v1.Deliveries
+	(*Delivery)(nil),                  // 39: almanac.v1.Delivery
+	(*ReceiveRequest)(nil),            // 40: almanac.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),           // 41: almanac.v1.ReceiveResponse
+	(*UpdateDeliveriesRequest)(nil),   // 42: almanac.v1.UpdateDeliveriesRequest
+	(*DeliveryUpdate)(nil),            // 43: almanac.v1.DeliveryUpdate
+	(*UpdateDeliveriesResponse)(nil),  // 44: almanac.v1.UpdateDeliveriesResponse
+	(*SettleRequest)(nil),             // 45: almanac.v1.SettleRequest
+	(*Settlement)(nil),                // 46: almanac.v1.Settlement
+	(*SettleResponse)(nil),            // 47: almanac.v1.SettleResponse
+	(*Settled)(nil),                   // 48: almanac.v1.Settled
+	(*AckResults)(nil),                // 49: almanac.v1.AckResults
+	(*EventRef)(nil),                  // 50: almanac.v1.EventRef
+	(*StoredEvent)(nil),               // 51: almanac.v1.StoredEvent
+	(*EventsGetRequest)(nil),          // 52: almanac.v1.EventsGetRequest
+	(*EventsGetResponse)(nil),         // 53: almanac.v1.EventsGetResponse
+	(*EventGroup)(nil),                // 54: almanac.v1.EventGroup
+	(*EventFilter)(nil),               // 55: almanac.v1.EventFilter
+	(*EventsListRequest)(nil),         // 56: almanac.v1.EventsListRequest
+	(*EventsListResponse)(nil),        // 57: almanac.v1.EventsListResponse
+	(*EventsCancelRequest)(nil),       // 58: almanac.v1.EventsCancelRequest
+	(*EventsCancelResponse)(nil),      // 59: almanac.v1.EventsCancelResponse
+	(*EventChange)(nil),               // 60: almanac.v1.EventChange
+	(*EventsRescheduleRequest)(nil),   // 61: almanac.v1.EventsRescheduleRequest
+	(*EventsRescheduleResponse)(nil),  // 62: almanac.v1.EventsRescheduleResponse
+	(*EventsCountRequest)(nil),        // 63: almanac.v1.EventsCountRequest
+	(*EventsCountResponse)(nil),       // 64: almanac.v1.EventsCountResponse
+	(*EventCount)(nil),                // 65: almanac.v1.EventCount
+	(*EventsCancelWhereRequest)(nil),  // 66: almanac.v1.EventsCancelWhereRequest
+	(*EventsCancelWhereResponse)(nil), // 67: almanac.v1.EventsCancelWhereResponse
+	(*EventsReplayRequest)(nil),       // 68: almanac.v1.EventsReplayRequest
+	(*EventsReplayResponse)(nil),      // 69: almanac.v1.EventsReplayResponse
+	(*Guard)(nil),                     // 70: almanac.v1.Guard
+	(*RequestId)(nil),                 // 71: almanac.v1.RequestId
+	(*Error)(nil),                     // 72: almanac.v1.Error
+	(*GroupPolicy)(nil),               // 73: almanac.v1.GroupPolicy
+	(GroupMode)(0),                    // 74: almanac.v1.GroupMode
 }
 var file_almanac_v1_events_proto_depIdxs = []int32{
-	8,  // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
-	8,  // 1: almanac.v1.ListTopicsResponse.topics:type_name -> almanac.v1.Topic
-	8,  // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
-	8,  // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
-	20, // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
-	65, // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
-	21, // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
-	66, // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
-	24, // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
-	19, // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
-	67, // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
+	9,  // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
+	9,  // 1: almanac.v1.ListTopicsResponse.topics:type_name -> almanac.v1.Topic
+	9,  // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
+	9,  // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
+	21, // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
+	70, // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
+	22, // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
+	71, // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
+	25, // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
+	20, // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
+	72, // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
 	0,  // 11: almanac.v1.Published.outcome:type_name -> almanac.v1.PublishOutcome
-	19, // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
-	26, // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
-	27, // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
-	28, // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
-	30, // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
-	32, // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
+	20, // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
+	27, // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
+	29, // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
+	30, // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
+	32, // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
+	34, // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
 	1,  // 18: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
-	68, // 19: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
-	69, // 20: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
-	29, // 21: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
-	19, // 22: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
-	19, // 23: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
-	31, // 24: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
-	19, // 25: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
-	19, // 26: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
-	2,  // 27: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
-	67, // 28: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
-	35, // 29: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
-	36, // 30: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
-	44, // 31: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
-	67, // 32: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
-	37, // 33: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
-	19, // 34: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
-	20, // 35: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
-	37, // 36: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
-	41, // 37: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
-	43, // 38: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
-	2,  // 39: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
-	67, // 40: almanac.v1.Settled.error:type_name -> almanac.v1.Error
-	33, // 41: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
-	19, // 42: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
-	19, // 43: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
-	19, // 44: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
-	3,  // 45: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
-	20, // 46: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
-	65, // 47: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
-	45, // 48: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
-	46, // 49: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
-	49, // 50: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
-	4,  // 51: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
-	5,  // 52: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
-	20, // 53: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
-	50, // 54: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
-	46, // 55: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
-	45, // 56: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
-	66, // 57: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
-	55, // 58: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
-	6,  // 59: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
-	19, // 60: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
-	45, // 61: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
-	66, // 62: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
-	55, // 63: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
-	50, // 64: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
-	7,  // 65: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
-	60, // 66: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
-	50, // 67: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
-	50, // 68: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
-	19, // 69: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
-	46, // 70: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
-	9,  // 71: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
-	11, // 72: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
-	13, // 73: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
-	15, // 74: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
-	17, // 75: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
-	22, // 76: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
-	47, // 77: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
-	51, // 78: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
-	58, // 79: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
-	53, // 80: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
-	61, // 81: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
-	56, // 82: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
-	63, // 83: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
-	25, // 84: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
-	38, // 85: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
-	40, // 86: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
-	10, // 87: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
-	12, // 88: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
-	14, // 89: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
-	16, // 90: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
-	18, // 91: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
-	23, // 92: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
-	48, // 93: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
-	52, // 94: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
-	59, // 95: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
-	54, // 96: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
-	62, // 97: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
-	57, // 98: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
-	64, // 99: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
-	34, // 100: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
-	39, // 101: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
-	42, // 102: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
-	87, // [87:103] is the sub-list for method output_type
-	71, // [71:87] is the sub-list for method input_type
-	71, // [71:71] is the sub-list for extension type_name
-	71, // [71:71] is the sub-list for extension extendee
-	0,  // [0:71] is the sub-list for field type_name
+	73, // 19: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
+	74, // 20: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
+	28, // 21: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
+	20, // 22: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
+	31, // 23: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
+	20, // 24: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
+	20, // 25: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
+	33, // 26: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
+	20, // 27: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
+	20, // 28: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
+	2,  // 29: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
+	72, // 30: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
+	37, // 31: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
+	38, // 32: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
+	49, // 33: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
+	72, // 34: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
+	39, // 35: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
+	20, // 36: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
+	21, // 37: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
+	39, // 38: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
+	43, // 39: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
+	3,  // 40: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
+	48, // 41: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
+	46, // 42: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
+	48, // 43: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
+	2,  // 44: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
+	72, // 45: almanac.v1.Settled.error:type_name -> almanac.v1.Error
+	35, // 46: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
+	20, // 47: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
+	20, // 48: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
+	20, // 49: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
+	4,  // 50: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
+	21, // 51: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
+	70, // 52: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
+	50, // 53: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
+	51, // 54: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
+	54, // 55: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
+	5,  // 56: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
+	6,  // 57: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
+	21, // 58: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
+	55, // 59: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
+	51, // 60: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
+	50, // 61: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
+	71, // 62: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
+	60, // 63: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
+	7,  // 64: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
+	20, // 65: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
+	50, // 66: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
+	71, // 67: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
+	60, // 68: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
+	55, // 69: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
+	8,  // 70: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
+	65, // 71: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
+	55, // 72: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
+	55, // 73: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
+	20, // 74: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
+	51, // 75: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
+	10, // 76: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
+	12, // 77: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
+	14, // 78: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
+	16, // 79: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
+	18, // 80: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
+	23, // 81: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
+	52, // 82: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
+	56, // 83: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
+	63, // 84: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
+	58, // 85: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
+	66, // 86: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
+	61, // 87: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
+	68, // 88: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
+	26, // 89: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
+	40, // 90: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
+	42, // 91: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
+	45, // 92: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
+	11, // 93: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
+	13, // 94: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
+	15, // 95: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
+	17, // 96: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
+	19, // 97: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
+	24, // 98: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
+	53, // 99: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
+	57, // 100: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
+	64, // 101: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
+	59, // 102: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
+	67, // 103: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
+	62, // 104: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
+	69, // 105: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
+	36, // 106: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
+	41, // 107: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
+	44, // 108: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
+	47, // 109: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
+	93, // [93:110] is the sub-list for method output_type
+	76, // [76:93] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_events_proto_init() }
@@ -5824,23 +6312,23 @@ func file_almanac_v1_events_proto_init() {
 		(*SubscribeRequest_Nacks)(nil),
 		(*SubscribeRequest_Extend)(nil),
 	}
-	file_almanac_v1_events_proto_msgTypes[26].OneofWrappers = []any{
+	file_almanac_v1_events_proto_msgTypes[27].OneofWrappers = []any{
 		(*SubscribeResponse_Opened)(nil),
 		(*SubscribeResponse_Deliveries)(nil),
 		(*SubscribeResponse_AckResults)(nil),
 		(*SubscribeResponse_Notice)(nil),
 	}
-	file_almanac_v1_events_proto_msgTypes[30].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[33].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[48].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[55].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[31].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[37].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[52].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[59].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_events_proto_rawDesc), len(file_almanac_v1_events_proto_rawDesc)),
-			NumEnums:      8,
-			NumMessages:   57,
+			NumEnums:      9,
+			NumMessages:   61,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

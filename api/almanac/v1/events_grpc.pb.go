@@ -19,22 +19,23 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Events_CreateTopic_FullMethodName   = "/almanac.v1.Events/CreateTopic"
-	Events_ListTopics_FullMethodName    = "/almanac.v1.Events/ListTopics"
-	Events_DescribeTopic_FullMethodName = "/almanac.v1.Events/DescribeTopic"
-	Events_AlterTopic_FullMethodName    = "/almanac.v1.Events/AlterTopic"
-	Events_DeleteTopic_FullMethodName   = "/almanac.v1.Events/DeleteTopic"
-	Events_Publish_FullMethodName       = "/almanac.v1.Events/Publish"
-	Events_Get_FullMethodName           = "/almanac.v1.Events/Get"
-	Events_List_FullMethodName          = "/almanac.v1.Events/List"
-	Events_Count_FullMethodName         = "/almanac.v1.Events/Count"
-	Events_Cancel_FullMethodName        = "/almanac.v1.Events/Cancel"
-	Events_CancelWhere_FullMethodName   = "/almanac.v1.Events/CancelWhere"
-	Events_Reschedule_FullMethodName    = "/almanac.v1.Events/Reschedule"
-	Events_Replay_FullMethodName        = "/almanac.v1.Events/Replay"
-	Events_Subscribe_FullMethodName     = "/almanac.v1.Events/Subscribe"
-	Events_Receive_FullMethodName       = "/almanac.v1.Events/Receive"
-	Events_Settle_FullMethodName        = "/almanac.v1.Events/Settle"
+	Events_CreateTopic_FullMethodName      = "/almanac.v1.Events/CreateTopic"
+	Events_ListTopics_FullMethodName       = "/almanac.v1.Events/ListTopics"
+	Events_DescribeTopic_FullMethodName    = "/almanac.v1.Events/DescribeTopic"
+	Events_AlterTopic_FullMethodName       = "/almanac.v1.Events/AlterTopic"
+	Events_DeleteTopic_FullMethodName      = "/almanac.v1.Events/DeleteTopic"
+	Events_Publish_FullMethodName          = "/almanac.v1.Events/Publish"
+	Events_Get_FullMethodName              = "/almanac.v1.Events/Get"
+	Events_List_FullMethodName             = "/almanac.v1.Events/List"
+	Events_Count_FullMethodName            = "/almanac.v1.Events/Count"
+	Events_Cancel_FullMethodName           = "/almanac.v1.Events/Cancel"
+	Events_CancelWhere_FullMethodName      = "/almanac.v1.Events/CancelWhere"
+	Events_Reschedule_FullMethodName       = "/almanac.v1.Events/Reschedule"
+	Events_Replay_FullMethodName           = "/almanac.v1.Events/Replay"
+	Events_Subscribe_FullMethodName        = "/almanac.v1.Events/Subscribe"
+	Events_Receive_FullMethodName          = "/almanac.v1.Events/Receive"
+	Events_UpdateDeliveries_FullMethodName = "/almanac.v1.Events/UpdateDeliveries"
+	Events_Settle_FullMethodName           = "/almanac.v1.Events/Settle"
 )
 
 // EventsClient is the client API for Events service.
@@ -101,12 +102,14 @@ type EventsClient interface {
 	// breaks.
 	Subscribe(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubscribeRequest, SubscribeResponse], error)
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
-	// least one event is due. The member must call Settle for each event before the ack deadline;
-	// otherwise the event is redelivered. If the group does not exist, Receive creates it. The new
-	// group starts at the earliest event.
+	// least one event is due. The member must call UpdateDeliveries for each event before the ack
+	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it.
+	// The new group starts at the earliest event.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
-	// Settle acks or nacks events that Receive delivered. The call may be sent to any node. Each ack
-	// or nack succeeds or fails independently.
+	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
+	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
+	UpdateDeliveries(ctx context.Context, in *UpdateDeliveriesRequest, opts ...grpc.CallOption) (*UpdateDeliveriesResponse, error)
+	// Settle is like UpdateDeliveries, but can only ack and nack.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 }
 
@@ -298,6 +301,16 @@ func (c *eventsClient) Receive(ctx context.Context, in *ReceiveRequest, opts ...
 	return out, nil
 }
 
+func (c *eventsClient) UpdateDeliveries(ctx context.Context, in *UpdateDeliveriesRequest, opts ...grpc.CallOption) (*UpdateDeliveriesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UpdateDeliveriesResponse)
+	err := c.cc.Invoke(ctx, Events_UpdateDeliveries_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *eventsClient) Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SettleResponse)
@@ -372,12 +385,14 @@ type EventsServer interface {
 	// breaks.
 	Subscribe(grpc.BidiStreamingServer[SubscribeRequest, SubscribeResponse]) error
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
-	// least one event is due. The member must call Settle for each event before the ack deadline;
-	// otherwise the event is redelivered. If the group does not exist, Receive creates it. The new
-	// group starts at the earliest event.
+	// least one event is due. The member must call UpdateDeliveries for each event before the ack
+	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it.
+	// The new group starts at the earliest event.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
-	// Settle acks or nacks events that Receive delivered. The call may be sent to any node. Each ack
-	// or nack succeeds or fails independently.
+	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
+	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
+	UpdateDeliveries(context.Context, *UpdateDeliveriesRequest) (*UpdateDeliveriesResponse, error)
+	// Settle is like UpdateDeliveries, but can only ack and nack.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	mustEmbedUnimplementedEventsServer()
 }
@@ -433,6 +448,9 @@ func (UnimplementedEventsServer) Subscribe(grpc.BidiStreamingServer[SubscribeReq
 }
 func (UnimplementedEventsServer) Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Receive not implemented")
+}
+func (UnimplementedEventsServer) UpdateDeliveries(context.Context, *UpdateDeliveriesRequest) (*UpdateDeliveriesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateDeliveries not implemented")
 }
 func (UnimplementedEventsServer) Settle(context.Context, *SettleRequest) (*SettleResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Settle not implemented")
@@ -696,6 +714,24 @@ func _Events_Receive_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Events_UpdateDeliveries_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateDeliveriesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EventsServer).UpdateDeliveries(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Events_UpdateDeliveries_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EventsServer).UpdateDeliveries(ctx, req.(*UpdateDeliveriesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Events_Settle_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SettleRequest)
 	if err := dec(in); err != nil {
@@ -764,6 +800,10 @@ var Events_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Receive",
 			Handler:    _Events_Receive_Handler,
+		},
+		{
+			MethodName: "UpdateDeliveries",
+			Handler:    _Events_UpdateDeliveries_Handler,
 		},
 		{
 			MethodName: "Settle",
