@@ -242,7 +242,10 @@ type Guard struct {
 	// Keyspace of the keys, by name; empty means the default keyspace.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Between 1 and 16 compares, at most 16 KiB in total.
-	Compares      []*Compare `protobuf:"bytes,2,rep,name=compares,proto3" json:"compares,omitempty"`
+	Compares []*Compare `protobuf:"bytes,2,rep,name=compares,proto3" json:"compares,omitempty"`
+	// The condition as text, used instead of `compares`, such as `orders/17 value = open and stop
+	// absent`. The syntax is that of `almanac event publish --only-if`. Responses never set this field.
+	Text          string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -291,12 +294,19 @@ func (x *Guard) GetCompares() []*Compare {
 	return nil
 }
 
+func (x *Guard) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 var File_almanac_v1_compare_proto protoreflect.FileDescriptor
 
 const file_almanac_v1_compare_proto_rawDesc = "" +
 	"\n" +
 	"\x18almanac/v1/compare.proto\x12\n" +
-	"almanac.v1\"\xa1\x03\n" +
+	"almanac.v1\x1a\x16almanac/v1/level.proto\"\xa1\x03\n" +
 	"\aCompare\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x122\n" +
@@ -314,10 +324,11 @@ const file_almanac_v1_compare_proto_rawDesc = "" +
 	"\x0eRELATION_EQUAL\x10\x00\x12\x14\n" +
 	"\x10RELATION_GREATER\x10\x01\x12\x11\n" +
 	"\rRELATION_LESS\x10\x02\x12\x16\n" +
-	"\x12RELATION_NOT_EQUAL\x10\x03\"T\n" +
+	"\x12RELATION_NOT_EQUAL\x10\x03\"p\n" +
 	"\x05Guard\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12/\n" +
-	"\bcompares\x18\x02 \x03(\v2\x13.almanac.v1.CompareR\bcomparesB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\bcompares\x18\x02 \x03(\v2\x13.almanac.v1.CompareR\bcompares\x12\x1a\n" +
+	"\x04text\x18\x03 \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\x05R\x04textB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_compare_proto_rawDescOnce sync.Once
@@ -355,6 +366,7 @@ func file_almanac_v1_compare_proto_init() {
 	if File_almanac_v1_compare_proto != nil {
 		return
 	}
+	file_almanac_v1_level_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

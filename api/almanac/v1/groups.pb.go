@@ -310,7 +310,10 @@ type GroupsCreateRequest struct {
 	// The group's policy.
 	Policy *GroupPolicy `protobuf:"bytes,4,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Where to push the group's events. If absent, the group has only the members that subscribe.
-	Push          *PushSettings `protobuf:"bytes,5,opt,name=push,proto3" json:"push,omitempty"`
+	Push *PushSettings `protobuf:"bytes,5,opt,name=push,proto3" json:"push,omitempty"`
+	// If the group already exists, return it unchanged instead of failing. A node of an earlier
+	// release ignores this field, and fails with the reason "already_exists".
+	IfNotExists   bool `protobuf:"varint,6,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -380,11 +383,21 @@ func (x *GroupsCreateRequest) GetPush() *PushSettings {
 	return nil
 }
 
+func (x *GroupsCreateRequest) GetIfNotExists() bool {
+	if x != nil {
+		return x.IfNotExists
+	}
+	return false
+}
+
 // GroupsCreateResponse is the response to GroupsCreateRequest.
 type GroupsCreateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The group.
-	Group         *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// The group that was created, or that already existed.
+	Group *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	// Whether this call created the group. If an earlier attempt created the group but its response
+	// was lost, the retry reports false.
+	Created       bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -424,6 +437,13 @@ func (x *GroupsCreateResponse) GetGroup() *Group {
 		return x.Group
 	}
 	return nil
+}
+
+func (x *GroupsCreateResponse) GetCreated() bool {
+	if x != nil {
+		return x.Created
+	}
+	return false
 }
 
 // GroupsAlterRequest changes the policy of a group.
@@ -1432,7 +1452,7 @@ var File_almanac_v1_groups_proto protoreflect.FileDescriptor
 const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/groups.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x17almanac/v1/policy.proto\"\xa3\x01\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x17almanac/v1/policy.proto\"\xa3\x01\n" +
 	"\x05Group\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\bgroup_id\x18\x02 \x01(\x04R\agroupId\x12/\n" +
@@ -1449,15 +1469,17 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"GroupStart\x12)\n" +
 	"\x04rule\x18\x01 \x01(\x0e2\x15.almanac.v1.StartRuleR\x04rule\x12\x13\n" +
 	"\x05at_ms\x18\x02 \x01(\x03R\x04atMs\x120\n" +
-	"\bposition\x18\x03 \x01(\v2\x14.almanac.v1.PositionR\bposition\"\xce\x01\n" +
+	"\bposition\x18\x03 \x01(\v2\x14.almanac.v1.PositionR\bposition\"\xfa\x01\n" +
 	"\x13GroupsCreateRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12,\n" +
 	"\x05start\x18\x03 \x01(\v2\x16.almanac.v1.GroupStartR\x05start\x12/\n" +
 	"\x06policy\x18\x04 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12,\n" +
-	"\x04push\x18\x05 \x01(\v2\x18.almanac.v1.PushSettingsR\x04push\"?\n" +
+	"\x04push\x18\x05 \x01(\v2\x18.almanac.v1.PushSettingsR\x04push\x12*\n" +
+	"\rif_not_exists\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\vifNotExists\"Y\n" +
 	"\x14GroupsCreateResponse\x12'\n" +
-	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\"\x9f\x01\n" +
+	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\x12\x18\n" +
+	"\acreated\x18\x02 \x01(\bR\acreated\"\x9f\x01\n" +
 	"\x12GroupsAlterRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +
@@ -1636,6 +1658,7 @@ func file_almanac_v1_groups_proto_init() {
 		return
 	}
 	file_almanac_v1_events_proto_init()
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_policy_proto_init()
 	file_almanac_v1_groups_proto_msgTypes[1].OneofWrappers = []any{}
 	file_almanac_v1_groups_proto_msgTypes[15].OneofWrappers = []any{}

@@ -1968,7 +1968,9 @@ type TxnRequest struct {
 	// The operations to run if any compare is false.
 	Else []*Op `protobuf:"bytes,4,rep,name=else,proto3" json:"else,omitempty"`
 	// Makes retries of the transaction idempotent. It must be unset in a nested transaction.
-	RequestId     *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	RequestId *RequestId `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// The conditions as text, used instead of `compares`. The syntax is that of Guard.text.
+	Condition     string `protobuf:"bytes,6,opt,name=condition,proto3" json:"condition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2036,6 +2038,13 @@ func (x *TxnRequest) GetRequestId() *RequestId {
 		return x.RequestId
 	}
 	return nil
+}
+
+func (x *TxnRequest) GetCondition() string {
+	if x != nil {
+		return x.Condition
+	}
+	return ""
 }
 
 // TxnResponse is the response to TxnRequest.
@@ -2398,8 +2407,8 @@ type TxnItem_Delete struct {
 }
 
 type TxnItem_Publish struct {
-	// Publishes events. A duplicate message ID does not fail the transaction: the event counts as
-	// published.
+	// Publishes events. A duplicate message ID does not fail the transaction; see
+	// CommitResponse.publish_outcomes.
 	Publish *PublishRequest `protobuf:"bytes,3,opt,name=publish,proto3,oneof"`
 }
 
@@ -2442,7 +2451,9 @@ type TxnAck struct {
 	// The ID of the group that received the deliveries, from SubscribeOpened.group_id. If the group
 	// has since been deleted and recreated under the same name, the commit fails with "not_found". An
 	// ID of 0 disables this check.
-	GroupId       uint64 `protobuf:"varint,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	GroupId uint64 `protobuf:"varint,4,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
+	// The IDs of deliveries from Events.Receive, used instead of `acks` and `group_id`.
+	DeliveryIds   []string `protobuf:"bytes,5,rep,name=delivery_ids,json=deliveryIds,proto3" json:"delivery_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2505,13 +2516,25 @@ func (x *TxnAck) GetGroupId() uint64 {
 	return 0
 }
 
+func (x *TxnAck) GetDeliveryIds() []string {
+	if x != nil {
+		return x.DeliveryIds
+	}
+	return nil
+}
+
 // CommitResponse is the response to CommitRequest.
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The commit revision, shared by all effects of the transaction.
-	Revision      uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Revision uint64 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	// One outcome for each event of the `publish` items, in the order of the request: published,
+	// duplicate or replaced. PUBLISH_OUTCOME_UNSPECIFIED means that the event had one of these three
+	// outcomes, but the cluster cannot tell which. That is the case until an upgrade is finalized, and
+	// can be the case for a retry of a commit that had already taken effect.
+	PublishOutcomes []PublishOutcome `protobuf:"varint,2,rep,packed,name=publish_outcomes,json=publishOutcomes,proto3,enum=almanac.v1.PublishOutcome" json:"publish_outcomes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CommitResponse) Reset() {
@@ -2549,6 +2572,13 @@ func (x *CommitResponse) GetRevision() uint64 {
 		return x.Revision
 	}
 	return 0
+}
+
+func (x *CommitResponse) GetPublishOutcomes() []PublishOutcome {
+	if x != nil {
+		return x.PublishOutcomes
+	}
+	return nil
 }
 
 // TurnRequest reserves keys for a transaction. The reservation blocks other writers of those keys.
@@ -3269,7 +3299,7 @@ var File_almanac_v1_kv_proto protoreflect.FileDescriptor
 const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"\x13almanac/v1/kv.proto\x12\n" +
-	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x18almanac/v1/request.proto\"\xae\x01\n" +
+	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xae\x01\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12'\n" +
@@ -3409,7 +3439,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x03put\x18\x02 \x01(\v2\x17.almanac.v1.PutResponseH\x00R\x03put\x124\n" +
 	"\x06delete\x18\x03 \x01(\v2\x1a.almanac.v1.DeleteResponseH\x00R\x06delete\x12+\n" +
 	"\x03txn\x18\x04 \x01(\v2\x17.almanac.v1.TxnResponseH\x00R\x03txnB\b\n" +
-	"\x06result\"\xd7\x01\n" +
+	"\x06result\"\xfd\x01\n" +
 	"\n" +
 	"TxnRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12/\n" +
@@ -3417,7 +3447,8 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x04then\x18\x03 \x03(\v2\x0e.almanac.v1.OpR\x04then\x12\"\n" +
 	"\x04else\x18\x04 \x03(\v2\x0e.almanac.v1.OpR\x04else\x124\n" +
 	"\n" +
-	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\"w\n" +
+	"request_id\x18\x05 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12$\n" +
+	"\tcondition\x18\x06 \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\x05R\tcondition\"w\n" +
 	"\vTxnResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x12\x1c\n" +
 	"\tsucceeded\x18\x02 \x01(\bR\tsucceeded\x12.\n" +
@@ -3442,14 +3473,16 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ack\x12\x1d\n" +
 	"\n" +
 	"if_pending\x18\a \x01(\bR\tifPendingB\x06\n" +
-	"\x04item\"t\n" +
+	"\x04item\"\x9f\x01\n" +
 	"\x06TxnAck\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12#\n" +
 	"\x04acks\x18\x03 \x03(\v2\x0f.almanac.v1.AckR\x04acks\x12\x19\n" +
-	"\bgroup_id\x18\x04 \x01(\x04R\agroupId\",\n" +
+	"\bgroup_id\x18\x04 \x01(\x04R\agroupId\x12)\n" +
+	"\fdelivery_ids\x18\x05 \x03(\tB\x06\xc0\xb6\xa8\x9a\x02\x05R\vdeliveryIds\"s\n" +
 	"\x0eCommitResponse\x12\x1a\n" +
-	"\brevision\x18\x01 \x01(\x04R\brevision\"\xfe\x01\n" +
+	"\brevision\x18\x01 \x01(\x04R\brevision\x12E\n" +
+	"\x10publish_outcomes\x18\x02 \x03(\x0e2\x1a.almanac.v1.PublishOutcomeR\x0fpublishOutcomes\"\xfe\x01\n" +
 	"\vTurnRequest\x124\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12+\n" +
@@ -3578,8 +3611,9 @@ var file_almanac_v1_kv_proto_goTypes = []any{
 	(*EventsCancelRequest)(nil),     // 39: almanac.v1.EventsCancelRequest
 	(*EventsRescheduleRequest)(nil), // 40: almanac.v1.EventsRescheduleRequest
 	(*Ack)(nil),                     // 41: almanac.v1.Ack
-	(*Error)(nil),                   // 42: almanac.v1.Error
-	(*PublishResponse)(nil),         // 43: almanac.v1.PublishResponse
+	(PublishOutcome)(0),             // 42: almanac.v1.PublishOutcome
+	(*Error)(nil),                   // 43: almanac.v1.Error
+	(*PublishResponse)(nil),         // 44: almanac.v1.PublishResponse
 }
 var file_almanac_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.GetRequest.consistency:type_name -> almanac.v1.Consistency
@@ -3623,54 +3657,55 @@ var file_almanac_v1_kv_proto_depIdxs = []int32{
 	40, // 38: almanac.v1.TxnItem.reschedule:type_name -> almanac.v1.EventsRescheduleRequest
 	28, // 39: almanac.v1.TxnItem.ack:type_name -> almanac.v1.TxnAck
 	41, // 40: almanac.v1.TxnAck.acks:type_name -> almanac.v1.Ack
-	36, // 41: almanac.v1.TurnRequest.request_id:type_name -> almanac.v1.RequestId
-	36, // 42: almanac.v1.TurnRequest.first:type_name -> almanac.v1.RequestId
-	9,  // 43: almanac.v1.TurnRequest.spans:type_name -> almanac.v1.RangeRequest
-	9,  // 44: almanac.v1.TurnRequest.reads:type_name -> almanac.v1.RangeRequest
-	33, // 45: almanac.v1.StreamRequest.calls:type_name -> almanac.v1.StreamCall
-	3,  // 46: almanac.v1.StreamCall.get:type_name -> almanac.v1.GetRequest
-	9,  // 47: almanac.v1.StreamCall.range:type_name -> almanac.v1.RangeRequest
-	16, // 48: almanac.v1.StreamCall.put:type_name -> almanac.v1.PutRequest
-	18, // 49: almanac.v1.StreamCall.delete:type_name -> almanac.v1.DeleteRequest
-	22, // 50: almanac.v1.StreamCall.txn:type_name -> almanac.v1.TxnRequest
-	38, // 51: almanac.v1.StreamCall.publish:type_name -> almanac.v1.PublishRequest
-	24, // 52: almanac.v1.StreamCall.begin:type_name -> almanac.v1.BeginRequest
-	26, // 53: almanac.v1.StreamCall.commit:type_name -> almanac.v1.CommitRequest
-	30, // 54: almanac.v1.StreamCall.turn:type_name -> almanac.v1.TurnRequest
-	35, // 55: almanac.v1.StreamResponse.replies:type_name -> almanac.v1.StreamReply
-	5,  // 56: almanac.v1.StreamReply.get:type_name -> almanac.v1.GetResponse
-	10, // 57: almanac.v1.StreamReply.range:type_name -> almanac.v1.RangeResponse
-	17, // 58: almanac.v1.StreamReply.put:type_name -> almanac.v1.PutResponse
-	19, // 59: almanac.v1.StreamReply.delete:type_name -> almanac.v1.DeleteResponse
-	23, // 60: almanac.v1.StreamReply.txn:type_name -> almanac.v1.TxnResponse
-	42, // 61: almanac.v1.StreamReply.error:type_name -> almanac.v1.Error
-	43, // 62: almanac.v1.StreamReply.publish:type_name -> almanac.v1.PublishResponse
-	25, // 63: almanac.v1.StreamReply.begin:type_name -> almanac.v1.BeginResponse
-	29, // 64: almanac.v1.StreamReply.commit:type_name -> almanac.v1.CommitResponse
-	31, // 65: almanac.v1.StreamReply.turn:type_name -> almanac.v1.TurnResponse
-	3,  // 66: almanac.v1.KV.Get:input_type -> almanac.v1.GetRequest
-	9,  // 67: almanac.v1.KV.Range:input_type -> almanac.v1.RangeRequest
-	16, // 68: almanac.v1.KV.Put:input_type -> almanac.v1.PutRequest
-	18, // 69: almanac.v1.KV.Delete:input_type -> almanac.v1.DeleteRequest
-	22, // 70: almanac.v1.KV.Txn:input_type -> almanac.v1.TxnRequest
-	6,  // 71: almanac.v1.KV.History:input_type -> almanac.v1.HistoryRequest
-	11, // 72: almanac.v1.KV.Scan:input_type -> almanac.v1.ScanRequest
-	13, // 73: almanac.v1.KV.Watch:input_type -> almanac.v1.WatchRequest
-	32, // 74: almanac.v1.KV.Stream:input_type -> almanac.v1.StreamRequest
-	5,  // 75: almanac.v1.KV.Get:output_type -> almanac.v1.GetResponse
-	10, // 76: almanac.v1.KV.Range:output_type -> almanac.v1.RangeResponse
-	17, // 77: almanac.v1.KV.Put:output_type -> almanac.v1.PutResponse
-	19, // 78: almanac.v1.KV.Delete:output_type -> almanac.v1.DeleteResponse
-	23, // 79: almanac.v1.KV.Txn:output_type -> almanac.v1.TxnResponse
-	7,  // 80: almanac.v1.KV.History:output_type -> almanac.v1.HistoryResponse
-	12, // 81: almanac.v1.KV.Scan:output_type -> almanac.v1.ScanResponse
-	14, // 82: almanac.v1.KV.Watch:output_type -> almanac.v1.WatchResponse
-	34, // 83: almanac.v1.KV.Stream:output_type -> almanac.v1.StreamResponse
-	75, // [75:84] is the sub-list for method output_type
-	66, // [66:75] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	42, // 41: almanac.v1.CommitResponse.publish_outcomes:type_name -> almanac.v1.PublishOutcome
+	36, // 42: almanac.v1.TurnRequest.request_id:type_name -> almanac.v1.RequestId
+	36, // 43: almanac.v1.TurnRequest.first:type_name -> almanac.v1.RequestId
+	9,  // 44: almanac.v1.TurnRequest.spans:type_name -> almanac.v1.RangeRequest
+	9,  // 45: almanac.v1.TurnRequest.reads:type_name -> almanac.v1.RangeRequest
+	33, // 46: almanac.v1.StreamRequest.calls:type_name -> almanac.v1.StreamCall
+	3,  // 47: almanac.v1.StreamCall.get:type_name -> almanac.v1.GetRequest
+	9,  // 48: almanac.v1.StreamCall.range:type_name -> almanac.v1.RangeRequest
+	16, // 49: almanac.v1.StreamCall.put:type_name -> almanac.v1.PutRequest
+	18, // 50: almanac.v1.StreamCall.delete:type_name -> almanac.v1.DeleteRequest
+	22, // 51: almanac.v1.StreamCall.txn:type_name -> almanac.v1.TxnRequest
+	38, // 52: almanac.v1.StreamCall.publish:type_name -> almanac.v1.PublishRequest
+	24, // 53: almanac.v1.StreamCall.begin:type_name -> almanac.v1.BeginRequest
+	26, // 54: almanac.v1.StreamCall.commit:type_name -> almanac.v1.CommitRequest
+	30, // 55: almanac.v1.StreamCall.turn:type_name -> almanac.v1.TurnRequest
+	35, // 56: almanac.v1.StreamResponse.replies:type_name -> almanac.v1.StreamReply
+	5,  // 57: almanac.v1.StreamReply.get:type_name -> almanac.v1.GetResponse
+	10, // 58: almanac.v1.StreamReply.range:type_name -> almanac.v1.RangeResponse
+	17, // 59: almanac.v1.StreamReply.put:type_name -> almanac.v1.PutResponse
+	19, // 60: almanac.v1.StreamReply.delete:type_name -> almanac.v1.DeleteResponse
+	23, // 61: almanac.v1.StreamReply.txn:type_name -> almanac.v1.TxnResponse
+	43, // 62: almanac.v1.StreamReply.error:type_name -> almanac.v1.Error
+	44, // 63: almanac.v1.StreamReply.publish:type_name -> almanac.v1.PublishResponse
+	25, // 64: almanac.v1.StreamReply.begin:type_name -> almanac.v1.BeginResponse
+	29, // 65: almanac.v1.StreamReply.commit:type_name -> almanac.v1.CommitResponse
+	31, // 66: almanac.v1.StreamReply.turn:type_name -> almanac.v1.TurnResponse
+	3,  // 67: almanac.v1.KV.Get:input_type -> almanac.v1.GetRequest
+	9,  // 68: almanac.v1.KV.Range:input_type -> almanac.v1.RangeRequest
+	16, // 69: almanac.v1.KV.Put:input_type -> almanac.v1.PutRequest
+	18, // 70: almanac.v1.KV.Delete:input_type -> almanac.v1.DeleteRequest
+	22, // 71: almanac.v1.KV.Txn:input_type -> almanac.v1.TxnRequest
+	6,  // 72: almanac.v1.KV.History:input_type -> almanac.v1.HistoryRequest
+	11, // 73: almanac.v1.KV.Scan:input_type -> almanac.v1.ScanRequest
+	13, // 74: almanac.v1.KV.Watch:input_type -> almanac.v1.WatchRequest
+	32, // 75: almanac.v1.KV.Stream:input_type -> almanac.v1.StreamRequest
+	5,  // 76: almanac.v1.KV.Get:output_type -> almanac.v1.GetResponse
+	10, // 77: almanac.v1.KV.Range:output_type -> almanac.v1.RangeResponse
+	17, // 78: almanac.v1.KV.Put:output_type -> almanac.v1.PutResponse
+	19, // 79: almanac.v1.KV.Delete:output_type -> almanac.v1.DeleteResponse
+	23, // 80: almanac.v1.KV.Txn:output_type -> almanac.v1.TxnResponse
+	7,  // 81: almanac.v1.KV.History:output_type -> almanac.v1.HistoryResponse
+	12, // 82: almanac.v1.KV.Scan:output_type -> almanac.v1.ScanResponse
+	14, // 83: almanac.v1.KV.Watch:output_type -> almanac.v1.WatchResponse
+	34, // 84: almanac.v1.KV.Stream:output_type -> almanac.v1.StreamResponse
+	76, // [76:85] is the sub-list for method output_type
+	67, // [67:76] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_kv_proto_init() }
@@ -3681,6 +3716,7 @@ func file_almanac_v1_kv_proto_init() {
 	file_almanac_v1_compare_proto_init()
 	file_almanac_v1_error_proto_init()
 	file_almanac_v1_events_proto_init()
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_kv_proto_msgTypes[18].OneofWrappers = []any{
 		(*Op_Range)(nil),

@@ -33,7 +33,8 @@ type RequestId struct {
 	ClientId uint64 `protobuf:"fixed64,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	// A number that is unique among the requests of this client. The upper 44 bits hold the time of
 	// the first attempt, in milliseconds since 1970. The lower 20 bits hold a counter. Take the time
-	// from the cluster, which reports it on KV.Stream. A slightly earlier time is also valid.
+	// from the cluster, which reports it in the HTTP response header Almanac-Time, and on KV.Stream.
+	// A slightly earlier time is also valid.
 	Number uint64 `protobuf:"fixed64,2,opt,name=number,proto3" json:"number,omitempty"`
 	// Marks the request as a retry of an attempt that may already have taken effect. Set this field
 	// if the outcome of an earlier attempt is unknown.
