@@ -11,17 +11,18 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 
+	"github.com/almanacdb/almanac/internal/core/condtext"
 	"github.com/almanacdb/almanac/internal/core/timetext"
 )
 
 // publish parses the rest of a publish statement: a topic, a payload and the event's options. The
 // statement may end with "only if" and a condition.
 func (p *parser) publish() error {
-	topic, err := p.next("the topic")
+	topic, err := p.Next("the topic")
 	if err != nil {
 		return err
 	}
-	payload, err := p.value()
+	payload, err := p.Value()
 	if err != nil {
 		return err
 	}
@@ -30,21 +31,21 @@ func (p *parser) publish() error {
 		return err
 	}
 	e, err := o.event()
-	if err == nil && len(p.words) > 0 {
+	if err == nil && len(p.Words) > 0 {
 		e.OnlyIf, err = p.guard()
 	}
 	if err != nil {
 		return err
 	}
-	e.Payload, e.MessageID, e.OrderingKey = payload, o["id"].text, []byte(o["key"].text)
-	p.addEvent(func(tx *client.Tx) error { return tx.Publish(topic.text, e) })
-	return p.checkEventUnchanged(topic.text, o)
+	e.Payload, e.MessageID, e.OrderingKey = payload, o["id"].Text, []byte(o["key"].Text)
+	p.addEvent(func(tx *client.Tx) error { return tx.Publish(topic.Text, e) })
+	return p.checkEventUnchanged(topic.Text, o)
 }
 
 // cancel parses the rest of a cancel statement. That is a topic, the options that identify an
 // event, and optionally the words "if pending".
 func (p *parser) cancel() error {
-	topic, err := p.next("the topic")
+	topic, err := p.Next("the topic")
 	if err != nil {
 		return err
 	}
@@ -58,20 +59,20 @@ func (p *parser) cancel() error {
 	}
 	cancel := (*client.Tx).Cancel
 	if condition, ok := o["if"]; ok {
-		if !strings.EqualFold(condition.text, "pending") {
+		if !strings.EqualFold(condition.Text, "pending") {
 			return fmt.Errorf("column %d: expected \"pending\" after \"if\" in a \"cancel\" statement, but found %q",
-				condition.column, condition.text)
+				condition.Column, condition.Text)
 		}
 		cancel = (*client.Tx).CancelIfPending
 	}
-	p.addEvent(func(tx *client.Tx) error { return cancel(tx, topic.text, ref) })
-	return p.checkEventUnchanged(topic.text, o)
+	p.addEvent(func(tx *client.Tx) error { return cancel(tx, topic.Text, ref) })
+	return p.checkEventUnchanged(topic.Text, o)
 }
 
 // move parses the rest of a move statement. That is a topic, followed by options that identify an
 // event and give its new due time.
 func (p *parser) move() error {
-	topic, err := p.next("the topic")
+	topic, err := p.Next("the topic")
 	if err != nil {
 		return err
 	}
@@ -85,15 +86,15 @@ func (p *parser) move() error {
 	}
 	if _, at := o["at"]; !at {
 		if _, in := o["in"]; !in {
-			return p.errorf("the new due time is missing: add \"at TIME\" or \"in DURATION\"")
+			return p.Errorf("the new due time is missing: add \"at TIME\" or \"in DURATION\"")
 		}
 	}
 	to, err := o.event()
 	if err != nil {
 		return err
 	}
-	p.addEvent(func(tx *client.Tx) error { return tx.Reschedule(topic.text, ref, to) })
-	return p.checkEventUnchanged(topic.text, o)
+	p.addEvent(func(tx *client.Tx) error { return tx.Reschedule(topic.Text, ref, to) })
+	return p.checkEventUnchanged(topic.Text, o)
 }
 
 // checkEventUnchanged rejects a statement if an earlier statement already changes the same event.
@@ -102,11 +103,11 @@ func (p *parser) checkEventUnchanged(topic string, o options) error {
 	if !named {
 		return nil
 	}
-	what := fmt.Sprintf("event %q", id.text)
-	if key := o["key"].text; key != "" {
+	what := fmt.Sprintf("event %q", id.Text)
+	if key := o["key"].Text; key != "" {
 		what += fmt.Sprintf(" with key %q", key)
 	}
-	return p.checkUnchanged(id.column, what, topic)
+	return p.checkUnchanged(id.Column, what, topic)
 }
 
 func (p *parser) addEvent(do func(*client.Tx) error) {
@@ -119,33 +120,33 @@ func (p *parser) addEvent(do func(*client.Tx) error) {
 
 // options holds the name-value pairs of one statement in a script. An example of a pair is `id
 // r-17`.
-type options map[string]word
+type options map[string]condtext.Word
 
 // options parses name-value pairs up to the end of the line. It accepts only the given names. If
 // one of those names is "only if", parsing stops after the words "only if".
 func (p *parser) options(names ...string) (options, error) {
 	o := options{}
-	for len(p.words) > 0 {
-		name, _ := p.next("")
-		known := strings.ToLower(name.text)
-		if known == "only" && len(p.words) > 0 && strings.EqualFold(p.words[0].text, "if") &&
+	for len(p.Words) > 0 {
+		name, _ := p.Next("")
+		known := strings.ToLower(name.Text)
+		if known == "only" && len(p.Words) > 0 && strings.EqualFold(p.Words[0].Text, "if") &&
 			slices.Contains(names, "only if") {
-			if p.words = p.words[1:]; len(p.words) == 0 {
-				return nil, p.errorf("the key is missing")
+			if p.Words = p.Words[1:]; len(p.Words) == 0 {
+				return nil, p.Errorf("the key is missing")
 			}
 			return o, nil
 		}
 		if _, twice := o[known]; twice || !slices.Contains(names, known) {
 			return nil, fmt.Errorf(
 				"column %d: expected one of the options %s, but found %q; each option may appear only once",
-				name.column, strings.Join(names, ", "), name.text)
+				name.Column, strings.Join(names, ", "), name.Text)
 		}
-		value, err := p.next("the value of " + known)
+		value, err := p.Next("the value of " + known)
 		if err != nil {
 			return nil, err
 		}
-		if value.text == "" {
-			return nil, fmt.Errorf("column %d: the value of %s must not be empty", value.column, known)
+		if value.Text == "" {
+			return nil, fmt.Errorf("column %d: the value of %s must not be empty", value.Column, known)
 		}
 		o[known] = value
 	}
@@ -158,17 +159,17 @@ func (o options) event() (e client.NewEvent, err error) {
 	in, delayed := o["in"]
 	switch {
 	case timed && delayed:
-		return e, fmt.Errorf("column %d: \"at\" and \"in\" cannot be combined", max(at.column, in.column))
+		return e, fmt.Errorf("column %d: \"at\" and \"in\" cannot be combined", max(at.Column, in.Column))
 	case timed:
-		if e.Due, err = cli.ParseDue(at.text, time.Now(), cli.LocalZone()); err != nil {
-			err = fmt.Errorf("column %d: %w", at.column, err)
+		if e.Due, err = cli.ParseDue(at.Text, time.Now(), cli.LocalZone()); err != nil {
+			err = fmt.Errorf("column %d: %w", at.Column, err)
 		}
 	case delayed:
-		if e.Delay, err = timetext.ParseSpan(in.text); err == nil && e.Delay < 0 {
+		if e.Delay, err = timetext.ParseSpan(in.Text); err == nil && e.Delay < 0 {
 			err = errors.New("the delay must not be negative")
 		}
 		if err != nil {
-			err = fmt.Errorf("column %d: %w", in.column, err)
+			err = fmt.Errorf("column %d: %w", in.Column, err)
 		}
 	}
 	return e, err
@@ -177,9 +178,9 @@ func (o options) event() (e client.NewEvent, err error) {
 // ref returns a reference to the event that the options identify.
 func (p *parser) ref(o options) (client.EventRef, error) {
 	if _, ok := o["id"]; !ok {
-		return client.EventRef{}, p.errorf("the event's id is missing: add \"id ID\"")
+		return client.EventRef{}, p.Errorf("the event's id is missing: add \"id ID\"")
 	}
-	return client.EventRef{MessageID: o["id"].text, OrderingKey: []byte(o["key"].text)}, nil
+	return client.EventRef{MessageID: o["id"].Text, OrderingKey: []byte(o["key"].Text)}, nil
 }
 
 // annotateRejection checks whether err reports a rejected event operation. If so, it adds the line

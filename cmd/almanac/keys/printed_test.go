@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/condtext"
 )
 
 func TestComparisonAcceptsPrintedRevision(t *testing.T) {
@@ -15,8 +16,8 @@ func TestComparisonAcceptsPrintedRevision(t *testing.T) {
 		{aligned, printed, true}, {aligned, aligned - 1, false},
 		{printed, printed, true}, {printed, aligned, false}, // an old release issued the revision
 	} {
-		c := comparison{target: "mod", relation: client.Equal, number: tt.number}
-		if got := c.holds(&client.KeyValue{ModRevision: tt.has}); got != tt.equal {
+		c := condtext.Comparison{Target: condtext.ModRevision, Relation: condtext.Equal, Number: int64(tt.number)}
+		if got := holds(c, &client.KeyValue{ModRevision: tt.has}); got != tt.equal {
 			t.Errorf("%d = %d is %v", tt.has, tt.number, got)
 		}
 	}

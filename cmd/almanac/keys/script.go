@@ -6,12 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"strconv"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/core/condtext"
 )
 
 // script is a parsed transaction script. If all conditions hold, the "then" branch runs. Otherwise
@@ -47,16 +46,16 @@ func parse(content []byte, keyspace string) (*script, error) {
 		return nil, errors.New(
 			"the script is not UTF-8 text; write binary data as escapes in double quotes, such as \"\\xff\"")
 	}
-	s, p := &script{}, parser{keyspace: keyspace}
+	s, p := &script{}, parser{Parser: condtext.Parser{ReadFile: os.ReadFile}, keyspace: keyspace}
 	p.into = &s.then
 	for i, line := range strings.Split(strings.NewReplacer("\r\n", "\n", "\r", "\n").Replace(text), "\n") {
 		p.line = i + 1
-		err := p.split(line)
-		if err == nil && len(p.words) > 0 {
+		err := p.Split(line)
+		if err == nil && len(p.Words) > 0 {
 			err = p.statement(s)
 		}
-		if err == nil && len(p.words) > 0 {
-			err = p.errorf("unexpected %q after the end of the statement", p.words[0].text)
+		if err == nil && len(p.Words) > 0 {
+			err = p.Errorf("unexpected %q after the end of the statement", p.Words[0].Text)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("line %d, %w", p.line, err)
@@ -70,87 +69,11 @@ func parse(content []byte, keyspace string) (*script, error) {
 
 // parser reads the statements of a script.
 type parser struct {
+	condtext.Parser
 	keyspace string
 	into     *[]step
 	line     int
-	words    []word         // the words of the current line that are not parsed yet
-	end      int            // the column just past the end of the line
 	changed  map[string]int // maps each key or event that the current branch changes to the script line that does so
-}
-
-type word struct {
-	text   string
-	column int
-	quoted bool
-}
-
-func (p *parser) errorf(format string, args ...any) error {
-	column := p.end
-	if len(p.words) > 0 {
-		column = p.words[0].column
-	}
-	return fmt.Errorf("column %d: %s", column, fmt.Sprintf(format, args...))
-}
-
-// curlyQuotes are the quotes that word processors substitute for straight ones.
-const curlyQuotes = "‘’‚‛“”„‟«»‹›"
-
-// split tokenizes a line into bare and quoted words. A word that begins with # starts a comment.
-func (p *parser) split(line string) error {
-	p.words, p.end = p.words[:0], utf8.RuneCountInString(line)+1
-	for rest := line; ; {
-		rest = strings.TrimLeft(rest, " \t")
-		column := p.end - utf8.RuneCountInString(rest)
-		if rest == "" {
-			return nil
-		}
-		if rest[0] == '#' {
-			// Reject an ambiguous line such as `put door Gate #5`. The user probably meant "#5" as
-			// part of the value, not as a comment.
-			if n := len(p.words); n > 1 && !p.words[n-1].quoted && len(rest) > 1 && '0' <= rest[1] && rest[1] <= '9' {
-				return fmt.Errorf("column %d: # followed by a digit could be a value or a comment; for a value, put "+
-					"it in quotes; for a comment, add a space after #", column)
-			}
-			return nil
-		}
-		w, n, err := firstWord(rest)
-		if err != nil {
-			return fmt.Errorf("column %d: %w", column, err)
-		}
-		if n < len(rest) && rest[n] != ' ' && rest[n] != '\t' {
-			return fmt.Errorf("column %d: expected a space after the closing quote",
-				column+utf8.RuneCountInString(rest[:n]))
-		}
-		w.column = column
-		p.words, rest = append(p.words, w), rest[n:]
-	}
-}
-
-// firstWord returns the first word of text, and the number of bytes that it occupies. Double quotes
-// support Go's escape sequences. Single quotes and backquotes have no escapes.
-func firstWord(text string) (w word, n int, err error) {
-	switch first, _ := utf8.DecodeRuneInString(text); {
-	case first == '"' || first == '`':
-		quoted, err := strconv.QuotedPrefix(text)
-		if err != nil {
-			return w, 0, errors.New("a quoted word has no closing quote, or contains an invalid \\ escape")
-		}
-		w.text, _ = strconv.Unquote(quoted)
-		n, w.quoted = len(quoted), true
-	case first == '\'':
-		if w.text, _, w.quoted = strings.Cut(text[1:], "'"); !w.quoted {
-			return w, 0, errors.New(
-				"a quoted word has no closing quote; put a word that begins with ' in double quotes")
-		}
-		n = len(w.text) + 2
-	case strings.ContainsRune(curlyQuotes, first):
-		return w, 0, fmt.Errorf(
-			`%c is a curly quote; use straight quotes (" or '), also around a word that begins with it`, first)
-	default:
-		n = strings.IndexAny(text+" ", " \t")
-		w.text = text[:n]
-	}
-	return w, n, nil
 }
 
 // checkUnchanged returns an error if one branch changes the same key or event twice, because that
@@ -181,106 +104,71 @@ func (p *parser) checkKeyUnchanged(column int, key string) error {
 	return p.checkUnchanged(column, fmt.Sprintf("key %q", key), keyspace)
 }
 
-// next consumes the next word. If there is none, it returns the error "<what> is missing".
-func (p *parser) next(what string) (word, error) {
-	if len(p.words) == 0 {
-		return word{}, p.errorf("%s is missing", what)
-	}
-	w := p.words[0]
-	p.words = p.words[1:]
-	return w, nil
-}
-
 // add appends a step to the current branch (then or else).
 func (p *parser) add(do func(context.Context, *client.Tx) ([]client.KeyValue, error)) {
 	*p.into = append(*p.into, step{line: p.line, do: do})
 }
 
-// key parses a key, which must not be empty.
-func (p *parser) key() ([]byte, error) {
-	if len(p.words) > 0 && p.words[0].text == "" {
-		return nil, p.errorf("the key must not be empty")
-	}
-	w, err := p.next("the key")
-	return []byte(w.text), err
-}
-
-// value parses a value: a word, or @FILE for the contents of a file.
-func (p *parser) value() ([]byte, error) {
-	if len(p.words) > 0 && !p.words[0].quoted && strings.HasPrefix(p.words[0].text, "@") {
-		b, err := os.ReadFile(p.words[0].text[1:])
-		if err != nil {
-			return nil, p.errorf("%v; a value that begins with @ is read as a file name; if the @ is part of the "+
-				"value, put the value in quotes",
-				err)
-		}
-		p.words = p.words[1:]
-		return b, nil
-	}
-	w, err := p.next("the value")
-	return []byte(w.text), err
-}
-
 // span parses `KEY`, `KEY to END` or `KEY prefix`. The boolean result reports whether the span is
 // unbounded at its upper end.
 func (p *parser) span() (_ client.Span, unbounded bool, _ error) {
-	if len(p.words) > 1 && p.words[0].text == "" && strings.EqualFold(p.words[1].text, "prefix") {
-		p.words = p.words[2:]
+	if len(p.Words) > 1 && p.Words[0].Text == "" && strings.EqualFold(p.Words[1].Text, "prefix") {
+		p.Words = p.Words[2:]
 		return client.Prefix(nil), true, nil
 	}
-	key, err := p.key()
-	if err != nil || len(p.words) == 0 {
+	key, err := p.Key()
+	if err != nil || len(p.Words) == 0 {
 		return client.Key(key), false, err
 	}
-	w, _ := p.next("")
-	switch strings.ToLower(w.text) {
+	w, _ := p.Next("")
+	switch strings.ToLower(w.Text) {
 	case "prefix":
 		return client.Prefix(key), false, nil
 	case "to":
-		end, err := p.next("the end key")
-		if err == nil && end.text != "" && end.text <= string(key) {
+		end, err := p.Next("the end key")
+		if err == nil && end.Text != "" && end.Text <= string(key) {
 			return client.Span{}, false, fmt.Errorf("column %d: the end key must be greater than the start key",
-				end.column)
+				end.Column)
 		}
-		if end.text == "" {
+		if end.Text == "" {
 			return client.From(key), true, err
 		}
-		return client.Between(key, []byte(end.text)), false, err
+		return client.Between(key, []byte(end.Text)), false, err
 	}
 	return client.Span{}, false, fmt.Errorf("column %d: expected \"prefix\" or \"to END\" after the key, but found %q",
-		w.column, w.text)
+		w.Column, w.Text)
 }
 
 // statement parses the current line as one statement and adds it to s.
 func (p *parser) statement(s *script) error {
-	name, _ := p.next("")
-	keyspace, column := p.keyspace, p.end
-	if len(p.words) > 0 {
-		column = p.words[0].column
+	name, _ := p.Next("")
+	keyspace, column := p.keyspace, p.End
+	if len(p.Words) > 0 {
+		column = p.Words[0].Column
 	}
-	switch strings.ToLower(name.text) {
+	switch strings.ToLower(name.Text) {
 	case "in":
-		w, err := p.next("the keyspace")
-		p.keyspace = w.text
+		w, err := p.Next("the keyspace")
+		p.keyspace = w.Text
 		return err
 	case "if":
 		if p.into != &s.then || len(s.then) > 0 {
-			return fmt.Errorf("column %d: \"if\" must come before all statements that read or write", name.column)
+			return fmt.Errorf("column %d: \"if\" must come before all statements that read or write", name.Column)
 		}
-		c, err := p.comparison()
-		s.conditions = append(s.conditions, c.in(keyspace))
+		c, err := p.Comparison()
+		s.conditions = append(s.conditions, conditionOf(c, keyspace))
 		return err
 	case "else":
 		if p.into == &s.els || len(s.conditions) == 0 {
-			return fmt.Errorf("column %d: \"else\" requires a preceding \"if\", and may appear only once", name.column)
+			return fmt.Errorf("column %d: \"else\" requires a preceding \"if\", and may appear only once", name.Column)
 		}
 		p.into, p.changed = &s.els, nil
 	case "put":
-		key, err := p.key()
+		key, err := p.Key()
 		if err != nil {
 			return err
 		}
-		value, err := p.value()
+		value, err := p.Value()
 		if err != nil {
 			return err
 		}
@@ -289,12 +177,12 @@ func (p *parser) statement(s *script) error {
 		})
 		return p.checkKeyUnchanged(column, string(key))
 	case "del":
-		if len(p.words) == 1 && p.words[0].text != "" {
-			if err := p.checkKeyUnchanged(column, p.words[0].text); err != nil {
+		if len(p.Words) == 1 && p.Words[0].Text != "" {
+			if err := p.checkKeyUnchanged(column, p.Words[0].Text); err != nil {
 				return err
 			}
 		}
-		words := p.words
+		words := p.Words
 		span, unbounded, err := p.span()
 		if err != nil {
 			return err
@@ -303,7 +191,7 @@ func (p *parser) statement(s *script) error {
 			return nil, tx.WithKeyspace(keyspace).Delete(ctx, span)
 		}}
 		if unbounded {
-			del.wipes = &wipe{keyspace: cmp.Or(keyspace, "default"), from: words[0].text}
+			del.wipes = &wipe{keyspace: cmp.Or(keyspace, "default"), from: words[0].Text}
 		}
 		*p.into = append(*p.into, del)
 	case "get":
@@ -328,7 +216,7 @@ func (p *parser) statement(s *script) error {
 	default:
 		return fmt.Errorf(
 			"column %d: unknown statement %q; the statements are: in, if, else, put, del, get, publish, cancel, move",
-			name.column, name.text)
+			name.Column, name.Text)
 	}
 	return nil
 }
