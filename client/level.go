@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -21,7 +22,7 @@ const levelTimeout = 5 * time.Second
 // the request arrives. The cluster's feature level, in contrast, never falls.
 func (s *server) checkLevel(ctx context.Context, request any) *Error {
 	m, ok := request.(proto.Message)
-	if !ok {
+	if !ok || needsNoLevel(m) {
 		return nil
 	}
 	needed, field := almanacv1.RequiredLevel(m)
@@ -44,6 +45,17 @@ func (s *server) checkLevel(ctx context.Context, request any) *Error {
 		}
 	}
 	return e.with(notSent)
+}
+
+// needsNoLevel recognizes the most frequent requests without reflection, which would slow them down.
+func needsNoLevel(request proto.Message) bool {
+	switch r := request.(type) {
+	case *almanacv1.StreamCall:
+		return r.GetTxn() == nil && r.GetCommit() == nil && needsNoLevel(r.GetPublish())
+	case *almanacv1.PublishRequest:
+		return !slices.ContainsFunc(r.GetEvents(), func(e *almanacv1.NewEvent) bool { return e.GetOnlyIf() != nil })
+	}
+	return false
 }
 
 const remedyFinalize = "upgrade all nodes, and then run `almanac cluster finalize`"
