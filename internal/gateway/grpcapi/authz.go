@@ -216,15 +216,22 @@ func (n *keyNeeds) delete(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
 	return n.add(rbac.Write, r)
 }
 
+// condition adds the grants to read the keys of a condition. See comparesOf for the arguments.
+func (n *keyNeeds) condition(list []*almanacv1.Compare, text string) error {
+	list, err := comparesOf(list, text)
+	for i := 0; i < len(list) && err == nil; i++ {
+		_, err = n.add(rbac.Read, compareSpan{list[i]})
+	}
+	return err
+}
+
 // txn adds the grants that a transaction requires for its compares and for both branches.
 func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]rbac.Grant, error) {
 	if depth > mvcc.MaxDepth {
 		return nil, tooDeep()
 	}
-	for _, c := range r.GetCompares() {
-		if _, err := n.add(rbac.Read, compareSpan{c}); err != nil {
-			return nil, err
-		}
+	if err := n.condition(r.GetCompares(), r.GetCondition()); err != nil {
+		return nil, err
 	}
 	for _, list := range [...][]*almanacv1.Op{r.GetThen(), r.GetElse()} {
 		for _, op := range list {

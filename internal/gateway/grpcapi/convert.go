@@ -96,14 +96,16 @@ func (s space) txnOf(r *almanacv1.TxnRequest, depth int) (*mvcc.Txn, error) {
 	if depth > mvcc.MaxDepth {
 		return nil, tooDeep()
 	}
-	txn := &mvcc.Txn{Compares: make([]mvcc.Compare, len(r.Compares))}
-	for i, c := range r.Compares {
-		var err error
+	compares, err := comparesOf(r.Compares, r.Condition)
+	if err != nil {
+		return nil, err
+	}
+	txn := &mvcc.Txn{Compares: make([]mvcc.Compare, len(compares))}
+	for i, c := range compares {
 		if txn.Compares[i], err = s.compare(c); err != nil {
 			return nil, err
 		}
 	}
-	var err error
 	if txn.Then, err = s.ops(r.Then, depth); err != nil {
 		return nil, err
 	}

@@ -22,10 +22,13 @@ import (
 // onlyIf validates a new event's guard, which is its delivery condition on keys. It returns the
 // guard encoded for storage with the event.
 func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte, *fault.Error) {
-	switch n := len(r.GetCompares()); {
+	compares, err := comparesOf(r.GetCompares(), r.GetText())
+	switch n := len(compares); {
+	case err != nil:
+		return nil, fault.As(err)
 	case n == 0:
 		return nil, fault.New(fault.Invalid, "the guard must have at least one compare").
-			WithRemedy("set compares, or omit only_if")
+			WithRemedy("set compares or text, or omit only_if")
 	case n > mvcc.MaxGuardCompares:
 		return nil, fault.New(fault.TooLarge, "the guard has %d compares, but the limit is %d",
 			n, mvcc.MaxGuardCompares).
@@ -36,8 +39,8 @@ func (s *eventValidator) onlyIf(ctx context.Context, r *almanacv1.Guard) ([]byte
 	if err != nil {
 		return nil, fault.As(err)
 	}
-	g, in := mvcc.Guard{Keyspace: id, Compares: make([]mvcc.Compare, len(r.GetCompares()))}, space{s.keyResolver, id}
-	for i, c := range r.GetCompares() {
+	g, in := mvcc.Guard{Keyspace: id, Compares: make([]mvcc.Compare, len(compares))}, space{s.keyResolver, id}
+	for i, c := range compares {
 		if g.Compares[i], err = in.compare(c); err != nil {
 			return nil, fault.As(err)
 		}
@@ -58,10 +61,8 @@ func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 			continue
 		}
 		needs := needsOf(e.GetOnlyIf().GetKeyspace())
-		for _, c := range e.GetOnlyIf().GetCompares() {
-			if _, err := needs.add(rbac.Read, compareSpan{c}); err != nil {
-				return nil, err
-			}
+		if err := needs.condition(e.GetOnlyIf().GetCompares(), e.GetOnlyIf().GetText()); err != nil {
+			return nil, err
 		}
 		grants = append(grants, needs.grants...)
 	}
