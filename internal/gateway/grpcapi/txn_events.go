@@ -54,7 +54,9 @@ func (s *transactionsServer) eventItemOf(
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
 		a.resultName = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }
-		a.Ack, err = acksOf(o.Ack)
+		if a.Ack, err = acksOf(o.Ack); err == nil && len(o.Ack.GetDeliveryIds()) > 0 {
+			err = a.addDeliveries(o.Ack.GetDeliveryIds())
+		}
 	default:
 		return a, fault.New(fault.Invalid,
 			"a transaction item is empty or has a type that this server version does not support")
@@ -113,6 +115,29 @@ func acksOf(r *almanacv1.TxnAck) (list []events.Acked, err error) {
 		}
 	}
 	return list, nil
+}
+
+// addDeliveries makes the item ack the polled deliveries with the given IDs.
+func (a *eventItem) addDeliveries(ids []string) error {
+	if len(a.Ack) > 0 || a.GroupID != 0 {
+		return fault.New(fault.Invalid, "an ack with delivery_ids must set neither acks nor group_id")
+	}
+	for i, text := range ids {
+		id, err := apimsg.ParseDeliveryID(text)
+		if err != nil {
+			return err
+		}
+		if i > 0 && (id.Partition.Topic != a.TopicID || id.Group != a.GroupID) {
+			return fault.New(fault.Invalid, "the delivery IDs of an ack belong to different topics or groups").
+				WithRemedy("use one item for each group")
+		}
+		a.TopicID, a.GroupID = id.Partition.Topic, id.Group
+		a.Ack = append(a.Ack, events.Acked{
+			Partition: id.Partition.Partition,
+			Ack:       timeline.Ack{Generation: id.Generation, Position: id.Position, Attempt: id.Attempt},
+		})
+	}
+	return nil
 }
 
 // itemRejection is the error of a transaction that failed because an event operation was rejected.

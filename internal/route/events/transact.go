@@ -24,6 +24,7 @@ type Op struct {
 	To        timeline.Move // used with Move: the new due time and payload; its other fields are ignored
 	Group     string        // name of the group that Ack applies to
 	GroupID   base.GroupID  // if not 0, the ack fails unless the group still has this ID
+	TopicID   base.TopicID  // if not 0, Ack comes from delivery IDs, which contain this ID and GroupID
 	Ack       []Acked
 }
 
@@ -116,6 +117,11 @@ func (g *Gateway) items(
 			group, err := g.group(ctx, t, a.Group)
 			if err != nil {
 				return nil, err
+			}
+			if a.TopicID != 0 && (a.TopicID != t.ID || a.GroupID != group.ID) {
+				return nil, fault.New(fault.NotFound,
+					"the delivery ID does not belong to group %q of topic %q, or that group was deleted and recreated",
+					a.Group, a.Topic).WithRemedy("specify the topic and group from which the event was received")
 			}
 			if a.GroupID != 0 && a.GroupID != group.ID {
 				return nil, groupDeleted(a.Group)
