@@ -12,11 +12,20 @@ import (
 // the API.
 type Groups struct{ c *Client }
 
-// Create creates a consumer group.
+// Create creates a consumer group. If r.IfNotExists is set, it returns an existing group unchanged.
 func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (*almanacv1.Group, error) {
-	response := new(almanacv1.GroupsCreateResponse)
-	if err := g.c.unary(ctx, nonIdempotent, almanacv1.Groups_Create_FullMethodName, r, response); err != nil {
+	response, class := new(almanacv1.GroupsCreateResponse), nonIdempotent
+	if r.GetIfNotExists() {
+		class = rerunnable
+	}
+	switch err := g.c.unary(ctx, class, almanacv1.Groups_Create_FullMethodName, r, response); {
+	case r.GetIfNotExists() && ReasonOf(err) == ReasonAlreadyExists: // an earlier release ignores the field
+		existing, err := g.Describe(ctx, r.GetTopic(), r.GetGroup())
+		return existing.GetGroup(), err
+	case err != nil:
 		return nil, err
+	case r.GetIfNotExists() && !response.GetCreated():
+		return response.GetGroup(), nil
 	}
 	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())
 }

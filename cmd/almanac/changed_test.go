@@ -40,6 +40,8 @@ func TestChangesAreConfirmedInOneLineOnTerminal(t *testing.T) {
 			{"topic create t --if-not-exists", "topic t exists (partitions: 8)\n", "topic"},
 			{"topic alter t --retention 1h", "updated topic t\n", "topic"},
 			{"group create t --group g", "created group g of topic t\n", "topic"},
+			{"group create t --group g --if-not-exists", "group g of topic t exists\n", "topic"},
+			{"group create t --group h --if-not-exists", "created group h of topic t\n", "topic"},
 			{"group alter t --group g --max-attempts 3", "updated group g of topic t\n", "topic"},
 			{"group pause t --group g", "paused group g of topic t\n", "topic"},
 			{"group resume t --group g", "resumed group g of topic t\n", "topic"},

@@ -140,6 +140,7 @@ func parseStart(s string) (*almanacv1.GroupStart, error) {
 }
 
 func newGroupCreateCommand(a *cli.App) *cobra.Command {
+	var ifNotExists bool
 	var name, start string
 	var f policyFlags
 	var target pushFlags
@@ -179,12 +180,20 @@ almanac group create reports --group hook --push https://example.com/hook --push
 				return cli.Usage(errors.New("--push needs a URL"), "pass a URL, or omit the push flags")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
-				g, err := createGroup(cmd.Context(), c, a.Err,
-					&almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p, Push: push})
+				r := &almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p, Push: push}
+				// The first request omits IfNotExists, because only a new group deserves the warning of
+				// createGroup, and the client library does not report whether the group existed.
+				g, err := createGroup(cmd.Context(), c, a.Err, r)
+				confirmation := "created group %s of topic %s"
+				if reason := client.ReasonOf(err); ifNotExists &&
+					(reason == client.ReasonAlreadyExists || reason == client.ReasonUnknownOutcome) {
+					r.IfNotExists, confirmation = true, "group %s of topic %s exists"
+					g, err = c.Groups.Create(cmd.Context(), r)
+				}
 				if err != nil {
 					return err
 				}
-				return a.Changed([]*cli.Record{groupRecord(args[0], g)}, "created group %s of topic %s", name, args[0])
+				return a.Changed([]*cli.Record{groupRecord(args[0], g)}, confirmation, name, args[0])
 			})
 		},
 	}
@@ -192,6 +201,7 @@ almanac group create reports --group hook --push https://example.com/hook --push
 	cmd.Flags().StringVar(&start, "start", "earliest",
 		"where the group starts reading: \"earliest\", \"latest\", a time or an event position. A position with a "+
 			"sequence number above 0 works only if the topic has one partition")
+	cmd.Flags().BoolVar(&ifNotExists, "if-not-exists", false, "succeed without changes if the group already exists")
 	f.add(cmd.Flags())
 	f.addLimits(cmd.Flags())
 	target.add(cmd)

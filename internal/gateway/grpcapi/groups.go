@@ -42,10 +42,10 @@ func (s *groupsServer) Create(
 		return nil, s.status(err)
 	}
 	group, err := s.groups.Create(ctx, r.Topic, r.Group, as)
-	if err != nil {
+	if existed := fault.KindOf(err) == fault.AlreadyExists && group.ID != 0; err != nil && !(existed && r.IfNotExists) {
 		return nil, s.status(err)
 	}
-	return &almanacv1.GroupsCreateResponse{Group: groupMessage(&group)}, nil
+	return &almanacv1.GroupsCreateResponse{Group: groupMessage(&group), Created: err == nil}, nil
 }
 
 // Alter implements almanacv1.GroupsServer.
