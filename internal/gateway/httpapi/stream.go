@@ -77,9 +77,11 @@ func (x *exchange) acquireStreamSlot() (release func(), err error) {
 	release = func() { x.openStreams.Add(-1) }
 	if x.openStreams.Add(1) > int64(x.opts.Streams) {
 		release()
-		return nil, fault.New(fault.Busy, "%d streams are open over HTTP, which is the limit of this node",
-			x.opts.Streams).
-			WithRemedy("close some streams, use another node, or use gRPC on the node's client address")
+		// A client that keeps retrying must not occupy the connections that are left for acks.
+		x.w.Header().Set("Connection", "close")
+		return nil, fault.New(fault.Busy,
+			"%d streams are open over HTTP, including polls, which is the limit of this node", x.opts.Streams).
+			WithRemedy("close some of them, use another node, or use gRPC on the node's client address")
 	}
 	return release, nil
 }

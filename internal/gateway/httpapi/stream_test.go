@@ -104,3 +104,13 @@ func TestStreamsFlushEachMessage(t *testing.T) {
 		t.Errorf("last line %q, %v", lines.Text(), lines.Err())
 	}
 }
+
+// Polls count as streams, so that they cannot take the connections that their acks need.
+func TestReceiveCountsAsStream(t *testing.T) {
+	s := newServer(&store{}, Options{})
+	almanacv1.RegisterEventsServer(s, almanacv1.UnimplementedEventsServer{})
+	a := do(t, s, "POST", "/almanac.v1.Events/Receive", "{}", isJSON)
+	if a.wants(t, 429, `"reason":"busy"`); a.Header.Get("Connection") != "close" {
+		t.Error("the rejected poll keeps its connection")
+	}
+}

@@ -17,8 +17,11 @@ type conn struct {
 	remote     *remote
 	prefetched []byte        // bytes that awaitFirstBytes has read, and that Read must still return
 	idleEntry  *list.Element // this connection's entry in the list port.idle; nil once it has sent data or is closed
-	closed     bool
-	plainHTTP  bool // the connection uses HTTP without gRPC
+	// reserveEntry is the connection's entry in the port's reserve, or nil. It never changes.
+	reserveEntry *list.Element
+	accepted     time.Time
+	closed       bool
+	plainHTTP    bool // the connection uses HTTP without gRPC
 }
 
 // Read implements net.Conn.
@@ -53,13 +56,7 @@ func (c *conn) Write(b []byte) (sent int, err error) {
 
 // Close implements net.Conn.
 func (c *conn) Close() error {
-	c.port.mu.Lock()
-	if !c.closed {
-		c.closed = true
-		c.port.open--
-		c.port.removeIdle(c)
-	}
-	c.port.mu.Unlock()
+	c.port.release(c)
 	return c.Conn.Close()
 }
 

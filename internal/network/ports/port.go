@@ -26,7 +26,8 @@ const firstBytesTimeout = 5 * time.Second
 //
 // A Port limits the number of open connections. A connection counts as idle until it sends its
 // first bytes, and is closed if that takes too long. When the port is full, a new connection evicts
-// the oldest idle connection. If no connection is idle, the new connection is rejected.
+// the oldest idle connection. If no connection is idle, the new connection is rejected, unless the
+// port has a reserve.
 //
 // A Port is safe for concurrent use.
 type Port struct {
@@ -34,7 +35,8 @@ type Port struct {
 
 	name       string // identifies the port in log messages
 	limit      int
-	rejection  []byte // the message that is sent to a rejected connection
+	rejection  []byte   // the message that is sent to a rejected connection
+	reserve    *reserve // takes the connections that would be rejected; may be nil
 	listener   *observe.Listener
 	tcp        *net.TCPListener
 	tls        *tlsconn.Layer // nil if connections are not encrypted
@@ -96,23 +98,47 @@ func (p *Port) newListener(peers func(net.Conn), http *httpListener) *portListen
 // admit registers a new connection, and evicts an idle one if the port is at its limit. It returns
 // nil if the new connection must be rejected.
 func (p *Port) admit(tcp *net.TCPConn) *conn {
-	c := &conn{Conn: tcp, tcp: tcp, port: p}
+	c := &conn{Conn: tcp, tcp: tcp, port: p, accepted: time.Now()}
 	c.remote = &remote{Addr: tcp.RemoteAddr(), conn: c}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.open >= p.limit {
-		longest := p.idle.Front()
-		if longest == nil {
+		switch longest := p.idle.Front(); {
+		case longest != nil && (p.reserve == nil || time.Since(longest.Value.(*conn).accepted) > reserveTimeout):
+			evicted := longest.Value.(*conn)
+			p.removeIdle(evicted)
+			evicted.interruptRead() // the evicted connection's goroutine then closes it
+		case p.reserve != nil:
+			c.reserveEntry = p.reserve.conns.PushBack(c)
+		default:
 			return nil
 		}
-		c := longest.Value.(*conn)
-		p.removeIdle(c)
-		c.interruptRead() // the evicted connection's goroutine then closes it
 	}
-	p.open++
-	c.idleEntry = p.idle.PushBack(c)
-	_ = tcp.SetReadDeadline(time.Now().Add(firstBytesTimeout)) // if this fails, reading fails too
+	if c.reserveEntry == nil {
+		p.open++
+		c.idleEntry = p.idle.PushBack(c)
+	}
+	_ = tcp.SetReadDeadline(c.accepted.Add(firstBytesTimeout)) // if this fails, reading fails too
 	return c
+}
+
+// release stops counting a connection. It is idempotent.
+func (p *Port) release(c *conn) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case c.closed:
+	case c.reserveEntry != nil:
+		p.reserve.conns.Remove(c.reserveEntry)
+		select {
+		case p.reserve.freed <- struct{}{}:
+		default:
+		}
+	default:
+		p.open--
+		p.removeIdle(c)
+	}
+	c.closed = true
 }
 
 // removeIdle removes a connection from the idle list. The caller must hold mu.
@@ -182,6 +208,11 @@ func (u *portListener) Close() error {
 		for e := u.port.idle.Front(); e != nil; e = e.Next() {
 			e.Value.(*conn).interruptRead()
 		}
+		if r := u.port.reserve; r != nil {
+			for e := r.conns.Front(); e != nil; e = e.Next() {
+				e.Value.(*conn).interruptRead()
+			}
+		}
 		u.port.mu.Unlock()
 		u.work.Wait()
 	})
@@ -191,6 +222,7 @@ func (u *portListener) Close() error {
 // accept accepts connections until the listener is closed or fails permanently.
 func (u *portListener) accept() {
 	for wait := time.Duration(0); ; {
+		u.port.awaitReserve(u.done)
 		tcp, err := u.port.tcp.AcceptTCP()
 		if err != nil {
 			if temporary(err) && u.backOff(&wait) {
@@ -200,11 +232,16 @@ func (u *portListener) accept() {
 			return
 		}
 		wait = 0
-		if c := u.port.admit(tcp); c != nil {
-			u.work.Go(func() { u.dispatch(c) })
-		} else {
+		c := u.port.admit(tcp)
+		if c == nil {
 			u.port.reject(tcp)
+			continue
 		}
+		if c.reserveEntry != nil {
+			u.port.rejections.Add(1)
+			u.port.report()
+		}
+		u.work.Go(func() { u.dispatch(c) })
 	}
 }
 

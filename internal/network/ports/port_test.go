@@ -187,7 +187,9 @@ func TestConnectionsLeaveFilesForTheStores(t *testing.T) {
 		p.Client.limit < spare/2 {
 		t.Errorf("%d of %d files are for connections, %d of them for clients", sum, spare, p.Client.limit)
 	}
-	for _, x := range [][4]int{{1 << 20, 10_000, 1000, 1000}, {412, 289, 41, 41}, {1948, 1366, 194, 194}} {
+	for _, x := range [][4]int{
+		{1 << 20, 10_000, 1000, 4000}, {14_780, 10_000, 1000, 2302}, {412, 248, 41, 82}, {1948, 1171, 194, 389},
+	} {
 		clients, peers, web := divideFiles(x[0], 10_000)
 		if clients != x[1] || peers != x[2] || web != x[3] {
 			t.Errorf("of %d files: %d, %d, %d", x[0], clients, peers, web)

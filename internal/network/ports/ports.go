@@ -39,7 +39,11 @@ type Ports struct{ Client, Peer, HTTP *Port }
 const (
 	defaultConnections = 10_000 // the default for the client port
 	peerConnections    = 1_000
-	httpConnections    = 1_000
+	httpConnections    = 4_000 // includes the reserve
+	// minHTTPConnections takes precedence over the client port's limit. It lets 1,000 workers poll
+	// on one connection and ack on another.
+	minHTTPConnections = 2_200
+	healthConnections  = 100 // the size of the HTTP port's reserve
 	// minPeerConnections admits four other nodes. Even a single node needs them, because nodes can
 	// join it at any time.
 	minPeerConnections = 4 * 3
@@ -57,6 +61,7 @@ func Open(o Options) (*Ports, error) {
 	if clients < requested {
 		remedy = "raise the node's limit of open files"
 	}
+	health := max(1, min(healthConnections, web/10))
 	p := &Ports{
 		Client: &Port{
 			name: "client", limit: clients, clientAuth: tlsconn.Users, protocols: []string{alpnHTTP2, alpnHTTP1},
@@ -71,10 +76,8 @@ func Open(o Options) (*Ports, error) {
 			rejection:  goAway(fmt.Sprintf("the node has reached its limit of %d peer connections", peers)),
 		},
 		HTTP: &Port{
-			name: "http", limit: web, clientAuth: tlsconn.AnyClient, protocols: []string{alpnHTTP1},
-			rejection: []byte(
-				"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Length: 24\r\n\r\ntoo " +
-					"many connections now"),
+			name: "http", limit: web - health, clientAuth: tlsconn.AnyClient, protocols: []string{alpnHTTP1},
+			reserve: &reserve{size: health, freed: make(chan struct{}, 1)},
 		},
 	}
 	for _, b := range [...]struct {
@@ -107,8 +110,10 @@ func (p *Ports) EnableTLS(s *tlsconn.Layer) { p.Client.tls, p.Peer.tls, p.HTTP.t
 // connection limits. The argument `spare` is the number of descriptors that the stores do not need.
 // The function keeps a tenth of them for outgoing connections to other nodes.
 func divideFiles(spare, requested int) (clients, peers, web int) {
-	peers, web = min(peerConnections, max(minPeerConnections, spare/10)), min(httpConnections, spare/10)
-	return min(requested, spare-spare/10-peers-web), peers, web
+	peers = min(peerConnections, max(minPeerConnections, spare/10))
+	left := spare - spare/10 - peers
+	clients = min(requested, left-min(minHTTPConnections, spare/5))
+	return clients, peers, min(httpConnections, left-clients)
 }
 
 // Close closes all three ports.
