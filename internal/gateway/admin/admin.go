@@ -12,7 +12,6 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/pprof"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -105,7 +104,7 @@ func New(o Options) *Server {
 		state{s},
 	)
 	s.http = &http.Server{
-		Handler:           s.requireUserCertificate(s.withAPI(s.routes())),
+		Handler:           s.withTime(limitReserve(s.requireUserCertificate(s.withAPI(s.routes())))),
 		ConnContext:       withPeer,
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       10 * time.Second,
@@ -229,12 +228,12 @@ func (s *Server) withAPI(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		api := s.api.Load()
 		switch {
-		case !strings.HasPrefix(r.URL.Path, "/v1/") && !strings.HasPrefix(r.URL.Path, "/almanac.v1."):
+		case !isAPI(r):
 			next.ServeHTTP(w, r)
 		case api == nil:
-			writeText(w, http.StatusServiceUnavailable,
+			reject(w, r, http.StatusServiceUnavailable, fault.New(fault.Unavailable,
 				"this node does not serve the API over HTTP: it is still starting, or was started with "+
-					"--http-api=false")
+					"--http-api=false").WithRemedy("use another node, or retry once this one is ready"))
 		default:
 			(*api).ServeHTTP(w, r)
 		}

@@ -83,6 +83,8 @@ func (c *cluster) OracleAnchor() (int64, clock.Mono, bool) {
 	return c.anchorMS, c.anchorAt, c.anchorMS != 0
 }
 
+func (c *cluster) OracleTime() int64 { return c.anchorMS }
+
 func (c *cluster) FetchTimestamps(_ int, done func(base.Timestamp, error)) {
 	if c.fetch != nil {
 		c.fetch(done)

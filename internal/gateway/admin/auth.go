@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc/peer"
 
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 )
 
@@ -33,8 +34,9 @@ func (s *Server) requireUserCertificate(next http.Handler) http.Handler {
 			!slices.Contains(healthPaths, r.URL.Path) {
 			if c, ok := p.Addr.(encrypted); ok && c.Encrypted() &&
 				(c.CommonName() == "" || c.CommonName() == certs.Node) {
-				writeText(w, http.StatusUnauthorized,
-					"a user certificate is required: curl --cacert ca.crt --cert tls.crt --key tls.key")
+				reject(w, r, http.StatusUnauthorized,
+					fault.New(fault.Unauthenticated, "a user certificate is required").
+						WithRemedy("present one, as in curl --cacert ca.crt --cert tls.crt --key tls.key"))
 				return
 			}
 		}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
@@ -94,6 +95,13 @@ func (x *exchange) connect() error {
 	if x.streamType != "" {
 		return x.serveStream(method, fill, x.encodeStreamMessage)
 	}
+	if method == almanacv1.Events_Receive_FullMethodName {
+		release, err := x.acquireStreamSlot()
+		if err != nil {
+			return err
+		}
+		defer release()
+	}
 	reply, err := x.call(method, fill)
 	if err != nil {
 		return err
@@ -124,7 +132,7 @@ func (x *exchange) unknownMethodError(method string) error {
 	return httpError{http.StatusNotFound, f}
 }
 
-// failConnect responds with an error in the Connect protocol's format.
+// failConnect responds with an error in the Connect protocol's format, extended by errorFields.
 func (x *exchange) failConnect(err error) {
 	type detail struct {
 		Type  string          `json:"type"`
@@ -133,11 +141,11 @@ func (x *exchange) failConnect(err error) {
 	}
 	s, code := x.statusOf(err)
 	body := struct {
-		Code         string   `json:"code"`
-		Message      string   `json:"message"`
-		Details      []detail `json:"details,omitempty"`
-		RetryAfterMS int64    `json:"retry_after_ms,omitempty"`
-	}{Code: code.name, Message: s.Message(), RetryAfterMS: x.retryAfter(s)}
+		Code    string   `json:"code"`
+		Message string   `json:"message"`
+		Details []detail `json:"details,omitempty"`
+		errorFields
+	}{Code: code.name, Message: s.Message(), errorFields: x.describe(s)}
 	for _, d := range s.Proto().GetDetails() {
 		var readable []byte // human-readable copy of the detail
 		if m, err := d.UnmarshalNew(); err == nil {

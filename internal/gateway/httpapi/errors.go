@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"encoding/json"
 	"errors"
 	"net/http"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -64,16 +66,53 @@ func (x *exchange) statusOf(err error) (*status.Status, code) {
 	return s, c
 }
 
-// retryAfter returns the delay in an error of a rate limit, or 0 for other errors. It also sets the
+// errorFields are the JSON fields that every error has, whatever the kind of request.
+type errorFields struct {
+	Error        string          `json:"error"`
+	Reason       string          `json:"reason"`
+	Remedy       string          `json:"remedy"`
+	RetryAfterMS int64           `json:"retry_after_ms,omitempty"`
+	Refused      json.RawMessage `json:"refused,omitempty"` // an almanacv1.RefusedItem
+}
+
+// describe returns the JSON fields of an error. For an error of a rate limit, it also sets the
 // header Retry-After.
-func (x *exchange) retryAfter(s *status.Status) (ms int64) {
+func (x *exchange) describe(s *status.Status) errorFields {
+	f := errorFields{Error: s.Message()}
 	for _, d := range s.Details() {
-		if d, ok := d.(*almanacv1.ErrorDetail); ok && d.GetReason() == fault.RateLimited.String() {
-			ms = d.GetRetryAfterMs()
-			x.w.Header().Set("Retry-After", strconv.FormatInt((ms+999)/1000, 10))
+		d, ok := d.(*almanacv1.ErrorDetail)
+		if !ok {
+			continue
+		}
+		if f.Reason, f.Remedy = d.GetReason(), d.GetRemedy(); f.Reason == fault.RateLimited.String() {
+			f.RetryAfterMS = d.GetRetryAfterMs()
+			x.w.Header().Set("Retry-After", strconv.FormatInt((f.RetryAfterMS+999)/1000, 10))
+		}
+		if item := d.GetRefused(); item != nil {
+			f.Refused, _ = protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(item)
 		}
 	}
-	return ms
+	return f
+}
+
+// failJSON responds with an error, in the JSON format that the command-line tool also uses.
+func (x *exchange) failJSON(err error) {
+	line, status := x.errorLine(err)
+	x.respond("application/json", status, line)
+}
+
+// errorLine encodes an error as one line of JSON. It also returns the HTTP status for the error.
+func (x *exchange) errorLine(err error) (line []byte, status int) {
+	s, code := x.statusOf(err)
+	f := x.describe(s)
+	switch f.Reason {
+	case fault.CompareFailed.String():
+		code.http = http.StatusPreconditionFailed
+	case fault.TooLarge.String():
+		code.http = http.StatusRequestEntityTooLarge
+	}
+	line, _ = json.Marshal(f) // cannot fail for these field types
+	return append(line, '\n'), code.http
 }
 
 // allow returns a 405 error unless the request uses one of the given HTTP methods.

@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"encoding/json"
 	"errors"
 	"maps"
 	"net/http"
@@ -239,34 +238,4 @@ var remedies = map[string]string{
 	"id":          "use UTF-8",
 	"id_prefix":   "use UTF-8",
 	"replace":     "use true or false",
-}
-
-// failJSON responds with an error, in the JSON format that the command-line tool also uses.
-func (x *exchange) failJSON(err error) {
-	line, status := x.errorLine(err)
-	x.respond("application/json", status, line)
-}
-
-// errorLine encodes an error as one line of JSON. It also returns the HTTP status for the error.
-func (x *exchange) errorLine(err error) (line []byte, status int) {
-	s, code := x.statusOf(err)
-	f := struct {
-		Error        string `json:"error"`
-		Reason       string `json:"reason"`
-		Remedy       string `json:"remedy"`
-		RetryAfterMS int64  `json:"retry_after_ms,omitempty"`
-	}{Error: s.Message(), RetryAfterMS: x.retryAfter(s)}
-	for _, d := range s.Details() {
-		if d, ok := d.(*almanacv1.ErrorDetail); ok {
-			f.Reason, f.Remedy = d.GetReason(), d.GetRemedy()
-		}
-	}
-	switch f.Reason {
-	case fault.CompareFailed.String():
-		code.http = http.StatusPreconditionFailed
-	case fault.TooLarge.String():
-		code.http = http.StatusRequestEntityTooLarge
-	}
-	line, _ = json.Marshal(f) // cannot fail for these field types
-	return append(line, '\n'), code.http
 }
