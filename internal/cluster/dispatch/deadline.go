@@ -1,0 +1,169 @@
+package dispatch
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// deadline returns now plus `ms` milliseconds, rounded up to a multiple of TimerResolution.
+func (o *Options) deadline(now clock.Mono, ms int64) clock.Mono {
+	at := now.Add(time.Duration(ms) * time.Millisecond)
+	if r := clock.Mono(o.TimerResolution); r > 0 {
+		at = (at + r - 1) / r * r
+	}
+	return at
+}
+
+// extend sets new ack deadlines for deliveries that the session's application is already
+// processing.
+func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
+	for _, e := range list {
+		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: e.Partition}, s.group)
+		if l == nil {
+			continue
+		}
+		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s &&
+			it.flight.deadline != 0 {
+			d.expiry.add(d.opts.deadline(now, e.ByMS), it.flight)
+		}
+	}
+}
+
+// take starts the ack deadlines of the deliveries that the application has taken from the client's
+// prefetch buffer. Those are all deliveries with a number less than the argument `below`.
+func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
+	if below = min(below, s.sent); below > s.taken {
+		s.taken, s.lastProgress, s.stalled = below, now, false
+	}
+	n := 0
+	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
+		if del := s.untaken[n]; del.inFlight() {
+			del.caughtUp = s.caughtUp
+			d.startDeadline(now, del)
+		}
+	}
+	if n > 0 {
+		clear(s.untaken[:n])
+		s.untaken = s.untaken[n:]
+	}
+}
+
+// relayMS is the time within which a range learns of an ack in another range. That takes two
+// refreshes of a session.
+const relayMS = 3000
+
+func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
+	s, ms := del.session, del.item.owner.group.Policy.AckDeadlineMS
+	if s.ranges > 1 {
+		ms += relayMS
+	}
+	del.progress = s.answers + s.heartbeat
+	d.expiry.add(d.opts.deadline(now, ms), del)
+}
+
+// queued reports whether the client of a session with a window is still working through earlier
+// deliveries.
+func (del *delivery) queued() bool {
+	s := del.session
+	return s.window > 0 && s.answers+s.heartbeat > del.progress && s.reached <= del.number &&
+		(s.ranges <= 1 || s.heartbeat < del.caughtUp)
+}
+
+// reassignStalled takes prefetched deliveries away from a stalled session, so that another group
+// member can process them. A session is stalled if its application has made no progress for longer
+// than the ack deadline. Nothing is reassigned unless another member has flow-control credits.
+//
+// The stalled application still has those events in its buffer, and may process them later. Each
+// reassignment is therefore recorded in the log, so that the redelivery gets a different attempt
+// number.
+func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
+	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
+		if !del.inFlight() {
+			return true
+		}
+		l := del.item.owner
+		idle := func(o *session) bool { return o != s && o.idle() }
+		if d.opts.deadline(s.lastProgress, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now ||
+			!slices.ContainsFunc(l.sessions, idle) {
+			return false
+		}
+		s.stalled = true
+		l.end(del.item)
+		d.report(del.item, timeline.FailureUntaken)
+		return true
+	})
+}
+
+// Expire ends every delivery that has missed its ack deadline. It also ends every session that was
+// not refreshed in time.
+func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
+	defer d.updateLoad()
+	if d.opts.Memory.Full() {
+		byID := func(a, b base.PartitionID) int {
+			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
+		}
+		// Memory is full, so discard the state of idle partitions. The order matters, because the
+		// memory that one discard frees can affect whether the next one happens. Sort the
+		// partitions to keep the result deterministic.
+		for _, p := range slices.SortedFunc(maps.Keys(d.partitions), byID) {
+			for _, l := range slices.Clone(d.partitions[p]) {
+				d.dropIfIdle(l)
+			}
+		}
+	}
+	for _, del := range d.expiry.due(now) {
+		if del.queued() {
+			d.startDeadline(now, del)
+			continue
+		}
+		d.overdue(now, del)
+	}
+	for _, s := range slices.Clone(d.sessions) {
+		s.probeDue = s.unresponsive && now >= s.nextProbe
+		d.reassignStalled(now, s)
+		var cause *fault.Error
+		switch {
+		case s.groupDeleted:
+			cause = fault.New(fault.NotFound, "the session ended because its consumer group was deleted")
+		case s.lastSeen.Add(d.opts.SessionTimeout) <= now:
+			cause = fault.New(fault.Unavailable, "the consumer's session expired because it was not refreshed for %v",
+				d.opts.SessionTimeout)
+		default:
+			continue
+		}
+		d.drop(s, s.taken)
+		emit(Batch{Session: s.id, End: cause})
+	}
+}
+
+// maxProbePause caps the pause between probes, in ack deadlines. The pause doubles, because a probe
+// of a hung client delays its event, and any later event with the same ordering key.
+const maxProbePause = 32
+
+// overdue ends a delivery that has missed its ack deadline. A hung client with a window still
+// accepts deliveries, and would use up the attempts of events that another member could process. So
+// while it is probed, its deliveries do not count as attempts.
+func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
+	s, cause := del.session, timeline.FailureOverdue
+	if del.item.owner.probes(s) {
+		cause = timeline.FailureUntaken
+	}
+	if s.window > 0 {
+		del.item.missedBy = s
+		deadlineMS := del.item.owner.group.Policy.AckDeadlineMS
+		if s.probeDue || !s.unresponsive && s.answers+s.heartbeat == del.progress {
+			s.probePauseMS = min(max(2*s.probePauseMS, deadlineMS), maxProbePause*deadlineMS)
+			s.unresponsive, s.probeDue, s.nextProbe = true, false, d.opts.deadline(now, s.probePauseMS)
+		}
+	}
+	del.item.owner.end(del.item)
+	d.report(del.item, cause)
+}

@@ -1,0 +1,125 @@
+package dispatch
+
+import (
+	"math"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Batch is a message from a Dispatcher to a session. It carries events, or reports that the session
+// has ended.
+type Batch struct {
+	Session SessionID
+	// First is the sequence number of the batch's first delivery. A session numbers its deliveries
+	// consecutively from 0, so the gateway can detect a lost batch.
+	First      uint64
+	Deliveries []wire.Delivery
+	End        *fault.Error // if set, the session has ended with this error, and no more batches follow
+}
+
+// NextReady returns the earliest due time or retry time of any waiting event, or 0 if no event is
+// waiting. The result is in Unix milliseconds, on the timestamp oracle's clock. NextReady ignores a
+// consumer group if none of its members has flow-control credits.
+func (d *Dispatcher) NextReady() int64 {
+	next := int64(math.MaxInt64)
+	for _, l := range d.busy {
+		if !l.canDeliver() {
+			continue
+		}
+		if len(l.waiting) > 0 {
+			next = min(next, max(1, l.waiting[0].readyMS))
+		}
+		if l.more && l.nextMS != 0 && l.hasCapacity() {
+			next = min(next, l.nextMS)
+		}
+	}
+	if next == math.MaxInt64 {
+		return 0
+	}
+	return next
+}
+
+// Pump delivers due events to the sessions that have flow-control credits. It returns true if more
+// events are ready.
+//
+// An event is due once both clockMS and nowMS have reached its due time. clockMS is the range's
+// replicated time, and nowMS is the timestamp oracle's time.
+//
+// Before the first delivery, Pump calls the callback `confirm` to check that the replica is still
+// the leader. If `confirm` returns false, the leader lease may have been lost, so Pump delivers
+// nothing.
+func (d *Dispatcher) Pump(
+	now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch),
+) (bool, error) {
+	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
+		return false, nil
+	}
+	more, confirmed := false, false
+	// Rotate the starting point. The partitions of a session share its credits, and a partition
+	// with a large backlog must not starve the others.
+	d.first++
+	for i := range d.busy {
+		l := d.busy[(d.first+i)%len(d.busy)]
+		if !l.ready(nowMS) {
+			continue
+		}
+		picked, err := l.pick(r, clockMS, nowMS, d.opts)
+		if err != nil {
+			return false, err
+		}
+		if len(picked) == 0 {
+			// None of the events read so far can be delivered yet, but later events may be ready.
+			more = more || l.ready(nowMS)
+			continue
+		}
+		if !confirmed {
+			if !confirm() {
+				for _, p := range picked {
+					l.waiting.add(p.item)
+				}
+				return false, nil
+			}
+			confirmed = true
+		}
+		d.deliver(now, nowMS, l, picked, emit)
+		more = more || l.ready(nowMS)
+	}
+	d.busy = slices.DeleteFunc(d.busy, (*partitionDispatcher).clearBusyIfIdle)
+	return more, nil
+}
+
+// deliver distributes the events in `picked` round-robin among l's sessions. It skips sessions that
+// have no flow-control credits.
+func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher, picked []pick, emit func(Batch)) {
+	members := l.withCredit()
+	even := (len(picked) + members - 1) / members
+	for len(picked) > 0 {
+		s := l.nextSession()
+		share := min(l.creditOf(s), even, len(picked))
+		if len(s.untaken) == 0 {
+			s.lastProgress = now
+		}
+		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
+		for i, p := range picked[:share] {
+			it := p.item
+			if it.delivered = true; it.pos.Compare(l.last) > 0 {
+				l.last = it.pos
+			}
+			it.deliveries++
+			l.inFlight++
+			it.flight = &delivery{item: it, session: s, number: s.sent + uint64(i), sinceMS: nowMS}
+			s.untaken = append(s.untaken, it.flight)
+			out.Deliveries[i] = wire.Delivery{
+				Partition: l.partition, Generation: l.group.Generation, Attempt: it.deliveries, Failures: it.failures,
+				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
+			}
+		}
+		s.sent, s.unsettled = s.sent+uint64(share), s.unsettled+share
+		picked = picked[share:]
+		emit(out)
+	}
+}

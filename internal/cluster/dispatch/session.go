@@ -1,0 +1,217 @@
+package dispatch
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// SessionID identifies a delivery session. It consists of the gateway's node ID and a number that
+// is unique on that node.
+type SessionID struct {
+	Gateway base.NodeID
+	ID      uint64
+}
+
+type session struct {
+	id         SessionID
+	topic      base.TopicID
+	group      base.GroupID
+	partitions []*partitionDispatcher
+	granted    uint64 // total number of flow-control credits granted since the session opened
+	sent       uint64 // number of deliveries since the session opened
+	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
+	window     int    // limit for `unsettled`; 0 means none
+	unsettled  int    // deliveries that are in flight
+	ranges     int    // see SessionUpdate.Ranges
+	// answers counts the acks and nacks of the session's deliveries, and reached is the number that
+	// follows the delivery with the latest one.
+	answers, reached uint64
+	// caughtUp is the heartbeat at which the client has answered everything sent to it so far.
+	caughtUp uint64
+	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
+	// Some of their events may already be settled.
+	untaken []*delivery
+	// heartbeat is the highest SessionUpdate.Heartbeat received so far. That counter increases as
+	// the application makes progress.
+	heartbeat uint64
+	// lastProgress is when the application last made progress. It is also reset when a delivery is
+	// sent to a session that had none waiting, so that idle time does not count as a stall.
+	lastProgress clock.Mono
+	stalled      bool // the application makes no progress, so its deliveries were reassigned
+	lastSeen     clock.Mono
+	groupDeleted bool // the session's group was deleted
+	// unresponsive is set when a session with a window has settled nothing for a whole ack
+	// deadline. It is cleared when the client has worked through its buffer; see item.answered.
+	unresponsive bool
+	// An unresponsive session gets a probe from nextProbe on, even if other members are idle.
+	nextProbe    clock.Mono
+	probePauseMS int64
+	probeDue     bool
+}
+
+func (s *session) credit() int {
+	if s.stalled {
+		return 0
+	}
+	if s.window > 0 {
+		return max(0, min(int(s.granted-s.sent), s.window-s.unsettled))
+	}
+	return int(s.granted - s.sent)
+}
+
+func (s *session) responsive() bool { return !s.unresponsive && !s.stalled }
+
+func (s *session) idle() bool { return s.responsive() && s.credit() > 0 }
+
+// Sessions returns the number of open sessions.
+func (d *Dispatcher) Sessions() int { return len(d.sessions) }
+
+// Open opens a subscriber's session, which starts with no flow-control credits. It does nothing if
+// the session is already open. The caller must ensure that the consumer group g exists in all the
+// given partitions.
+func (d *Dispatcher) Open(
+	now clock.Mono, r storage.Reader, id SessionID, parts []base.PartitionID, g base.GroupID,
+) error {
+	if d.session(id) != nil {
+		return nil
+	}
+	s := &session{id: id, group: g, lastSeen: now, partitions: make([]*partitionDispatcher, 0, len(parts))}
+	for _, p := range parts {
+		s.topic = p.Topic
+		l, err := d.openPartition(r, p, g)
+		if err != nil {
+			d.drop(s, 0)
+			return err
+		}
+		s.partitions = append(s.partitions, l)
+	}
+	for _, l := range s.partitions {
+		if !slices.Contains(l.sessions, s) { // the list `parts` may contain duplicates
+			l.sessions = append(l.sessions, s)
+		}
+	}
+	d.sessions = append(d.sessions, s)
+	return nil
+}
+
+// SessionUpdate is a gateway's report about an open session. Updates may be delayed or duplicated.
+type SessionUpdate struct {
+	Granted   uint64         // total number of flow-control credits granted since the session opened
+	Taken     uint64         // the application has taken every delivery numbered below this from its prefetch buffer
+	Heartbeat uint64         // a counter that increases as the application processes events, even those of other ranges
+	Returned  []wire.Numbers // deliveries that never reached an application, to be redelivered
+	Extended  []wire.Extension
+	// Window, if not 0, limits the deliveries in flight. Unlike credits, it also counts the acks
+	// that arrive through other gateways. The client of such a session does not report what its
+	// application takes, and is assumed to process its deliveries in order.
+	Window int
+	// Ranges is the number of ranges that deliver to the client of a session with a window. If
+	// there are several, Heartbeat counts the client's acks and nacks in all of them.
+	Ranges int
+	// Sent is the number of deliveries that this client has been sent from all those ranges.
+	Sent uint64
+}
+
+// Refresh applies a gateway's update to a session and keeps the session alive. It returns the
+// number that the session's next delivery will have. ok is false if the session is not open. The
+// ack deadline of a delivery starts when an update reports that the application has taken the
+// delivery from its prefetch buffer.
+func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (next uint64, ok bool) {
+	s := d.session(id)
+	if s == nil {
+		return 0, false
+	}
+	s.lastSeen = now
+	if n.Heartbeat > s.heartbeat {
+		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
+	}
+	s.granted, s.window, s.ranges = max(s.granted, n.Granted), n.Window, n.Ranges
+	// Sent also counts deliveries that will never be answered, so the windows bound it. The bound
+	// is twice their sum, because the heartbeat lags.
+	s.caughtUp = min(n.Sent, s.heartbeat+uint64(2*s.window*s.ranges))
+	s.giveBack(n.Returned)
+	d.take(now, s, n.Taken)
+	d.extend(now, s, n.Extended)
+	return s.sent, true
+}
+
+// Answers returns the number of acks and nacks of a session with a window, and 0 for other
+// sessions.
+func (d *Dispatcher) Answers(id SessionID) uint64 {
+	if s := d.session(id); s != nil && s.window > 0 {
+		return s.answers
+	}
+	return 0
+}
+
+// Return makes the given deliveries available to their consumer group again. Call it if this node
+// has failed to send them to the session.
+func (d *Dispatcher) Return(id SessionID, numbers ...wire.Numbers) {
+	if s := d.session(id); s != nil {
+		s.giveBack(numbers)
+	}
+}
+
+// giveBack makes the events of the given deliveries available to the consumer group again. These
+// deliveries never reached an application, so they do not count as delivery attempts.
+func (s *session) giveBack(numbers []wire.Numbers) {
+	byNumber := func(del *delivery, n uint64) int { return cmp.Compare(del.number, n) }
+	for _, n := range numbers {
+		from, _ := slices.BinarySearchFunc(s.untaken, n.From, byNumber)
+		to, _ := slices.BinarySearchFunc(s.untaken, n.To, byNumber)
+		if from >= to {
+			continue
+		}
+		for _, del := range s.untaken[from:to] {
+			if del.inFlight() {
+				del.item.deliveries--
+				del.item.owner.giveBack(del.item)
+			}
+		}
+		s.untaken = slices.Delete(s.untaken, from, to)
+	}
+}
+
+// Close ends a session, and immediately makes its unfinished events available to the consumer group
+// again.
+//
+// The deliveries listed in `returned` never reached the subscriber, so they do not count as
+// delivery attempts. Of the others, those numbered below `taken` reached the application, so they
+// do count.
+func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) {
+	if s := d.session(id); s != nil {
+		s.giveBack(returned)
+		d.drop(s, taken)
+	}
+}
+
+func (d *Dispatcher) drop(s *session, taken uint64) {
+	var held []*delivery
+	for _, l := range s.partitions {
+		held = append(held, l.leave(s)...)
+	}
+	for i := 0; s.window > 0 && i < len(held); i++ { // only the first can have crashed the client
+		taken = min(taken, held[i].number+1)
+	}
+	for _, del := range held {
+		d.lost(del.item, del.number < taken)
+	}
+	for _, l := range s.partitions {
+		d.dropIfIdle(l)
+	}
+	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
+}
+
+func (d *Dispatcher) session(id SessionID) *session {
+	for _, s := range d.sessions {
+		if s.id == id {
+			return s
+		}
+	}
+	return nil
+}
