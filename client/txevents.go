@@ -22,7 +22,7 @@ type Refusal struct {
 	// Answer is the result that the operation would have had outside a transaction:
 	//   - For a publish, the name of a PublishOutcome.
 	//   - For a cancel or a reschedule, an EventAnswer.
-	//   - For an ack, "already", "not_found" or "expired".
+	//   - For an ack, "already", "dead", "not_found" or "expired".
 	Answer string
 	Reason Reason // why the topic rejected a published or rescheduled event; otherwise empty
 	// LastSequence is set if ExpectLast did not match. It is the sequence number of the last event

@@ -106,11 +106,20 @@ func (g *group) deadLetter(e *event, cause almanacv1.DeadReason) almanacv1.AckOu
 	return almanacv1.AckOutcome_ACK_OUTCOME_DEAD
 }
 
-// redeliver schedules another delivery of an event that was acked or dead-lettered. It ignores all
-// other events, and cancelled ones.
+// isDead reports whether the group has finished with an event, and still has its dead letter.
+func (g *group) isDead(e *event) bool {
+	return g.at(e).settled() && !e.cancelled && slices.ContainsFunc(g.letters, func(l *almanacv1.DeadLetter) bool {
+		return l.GetPartition() == e.GetPartition() && proto.Equal(l.GetEvent().GetPosition(), e.GetPosition())
+	})
+}
+
+// redeliver schedules another delivery of an event that was acked or dead-lettered, and ends the
+// backoff of any other event. It ignores cancelled events.
 func (g *group) redeliver(e *event) {
 	if p := g.at(e); p.settled() && !e.cancelled {
 		*p = progress{standing: almanacv1.EventStanding_EVENT_STANDING_RETRYING, replayed: true}
+	} else {
+		p.nextMS = min(p.nextMS, time.Now().UnixMilli())
 	}
 }
 

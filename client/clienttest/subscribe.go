@@ -427,6 +427,7 @@ func (x *session) settle(
 		result.Error = Error(codes.InvalidArgument, "invalid_argument", "the topic has no such partition")
 		return result
 	}
+	_, isAck := m.(*almanacv1.Ack)
 	for i, at := range m.GetPositions() {
 		x.held = slices.DeleteFunc(x.held, func(d *almanacv1.Delivery) bool { return is(d, m.GetPartition(), at) })
 		outcome := almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND
@@ -435,6 +436,8 @@ func (x *session) settle(
 		case x.g.deleted || !ok || at.GetDueMs() > time.Now().UnixMilli():
 		case m.GetGeneration() != x.g.generations[m.GetPartition()]:
 			outcome = almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED
+		case isAck && x.g.isDead(x.t.events[j]):
+			outcome = almanacv1.AckOutcome_ACK_OUTCOME_DEAD
 		case x.g.at(x.t.events[j]).settled():
 			outcome = almanacv1.AckOutcome_ACK_OUTCOME_ALREADY
 		default:

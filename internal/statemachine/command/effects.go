@@ -159,7 +159,7 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 		b := &s.Batches[i]
 		change := GroupChange{Partition: b.Partition, Group: b.Group, Settled: b.Acks[:0]}
 		for j, pos := range b.Acks {
-			if o := outcomes[j]; o == timeline.Done || o == timeline.Already {
+			if o := outcomes[j]; o == timeline.Done || o == timeline.Already || o == timeline.Dead {
 				change.Settled = append(change.Settled, pos)
 				if o == timeline.Done {
 					fx.Acked++

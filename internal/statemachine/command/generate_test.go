@@ -251,6 +251,7 @@ func drawBody(t *rapid.T, k Kind) any {
 		})}
 	case KindDeadLetters:
 		return &timeline.DeadLetterOp{
+			Retry:     rapid.Ptr(rapid.Custom(drawPosition), true).Draw(t, "retry"),
 			Partition: drawPartition(t), Group: base.GroupID(rapid.Uint64().Draw(t, "group")),
 			Numbers: several(t, 3, "numbers", func(t *rapid.T) uint64 { return rapid.Uint64().Draw(t, "number") }),
 			Redrive: rapid.Bool().Draw(t, "redrive"), Replay: several(t, 3, "replayed", drawPosition),

@@ -76,7 +76,7 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 		return res, fault.New(fault.Invalid,
 			"a command that settles failed deliveries must carry the leader's current time")
 	}
-	s.Old, s.Marked = a.legacyEvents(), a.state.Locks > 0
+	s.Old, s.Marked, s.ReportDead = a.legacyEvents(), a.state.Locks > 0, a.state.FeatureLevel >= JobsLevel
 	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
 	if err == nil && a.Effects != nil {
 		a.Effects.settled(s, res.Outcomes)
@@ -93,6 +93,9 @@ func encodeDeadLetterOp(l *timeline.DeadLetterOp) (p parts) {
 	p.body = codec.AppendList(p.body, l.Replay, func(b []byte, pos *base.Position) []byte {
 		return codec.AppendPosition(b, *pos)
 	})
+	if l.Retry != nil {
+		p.body = codec.AppendPosition(p.body, *l.Retry)
+	}
 	return p
 }
 
@@ -100,10 +103,14 @@ func decodeDeadLetterOp(d bodyDecoder) (*timeline.DeadLetterOp, error) {
 	l := &timeline.DeadLetterOp{Partition: d.partition(), Group: base.GroupID(d.Uvarint()), Redrive: d.Bool()}
 	l.Numbers = codec.List(&d.Reader, 1, func(r *codec.Reader, n *uint64) { *n = r.Uvarint() })
 	l.Replay = codec.List(&d.Reader, 2, func(r *codec.Reader, pos *base.Position) { *pos = r.Position() })
+	if d.Len() > 0 {
+		l.Retry = new(d.Position())
+	}
 	return l, d.finish()
 }
 
 func applyDeadLetterOp(a application, l *timeline.DeadLetterOp) (Result, error) {
+	l.KeepBackoff, l.ClockMS = a.state.FeatureLevel < JobsLevel, a.state.Clock.Millis()
 	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.view, l)
 	if a.Effects != nil && len(retrying) > 0 {
 		a.Effects.Groups = append(a.Effects.Groups,

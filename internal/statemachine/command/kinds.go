@@ -89,7 +89,7 @@ var kinds = [...]kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, changedAt: timeline.Level, grows: always,
 	},
 		encodePublish, decodePublish, applyPublish),
-	KindSettle: withBody(kind{name: "ack or nack", raisesClock: true, internal: true},
+	KindSettle: withBody(kind{name: "ack or nack", raisesClock: true, internal: true, changedAt: JobsLevel},
 		encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
@@ -97,7 +97,7 @@ var kinds = [...]kind{
 		encodeSettle, decodeSettle, applySettle),
 	KindSnooze: withBody(kind{name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true},
 		encodeSettle, decodeSettle, applySettle),
-	KindDeadLetters: withBody(kind{name: "dead-letter operation"},
+	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: JobsLevel},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
 	KindCreateGroup: withBody(kind{
 		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: timeline.Level,

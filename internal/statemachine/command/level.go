@@ -128,6 +128,11 @@ const IncarnationLevel = 5
 // SnoozeLevel is the feature level that introduced timeline.FailureSnooze.
 const SnoozeLevel = 5
 
+// JobsLevel is the feature level that introduced wire.MethodJobs and timeline.DeadLetterOp.Retry.
+// From this level on, a replay ends an event's backoff, and an ack of a dead letter has the outcome
+// timeline.Dead.
+const JobsLevel = 5
+
 // ProtobufLevel is the feature level from which nodes encode control messages in protobuf.
 const ProtobufLevel = 5
 

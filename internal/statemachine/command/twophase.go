@@ -269,6 +269,7 @@ func (a application) transactions() *twophase.Range {
 		View:          a.view,
 		Span:          st.Descriptor.Span,
 		Clock:         st.Clock,
+		ReportDead:    st.FeatureLevel >= JobsLevel,
 		LastTimestamp: &st.LastTimestamp,
 		Locks:         &st.Locks,
 		TxnTable:      a.TxnTable,

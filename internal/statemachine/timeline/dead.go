@@ -63,6 +63,19 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 	return s.removeRetry(e.Position)
 }
 
+// reportDead changes the outcome Already to Dead for each ack whose event is a dead letter.
+func (s *settler) reportDead(acks []base.Position, out []Outcome) error {
+	for i, pos := range acks {
+		if out[i] != Already {
+			continue
+		}
+		if err := s.p.eachCopy(s.v, &s.g, pos, func(*DeadLetter) error { out[i] = Dead; return nil }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // appendDead encodes a dead letter and appends it to b. The argument `event` is the event, already
 // encoded.
 func appendDead(b []byte, d *DeadLetter, pos base.Position, event []byte) []byte {
@@ -155,11 +168,24 @@ type DeadLetterOp struct {
 	// letters are purged.
 	Redrive bool
 	Replay  []base.Position // events to redeliver, even if the group has finished with them
+	// Retry, if set, is an event to deliver now, but only if it is in the retry list or in the
+	// dead-letter queue. The field requires the feature level command.JobsLevel.
+	Retry *base.Position
+
+	// These fields are not part of the encoded command.
+	KeepBackoff bool  // the range's feature level is too low for a replay or a redrive to end a backoff
+	ClockMS     int64 // the range's replicated current time
 }
 
 // Len returns the number of outcomes that the command produces: one for each element of l.Numbers,
-// followed by one for each element of l.Replay.
-func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
+// followed by one for each element of l.Replay, and one for l.Retry.
+func (l *DeadLetterOp) Len() int {
+	n := len(l.Numbers) + len(l.Replay)
+	if l.Retry != nil {
+		n++
+	}
+	return n
+}
 
 // ApplyDeadLetterOp applies the command l, and returns an outcome for each dead letter or event
 // that l names:
@@ -169,7 +195,7 @@ func (l *DeadLetterOp) Len() int { return len(l.Numbers) + len(l.Replay) }
 //   - Full if the retry list is at capacity.
 //
 // The second result lists the positions of the events whose outcome is Retrying. It is nil if the
-// group's record did not change. Every error is fatal.
+// command changed nothing. Every error is fatal.
 func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying []base.Position, err error) {
 	out = make([]Outcome, l.Len())
 	p := newPartition(l.Partition)
@@ -177,18 +203,21 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 	if err != nil {
 		return nil, nil, fatal(err)
 	}
-	s := settler{v: v, p: p, g: g}
+	s := redriver{settler: settler{v: v, p: p, g: g, clockMS: l.ClockMS}, keepBackoff: l.KeepBackoff}
 	for i := range out {
 		out[i] = NotFound
 		if !ok || g.Deleted() {
 			continue
 		}
 		var pos base.Position
-		if i < len(l.Numbers) {
+		switch {
+		case i < len(l.Numbers):
 			out[i], pos, err = s.redriveOrPurge(l.Numbers[i], l.Redrive)
-		} else {
+		case i < len(l.Numbers)+len(l.Replay):
 			pos = l.Replay[i-len(l.Numbers)]
 			out[i], err = s.replay(pos)
+		default:
+			out[i], pos, err = s.retry(*l.Retry)
 		}
 		if err != nil {
 			return nil, nil, fatal(err)
@@ -197,14 +226,49 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 			retrying = append(retrying, pos)
 		}
 	}
-	if s.g == g {
+	if s.g == g && !s.endedBackoff {
 		return out, nil, nil
 	}
 	return out, retrying, fatal(v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g)))
 }
 
+// redriver applies a DeadLetterOp.
+type redriver struct {
+	settler
+	keepBackoff  bool // see DeadLetterOp.KeepBackoff
+	endedBackoff bool // the command has changed an entry of the retry list
+}
+
+// retry ends the backoff of the event at pos, or else redrives its dead letter. It also returns the
+// event's current position.
+func (s *redriver) retry(pos base.Position) (Outcome, base.Position, error) {
+	e, listed, err := s.p.readRetry(s.v, s.g.Group, pos)
+	if err != nil {
+		return 0, pos, err
+	}
+	if listed {
+		return Retrying, pos, s.endBackoff(&e)
+	}
+	var number *uint64
+	err = s.p.eachCopy(s.v, &s.g, pos, func(d *DeadLetter) error { number = new(d.Number); return nil })
+	if number == nil || err != nil {
+		return NotFound, pos, err
+	}
+	return s.redriveOrPurge(*number, true)
+}
+
+// endBackoff makes an entry of the retry list ready for delivery. The entry keeps its counts, so
+// that its next delivery gets a new attempt number.
+func (s *redriver) endBackoff(e *Retry) error {
+	if s.keepBackoff || e.NotBeforeMS <= s.clockMS {
+		return nil
+	}
+	e.NotBeforeMS, s.endedBackoff = s.clockMS, true
+	return s.v.Set(s.p.retryKey(s.g.Group, e.Position), appendRetry(nil, e))
+}
+
 // redriveOrPurge redrives or purges one dead letter. It also returns the position of the event.
-func (s *settler) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Position, error) {
+func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Position, error) {
 	value, ok, err := s.v.Get(s.p.deadKey(s.g.Group, number))
 	if !ok || err != nil {
 		return NotFound, base.Position{}, err
@@ -229,7 +293,7 @@ func (s *settler) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Pos
 
 // replay puts the event at pos into the group's retry list, even if the group has already acked or
 // dead-lettered it.
-func (s *settler) replay(pos base.Position) (Outcome, error) {
+func (s *redriver) replay(pos base.Position) (Outcome, error) {
 	e, ok, err := ReadEvent(s.v, s.p.id, pos)
 	if !ok || err != nil {
 		return NotFound, err
@@ -239,8 +303,9 @@ func (s *settler) replay(pos base.Position) (Outcome, error) {
 
 // redrive puts an event into the group's retry list, so that the event is delivered again. It adds
 // no entry if the group will receive the event anyway, for example because the group's cursor was
-// reset. If the event was cancelled, redrive does nothing and returns Done.
-func (s *settler) redrive(e *Event) (Outcome, error) {
+// reset. If the event is already in the list, redrive ends its backoff. If the event was cancelled,
+// redrive does nothing and returns Done.
+func (s *redriver) redrive(e *Event) (Outcome, error) {
 	if e.Flags.Withdrawn() {
 		return Done, nil
 	}
@@ -261,11 +326,13 @@ func (s *settler) redrive(e *Event) (Outcome, error) {
 		}
 		comes = !marked
 	}
-	_, listed, err := s.p.readRetry(s.v, s.g.Group, e.Position)
+	known, listed, err := s.p.readRetry(s.v, s.g.Group, e.Position)
 	switch {
 	case err != nil:
 		return 0, err
-	case comes || listed:
+	case listed:
+		return Retrying, s.endBackoff(&known)
+	case comes:
 		return Retrying, nil
 	case s.g.Retrying >= s.g.Policy.RetryLimit:
 		return Full, nil

@@ -460,12 +460,16 @@ func (m *modelPartition) replay(g *modelGroup, pos base.Position) Outcome {
 
 // redrive has a group get an event again.
 func (m *modelPartition) redrive(g *modelGroup, e *Event) Outcome {
-	_, listed := g.retries[e.Position]
+	known, listed := g.retries[e.Position]
 	at := m.find(e.Position)
 	switch {
 	case e.Flags != 0, at >= 0 && m.events[at].Flags != 0:
 		return Done // nobody gets it again
-	case listed || e.Position.Compare(g.cursor) > 0 && !g.settled[e.Position]:
+	case listed:
+		known.NotBeforeMS = 0 // DeadLetterOp.ClockMS
+		g.retries[e.Position] = known
+		return Retrying
+	case e.Position.Compare(g.cursor) > 0 && !g.settled[e.Position]:
 		return Retrying // the group gets it anyway, after a reset for example
 	case len(g.retries) >= int(g.policy.RetryLimit):
 		return Full

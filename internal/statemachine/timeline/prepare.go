@@ -13,6 +13,8 @@ import (
 // Preparation runs the first phase (prewrite) of a two-phase commit for the event operations in one
 // range. Call its methods in this order: AlreadyApplied, Locked, Rejected, Mark.
 type Preparation struct {
+	ReportDead bool // see Settle.ReportDead
+
 	view    storage.View
 	clock   base.Timestamp
 	policy  *base.TopicPolicy
@@ -228,7 +230,7 @@ func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Erro
 			return f, err
 		}
 	}
-	return validateAcks(a.v, p.id, a.clockMS, items)
+	return t.validateAcks(a.v, p.id, items)
 }
 
 func published(items []Item) (events []NewEvent) {
@@ -285,10 +287,11 @@ func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 // validateAcks checks a transaction's acks in the same way as a Settle command, which records acks
 // outside transactions. It checks the acks of each group together, and returns the first rejection
 // or nil. The caller must pass a storage view that discards writes.
-func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []Item) (*fault.Error, error) {
+func (t *Preparation) validateAcks(v storage.View, id base.PartitionID, items []Item) (*fault.Error, error) {
+	of := &Settle{ReportDead: t.ReportDead}
 	for _, batch := range acksOf(id, items) {
 		out := make([]Outcome, batch.Len())
-		if err := settleBatch(v, clockMS, &Settle{}, &batch.SettleBatch, out); err != nil {
+		if err := settleBatch(v, t.clock.Millis(), of, &batch.SettleBatch, out); err != nil {
 			return nil, err
 		}
 		for i, o := range out {
@@ -302,6 +305,7 @@ func validateAcks(v storage.View, id base.PartitionID, clockMS int64, items []It
 
 var ackRejections = map[Outcome]string{
 	Already:  "the event was already acked or nacked",
+	Dead:     "the event is in the group's dead-letter queue",
 	NotFound: "the event does not exist or is not due, or the group does not exist",
 	Full:     "the group's window of out-of-order acks is full",
 	Expired:  "the delivery has expired: the event was redelivered or the group was reset",

@@ -17,6 +17,9 @@ type Settle struct {
 	// Marked is true if the command must check for locks, because transactions may hold some in the
 	// range. The field is not part of the encoded command.
 	Marked bool
+	// ReportDead gives an ack of a dead letter the outcome Dead instead of Already. It depends on
+	// the range's feature level, and is not part of the encoded command.
+	ReportDead bool
 }
 
 // SettleBatch holds the acks and failures of one group in one partition.
@@ -157,7 +160,10 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 		return nil
 	}
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, mayHaveLocks: of.Marked, marks: &positions{}}
-	return s.settle(b, out)
+	if err := s.settle(b, out); err != nil || !of.ReportDead || s.g.Dead == 0 {
+		return err
+	}
+	return s.reportDead(b.Acks, out)
 }
 
 // settle applies a batch, stores its outcomes in out, and writes the group's record if it has

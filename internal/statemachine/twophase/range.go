@@ -25,6 +25,7 @@ type Range struct {
 	LastTimestamp *base.Timestamp
 	Locks         *uint64           // number of locks in the range, on keys or on events
 	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
+	ReportDead    bool              // see timeline.Settle.ReportDead
 	Ended         []timeline.Ended  // output: the event changes made by the transactions that this command resolved
 	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
 }
@@ -48,6 +49,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		if err != nil {
 			return Response{}, err
 		}
+		t.ReportDead = r.ReportDead
 		in = partitioned{t}
 	}
 	at, err := in.alreadyApplied(r)

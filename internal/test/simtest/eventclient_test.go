@@ -528,7 +528,7 @@ func (m *member) ack(id string, d *wire.Delivery, again bool) {
 			switch res.Outcomes[0] {
 			case timeline.Locked:
 				w.after(w.backoff(), func() { m.ack(id, d, again) })
-			case timeline.Done, timeline.Already:
+			case timeline.Done, timeline.Already, timeline.Dead:
 				w.count.Acked++
 				w.load.events.settled(id, m.group)
 				if m.group == restless {

@@ -62,7 +62,7 @@ func (r *scriptRequest) settle(a args, at *attempt) error {
 			return
 		}
 		o := res.Outcomes[0]
-		if !fails && (o == timeline.Done || o == timeline.Already) {
+		if !fails && (o == timeline.Done || o == timeline.Already || o == timeline.Dead) {
 			w.load.events.settled(id, g)
 			w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(g), At: w.rec.Now()})
 		}
