@@ -43,6 +43,9 @@ func (s *Server) Unary(
 		s.endSpan(ctx, c.span, status.Code(err), reasonOf(err))
 	}
 	s.record(ctx, &c, status.Code(err))
+	if err == nil {
+		s.countUnaryEvents(req, resp)
+	}
 	if p, ok := req.(*almanacv1.PublishRequest); ok {
 		published, _ := resp.(*almanacv1.PublishResponse)
 		if err != nil {

@@ -33,7 +33,8 @@ type countedStream struct {
 type call struct {
 	service string
 	method  string
-	events  int // number of events in an ack or a publish
+	events  int         // number of events in an ack or a publish
+	acks    []groupAcks // the acks of a commit on a KV stream
 	begun   time.Time
 	streams bool // the response is a stream over HTTP, which is neither traced nor logged as slow
 	// traceparent identifies the call's span, or else the client's. It may be empty or malformed.
@@ -81,6 +82,8 @@ func (s *countedStream) SendMsg(m any) error {
 		for _, r := range m.GetReplies() {
 			if c := s.end(r.GetId(), r.GetError()); c.method == methodPublish {
 				s.server.metrics.publish(c.events, r.GetPublish())
+			} else if r.GetError() == nil {
+				s.server.countCommitted(c.acks)
 			}
 		}
 	case *almanacv1.SubscribeResponse:
@@ -166,6 +169,7 @@ func (c *call) describe(m *almanacv1.StreamCall) (request any) {
 		c.service, c.method, request = transactions, "Begin", r.Begin
 	case *almanacv1.StreamCall_Commit:
 		c.service, c.method, request = transactions, "Commit", r.Commit
+		c.acks = acksOf(r.Commit)
 	case *almanacv1.StreamCall_Turn:
 		c.service, c.method, request = transactions, "Turn", r.Turn
 	default:
