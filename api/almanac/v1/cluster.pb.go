@@ -728,7 +728,10 @@ type OverviewResponse struct {
 	// `topics` are counted.
 	Pending []*EventCount `protobuf:"bytes,10,rep,name=pending,proto3" json:"pending,omitempty"`
 	// Human-readable descriptions of the information that this response lacks, each with the cause.
-	Missing       []string `protobuf:"bytes,11,rep,name=missing,proto3" json:"missing,omitempty"`
+	Missing []string `protobuf:"bytes,11,rep,name=missing,proto3" json:"missing,omitempty"`
+	// At most 20 consumer groups that have dead letters or events that wait for a retry. The group
+	// with the newest dead letter comes first. Their `state` is not set.
+	FailingGroups []*GroupOverview `protobuf:"bytes,12,rep,name=failing_groups,json=failingGroups,proto3" json:"failing_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -836,6 +839,13 @@ func (x *OverviewResponse) GetPending() []*EventCount {
 func (x *OverviewResponse) GetMissing() []string {
 	if x != nil {
 		return x.Missing
+	}
+	return nil
+}
+
+func (x *OverviewResponse) GetFailingGroups() []*GroupOverview {
+	if x != nil {
+		return x.FailingGroups
 	}
 	return nil
 }
@@ -1006,7 +1016,10 @@ type GroupOverview struct {
 	// Number of dead letters.
 	Dead uint64 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	// The worst state that the group has in any partition.
-	State         GroupState `protobuf:"varint,7,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
+	State GroupState `protobuf:"varint,7,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
+	// When the group's newest dead letter was created, in milliseconds since 1970. It is 0 if the
+	// group has none, or if an upgrade from a release without this field has not been finalized.
+	LastDeadMs    int64 `protobuf:"varint,8,opt,name=last_dead_ms,json=lastDeadMs,proto3" json:"last_dead_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1088,6 +1101,13 @@ func (x *GroupOverview) GetState() GroupState {
 		return x.State
 	}
 	return GroupState_GROUP_STATE_UNSPECIFIED
+}
+
+func (x *GroupOverview) GetLastDeadMs() int64 {
+	if x != nil {
+		return x.LastDeadMs
+	}
+	return 0
 }
 
 // Series is a time series of one metric, aggregated over all nodes. Each point covers an interval
@@ -4964,7 +4984,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"recoveries\x18\b \x01(\x04R\n" +
 	"recoveries\"\x11\n" +
-	"\x0fOverviewRequest\"\xeb\x03\n" +
+	"\x0fOverviewRequest\"\xad\x04\n" +
 	"\x10OverviewResponse\x12\x17\n" +
 	"\amade_ms\x18\x01 \x01(\x03R\x06madeMs\x122\n" +
 	"\x06status\x18\x02 \x01(\v2\x1a.almanac.v1.StatusResponseR\x06status\x12/\n" +
@@ -4977,7 +4997,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x03due\x18\t \x03(\v2\x16.almanac.v1.EventCountR\x03due\x120\n" +
 	"\apending\x18\n" +
 	" \x03(\v2\x16.almanac.v1.EventCountR\apending\x12\x18\n" +
-	"\amissing\x18\v \x03(\tR\amissing\"\x81\x01\n" +
+	"\amissing\x18\v \x03(\tR\amissing\x12@\n" +
+	"\x0efailing_groups\x18\f \x03(\v2\x19.almanac.v1.GroupOverviewR\rfailingGroups\"\x81\x01\n" +
 	"\aProblem\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x19\n" +
 	"\bnode_ids\x18\x02 \x03(\x04R\anodeIds\x12\x1b\n" +
@@ -4990,7 +5011,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\awaiting\x18\x03 \x01(\x04R\awaiting\x1a6\n" +
 	"\bNowEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xc8\x01\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xea\x01\n" +
 	"\rGroupOverview\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +
@@ -4998,7 +5019,9 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\toldest_ms\x18\x04 \x01(\x03R\boldestMs\x12\x1a\n" +
 	"\bretrying\x18\x05 \x01(\x04R\bretrying\x12\x12\n" +
 	"\x04dead\x18\x06 \x01(\x04R\x04dead\x12,\n" +
-	"\x05state\x18\a \x01(\x0e2\x16.almanac.v1.GroupStateR\x05state\"Q\n" +
+	"\x05state\x18\a \x01(\x0e2\x16.almanac.v1.GroupStateR\x05state\x12 \n" +
+	"\flast_dead_ms\x18\b \x01(\x03R\n" +
+	"lastDeadMs\"Q\n" +
 	"\x06Series\x12\x16\n" +
 	"\x06metric\x18\x01 \x01(\tR\x06metric\x12\x17\n" +
 	"\astep_ms\x18\x02 \x01(\x03R\x06stepMs\x12\x16\n" +
@@ -5393,82 +5416,83 @@ var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	15, // 8: almanac.v1.OverviewResponse.topics:type_name -> almanac.v1.TopicOverview
 	68, // 9: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
 	68, // 10: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
-	18, // 11: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
-	67, // 12: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
-	69, // 13: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
-	68, // 14: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
-	18, // 15: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
-	18, // 16: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
-	18, // 17: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
-	18, // 18: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
-	18, // 19: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
-	29, // 20: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
-	70, // 21: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
-	18, // 22: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
-	42, // 23: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
-	45, // 24: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
-	50, // 25: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
-	51, // 26: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
-	53, // 27: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
-	50, // 28: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
-	57, // 29: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
-	57, // 30: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
-	66, // 31: almanac.v1.VerifyResponse.nodes:type_name -> almanac.v1.NodeVerification
-	1,  // 32: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
-	3,  // 33: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
-	5,  // 34: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
-	9,  // 35: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
-	16, // 36: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
-	27, // 37: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
-	30, // 38: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
-	32, // 39: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
-	34, // 40: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
-	19, // 41: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
-	21, // 42: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
-	23, // 43: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
-	25, // 44: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
-	36, // 45: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
-	38, // 46: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
-	40, // 47: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
-	46, // 48: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
-	48, // 49: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
-	52, // 50: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
-	43, // 51: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
-	55, // 52: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
-	58, // 53: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
-	60, // 54: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
-	62, // 55: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
-	64, // 56: almanac.v1.Cluster.Verify:input_type -> almanac.v1.VerifyRequest
-	2,  // 57: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
-	4,  // 58: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
-	6,  // 59: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
-	10, // 60: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
-	17, // 61: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
-	28, // 62: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
-	31, // 63: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
-	33, // 64: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
-	35, // 65: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
-	20, // 66: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
-	22, // 67: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
-	24, // 68: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
-	26, // 69: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
-	37, // 70: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
-	39, // 71: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
-	41, // 72: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
-	47, // 73: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
-	49, // 74: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
-	54, // 75: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
-	44, // 76: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
-	56, // 77: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
-	59, // 78: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
-	61, // 79: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
-	63, // 80: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
-	65, // 81: almanac.v1.Cluster.Verify:output_type -> almanac.v1.VerifyResponse
-	57, // [57:82] is the sub-list for method output_type
-	32, // [32:57] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	13, // 11: almanac.v1.OverviewResponse.failing_groups:type_name -> almanac.v1.GroupOverview
+	18, // 12: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
+	67, // 13: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
+	69, // 14: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
+	68, // 15: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
+	18, // 16: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
+	18, // 17: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
+	18, // 18: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
+	18, // 19: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
+	18, // 20: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
+	29, // 21: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
+	70, // 22: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
+	18, // 23: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
+	42, // 24: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
+	45, // 25: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
+	50, // 26: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
+	51, // 27: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
+	53, // 28: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
+	50, // 29: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
+	57, // 30: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
+	57, // 31: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
+	66, // 32: almanac.v1.VerifyResponse.nodes:type_name -> almanac.v1.NodeVerification
+	1,  // 33: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
+	3,  // 34: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
+	5,  // 35: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
+	9,  // 36: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
+	16, // 37: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
+	27, // 38: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
+	30, // 39: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
+	32, // 40: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
+	34, // 41: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
+	19, // 42: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
+	21, // 43: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
+	23, // 44: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
+	25, // 45: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
+	36, // 46: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
+	38, // 47: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
+	40, // 48: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
+	46, // 49: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
+	48, // 50: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
+	52, // 51: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
+	43, // 52: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
+	55, // 53: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
+	58, // 54: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
+	60, // 55: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
+	62, // 56: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
+	64, // 57: almanac.v1.Cluster.Verify:input_type -> almanac.v1.VerifyRequest
+	2,  // 58: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
+	4,  // 59: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
+	6,  // 60: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
+	10, // 61: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
+	17, // 62: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
+	28, // 63: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
+	31, // 64: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
+	33, // 65: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
+	35, // 66: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
+	20, // 67: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
+	22, // 68: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
+	24, // 69: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
+	26, // 70: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
+	37, // 71: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
+	39, // 72: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
+	41, // 73: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
+	47, // 74: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
+	49, // 75: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
+	54, // 76: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
+	44, // 77: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
+	56, // 78: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
+	59, // 79: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
+	61, // 80: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
+	63, // 81: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
+	65, // 82: almanac.v1.Cluster.Verify:output_type -> almanac.v1.VerifyResponse
+	58, // [58:83] is the sub-list for method output_type
+	33, // [33:58] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_cluster_proto_init() }

@@ -125,6 +125,7 @@ func (s *Inspector) overview(ctx context.Context, o *overviewCache) (*almanacv1.
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	resp.Groups, resp.Problems = state.groups, append(resp.Problems, state.groupProblems()...)
+	resp.FailingGroups = failingGroups(state.lags)
 	o.addNodes(state, resp)
 	if err := s.countTopics(ctx, o, found, state.lags, resp); err != nil {
 		resp.Missing = append(resp.Missing, "topics are unavailable: "+withRemedy(err))
@@ -171,7 +172,9 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 		for _, g := range f.Groups {
 			if g.Group != "" {
 				sum := state.lags[groupName{g.Topic, g.Group}]
-				sum.Add(timeline.Backlog{Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS})
+				sum.Add(timeline.Backlog{
+					Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS, LastDeadMS: g.LastDeadMS,
+				})
 				state.lags[groupName{g.Topic, g.Group}] = sum
 			}
 		}
@@ -221,6 +224,28 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 	o.stats, resp.Series = known, charts(known, end)
 }
 
+func groupOverview(name groupName, b timeline.Backlog) *almanacv1.GroupOverview {
+	return &almanacv1.GroupOverview{
+		Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead,
+		LastDeadMs: b.LastDeadMS,
+	}
+}
+
+// failingGroups returns at most MaxOverviewGroups groups that have dead letters or retries. The group
+// with the newest dead letter comes first.
+func failingGroups(lags map[groupName]timeline.Backlog) (groups []*almanacv1.GroupOverview) {
+	for name, b := range lags {
+		if b.Dead > 0 || b.Retrying > 0 {
+			groups = append(groups, groupOverview(name, b))
+		}
+	}
+	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
+		return cmp.Or(cmp.Compare(b.LastDeadMs, a.LastDeadMs), cmp.Compare(b.Retrying, a.Retrying),
+			cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
+	})
+	return groups[:min(MaxOverviewGroups, len(groups))]
+}
+
 // mostLagging returns the consumer groups that are furthest behind, with their states. It returns
 // at most MaxOverviewGroups groups, and omits those without a backlog. The group whose oldest event
 // has waited longest comes first.
@@ -229,14 +254,7 @@ func (s *Inspector) mostLagging(
 ) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
 		if b.Lag > 0 {
-			groups = append(groups, &almanacv1.GroupOverview{
-				Topic:    name.topic,
-				Group:    name.group,
-				Lag:      b.Lag,
-				OldestMs: b.OldestMS,
-				Retrying: b.Retrying,
-				Dead:     b.Dead,
-			})
+			groups = append(groups, groupOverview(name, b))
 		}
 	}
 	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {

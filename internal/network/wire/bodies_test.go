@@ -75,6 +75,8 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"BackupEnd":         bodies[BackupEnd](),
 		"LocksRequest":      bodies[LocksRequest](),
 		"Locks":             bodies[Locks](),
+		"JobsRequest":       bodies[JobsRequest](),
+		"Jobs":              bodies[Jobs](),
 		"PartsRequest":      bodies[PartsRequest](),
 		"Parts":             bodies[Parts](),
 		"PushStatusRequest": bodies[PushStatusRequest](),

@@ -34,6 +34,8 @@ func (*GroupHour) control()         {}
 func (*GroupHourRequest) control()  {}
 func (*Heartbeat) control()         {}
 func (*HeartbeatReply) control()    {}
+func (*Jobs) control()              {}
+func (*JobsRequest) control()       {}
 func (*Locks) control()             {}
 func (*LocksRequest) control()      {}
 func (*Parts) control()             {}

@@ -26,7 +26,7 @@ var level4 = []string{
 // level5 are the fields that feature level 5 added.
 var level5 = []string{
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
-	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent",
+	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS",
 }
 
 // The encoding of messages is the same in all releases that use the same version of the peer

@@ -170,6 +170,7 @@ var storedTypes = func() map[reflect.Type]*record {
 	addRecord(all, codec.AppendNode, (*codec.Reader).Node)
 	addRecord(all, codec.AppendTopicPolicy, (*codec.Reader).TopicPolicy)
 	addRecord(all, codec.AppendHolder, (*codec.Reader).Holder)
+	addRecord(all, appendEvent, decodeEvent)
 	addRecord(all, catalogue.AppendPush, into(catalogue.ReadPush))
 	addRecord(all, timeline.AppendPolicy, into(timeline.ReadPolicy))
 	addRecord(all, timeline.AppendStart, into(timeline.ReadStart))

@@ -109,6 +109,7 @@ const (
 	MethodConvert        Method = 51
 
 	MethodVerify Method = 52 // body: Verify; reply: Verification
+	MethodJobs   Method = 53 // body: JobsRequest, sent to the leader; reply: Jobs
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.
@@ -120,4 +121,5 @@ var methodNames = map[Method]string{
 	MethodPropose: "Propose", MethodReadIndex: "ReadIndex", MethodRead: "Read", MethodPlacement: "Placement",
 	MethodEventRead: "EventRead", MethodDeliveryStatuses: "DeliveryStatuses", MethodReservation: "Reservation",
 	MethodKeyLeases: "KeyLeases", MethodConfirmFreeze: "ConfirmFreeze", MethodLoadSplitKey: "LoadSplitKey",
+	MethodJobs: "Jobs",
 }

@@ -94,8 +94,8 @@ func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, 
 		list = append(list, t)
 	}
 	slices.SortFunc(list, func(x, y *total) int {
-		return cmp.Or(cmp.Compare(y.Lag, x.Lag), cmp.Compare(x.id.group, y.id.group),
-			cmp.Compare(x.id.topic, y.id.topic))
+		return cmp.Or(cmp.Compare(y.Lag, x.Lag), cmp.Compare(y.LastDeadMS, x.LastDeadMS),
+			cmp.Compare(x.id.group, y.id.group), cmp.Compare(x.id.topic, y.id.topic))
 	})
 	wanted := map[groupKey]bool{}
 	for _, t := range list[:min(maxGroups, len(list))] {

@@ -22,6 +22,8 @@ type DeadLetterSelection struct {
 	Number       *uint64 // the dead letter's number within its partition
 	BeforeMS     int64   // selects dead letters created before this time, in Unix ms; 0 means any time
 	Error        *string // matches dead letters whose last failure had exactly this error message
+
+	from uint64 // the lowest number to select
 }
 
 // DeadLetters lists the selected dead letters, ordered by partition and number. It passes them in
@@ -89,7 +91,10 @@ func (g Groups) lettersOf(
 	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
 ) (n int, err error) {
-	req := wire.DeadLetters{Group: group}
+	req := wire.DeadLetters{Group: group, From: s.from}
+	if s.Error == nil {
+		req.Limit = min(limit, timeline.MaxPageEvents)
+	}
 	if s.Number != nil {
 		req.From, req.Limit = *s.Number, 1
 	}

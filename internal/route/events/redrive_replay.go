@@ -67,15 +67,17 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 		case slices.ContainsFunc(res.Outcomes, processed):
 			pause, lastProgress = 0, now()
 		case now().Sub(lastProgress) > retryListFullTimeout:
-			return fault.New(fault.Busy, "the group's retry list in partition %d is full",
-				l.Partition.Partition).
-				WithRemedy(
-					"retry after the group's members have processed some events, or raise the group's retry limit")
+			return retryListFull(l.Partition.Partition)
 		default:
 			pause = min(max(2*pause, 50*time.Millisecond), time.Second)
 		}
 	}
 	return nil
+}
+
+func retryListFull(p base.Partition) error {
+	return fault.New(fault.Busy, "the group's retry list in partition %d is full", p).
+		WithRemedy("retry after the group's members have processed some events, or raise the group's retry limit")
 }
 
 // left returns the items that still have to be proposed. These are the items that did not fit into

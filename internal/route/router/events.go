@@ -94,20 +94,27 @@ const exactCountTimeout = time.Minute
 //
 // DeliveryStatuses fails with WrongRange if the requested partitions are in several ranges.
 func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (reply wire.DeliveryStatuses, err error) {
+	err = r.askLeader(ctx, req.Span(), wire.MethodDeliveryStatuses, req.Append(nil), reply.Decode)
+	return reply, err
+}
+
+// askLeader sends a read-only request to the leader of the range that holds the span, and passes the
+// reply to the callback `decode`.
+func (r *Router) askLeader(
+	ctx context.Context, span base.Span, m wire.Method, body []byte, decode func([]byte) error,
+) error {
 	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
-	q := &Request{Span: req.Span(), Gated: true}
+	q := &Request{Span: span, Gated: true}
 	q.Task = Attempt(func(q *Request) {
-		q.call(q.Leader(), wire.MethodDeliveryStatuses, q.route.Desc.Range, req.Append(nil),
-			min(q.TimeLeft(), r.opts.Attempt), func(b []byte, err error) {
-				q.step(func() {
-					if err == nil {
-						err = reply.Decode(b)
-					}
-					q.handleError(err)
-				})
+		q.call(q.Leader(), m, q.route.Desc.Range, body, min(q.TimeLeft(), r.opts.Attempt), func(b []byte, err error) {
+			q.step(func() {
+				if err == nil {
+					err = decode(b)
+				}
+				q.handleError(err)
 			})
+		})
 	})
-	err = r.Do(ctx, q)
-	return reply, err
+	return r.Do(ctx, q)
 }

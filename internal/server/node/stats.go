@@ -106,6 +106,7 @@ func (f *statsServer) encodedStats() []byte {
 	for _, g := range groups {
 		x.Groups = append(x.Groups, wire.GroupLag{
 			Topic: g.Topic, Group: g.Group, Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS,
+			LastDeadMS: g.LastDeadMS,
 		})
 	}
 	f.body, f.builtAt = wire.Encode(f.store.Level(), x), time.Now()

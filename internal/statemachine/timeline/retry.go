@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -161,8 +162,15 @@ func ReadRetry(r storage.Reader, p base.PartitionID, g base.GroupID, pos base.Po
 
 // ScanRetries passes each entry of a group's retry list to fn, in order of position, until fn
 // returns false.
-func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(Retry) bool) (err error) {
-	w, err := newPartition(p).retries(r, g)
+func ScanRetries(r storage.Reader, p base.PartitionID, g base.GroupID, fn func(Retry) bool) error {
+	return ScanRetriesAfter(r, p, g, base.Position{}, fn)
+}
+
+// ScanRetriesAfter is like ScanRetries, but starts after the given position.
+func ScanRetriesAfter(
+	r storage.Reader, p base.PartitionID, g base.GroupID, after base.Position, fn func(Retry) bool,
+) (err error) {
+	w, err := newPositions(r, p, newPartition(p).groupPrefix(keys.FamilyRetry, g), after, endOf(math.MaxInt64))
 	if err != nil {
 		return err
 	}

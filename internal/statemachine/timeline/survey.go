@@ -1,6 +1,8 @@
 package timeline
 
 import (
+	"bytes"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -19,11 +21,14 @@ type Backlog struct {
 	Retrying uint64 // number of entries in the retry list
 	Dead     uint64 // number of dead letters
 	OldestMS int64  // due time of the group's oldest unfinished event; 0 if there is none
+	// LastDeadMS is when the newest of the dead letters was created, or 0 if there are none.
+	LastDeadMS int64
 }
 
 // Add adds the backlog o, which belongs to other partitions, to b.
 func (b *Backlog) Add(o Backlog) {
 	b.Lag, b.Retrying, b.Dead = b.Lag+o.Lag, b.Retrying+o.Retrying, b.Dead+o.Dead
+	b.LastDeadMS = max(b.LastDeadMS, o.LastDeadMS)
 	if b.OldestMS == 0 || o.OldestMS != 0 && o.OldestMS < b.OldestMS {
 		b.OldestMS = o.OldestMS
 	}
@@ -93,12 +98,37 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 // due events in that partition.
 func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
 	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
+	if b.LastDeadMS, err = c.p.lastDead(c.r, g); err != nil {
+		return b, err
+	}
 	if b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS); err != nil || b.OldestMS == 0 {
 		return b, err
 	}
 	passed, err := c.upTo(meta, g.Cursor)
 	b.Lag += due - passed.Events - uint64(g.Acked)
 	return b, err
+}
+
+// lastDead returns when a group's newest dead letter was created, or 0 if the group has none.
+func (p *partition) lastDead(r storage.Reader, g *Group) (ms int64, err error) {
+	if g.Dead == 0 {
+		return 0, nil
+	}
+	it, err := r.NewIter(bytes.Clone(p.deadKey(g.Group, 0)), bytes.Clone(p.deadKey(g.Group, g.NextDead)))
+	if err != nil {
+		return 0, err
+	}
+	defer closeInto(&err, it)
+	if !it.Last() {
+		return 0, it.Error()
+	}
+	value, err := it.Value()
+	if err != nil {
+		return 0, err
+	}
+	number, _, _ := keys.DecodeOrdered(it.Key()[len(p.groupPrefix(keys.FamilyDead, g.Group)):]) // only for errors
+	d, err := decodeDead(p.id, number, value)
+	return d.DiedMS, err
 }
 
 // oldest returns the due time of the oldest event that a consumer group has not finished with. It

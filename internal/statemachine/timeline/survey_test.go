@@ -27,6 +27,9 @@ func (m *machine) checkSurvey(t *rapid.T, id base.PartitionID, mp *modelPartitio
 	for group, got := range s.Groups {
 		g := mp.groups[group]
 		want := Backlog{Lag: uint64(len(g.retries)), Retrying: uint64(len(g.retries)), Dead: uint64(len(g.dead))}
+		if len(g.dead) > 0 {
+			want.LastDeadMS = g.dead[len(g.dead)-1].DiedMS
+		}
 		see := func(pos base.Position) {
 			if want.OldestMS == 0 || pos.DueMS < want.OldestMS {
 				want.OldestMS = pos.DueMS
