@@ -272,7 +272,10 @@ func (x groupsServer) Create(
 	if err != nil {
 		return nil, err
 	}
-	if t.groups[r.GetGroup()] != nil {
+	if g := t.groups[r.GetGroup()]; g != nil {
+		if r.GetIfNotExists() {
+			return &almanacv1.GroupsCreateResponse{Group: g.info}, nil
+		}
 		return nil, StatusError(codes.AlreadyExists, "already_exists",
 			"topic "+r.GetTopic()+" already has a group "+r.GetGroup())
 	}
@@ -280,7 +283,7 @@ func (x groupsServer) Create(
 	if err != nil {
 		return nil, err
 	}
-	return &almanacv1.GroupsCreateResponse{Group: g.info}, nil
+	return &almanacv1.GroupsCreateResponse{Group: g.info, Created: true}, nil
 }
 
 // Alter implements Groups.
