@@ -47,7 +47,7 @@ func (s *server) checkLevel(ctx context.Context, request any) *Error {
 	return e.with(notSent)
 }
 
-// needsNoLevel recognizes the most frequent requests without reflection, which would slow them down.
+// needsNoLevel recognizes the most frequent requests without reflection, which is slow.
 func needsNoLevel(request proto.Message) bool {
 	switch r := request.(type) {
 	case *almanacv1.StreamCall:

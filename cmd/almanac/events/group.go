@@ -181,8 +181,8 @@ almanac group create reports --group hook --push https://example.com/hook --push
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				r := &almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p, Push: push}
-				// The first request omits IfNotExists, because only a new group deserves the warning of
-				// createGroup, and the client library does not report whether the group existed.
+				// The first request omits IfNotExists, because the client library does not report
+				// whether the group existed, and createGroup must warn only about a new group.
 				g, err := createGroup(cmd.Context(), c, a.Err, r)
 				confirmation := "created group %s of topic %s"
 				if reason := client.ReasonOf(err); ifNotExists &&

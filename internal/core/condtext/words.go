@@ -12,8 +12,8 @@ import (
 type Parser struct {
 	Words []Word // the words that are not parsed yet
 	End   int    // the column just past the end of the line
-	// ReadFile reads the file that a value of the form @FILE names. If it is nil, such a value is an
-	// error.
+	// ReadFile reads the file that a value of the form @FILE names. If it is nil, such a value is
+	// an error.
 	ReadFile func(name string) ([]byte, error)
 }
 

@@ -41,7 +41,7 @@ type Member interface {
 	// node. It also returns the local monotonic time at which that report arrived. The result `ok`
 	// is false if no report has arrived yet.
 	OracleAnchor() (ms int64, at clock.Mono, ok bool)
-	// OracleTime returns a lower bound on the oracle's time in ms since 1970, or 0 if it is unknown.
+	// OracleTime returns a lower bound on the oracle's time in ms since 1970, or 0 if unknown.
 	OracleTime() int64
 	// FetchTimestamps fetches n timestamps from the timestamp oracle. The callback done must not
 	// block.

@@ -104,7 +104,7 @@ func (p *Port) admit(tcp *net.TCPConn) *conn {
 	defer p.mu.Unlock()
 	if p.open >= p.limit {
 		switch longest := p.idle.Front(); {
-		case longest != nil && (p.reserve == nil || time.Since(longest.Value.(*conn).accepted) > reserveTimeout):
+		case longest != nil && (p.reserve == nil || c.accepted.Sub(longest.Value.(*conn).accepted) > reserveTimeout):
 			evicted := longest.Value.(*conn)
 			p.removeIdle(evicted)
 			evicted.interruptRead() // the evicted connection's goroutine then closes it

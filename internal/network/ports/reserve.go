@@ -35,7 +35,7 @@ func (p *Port) awaitReserve(done <-chan struct{}) {
 		p.mu.Unlock()
 		select {
 		case <-p.reserve.freed:
-		case <-time.After(reserveTimeout - time.Since(oldest.accepted)):
+		case <-time.After(time.Until(oldest.accepted.Add(reserveTimeout))):
 			p.release(oldest)
 			_ = oldest.tcp.Close() // its goroutine may still be changing oldest.Conn
 		case <-done:
