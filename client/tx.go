@@ -33,8 +33,9 @@ type transaction struct {
 	writes       map[txKey]*almanacv1.TxnItem
 	eventOps     []txEventOp // buffered operations on events
 	holds        []func()    // each function stops the automatic extension of ack deadlines
-	invalid      *Error      // why the transaction cannot commit; nil if it can
-	readErr      error       // the error of the last failed read; see readFailed
+	onCommit     []func(CommitResult)
+	invalid      *Error // why the transaction cannot commit; nil if it can
+	readErr      error  // the error of the last failed read; see readFailed
 	ended        bool
 
 	request  *almanacv1.RequestId      // the request ID with which this attempt commits
@@ -348,7 +349,7 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 		return 0, t.invalid
 	}
 	if len(t.writes)+len(t.eventOps) == 0 {
-		return t.snapshot, nil
+		return t.committed(&almanacv1.CommitResponse{Revision: t.snapshot}), nil
 	}
 	if err := ctx.Err(); err != nil {
 		return 0, fromContext(err)
@@ -386,5 +387,5 @@ func (t *transaction) commit(ctx context.Context) (uint64, error) {
 			a.from.release(true, a.acked...)
 		}
 	}
-	return reply.GetCommit().GetRevision(), nil
+	return t.committed(reply.GetCommit()), nil
 }

@@ -105,7 +105,8 @@ func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	if changed := s.changed(r.GetReads(), r.GetSnapshot()); changed != nil {
 		return changed
 	}
-	ops, err := s.allEventOps(r)
+	response := &almanacv1.CommitResponse{Revision: s.revision}
+	ops, err := s.allEventOps(r, response)
 	if err != nil {
 		return statusReply(err)
 	}
@@ -122,7 +123,5 @@ func (s *Server) commit(r *almanacv1.CommitRequest) *almanacv1.StreamReply {
 	for _, t := range s.topics {
 		t.wake()
 	}
-	return &almanacv1.StreamReply{
-		Response: &almanacv1.StreamReply_Commit{Commit: &almanacv1.CommitResponse{Revision: s.revision}},
-	}
+	return &almanacv1.StreamReply{Response: &almanacv1.StreamReply_Commit{Commit: response}}
 }

@@ -16,8 +16,8 @@ type eventOp struct {
 	do    func()
 }
 
-// eventOps returns the operations of one transaction item.
-func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
+// eventOps returns the operations of one transaction item. Publishes add their outcomes to `to`.
+func (s *Server) eventOps(item *almanacv1.TxnItem, to *almanacv1.CommitResponse) (list []eventOp, err error) {
 	publish, cancel, move, ack := item.GetPublish(), item.GetCancel(), item.GetReschedule(), item.GetAck()
 	t, err := s.topic(publish.GetTopic() + cancel.GetTopic() + move.GetTopic() + ack.GetTopic())
 	if err != nil {
@@ -31,7 +31,7 @@ func (s *Server) eventOps(item *almanacv1.TxnItem) (list []eventOp, err error) {
 				return ""
 			}
 			return no.GetOutcome().String()
-		}, func() { t.publish(e, partition, false) }})
+		}, func() { to.PublishOutcomes = append(to.PublishOutcomes, t.publish(e, partition, false).GetOutcome()) }})
 	}
 	for _, ref := range cancel.GetEvents() {
 		if item.GetIfPending() && t.pending(ref) != "" {
@@ -86,12 +86,12 @@ func (t *topic) pending(ref *almanacv1.EventRef) string {
 
 // allEventOps returns all event operations of a transaction, or an error if one of them cannot be
 // applied.
-func (s *Server) allEventOps(r *almanacv1.CommitRequest) (all []eventOp, err error) {
+func (s *Server) allEventOps(r *almanacv1.CommitRequest, to *almanacv1.CommitResponse) (all []eventOp, err error) {
 	for i, item := range r.GetItems() {
 		if item.GetPut() != nil || item.GetDelete() != nil {
 			continue
 		}
-		list, err := s.eventOps(item)
+		list, err := s.eventOps(item, to)
 		if err != nil {
 			return nil, err
 		}

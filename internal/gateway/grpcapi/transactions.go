@@ -75,6 +75,11 @@ func (s *transactionsServer) commitTxn(
 	if by.IsRetry && fault.KindOf(err) == fault.NotFound {
 		return nil, errOutcomeUnknown(err)
 	}
+	for i := range all {
+		for _, o := range all[i].Outcomes {
+			resp.PublishOutcomes = append(resp.PublishOutcomes, almanacv1.PublishOutcome(o))
+		}
+	}
 	return resp, explainRejection(eventItems, err)
 }
 

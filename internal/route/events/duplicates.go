@@ -19,11 +19,17 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	var distinct []timeline.Item
 	var indexes []uint32 // indexes[i] is the index in items of distinct[i]
 	for i := range items {
-		if !redundant[i] {
+		if _, omitted := redundant[i]; !omitted {
 			distinct, indexes = append(distinct, items[i]), append(indexes, uint32(i))
 		}
 	}
 	err := commit(distinct)
+	if err == nil {
+		for i := range distinct {
+			items[indexes[i]].Outcome = distinct[i].Outcome
+		}
+		inferOutcomes(items, redundant)
+	}
 	var f *fault.Error
 	if !errors.As(err, &f) || f.Item == nil || int(f.Item.Index) >= len(indexes) {
 		return err
@@ -33,27 +39,47 @@ func (g *Gateway) commitDistinct(items []timeline.Item, commit func([]timeline.I
 	return &rejection
 }
 
-// redundantItems returns the indexes of the transaction items that would have no effect. It
-// compares items that have the same message ID, by the same rules as outside a transaction:
+// repeated marks a redundant item that only repeats an earlier one.
+const repeated = -1
+
+// inferOutcomes sets the outcomes of redundant publishes, as if the items had run in order.
+func inferOutcomes(items []timeline.Item, redundant map[int]int) {
+	for i := len(items) - 1; i >= 0; i-- {
+		switch by, omitted := redundant[i]; {
+		case !omitted || items[i].Publish == nil:
+		case by == repeated:
+			items[i].Outcome = timeline.OutcomeDuplicate
+		default: // the replacement has found the state that this item would have found
+			items[i].Outcome, items[by].Outcome = items[by].Outcome, timeline.OutcomeReplaced
+			if items[i].Outcome == timeline.OutcomeReplaced && !items[i].Publish.Replace {
+				items[i].Outcome = timeline.OutcomeDuplicate
+			}
+		}
+	}
+}
+
+// redundantItems finds the transaction items that would have no effect. It maps the index of each
+// to the index of the item that replaces it, or to `repeated`. It compares items that have the same
+// message ID, by the same rules as outside a transaction:
 //   - If a second publish would be dropped as a duplicate, the second publish is redundant.
 //   - If a second publish replaces an event that is not due yet, the first publish is redundant.
 //   - If a second cancel has IfPending set, it would find nothing to cancel, so it is redundant.
 //
 // In all other cases both items are kept, and the range rejects the transaction.
-func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
+func (g *Gateway) redundantItems(items []timeline.Item) map[int]int {
 	pending := func(e *timeline.NewEvent) bool { return e.DelayMS > 0 || e.DueMS > g.store.Timestamps().OracleTime() }
 	hasWindow := func(id base.TopicID) bool { return g.topics.byID(id).Limits.DedupWindowMS != base.WhilePending }
 	type name struct {
 		partition base.PartitionID
 		id        string
 	}
-	latest, redundant := map[name]int{}, map[int]bool{}
+	latest, redundant := map[name]int{}, map[int]int{}
 	cancelled := map[name]bool{}
 	for i := range items {
 		if c := items[i].Cancel; c != nil && items[i].IfPending && c.MessageID != "" {
 			n := name{items[i].Partition, c.MessageID}
 			if cancelled[n] {
-				redundant[i] = true
+				redundant[i] = repeated
 			}
 			cancelled[n] = true
 		}
@@ -66,13 +92,13 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]bool {
 		switch {
 		case !seen:
 		case !e.Replace && (hasWindow(n.partition.Topic) || pending(items[before].Publish)):
-			redundant[i] = true
+			redundant[i] = repeated
 			continue
 		case e.Replace && pending(items[before].Publish) && !items[before].Publish.Expects:
 			// This publish replaces the earlier one, so drop the earlier item. Items with an
 			// expect_last condition are never dropped in this way, because the condition must be
 			// checked.
-			redundant[before] = true
+			redundant[before] = i
 		}
 		latest[n] = i
 	}

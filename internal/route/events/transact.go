@@ -26,6 +26,8 @@ type Op struct {
 	GroupID   base.GroupID  // if not 0, the ack fails unless the group still has this ID
 	TopicID   base.TopicID  // if not 0, Ack comes from delivery IDs, which contain this ID and GroupID
 	Ack       []Acked
+	// Outcomes is an output: timeline.Item.Outcome for each event in Publish, after the commit.
+	Outcomes []timeline.PublishOutcome
 }
 
 // Len returns the number of events that the operation affects.
@@ -67,6 +69,9 @@ func (g *Gateway) WithTxnItems(
 				return g.explainQuota(items, commit(items))
 			})
 		}
+		if err == nil {
+			copyOutcomes(ops, items)
+		}
 		if err == nil || !perhapsGone(err) {
 			return err
 		}
@@ -81,6 +86,17 @@ func (g *Gateway) WithTxnItems(
 		if !renewed {
 			return err
 		}
+	}
+}
+
+// copyOutcomes sets Op.Outcomes from the items into which the operations were translated.
+func copyOutcomes(ops []Op, items []timeline.Item) {
+	for i := range ops {
+		ops[i].Outcomes = make([]timeline.PublishOutcome, len(ops[i].Publish))
+		for j := range ops[i].Outcomes {
+			ops[i].Outcomes[j] = items[j].Outcome
+		}
+		items = items[ops[i].Len():]
 	}
 }
 

@@ -121,7 +121,8 @@ const (
 // failed attempts until the deadline, and the request takes effect at most once (K10).
 //
 // The argument `items` holds the transaction's operations on events. If one of them cannot be
-// executed, the whole transaction fails with an ItemRefused error.
+// executed, the whole transaction fails with an ItemRefused error. On success, Commit sets the
+// Outcome of the items that publish.
 func (t *Transactions) Commit(
 	ctx context.Context, by base.RequestAttempt, u *mvcc.Update, items []timeline.Item,
 ) (at base.Timestamp, err error) {
@@ -148,6 +149,13 @@ func (t *Transactions) Commit(
 	}
 	if several {
 		at, err = x.commit(ctx)
+	}
+	for i := 0; i < len(items) && err == nil; i++ {
+		if e := items[i].Publish; e != nil && e.MessageID == "" {
+			items[i].Outcome = timeline.OutcomePublished
+		} else {
+			items[i].Outcome = x.outcomes[uint32(i)]
+		}
 	}
 	t.listener.Transacted(observe.Transaction{
 		Several: several, End: endOf(err), Attempts: x.attemptCount(), Took: t.store.Clock().Coarse().Sub(begun),
@@ -239,6 +247,7 @@ type transaction struct {
 	items    []timeline.Item // sorted by partition
 	deadline clock.Mono
 	done     func(base.Timestamp, error)
+	outcomes map[uint32]timeline.PublishOutcome // of the attempt that committed; set before `done` is called
 
 	mu        sync.Mutex
 	attempts  int   // number of failed attempts
@@ -384,6 +393,9 @@ func (x *transaction) commitTwoPhase(g grouped) {
 		x.store.Node(),
 		x.number())
 	m, reported := twophase.NewCoordinator(id, x.snapshot, x.reads, g.writes, g.items), false
+	if x.store.Level() >= command.PublishOutcomesLevel {
+		m.ReportOutcomes()
+	}
 	x.setCoordinating(id, true)
 	x.runMachine(x.ctx, m, x.requestAttempt(), func(bool) {
 		if m.Ended() {
@@ -395,6 +407,7 @@ func (x *transaction) commitTwoPhase(g grouped) {
 		}
 		reported = true
 		if v.Committed != 0 {
+			x.outcomes = v.Outcomes
 			x.done(v.Committed, nil)
 		} else {
 			x.failed(*v)

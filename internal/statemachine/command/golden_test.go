@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 
@@ -37,7 +38,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		}).Example(0)
 		if body != nil {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
-			fuzztest.Fill(body, level4...)
+			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -57,6 +58,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Header{Kind: KindUpdate, SpanEpoch: 1, Timestamp: 2, Time: 3}, trace)
 	part := &timeline.Cancel{Partition: base.PartitionID{Topic: 1}, Events: []timeline.Ref{{MessageID: "a"}}, First: 2}
 	encodings["later part of a cancel"] = mustEncode(t, Header{Kind: KindCancel, SpanEpoch: 1}, part)
+	encodings["prewrite that reports outcomes"] = mustEncode(t, Header{Kind: KindPrewrite, SpanEpoch: 1, Timestamp: 2},
+		&twophase.Prewrite{
+			ReportOutcomes: true, Items: []timeline.Item{{Partition: part.Partition, Publish: &timeline.NewEvent{}}},
+		})
 	put := new(timeline.ChangeSchedule)
 	fuzztest.Fill(put)
 	put.Op = timeline.PutSchedule

@@ -133,6 +133,9 @@ const SnoozeLevel = 5
 // timeline.Dead.
 const JobsLevel = 5
 
+// PublishOutcomesLevel is the feature level that introduced twophase.Prewrite.ReportOutcomes.
+const PublishOutcomesLevel = 5
+
 // ProtobufLevel is the feature level from which nodes encode control messages in protobuf.
 const ProtobufLevel = 5
 

@@ -12,6 +12,12 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/twophase"
 )
 
+// Flags of a prewrite. They are stored on disk and must never be renumbered.
+const (
+	prewriteItems   = 1 << iota
+	prewriteReports // requires feature level PublishOutcomesLevel
+)
+
 func encodePrewrite(w *twophase.Prewrite) (p parts) {
 	if len(w.Writes)+len(w.Items) == 0 {
 		p.err = fault.New(fault.Invalid, "a prewrite must write at least one key or event")
@@ -22,7 +28,8 @@ func encodePrewrite(w *twophase.Prewrite) (p parts) {
 	p.body = codec.AppendBytes(codec.AppendAttempt(p.body, w.Attempt), w.Primary)
 	p.body = codec.AppendNumbers(p.body, uint64(w.Snapshot), uint64(len(w.Reads)))
 	p.body = twophase.AppendParts(codec.AppendBool(p.body, w.Implicit), w.Parts)
-	if p.body = codec.AppendBool(p.body, len(w.Items) > 0); len(w.Items) > 0 {
+	p.body = append(p.body, codec.Flag(prewriteItems, len(w.Items) > 0)|codec.Flag(prewriteReports, w.ReportOutcomes))
+	if len(w.Items) > 0 {
 		p.items(w.Items)
 	} else {
 		p.keyWrites(w.Writes)
@@ -64,12 +71,16 @@ func decodePrewrite(d bodyDecoder) (*twophase.Prewrite, error) {
 		d.Fail("the body declares %d reads, but the envelope lists %d", reads, len(d.reads))
 	}
 	w.Implicit, w.Parts = d.Bool(), twophase.ReadParts(&d.Reader)
-	items := d.Bool()
+	flags := d.Byte()
+	if flags >= prewriteReports<<1 {
+		d.Fail("a prewrite has unknown flags %#x", flags)
+	}
+	w.ReportOutcomes = flags&prewriteReports != 0
 	if d.Failed() {
 		return nil, d.finish()
 	}
 	w.Reads, d.reads = slices.Clip(d.reads), nil
-	if !items {
+	if flags&prewriteItems == 0 {
 		w.Writes = d.keyWrites()
 	} else if w.Items = d.items(); len(w.Items) == 0 {
 		d.Fail("the prewrite has no event operations")
@@ -232,6 +243,7 @@ const (
 	responseImplicit
 	responseDone
 	responseLeft
+	responseOutcomes
 )
 
 // appendResponses encodes the responses of a two-phase commit command, and appends them to b. The
@@ -243,8 +255,14 @@ func appendResponses(b []byte, responses []twophase.Response) []byte {
 	}
 	return codec.AppendList(b, responses, func(b []byte, a *twophase.Response) []byte {
 		b = append(b, byte(a.State), codec.Flag(responsePrimary, a.Primary)|codec.Flag(responseImplicit, a.Implicit)|
-			codec.Flag(responseDone, a.Done)|codec.Flag(responseLeft, a.InUse))
-		return twophase.AppendParts(binary.AppendUvarint(b, uint64(a.At)), a.Parts)
+			codec.Flag(responseDone, a.Done)|codec.Flag(responseLeft, a.InUse)|
+			codec.Flag(responseOutcomes, len(a.Outcomes) > 0))
+		if b = twophase.AppendParts(binary.AppendUvarint(b, uint64(a.At)), a.Parts); len(a.Outcomes) == 0 {
+			return b
+		}
+		return codec.AppendList(b, a.Outcomes, func(b []byte, o *timeline.PublishOutcome) []byte {
+			return append(b, byte(*o))
+		})
 	})
 }
 
@@ -252,12 +270,20 @@ func readResponses(d *codec.Reader) []twophase.Response {
 	return codec.List(d, 4, func(d *codec.Reader, a *twophase.Response) {
 		a.State = twophase.State(d.Byte())
 		flags := d.Byte()
-		if flags >= responseLeft<<1 {
+		if flags >= responseOutcomes<<1 {
 			d.Fail("a two-phase commit response has unknown flags %#x", flags)
 		}
 		a.Primary, a.Implicit = flags&responsePrimary != 0, flags&responseImplicit != 0
 		a.Done, a.InUse = flags&responseDone != 0, flags&responseLeft != 0
 		a.At, a.Parts = base.Timestamp(d.Uvarint()), twophase.ReadParts(d)
+		if flags&responseOutcomes != 0 {
+			a.Outcomes = codec.List(d, 1, func(d *codec.Reader, o *timeline.PublishOutcome) {
+				*o = timeline.PublishOutcome(d.Byte())
+			})
+			if len(a.Outcomes) == 0 {
+				d.Fail("a two-phase commit response has an empty list of outcomes")
+			}
+		}
 	})
 }
 

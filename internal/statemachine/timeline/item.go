@@ -22,6 +22,9 @@ type Item struct {
 	// whole transaction fail. With IfPending, the Cancel does nothing instead. It still locks the
 	// message ID, so that no other request can publish the event before the commit.
 	IfPending bool
+	// Outcome is an output: the result of a Publish once the transaction has committed, or 0 if
+	// that is unknown. It is not encoded.
+	Outcome PublishOutcome
 }
 
 // Ack acknowledges one delivery of an event to a group.

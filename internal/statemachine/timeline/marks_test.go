@@ -173,3 +173,27 @@ func TestEndingFindsOnlyItsOwnIntentsInTheSpan(t *testing.T) {
 		}
 	}
 }
+
+// The client is told that the event is a duplicate, so it must not appear, even if the message ID
+// has expired by the time of the commit.
+func TestFixOutcomesKeepsDuplicateAfterItsIDExpires(t *testing.T) {
+	v := newView(t)
+	want(t, prepare(t, v, 1, 1, Item{Publish: &NewEvent{MessageID: "a", DueMS: 1500}}), 0)
+	e := Ending{View: v, Clock: at(1000), Policy: &keyIndexed, Attempt: base.Attempt{Random: 1}, Committed: at(1000)}
+	span := base.PointSpan(keys.Partition(testPartition))
+	_, _, err := e.In(span)
+	want(t, err, 0)
+
+	p, err := Prepare(v, at(1000), &keyIndexed, []Item{{Partition: testPartition, Publish: &NewEvent{MessageID: "a"}}})
+	want(t, err, 0)
+	want(t, p.Rejected(base.RequestID{}), 0)
+	if got := p.FixOutcomes(); got[0] != OutcomeDuplicate {
+		t.Fatalf("the outcome is %v", got)
+	}
+	e.Clock, e.Attempt.Random, e.Committed = at(2000), 2, at(1001)
+	_, err = p.Mark(base.Holder{Attempt: e.Attempt, At: at(1000)})
+	want(t, err, 0)
+	if ended, _, err := e.In(span); err != nil || ended[0].New != 0 {
+		t.Errorf("the commit had the effects %+v, %v", ended, err)
+	}
+}

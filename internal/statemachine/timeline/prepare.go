@@ -24,9 +24,10 @@ type Preparation struct {
 
 // target identifies everything that one transaction item must lock.
 type target struct {
-	event    base.Position // the existing event, pending or due; zero if there is none
-	mutable  bool          // the event can still be cancelled, moved or replaced
-	lockKeys [][]byte      // additional locks that the item needs, on message IDs, ordering keys and acks
+	event     base.Position // the existing event, pending or due; zero if there is none
+	mutable   bool          // the event can still be cancelled, moved or replaced
+	lockKeys  [][]byte      // additional locks that the item needs, on message IDs, ordering keys and acks
+	duplicate bool          // the item publishes an event whose message ID is taken; set by Rejected
 }
 
 // Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
@@ -171,7 +172,7 @@ func (t *Preparation) Rejected(id base.RequestID) error {
 		if err := rejectDuplicateTargets(items, targets); err != nil {
 			return err
 		}
-		f, err := t.validatePartition(p, items)
+		f, err := t.validatePartition(p, items, targets)
 		if err != nil || f == nil {
 			return fatal(err)
 		}
@@ -203,7 +204,7 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 // validatePartition validates a transaction's items in one partition, and returns the first
 // rejection or nil. It does so with a dry run: it applies each item as a standalone command would,
 // but discards the writes.
-func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Error, error) {
+func (t *Preparation) validatePartition(p *partition, items []Item, targets []target) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
 	if err := a.open(p.id); err != nil {
 		return nil, err
@@ -221,6 +222,8 @@ func (t *Preparation) validatePartition(p *partition, items []Item) (*fault.Erro
 		switch {
 		case it.Publish != nil:
 			f, err = a.validatePublish(it)
+			_, taken := a.taken[it.Publish.MessageID]
+			targets[i].duplicate = taken && !it.Publish.Replace
 		case it.Decide != nil:
 			f, err = a.validateDecision(it)
 		case it.Ack == nil && !it.IfPending:
@@ -350,6 +353,29 @@ func (it *Item) rejection(result uint8, cause *fault.Error, text string) *fault.
 		f.Remedy, f.Item.Reason = cause.Remedy, cause.Kind
 	}
 	return f
+}
+
+// FixOutcomes returns the outcome of each item that publishes an event, and 0 for the others. Call
+// it between Rejected and Mark.
+//
+// The locks preserve these outcomes until the commit, except that a message ID can expire. A
+// duplicate therefore becomes an item that keeps its locks but does nothing.
+func (t *Preparation) FixOutcomes() []PublishOutcome {
+	outcomes := make([]PublishOutcome, len(t.items))
+	t.items = slices.Clone(t.items)
+	for i := range t.items {
+		switch it := &t.items[i]; {
+		case it.Publish == nil:
+		case t.targets[i].duplicate:
+			outcomes[i] = OutcomeDuplicate
+			it.Publish, it.Cancel, it.IfPending = nil, &Ref{MessageID: it.Publish.MessageID}, true
+		case t.targets[i].mutable:
+			outcomes[i] = OutcomeReplaced
+		default:
+			outcomes[i] = OutcomePublished
+		}
+	}
+	return outcomes
 }
 
 // Mark writes the transaction's intents and locks, and returns the number of records written. Every

@@ -55,6 +55,8 @@ type Verdict struct {
 	Cause     error          // the error, if Committed is 0
 	Final     bool           // no other attempt of the request can commit either
 	Ambiguous bool           // the attempt may have committed, or may still commit
+	// Outcomes holds the known outcomes of a committed transaction's publishes, by Item.Index.
+	Outcomes map[uint32]timeline.PublishOutcome
 }
 
 // Coordinator runs one attempt of a Percolator-style two-phase commit. It is used for a transaction
@@ -79,6 +81,7 @@ type Coordinator struct {
 	mayCommit  bool
 	abortCause error // why the coordinator aborts the attempt
 	verdict    *Verdict
+	outcomes   map[uint32]timeline.PublishOutcome // see Verdict.Outcomes
 }
 
 // NewCoordinator returns the coordinator of one commit attempt. It takes these arguments:
@@ -135,6 +138,31 @@ func (c *Coordinator) divideRead(span base.Span) {
 func (c *Coordinator) addToCheck(span base.Span) {
 	if len(span.End) == 0 || bytes.Compare(span.Start, span.End) < 0 {
 		c.check.Reads = append(c.check.Reads, span)
+	}
+}
+
+// ReportOutcomes requests Verdict.Outcomes. Call it before Begin.
+func (c *Coordinator) ReportOutcomes() {
+	for i := range c.prewrites {
+		p := &c.prewrites[i]
+		p.ReportOutcomes = slices.ContainsFunc(p.Items, func(it timeline.Item) bool {
+			return it.Publish != nil && it.Publish.MessageID != "" // any other event is always published
+		})
+	}
+}
+
+// noteOutcomes records the outcomes in the response to a prewrite.
+func (c *Coordinator) noteOutcomes(part int, a *Response) {
+	if a.Done {
+		c.outcomes = nil // an earlier attempt has committed, unless this is the only part
+	}
+	if items := c.prewrites[part].Items; len(a.Outcomes) > 0 && len(a.Outcomes) == len(items) {
+		if c.outcomes == nil {
+			c.outcomes = make(map[uint32]timeline.PublishOutcome, len(items))
+		}
+		for i, o := range a.Outcomes {
+			c.outcomes[items[i].Index] = o
+		}
 	}
 }
 
@@ -197,6 +225,7 @@ func (c *Coordinator) reportIfEnded(send []Message) []Message {
 }
 
 func (c *Coordinator) prepared(part int, a Response, err error) []Message {
+	c.noteOutcomes(part, &a)
 	switch {
 	case err != nil && a.NeverPrepared:
 		return c.handleRejection(part, err)
@@ -283,7 +312,7 @@ func orElse(err, other error) error {
 // setVerdict sets the result for the client. Only the first call has an effect.
 func (c *Coordinator) setVerdict(v Verdict) {
 	if c.verdict == nil {
-		c.verdict = &v
+		v.Outcomes, c.verdict = c.outcomes, &v
 	}
 }
 

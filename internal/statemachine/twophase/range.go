@@ -44,13 +44,18 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 		return Response{Record: rec}, err
 	}
 	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
+	var outcomes []timeline.PublishOutcome
 	if r.Policy != nil {
 		t, err := timeline.Prepare(r.View, r.Clock, r.Policy, p.Items)
 		if err != nil {
 			return Response{}, err
 		}
 		t.ReportDead = r.ReportDead
-		in = partitioned{t}
+		events := partitioned{Preparation: t}
+		if p.ReportOutcomes {
+			events.outcomes = &outcomes
+		}
+		in = events
 	}
 	at, err := in.alreadyApplied(r)
 	switch {
@@ -89,10 +94,12 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 			Committed: r.At,
 			Spans:     []base.Span{{Start: part.First, End: base.PointSpan(part.Last).End}},
 		}
-		return Response{Record: Record{At: r.At}, Done: true}, done.unlock(r)
+		return Response{Record: Record{At: r.At}, Done: true, Outcomes: outcomes}, done.unlock(r)
 	}
 	rec = Record{State: Prepared, At: r.At, Primary: len(p.Parts) > 0, Implicit: p.Implicit, Parts: p.Parts}
-	return r.write(part.First, p.Attempt, rec)
+	response, err := r.write(part.First, p.Attempt, rec)
+	response.Outcomes = outcomes
+	return response, err
 }
 
 // onePhase reports whether the prewrite can commit immediately, without a second phase. It can if
@@ -120,7 +127,10 @@ func (k keyed) lock(r *Range, by base.Holder) (uint64, error) {
 	return uint64(len(k.Writes)), mvcc.LockUpdate(r.View, k.Update, by, r.Commit)
 }
 
-type partitioned struct{ *timeline.Preparation }
+type partitioned struct {
+	*timeline.Preparation
+	outcomes *[]timeline.PublishOutcome // receives Response.Outcomes; nil if they are not requested
+}
 
 func (p partitioned) alreadyApplied(r *Range) (base.Timestamp, error) {
 	return p.AlreadyApplied(r.Request)
@@ -137,6 +147,9 @@ func (p partitioned) lock(r *Range, by base.Holder) (uint64, error) {
 	}
 	if err := p.Rejected(r.Request); err != nil {
 		return 0, err
+	}
+	if p.outcomes != nil {
+		*p.outcomes = p.FixOutcomes()
 	}
 	return p.Mark(by)
 }

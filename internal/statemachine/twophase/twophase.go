@@ -41,6 +41,8 @@ type Prewrite struct {
 	// range.
 	Implicit bool
 	Parts    []Part // all participating ranges, primary first; set only in the prewrite for the primary
+	// ReportOutcomes requests Response.Outcomes.
+	ReportOutcomes bool
 }
 
 // Anchor returns the lowest key that the prewrite locks. The range stores the transaction record
@@ -133,4 +135,7 @@ type Response struct {
 	// still in flight. The sender of the Prewrite sets this field; the range never does.
 	NeverPrepared bool
 	InUse         bool // in the response to a Close command: transactions still depend on the range
+	// Outcomes has one entry for each of Prewrite.Items, which is 0 unless the item publishes. The
+	// range does not store the list, so the response to a repeated Prewrite lacks it.
+	Outcomes []timeline.PublishOutcome
 }

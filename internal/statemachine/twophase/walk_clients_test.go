@@ -288,6 +288,9 @@ func (w *world) attempt(q *request) {
 	w.count["several"]++
 	id := base.Attempt{Expires: w.now + 14*tick, Random: uint64(w.r.IntN(1 << 30))}
 	m, told := twophase.NewCoordinator(id, q.snapshot, reads, parts, w.group(q.items)), false
+	if id.Random%2 == 0 {
+		m.ReportOutcomes()
+	}
 	w.log("%s tries as %d", q.name, id.Random)
 	w.play(m, by, func() {
 		v := m.Verdict()
