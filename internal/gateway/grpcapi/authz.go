@@ -216,9 +216,8 @@ func (n *keyNeeds) delete(r *almanacv1.DeleteRequest) ([]rbac.Grant, error) {
 	return n.add(rbac.Write, r)
 }
 
-// condition adds the grants to read the keys of a condition. See comparesOf for the arguments.
-func (n *keyNeeds) condition(list []*almanacv1.Compare, text string) error {
-	list, err := comparesOf(list, text)
+// compares adds the grants to read the keys of a condition.
+func (n *keyNeeds) compares(list []*almanacv1.Compare) (err error) {
 	for i := 0; i < len(list) && err == nil; i++ {
 		_, err = n.add(rbac.Read, compareSpan{list[i]})
 	}
@@ -230,7 +229,11 @@ func (n *keyNeeds) txn(r *almanacv1.TxnRequest, depth int) ([]rbac.Grant, error)
 	if depth > mvcc.MaxDepth {
 		return nil, tooDeep()
 	}
-	if err := n.condition(r.GetCompares(), r.GetCondition()); err != nil {
+	compares, err := comparesOf(r.GetCompares(), r.GetCondition())
+	if err == nil {
+		err = n.compares(compares)
+	}
+	if err != nil {
 		return nil, err
 	}
 	for _, list := range [...][]*almanacv1.Op{r.GetThen(), r.GetElse()} {

@@ -60,8 +60,12 @@ func publishGrants(r *almanacv1.PublishRequest) ([]rbac.Grant, error) {
 		if e.GetOnlyIf() == nil {
 			continue
 		}
+		compares, err := comparesOf(e.GetOnlyIf().GetCompares(), e.GetOnlyIf().GetText())
+		if err != nil {
+			continue // the handler rejects this event alone, before it reads any key
+		}
 		needs := needsOf(e.GetOnlyIf().GetKeyspace())
-		if err := needs.condition(e.GetOnlyIf().GetCompares(), e.GetOnlyIf().GetText()); err != nil {
+		if err := needs.compares(compares); err != nil {
 			return nil, err
 		}
 		grants = append(grants, needs.grants...)

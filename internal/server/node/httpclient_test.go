@@ -232,6 +232,15 @@ func TestConditionsAsTextRequireReadPermission(t *testing.T) {
 			wantCode(t, fmt.Sprintf("call %d with %s", i, text), err, want)
 		}
 	}
+
+	// A batch combines the events of several callers, so one mistake must not fail the others.
+	got, err := almanacv1.NewEventsClient(s.conn).Publish(ctx, &almanacv1.PublishRequest{
+		Topic: "mail", Events: []*almanacv1.NewEvent{{OnlyIf: &almanacv1.Guard{Text: "salary/bob exists and"}}, {}},
+	})
+	if err != nil || got.Results[0].GetError().GetDetail().GetReason() != "invalid_argument" ||
+		got.Results[1].Error != nil {
+		t.Errorf("a batch with a syntax error: %v, %v", got, err)
+	}
 }
 
 func TestGroupsCreateIfNotExists(t *testing.T) {
