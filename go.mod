@@ -2,6 +2,9 @@ module github.com/almanacdb/almanac
 
 go 1.26.0
 
+// The client libraries for other languages, whose installed dependencies may contain Go files.
+ignore ./clients
+
 require (
 	charm.land/lipgloss/v2 v2.0.6
 	code.dny.dev/ssrf v0.3.0
