@@ -1,0 +1,43 @@
+const listeners = new WeakMap<AbortSignal, Set<() => void>>();
+
+/**
+ * Calls a function when a signal aborts, or now if it already has. The result removes the function.
+ * All calls that share a signal share one event listener, because Node warns about more than ten.
+ */
+export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
+  if (signal?.aborted) listener();
+  if (!signal || signal.aborted) return () => {};
+  const all = listeners.get(signal) ?? new Set();
+  if (!listeners.has(signal)) {
+    listeners.set(signal, all);
+    signal.addEventListener("abort", () => {
+      for (const each of all) each();
+    });
+  }
+  all.add(listener);
+  return () => all.delete(listener);
+}
+
+/** Waits for a time, or until the signal aborts. */
+export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  let removeListener = (): void => {};
+  let timer: NodeJS.Timeout | undefined;
+  await new Promise<void>((resolve) => {
+    timer = startTimer(ms, resolve);
+    removeListener = onAbort(signal, resolve);
+  });
+  clearTimeout(timer);
+  removeListener();
+}
+
+/** Like setTimeout, which would fire at once after a delay of more than 24 days. */
+export function startTimer(ms: number, fire: () => void): NodeJS.Timeout {
+  return setTimeout(fire, Math.min(Math.max(Math.ceil(ms), 0), 2 ** 31 - 1));
+}
+
+/** Stops waiting for a promise when the signal aborts. The promise's own work continues. */
+export function abortable<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
+  return new Promise((resolve, reject) => {
+    promise.then(resolve, reject).finally(onAbort(signal, () => reject(signal.reason)));
+  });
+}

@@ -1,0 +1,318 @@
+import type {
+  DescMessage,
+  DescMethodServerStreaming,
+  DescMethodUnary,
+  MessageInitShape,
+  MessageShape,
+} from "@bufbuild/protobuf";
+import { create } from "@bufbuild/protobuf";
+import type { CallOptions, Policy } from "./call.js";
+import { Connection } from "./connection.js";
+import { AlmanacError, invalid, UnknownOutcomeError } from "./errors.js";
+import type {
+  CancelOutcome,
+  EventFilter,
+  EventOptions,
+  EventRef,
+  NewEvent,
+  Published,
+  RescheduleOptions,
+  RescheduleOutcome,
+  Standing,
+  StoredEvent,
+} from "./events.js";
+import * as events from "./events.js";
+import { EventAnswer, EventStanding, Events, EventsListRequestSchema } from "./gen/almanac/v1/events_pb.js";
+import { Groups } from "./gen/almanac/v1/groups_pb.js";
+import { KV, OpSchema, ScanRequestSchema, WatchRequestSchema } from "./gen/almanac/v1/kv_pb.js";
+import { Schedules } from "./gen/almanac/v1/schedules_pb.js";
+import type { Job } from "./job.js";
+import type { Change, Entry, InKeyspace, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
+import * as keys from "./keys.js";
+import { Updater } from "./lease.js";
+import { Publisher } from "./publisher.js";
+import { ackInTransaction, ackOnReturn, type Runner } from "./runners.js";
+import { decodeSchedule, encodeDefinition, type Schedule, type ScheduleDefinition } from "./schedules.js";
+import type { Credentials } from "./session.js";
+import { encodeGroup, encodeTopic, type GroupOptions, type TopicOptions } from "./topics.js";
+import { currentRevision, type Transaction, transact } from "./transaction.js";
+import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./values.js";
+import { PollingWorker, type Worker, type WorkerOptions } from "./worker.js";
+
+export type AlmanacOptions = Credentials &
+  Optional<{
+    /** The HTTP addresses of nodes or of a load balancer. The default is "localhost:7402". */
+    endpoints: readonly string[];
+    /** The keyspace of calls that name none. The default is the cluster's default keyspace. */
+    keyspace: string;
+    /** The time limit of each call with all its retries. The default is 30 s. */
+    timeout: Duration;
+  }>;
+
+/** Thrown by `publishMany` if any event failed. Its reason is "unknown_outcome" if any event's is. */
+export class PublishManyError extends AlmanacError {
+  override name = "PublishManyError";
+
+  constructor(
+    cause: AlmanacError,
+    /** The result or the error of each event. */
+    readonly results: readonly (Published | AlmanacError)[],
+  ) {
+    const failed = results.filter((result) => result instanceof Error).length;
+    const { reason, message, remedy, retryAfter } = cause;
+    super(reason, `${failed} of ${results.length} events failed: ${message}`, { remedy, retryAfter, cause });
+  }
+}
+
+const read = (options?: CallOptions): Policy => ({ ...options, kind: "read" });
+const write = (options?: CallOptions): Policy => ({ ...options, kind: "write" });
+
+/** A client of an Almanac cluster. It connects on first use. Share one client in a process. */
+export class Almanac implements AsyncDisposable {
+  readonly #connection: Connection;
+  readonly #publisher: Publisher;
+  readonly #keyspace: string;
+  readonly #workers = new Set<Worker>();
+
+  constructor(options: AlmanacOptions = {}) {
+    if (typeof options !== "object" || !Array.isArray(options.endpoints ?? [])) {
+      throw invalid("the endpoints must be an array", 'use new Almanac({ endpoints: ["localhost:7402"] })');
+    }
+    const { endpoints = ["localhost:7402"], timeout = "30s", keyspace = "" } = options;
+    this.#connection = new Connection(endpoints, timeout, options);
+    this.#publisher = new Publisher(this.#connection);
+    this.#keyspace = keyspace;
+  }
+
+  /** Stops the workers gracefully, finishes the started publishes, and then aborts all other calls. */
+  async close(): Promise<void> {
+    await Promise.allSettled([...this.#workers].map((worker) => worker.stop()));
+    await this.#publisher.flush();
+    await this.#connection.close();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  // Keys
+
+  /** Returns undefined if the key does not exist. */
+  async get(key: Key, options: ReadOptions = {}): Promise<Entry | undefined> {
+    const request = { keyspace: this.#keyspaceOf(options), key: encodeKey(key), revision: options.revision ?? 0n };
+    const { kv } = await this.#connection.call(KV.method.get, request, read(options));
+    return kv && new keys.Entry(kv);
+  }
+
+  /** Writes a key, and returns the revision of the write. */
+  async put(key: Key, value: Value, options: WriteOptions = {}): Promise<bigint> {
+    const [keyspace, put] = [this.#keyspaceOf(options), { key: encodeKey(key), value: encodeValue(value) }];
+    if (!keys.isConditional(options)) {
+      return (await this.#connection.call(KV.method.put, { keyspace, ...put }, write(options))).revision;
+    }
+    const op = create(OpSchema, { op: { case: "put", value: put } });
+    return (await keys.writeIf(this.#connection, keyspace, put.key, op, options)).revision;
+  }
+
+  /** Deletes a key, and reports whether it existed. */
+  async delete(key: Key, options: WriteOptions = {}): Promise<boolean> {
+    const [keyspace, target] = [this.#keyspaceOf(options), { key: encodeKey(key) }];
+    if (!keys.isConditional(options)) {
+      return (await this.#connection.call(KV.method.delete, { keyspace, ...target }, write(options))).deleted > 0n;
+    }
+    const op = create(OpSchema, { op: { case: "delete", value: target } });
+    const result = (await keys.writeIf(this.#connection, keyspace, target.key, op, options)).results[0]?.result;
+    return result?.case === "delete" && result.value.deleted > 0n;
+  }
+
+  /** Streams the keys of a span in order, all read at one revision. */
+  scan(span: Span, options: ReadOptions & ScanOrder = {}): AsyncGenerator<Entry, void> {
+    const { revision = 0n, reverse = false, keysOnly = false } = options;
+    const request = { keyspace: this.#keyspaceOf(options), ...keys.bounds(span), revision, reverse, keysOnly };
+    return keys.scan(this.#connection, create(ScanRequestSchema, request), read(options));
+  }
+
+  /** Streams each change of a span once, in order. Once started, the watch outlasts outages. */
+  watch(span: Span, options: WatchOptions = {}): AsyncGenerator<Change, void> {
+    const { fromRevision = 0n } = options;
+    const request = { keyspace: this.#keyspaceOf(options), ...keys.bounds(span), fromRevision };
+    return keys.watch(this.#connection, create(WatchRequestSchema, request), options);
+  }
+
+  /** Returns a revision that includes every acknowledged write, for reads from one snapshot. */
+  revision(options?: CallOptions): Promise<bigint> {
+    return currentRevision(this.#connection, read(options));
+  }
+
+  /**
+   * Runs a function in a serializable transaction, and returns its result. After a conflict, the
+   * function runs again, so it must have no effects other than through `tx`. The timeout limits each
+   * read, the commit and the time spent on conflicts, but not the function itself.
+   */
+  transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions & InKeyspace = {}): Promise<T> {
+    return transact(this.#connection, this.#keyspaceOf(options), body, options);
+  }
+
+  // Events
+
+  /** Creates a topic. If it already exists, it keeps its settings. */
+  async createTopic(name: string, options: TopicOptions & CallOptions = {}): Promise<void> {
+    const policy = { ...options, kind: "idempotent" } as const;
+    await this.#connection.call(Events.method.createTopic, encodeTopic(name, options), policy);
+  }
+
+  /** Creates a consumer group. If it already exists, it keeps its settings. */
+  async createGroup(topic: string, group: string, options: GroupOptions & CallOptions = {}): Promise<void> {
+    const policy = { ...options, kind: "idempotent" } as const;
+    await this.#connection.call(Groups.method.create, encodeGroup(topic, group, options), policy);
+  }
+
+  /** Publishes an event durably. Concurrent calls share requests, and keep their order. */
+  async publish(topic: string, payload: Value, options: EventOptions & CallOptions = {}): Promise<Published> {
+    return this.#publisher.publish(topic, events.encodeEvent(payload, options, this.#keyspace), options);
+  }
+
+  /** Publishes events, each of which succeeds or fails on its own. For all or none, use a transaction. */
+  async publishMany(topic: string, list: Iterable<NewEvent>, options: CallOptions = {}): Promise<Published[]> {
+    const encoded = Array.from(list, (event) => events.encodeEvent(event.payload, event, this.#keyspace));
+    const publishes = encoded.map((event) => this.#publisher.publish(topic, event, options));
+    const results = await Promise.all(publishes.map((publish) => publish.catch((error: AlmanacError) => error)));
+    const errors = results.filter((result) => result instanceof AlmanacError);
+    const error = errors.find((error) => error instanceof UnknownOutcomeError) ?? errors[0];
+    if (error) throw new PublishManyError(error, results);
+    return results as Published[];
+  }
+
+  async cancel(topic: string, event: EventRef, options?: CallOptions): Promise<CancelOutcome> {
+    const request = { topic, events: [events.encodeRef(event)] };
+    const { results } = await this.#connection.call(Events.method.cancel, request, write(options));
+    return enumName(EventAnswer, results[0]?.answer ?? 0);
+  }
+
+  /** Changes the due time of a pending event, and optionally its payload. */
+  async reschedule(topic: string, event: EventRef, to: RescheduleOptions & CallOptions): Promise<RescheduleOutcome> {
+    const request = events.encodeReschedule(topic, event, to);
+    const { result } = await this.#connection.call(Events.method.reschedule, request, write(to));
+    return enumName(EventAnswer, result?.answer ?? 0);
+  }
+
+  /** Returns an event and its state in each group. It fails with "not_found" if there is none. */
+  async getEvent<T = unknown>(
+    topic: string,
+    event: EventRef,
+    options?: CallOptions,
+  ): Promise<StoredEvent<T> & { readonly groups: Record<string, Standing> }> {
+    const request = { topic, event: events.encodeRef(event) };
+    const response = await this.#connection.call(Events.method.get, request, read(options));
+    if (!response.event) throw new AlmanacError("internal", "the response lacks the event");
+    const groups = response.groups.map(({ group, standing }) => [group, enumName(EventStanding, standing)]);
+    return Object.assign(new events.StoredEvent<T>(response.event), { groups: Object.fromEntries(groups) });
+  }
+
+  /** Streams the events of a topic, ordered by due time. */
+  async *listEvents<T = unknown>(
+    topic: string,
+    options: EventFilter & CallOptions = {},
+  ): AsyncGenerator<StoredEvent<T>, void> {
+    const request = create(EventsListRequestSchema, { topic, filter: events.encodeFilter(options) });
+    for await (const chunk of this.#connection.stream(Events.method.list, request, read(options))) {
+      request.token = chunk.token;
+      for (const event of chunk.events) yield new events.StoredEvent<T>(event);
+      if (chunk.token.length === 0) return;
+    }
+  }
+
+  // Workers
+
+  /** Starts a worker. It acks a job when the handler returns, and nacks it when the handler throws. */
+  work<T = unknown>(
+    topic: string,
+    group: string,
+    handler: (job: Job<T>) => unknown,
+    options?: WorkerOptions<T>,
+  ): Worker {
+    return this.#startWorker(topic, group, ackOnReturn(handler), options);
+  }
+
+  /** Like `work`, but the changes through `tx` commit with the ack, so they happen exactly once. */
+  workInTransaction<T = unknown>(
+    topic: string,
+    group: string,
+    handler: (job: Job<T>, tx: Transaction) => unknown,
+    options?: WorkerOptions<T>,
+  ): Worker {
+    const runner = ackInTransaction(this.#connection, this.#keyspace, handler);
+    return this.#startWorker(topic, group, runner, options);
+  }
+
+  // Schedules
+
+  /** Creates a schedule or replaces its definition. It is safe to call each time a program starts. */
+  async putSchedule(topic: string, name: string, options: ScheduleDefinition & CallOptions): Promise<Schedule> {
+    const request = { topic, name, definition: encodeDefinition(options) };
+    return decodeSchedule((await this.#connection.call(Schedules.method.put, request, write(options))).schedule);
+  }
+
+  /** Fails with "not_found" if there is no such schedule. */
+  async getSchedule(topic: string, name: string, options?: CallOptions): Promise<Schedule> {
+    return decodeSchedule((await this.#connection.call(Schedules.method.get, { topic, name }, read(options))).schedule);
+  }
+
+  /** Streams the schedules of a topic, ordered by name. */
+  async *listSchedules(topic: string, options?: CallOptions): AsyncGenerator<Schedule, void> {
+    let after = "";
+    do {
+      const policy = { ...read(options), patient: after !== "" };
+      const page = await this.#connection.call(Schedules.method.list, { topic, after }, policy);
+      yield* page.schedules.map(decodeSchedule);
+      after = page.nextAfter;
+    } while (after !== "");
+  }
+
+  /** Runs whose time passes during the pause are never published. */
+  async pauseSchedule(topic: string, name: string, options?: CallOptions): Promise<void> {
+    await this.#connection.call(Schedules.method.setPaused, { topic, name, paused: true }, write(options));
+  }
+
+  async resumeSchedule(topic: string, name: string, options?: CallOptions): Promise<void> {
+    await this.#connection.call(Schedules.method.setPaused, { topic, name, paused: false }, write(options));
+  }
+
+  async deleteSchedule(topic: string, name: string, options?: CallOptions): Promise<void> {
+    await this.#connection.call(Schedules.method.delete, { topic, name }, write(options));
+  }
+
+  // Any method of the API
+
+  /**
+   * Calls a method from `@almanacdb/client/api/*`. If its request has no request ID, an attempt with
+   * an unknown outcome is retried only if you declare the call `idempotent`.
+   */
+  call<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    request: MessageInitShape<I>,
+    options: CallOptions & Optional<{ idempotent: boolean }> = {},
+  ): Promise<MessageShape<O>> {
+    return this.#connection.call(method, request, { ...options, kind: options.idempotent ? "idempotent" : "write" });
+  }
+
+  /** Calls a streaming method. It does not resume after a failure. */
+  stream<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodServerStreaming<I, O>,
+    request: MessageInitShape<I>,
+    options?: CallOptions,
+  ): AsyncGenerator<MessageShape<O>, void> {
+    return this.#connection.stream(method, create(method.input, request), write(options));
+  }
+
+  #startWorker<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
+    const updater = new Updater(this.#connection, topic, group);
+    const worker: Worker = new PollingWorker(updater, runner, options, () => this.#workers.delete(worker));
+    this.#workers.add(worker);
+    return worker;
+  }
+
+  #keyspaceOf({ keyspace = this.#keyspace }: InKeyspace): string {
+    return keyspace;
+  }
+}

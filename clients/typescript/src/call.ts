@@ -1,0 +1,138 @@
+import { onAbort, sleep, startTimer } from "./abort.js";
+import type { Connection } from "./connection.js";
+import { type AlmanacError, cancelled } from "./errors.js";
+import type { Attempt } from "./http.js";
+import { afterUnknownOutcome, backoff, Failure, mayRetry, ruleFor } from "./retry.js";
+import { noResponse } from "./session.js";
+import { type Duration, millis, type Optional } from "./values.js";
+
+export type CallOptions = Optional<{
+  /** Aborts the call. If a write has already been sent, it fails with an UnknownOutcomeError. */
+  signal: AbortSignal;
+  /** The time limit of the call with all its retries. The default is the client's timeout. */
+  timeout: Duration;
+}>;
+
+/** What the retry loop must know about a call. */
+export interface Policy extends CallOptions {
+  /** A write is repeatable if it has a request ID, or if it is idempotent. A read always is. */
+  readonly kind: "read" | "idempotent" | "write";
+  /** The call waits for a rate limit, because giving up would lose earlier work. */
+  readonly patient?: boolean;
+  /** How long the node may wait on purpose before it responds, in milliseconds. */
+  readonly wait?: number;
+}
+
+/** A client that has never reached a node gives up early, because its endpoints are probably wrong. */
+const firstContactTimeout = 5000;
+/** The shortest time in which an attempt can be expected to finish. */
+const minAttemptTimeout = 1000;
+
+/** The time limits and the retry state of one call. */
+export class Call {
+  /** Whether an attempt of this write may have taken effect. */
+  uncertain = false;
+  readonly #connection: Connection;
+  readonly #policy: Policy;
+  readonly #repeatable: boolean;
+  readonly #timeout: number;
+  readonly #began = performance.now();
+  #deadline: number;
+  #patient: boolean;
+  #retries = 0;
+  #loggedInAgain = false;
+  #timer: NodeJS.Timeout | undefined;
+  #startTimer = (): void => {};
+  #removeListeners: (() => void)[] = [];
+
+  constructor(connection: Connection, policy: Policy, repeatable: boolean) {
+    this.#connection = connection;
+    this.#policy = policy;
+    this.#repeatable = repeatable;
+    this.#patient = policy.patient ?? false;
+    this.#timeout = millis(policy.timeout ?? connection.timeout);
+    this.#deadline = this.#began + this.#timeout + (policy.wait ?? 0);
+  }
+
+  /** Starts an attempt. A repeatable call gives it a third of its time, in case the node hangs. */
+  begin(streaming: boolean): Attempt {
+    const { endpoint, closed } = this.#connection;
+    const { signal, wait = 0 } = this.#policy;
+    const interruption = this.#interruption();
+    if (interruption) throw this.#final(interruption);
+    const share = this.#repeatable ? Math.max(this.#timeout / 3, minAttemptTimeout) + wait : this.#timeout;
+    const limit = (): number => Math.min(share, this.#deadline - performance.now(), 3_600_000);
+    const abort = new AbortController();
+    const interrupt = (): void => abort.abort(this.#interruption());
+    this.#removeListeners = [onAbort(signal, interrupt), onAbort(closed, interrupt)];
+    this.#startTimer = () => {
+      this.#timer = startTimer(limit(), () => abort.abort(noResponse(endpoint)));
+    };
+    this.#startTimer();
+    // The node gives up slightly earlier, so that its more precise error arrives in time.
+    const deadline = streaming ? undefined : performance.now() + limit() - Math.min(limit() / 10, 500);
+    return { endpoint, signal: abort.signal, deadline };
+  }
+
+  end(): void {
+    this.pause();
+    for (const remove of this.#removeListeners) remove();
+  }
+
+  /** Stops the attempt's timer, while the application processes a message of a stream. */
+  pause(): void {
+    clearTimeout(this.#timer);
+  }
+
+  /** Restarts the time limit and the backoff, because a stream has made progress. */
+  resume(endless: boolean): void {
+    this.#deadline = endless ? Number.POSITIVE_INFINITY : performance.now() + this.#timeout + (this.#policy.wait ?? 0);
+    this.#retries = 0;
+    this.#patient = true;
+    this.#loggedInAgain = false;
+    this.#startTimer();
+  }
+
+  /** Waits until the next attempt may begin, or throws the error of the call. */
+  async retryAfter(attempt: Attempt, failure: unknown): Promise<void> {
+    if (!(failure instanceof Failure)) throw failure;
+    const { error, outcome } = failure;
+    const { session } = this.#connection;
+    this.uncertain ||= outcome === "unknown" && this.#policy.kind !== "read";
+    if (this.#interruption()) return; // the next attempt reports it
+    if (outcome === "not sent" || ruleFor(error).failOver) this.#connection.failOver(attempt.endpoint);
+
+    const delay = backoff(this.#retries++) + (error.retryAfter ?? 0);
+    const next = performance.now() + delay;
+    const unreachable = !session.established && outcome === "not sent" && next > this.#began + firstContactTimeout;
+    const triedAll = this.#retries >= this.#connection.endpoints.length;
+    if (!this.#shouldRetry(attempt, failure) || next >= this.#deadline || (unreachable && triedAll)) {
+      throw this.#final(error);
+    }
+    await sleep(delay, this.#policy.signal);
+  }
+
+  #shouldRetry(attempt: Attempt, failure: Failure): boolean {
+    switch (failure.error.reason) {
+      case "rate_limited":
+        return this.#patient || this.uncertain;
+      case "deadline_exceeded": // only the attempt's share of the time has passed
+        return this.#repeatable && this.#deadline - performance.now() > minAttemptTimeout;
+      case "unauthenticated":
+        if (this.#loggedInAgain) return false;
+        this.#loggedInAgain = true;
+        return this.#connection.session.discardLogin(attempt);
+      default:
+        return mayRetry(failure, this.#repeatable);
+    }
+  }
+
+  #interruption(): AlmanacError | undefined {
+    const { signal } = this.#policy;
+    return signal?.aborted ? cancelled(signal) : this.#connection.closed.reason;
+  }
+
+  #final(error: AlmanacError): AlmanacError {
+    return this.uncertain ? afterUnknownOutcome(error) : error;
+  }
+}

@@ -1,0 +1,122 @@
+import type {
+  DescMessage,
+  DescMethodServerStreaming,
+  DescMethodUnary,
+  JsonObject,
+  MessageInitShape,
+  MessageShape,
+} from "@bufbuild/protobuf";
+import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
+import { Call, type Policy } from "./call.js";
+import { AlmanacError, invalid } from "./errors.js";
+import type { RequestId } from "./gen/almanac/v1/request_pb.js";
+import { parseEndpoint } from "./http.js";
+import { afterUnknownOutcome, Failure } from "./retry.js";
+import { type Credentials, Session } from "./session.js";
+import { type Duration, millis } from "./values.js";
+
+/** Makes calls to a cluster, with retries and with failover between its nodes. */
+export class Connection {
+  readonly session: Session;
+  readonly timeout: number;
+  readonly endpoints: readonly string[];
+  readonly #closed = new AbortController();
+  #current: number;
+
+  constructor(endpoints: readonly string[], timeout: Duration, credentials: Credentials) {
+    if (endpoints.length === 0) throw invalid("at least one endpoint is required");
+    this.endpoints = endpoints.map((endpoint) => parseEndpoint(endpoint.trim(), credentials.tls !== undefined));
+    this.#current = Math.floor(Math.random() * endpoints.length); // spreads clients over the nodes
+    this.timeout = millis(timeout);
+    this.session = new Session(credentials);
+  }
+
+  get closed(): AbortSignal {
+    return this.#closed.signal;
+  }
+
+  get endpoint(): string {
+    return this.endpoints[this.#current % this.endpoints.length] as string;
+  }
+
+  /** Moves to the next node, unless another call has already left the failed one. */
+  failOver(from: string): void {
+    if (this.endpoint === from) this.#current++;
+  }
+
+  async close(): Promise<void> {
+    this.#closed.abort(new AlmanacError("closed", "the client is closed"));
+    await this.session.http.close();
+  }
+
+  /**
+   * Makes a unary call, and gives a write its request ID. The function `check` can make a response
+   * count as a failure, by throwing one. It learns whether an earlier attempt may have taken effect.
+   */
+  async call<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodUnary<I, O>,
+    init: MessageInitShape<I>,
+    policy: Policy,
+    check?: (response: MessageShape<O>, uncertain: boolean) => void,
+  ): Promise<MessageShape<O>> {
+    const request = { ...create(method.input, init) } as MessageShape<I> & { requestId?: RequestId };
+    const needsId = policy.kind !== "read" && "requestId" in method.input.field;
+    const call = new Call(this, policy, needsId || policy.kind !== "write");
+    for (;;) {
+      const attempt = call.begin(false);
+      try {
+        await this.session.prepare(attempt);
+        if (needsId) request.requestId = { ...(request.requestId ?? this.session.ids.next()), again: call.uncertain };
+        const body = await this.session.http.unary(attempt, method, encode(method.input, request));
+        const response = fromBinary(method.output, body);
+        check?.(response, call.uncertain);
+        return response;
+      } catch (failure) {
+        await call.retryAfter(attempt, failure);
+      } finally {
+        call.end();
+      }
+    }
+  }
+
+  /**
+   * Makes a streaming call. The timeout limits each period without a message. Each attempt sends the
+   * request as it is then, so the caller of a repeatable stream must update it as messages arrive.
+   * An endless stream outlasts any outage once it has started.
+   */
+  async *stream<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodServerStreaming<I, O>,
+    request: MessageShape<I>,
+    policy: Policy & { readonly endless?: boolean },
+  ): AsyncGenerator<MessageShape<O>, void> {
+    const call = new Call(this, policy, policy.kind !== "write");
+    let started = false;
+    for (;;) {
+      const attempt = call.begin(true);
+      try {
+        await this.session.prepare(attempt);
+        for await (const json of this.session.http.lines(attempt, method, encode(method.input, request))) {
+          started = true;
+          call.pause();
+          yield fromJson(method.output, json as JsonObject, { ignoreUnknownFields: true });
+          call.resume(policy.endless ?? false);
+        }
+        if (!policy.endless) return;
+        throw new Failure(new AlmanacError("unavailable", `${attempt.endpoint} ended the stream`));
+      } catch (failure) {
+        if (started && policy.kind === "write" && failure instanceof Failure) throw afterUnknownOutcome(failure.error);
+        await call.retryAfter(attempt, failure);
+      } finally {
+        call.end();
+      }
+    }
+  }
+}
+
+function encode<I extends DescMessage>(schema: I, request: MessageShape<I>): Uint8Array {
+  try {
+    return toBinary(schema, request);
+  } catch (error) {
+    throw invalid((error as Error).message); // an argument has the wrong type
+  }
+}

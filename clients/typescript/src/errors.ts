@@ -1,0 +1,96 @@
+import type { Error as ItemError } from "./gen/almanac/v1/error_pb.js";
+
+/** Why a call failed. The manual's page "Errors and retries" explains each reason. */
+export type Reason =
+  | "already_exists"
+  | "busy"
+  | "cancelled"
+  | "closed"
+  | "compacted"
+  | "compare_failed"
+  | "conflict"
+  | "deadline_exceeded"
+  | "disk_full"
+  | "invalid_argument"
+  | "item_refused"
+  | "job_lost"
+  | "not_found"
+  | "permission_denied"
+  | "quota_exceeded"
+  | "rate_limited"
+  | "too_large"
+  | "unauthenticated"
+  | "unavailable"
+  | "unimplemented"
+  | "unknown_outcome"
+  | (string & {});
+
+/** The event operation for which the cluster rejected a transaction. */
+export interface Refusal {
+  /** The index of the operation among the transaction's event operations. A job's ack comes first. */
+  readonly index: number;
+  /** The result that the operation would have had on its own, such as "already_due". */
+  readonly answer: string;
+  /** Why the topic rejected an event, such as "quota_exceeded"; otherwise empty. */
+  readonly reason: Reason;
+}
+
+interface Details {
+  readonly remedy?: string | undefined;
+  readonly retryAfter?: number | undefined;
+  readonly refused?: Refusal | undefined;
+  readonly cause?: unknown;
+}
+
+/** A failed call. Branch on its `reason`, never on its message. */
+export class AlmanacError extends Error {
+  override name = "AlmanacError";
+  readonly reason: Reason;
+  /** A suggested action; may be empty. */
+  readonly remedy: string;
+  /** For "rate_limited": how many milliseconds to wait. */
+  declare readonly retryAfter?: number;
+  /** For "item_refused": the rejected operation. */
+  declare readonly refused?: Refusal;
+
+  constructor(reason: Reason, message: string, { remedy = "", retryAfter, refused, cause }: Details = {}) {
+    super(message, cause === undefined ? {} : { cause });
+    this.reason = reason;
+    this.remedy = remedy;
+    if (retryAfter) this.retryAfter = retryAfter;
+    if (refused) this.refused = refused;
+  }
+}
+
+/** A write that may have taken effect, or may still do so. */
+export class UnknownOutcomeError extends AlmanacError {
+  override name = "UnknownOutcomeError";
+
+  constructor(message: string, cause?: unknown) {
+    const remedy = "the write may or may not have taken effect: read the data before you retry";
+    super("unknown_outcome", message, { remedy, cause });
+  }
+}
+
+export function hasReason(error: unknown, ...reasons: Reason[]): error is AlmanacError {
+  return error instanceof AlmanacError && reasons.includes(error.reason);
+}
+
+export function invalid(message: string, remedy?: string): AlmanacError {
+  return new AlmanacError("invalid_argument", message, { remedy });
+}
+
+export function cancelled(signal: AbortSignal | undefined): AlmanacError {
+  return new AlmanacError("cancelled", "the call was aborted", { cause: signal?.reason });
+}
+
+/** Creates an error that a node has reported. */
+export function reported(reason: Reason, message: string, details: Details): AlmanacError {
+  return reason === "unknown_outcome" ? new UnknownOutcomeError(message) : new AlmanacError(reason, message, details);
+}
+
+/** Converts the error of one item in a batch. */
+export function itemError({ message, detail }: ItemError): AlmanacError {
+  const retryAfter = Number(detail?.retryAfterMs ?? 0);
+  return reported(detail?.reason || "internal", message, { remedy: detail?.remedy, retryAfter });
+}

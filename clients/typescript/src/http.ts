@@ -1,0 +1,142 @@
+import type { SecureContextOptions } from "node:tls";
+import type { DescMethod } from "@bufbuild/protobuf";
+import { AlmanacError, invalid, type Reason, reported } from "./errors.js";
+import { Failure } from "./retry.js";
+import { activeTraceparent } from "./trace.js";
+
+/** Certificates and keys in PEM format, as in Node's module `tls`. */
+export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key">;
+
+/** One request to one node. */
+export interface Attempt {
+  readonly endpoint: string;
+  readonly signal: AbortSignal;
+  /** When the node should give up, on the clock of performance.now. */
+  readonly deadline?: number | undefined;
+  token?: string | undefined;
+}
+
+/** Sends single requests in the Connect protocol. It throws a Failure, and never retries. */
+export class Http {
+  readonly #fetch: (url: string, init: RequestInit) => Promise<Response> = (url, init) => fetch(url, init);
+  readonly #onTime: (clusterTime: number) => void;
+  readonly close: () => Promise<void> = async () => {};
+
+  constructor(tls: TlsOptions | undefined, onTime: (clusterTime: number) => void) {
+    this.#onTime = onTime;
+    if (!tls) return;
+    // The global fetch accepts no certificates, so this uses the package that implements it.
+    const undici = require("undici");
+    const secureContext = require("node:tls").createSecureContext(tls);
+    const dispatcher = new undici.Agent({ connect: { secureContext } });
+    this.#fetch = (url, init) => undici.fetch(url, { ...init, dispatcher });
+    this.close = () => dispatcher.destroy();
+  }
+
+  /** Makes a unary call, with messages in protobuf's binary format. */
+  async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
+    try {
+      const response = await this.#post(attempt, method, body, "application/proto", "application/proto");
+      return new Uint8Array(await response.arrayBuffer());
+    } catch (error) {
+      throw networkFailure(attempt, error);
+    }
+  }
+
+  /** Makes a streaming call, and yields each line of the response as parsed JSON. */
+  async *lines(attempt: Attempt, method: DescMethod, body: Uint8Array): AsyncGenerator<object> {
+    try {
+      const response = await this.#post(attempt, method, body, "application/proto", "application/x-ndjson");
+      let partial = "";
+      for await (const text of response.body?.pipeThrough(new TextDecoderStream()) ?? []) {
+        const lines = text.split("\n");
+        lines[0] = partial + lines[0];
+        partial = lines.pop() ?? "";
+        for (const line of lines.filter((line) => line.trim())) {
+          const message = JSON.parse(line);
+          if (typeof message.error === "string") throw new Failure(bodyError(message));
+          yield message;
+        }
+      }
+      if (partial.trim()) throw new Error("the stream ended in the middle of a line");
+    } catch (error) {
+      throw networkFailure(attempt, error);
+    }
+  }
+
+  async #post(attempt: Attempt, method: DescMethod, body: Uint8Array, type: string, accept: string): Promise<Response> {
+    const { endpoint, signal, deadline, token } = attempt;
+    const headers: Record<string, string> = { "content-type": type, accept };
+    const traceparent = activeTraceparent();
+    if (traceparent) headers.traceparent = traceparent;
+    if (token) headers.authorization = `Bearer ${token}`;
+    if (deadline) headers["connect-timeout-ms"] = `${Math.max(Math.round(deadline - performance.now()), 1)}`;
+    const url = `${endpoint}/${method.parent.typeName}/${method.name}`;
+    const response = await this.#fetch(url, { method: "POST", headers, body, signal, redirect: "error" });
+
+    const clusterTime = Number(response.headers.get("almanac-time"));
+    if (clusterTime > 0) this.#onTime(clusterTime);
+    if (response.ok && response.headers.get("content-type")?.startsWith(accept)) return response;
+    const error = (await response.json().catch(() => undefined)) as ErrorBody | undefined;
+    throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, response.status);
+  }
+}
+
+/** Turns "host:port" or a URL into a URL without a trailing slash. */
+export function parseEndpoint(endpoint: string, secure: boolean): string {
+  const text = endpoint.includes("://") ? endpoint : `${secure ? "https" : "http"}://${endpoint}`;
+  const url = URL.canParse(text) ? new URL(text) : undefined;
+  if (url?.username || url?.password)
+    throw invalid("an endpoint must not contain credentials", "set user and password");
+  if (!url || !/^https?:$/.test(url.protocol) || url.search || url.hash) {
+    throw invalid(
+      `the endpoint "${endpoint}" is invalid`,
+      'use a form such as "localhost:7402" or "https://host:7402"',
+    );
+  }
+  if (secure && url.protocol === "http:") throw invalid(`the option tls is set, but "${endpoint}" does not use https`);
+  return url.href.replace(/\/$/, "");
+}
+
+interface ErrorBody {
+  error: string;
+  reason: string;
+  remedy?: string;
+  retry_after_ms?: number;
+  refused?: { item?: number; answer?: string; reason?: string };
+}
+
+function bodyError({ error, reason, remedy, retry_after_ms, refused }: ErrorBody): AlmanacError {
+  const answer = refused?.answer?.replace(/^(PUBLISH_OUTCOME|EVENT_ANSWER|ACK_OUTCOME)_/, "").toLowerCase() ?? "";
+  const refusal = refused && { index: refused.item ?? 0, answer, reason: refused.reason ?? "" };
+  return reported(reason, error, { remedy, retryAfter: retry_after_ms, refused: refusal });
+}
+
+const checkEndpoint = "check that the endpoint is the HTTP address of a running node, by default port 7402";
+const foreignReasons: Record<number, Reason> = { 401: "unauthenticated", 403: "permission_denied", 413: "too_large" };
+
+/** Classifies a response of a proxy, of another program, or of a node of an earlier release. */
+function foreignFailure(endpoint: string, status: number): Failure {
+  const message = `${endpoint} responded with HTTP status ${status}, but not in the format that this client needs`;
+  if (status >= 500 || [408, 429, 499].includes(status)) {
+    return new Failure(new AlmanacError("unavailable", message), "unknown");
+  }
+  const remedy = `${checkEndpoint}, and that the cluster's release has feature level 5`;
+  const error = new AlmanacError(foreignReasons[status] ?? "unimplemented", message, { remedy });
+  return new Failure(error, status < 400 ? "unknown" : "rejected");
+}
+
+function networkFailure({ endpoint, signal }: Attempt, thrown: unknown): Failure {
+  if (thrown instanceof Failure) return thrown;
+  if (signal.aborted) return new Failure(signal.reason, "unknown");
+  const wrapped = (thrown as Error).cause ?? thrown;
+  const cause: NodeJS.ErrnoException = wrapped instanceof AggregateError ? wrapped.errors[0] : wrapped;
+  const { code = "", syscall = "" } = cause;
+  const fail = (reason: Reason, remedy: string): AlmanacError =>
+    new AlmanacError(reason, `the connection to ${endpoint} failed: ${cause.message}`, { remedy, cause });
+  if (/CERT|^UNABLE_TO_|^ERR_SSL_(WRONG_VERSION|.*UNKNOWN_CA)/.test(code)) {
+    return new Failure(fail("unauthenticated", "check the option tls, and that the node uses TLS"), "not sent");
+  }
+  const unsent = ["connect", "getaddrinfo"].includes(syscall) || code === "UND_ERR_CONNECT_TIMEOUT";
+  return new Failure(fail("unavailable", checkEndpoint), unsent ? "not sent" : "unknown");
+}

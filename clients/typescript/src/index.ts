@@ -1,0 +1,26 @@
+export { Almanac, type AlmanacOptions, PublishManyError } from "./almanac.js";
+export type { CallOptions } from "./call.js";
+export { AlmanacError, type Reason, type Refusal, UnknownOutcomeError } from "./errors.js";
+export type {
+  CancelOutcome,
+  EventFilter,
+  EventHeaders,
+  EventOptions,
+  EventRef,
+  Handle,
+  NewEvent,
+  Published,
+  PublishOutcome,
+  RescheduleOptions,
+  RescheduleOutcome,
+  Standing,
+  StoredEvent,
+} from "./events.js";
+export type { TlsOptions } from "./http.js";
+export { GiveUp, type Job, Snooze } from "./job.js";
+export type { Change, Entry, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
+export type { Schedule, ScheduleDefinition } from "./schedules.js";
+export type { GroupOptions, TopicOptions } from "./topics.js";
+export type { PendingPublish, Transaction } from "./transaction.js";
+export type { Duration, Key, Value } from "./values.js";
+export type { Worker, WorkerOptions } from "./worker.js";

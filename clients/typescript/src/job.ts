@@ -1,0 +1,51 @@
+import { EventData } from "./events.js";
+import type { Delivery } from "./gen/almanac/v1/events_pb.js";
+import { parseTraceparent, type SpanContext } from "./trace.js";
+import { type Duration, millis } from "./values.js";
+
+/** An event that a worker has received. `T` is the type of `json()`, which is not checked. */
+export class Job<T = unknown> extends EventData<T> {
+  /** The number of this delivery, starting at 1. Snoozing and releasing also raise it. */
+  readonly attempt: number;
+  /** The number of earlier deliveries that failed or missed their deadline. */
+  readonly failures: number;
+  readonly #abort: AbortController;
+
+  /** @internal */
+  constructor(delivery: Delivery, abort: AbortController) {
+    super(delivery);
+    this.attempt = delivery.attempt;
+    this.failures = delivery.failures;
+    this.#abort = abort;
+  }
+
+  /**
+   * Aborts when the handler should stop. Its reason is an AlmanacError: "job_lost" if the event was
+   * cancelled or another worker may now run it, and "cancelled" if the timeout of `stop` has passed.
+   */
+  get signal(): AbortSignal {
+    return this.#abort.signal;
+  }
+
+  /** The span that published the job, if the event records one. Link the handler's span to it. */
+  get spanContext(): SpanContext | undefined {
+    return parseTraceparent(Buffer.from(this.headers.traceparent ?? []).toString());
+  }
+}
+
+/** Throw this from a handler to run the job again after a delay, without counting a failure. */
+export class Snooze extends Error {
+  override name = "Snooze";
+  /** The delay in milliseconds. */
+  readonly delay: number;
+
+  constructor(delay: Duration) {
+    super(`the job was snoozed for ${millis(delay)} ms`);
+    this.delay = millis(delay);
+  }
+}
+
+/** Throw this from a handler to move the job to the dead-letter queue, without further attempts. */
+export class GiveUp extends Error {
+  override name = "GiveUp";
+}

@@ -1,0 +1,58 @@
+import type { Connection } from "./connection.js";
+import { AlmanacError, invalid } from "./errors.js";
+import { DeliveryAction } from "./gen/almanac/v1/events_pb.js";
+import { type Job, Snooze } from "./job.js";
+import type { Update } from "./lease.js";
+import { isTransient } from "./retry.js";
+import { type Transaction, type TransactionRun, transact } from "./transaction.js";
+
+/** Identifies a delivery in a transaction's ack. */
+export interface Receipt {
+  readonly topic: string;
+  readonly group: string;
+  readonly id: string;
+}
+
+/** Runs a job's handler, and returns the update to report, or undefined if there is none. */
+export type Runner<T> = (job: Job<T>, receipt: Receipt) => Promise<Update | undefined>;
+
+export function ackOnReturn<T>(handler: (job: Job<T>) => unknown): Runner<T> {
+  checkHandler(handler);
+  return async (job) => {
+    await handler(job);
+    return { action: DeliveryAction.ACK };
+  };
+}
+
+export function ackInTransaction<T>(
+  connection: Connection,
+  keyspace: string,
+  handler: (job: Job<T>, tx: Transaction) => unknown,
+): Runner<T> {
+  checkHandler(handler);
+  return async (job, { topic, group, id }) => {
+    let returned = false;
+    const body = async (tx: TransactionRun): Promise<void> => {
+      returned = false;
+      tx.ack(topic, group, id);
+      await handler(job, tx);
+      returned = true;
+    };
+    try {
+      await transact(connection, keyspace, body, {});
+    } catch (error) {
+      // The ack is the commit's first item. If it is refused, the job is already settled or lost,
+      // unless the group is at a limit.
+      const refused = returned && error instanceof AlmanacError ? error.refused : undefined;
+      if (refused?.index === 0 && refused.answer !== "window_full") return undefined;
+      // Neither that limit nor an outage is the fault of the job, so neither counts as a failure.
+      if (refused?.index === 0 || isTransient(error)) throw Object.assign(new Snooze("1s"), { cause: error });
+      throw error;
+    }
+    return undefined;
+  };
+}
+
+function checkHandler(handler: unknown): void {
+  if (typeof handler !== "function") throw invalid("a worker needs a topic, a group and a handler function");
+}

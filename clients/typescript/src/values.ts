@@ -1,0 +1,81 @@
+import { inspect } from "node:util";
+import { invalid } from "./errors.js";
+
+/** A key: text, which is stored as UTF-8, or bytes. */
+export type Key = string | Uint8Array;
+
+/** A value or a payload. Text and bytes are stored as they are, and everything else as JSON. */
+export type Value = string | Uint8Array | number | boolean | object | null;
+
+/** Milliseconds, or text such as "90s", "1.5h" or "1d12h". The units are ms, s, m, h, d and w. */
+export type Duration = number | string;
+
+/** An object of options, each of which may be absent or undefined. */
+export type Optional<T> = { readonly [Name in keyof T]?: T[Name] | undefined };
+
+export const noBytes: Uint8Array = new Uint8Array();
+
+/** Encodes a key. Like encodeValue, it copies bytes, so that the caller may reuse its buffer. */
+export function encodeKey(key: Key): Uint8Array {
+  if (key instanceof Uint8Array) return new Uint8Array(key);
+  return Buffer.from(checkText("a key", key));
+}
+
+export function encodeValue(value: Value): Uint8Array {
+  if (typeof value === "string") return Buffer.from(checkText("a value", value));
+  if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength).slice();
+  if (value instanceof ArrayBuffer) return new Uint8Array(value).slice();
+  const json: string | undefined = JSON.stringify(value);
+  if (json === undefined) throw invalid(`${inspect(value)} cannot be stored as JSON`);
+  return Buffer.from(json);
+}
+
+/** Rejects unpaired surrogates, because encoding them would give different texts the same bytes. */
+export function checkText(what: string, text: string): string {
+  if (typeof text === "string" && text.isWellFormed()) return text;
+  throw invalid(`${what} must be a well-formed string, but is ${inspect(text, { maxStringLength: 100 })}`);
+}
+
+const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+
+/** Decodes UTF-8, and throws instead of replacing invalid bytes. */
+export function decodeText(bytes: Uint8Array): string {
+  return utf8.decode(bytes);
+}
+
+const units: Record<string, number> = { ms: 1, s: 1e3, m: 60e3, h: 3600e3, d: 86_400e3, w: 604_800e3 };
+
+export function millis(duration: Duration): number {
+  let ms = typeof duration === "number" ? duration : Number.NaN;
+  if (typeof duration === "string" && /^(\d+(\.\d+)?(ms|[smhdw]) ?)+$/.test(duration)) {
+    ms = 0;
+    for (const [, count, unit = ""] of duration.matchAll(/([\d.]+)([a-z]+)/g)) {
+      ms += Math.round(Number(count) * (units[unit] ?? 0));
+    }
+  }
+  if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
+  throw invalid(`${inspect(duration)} is not a duration`, 'use milliseconds from 0, or text such as "90s" or "1d12h"');
+}
+
+/** Converts a duration for a field of a request. */
+export function durationField(duration: Duration | undefined): bigint | undefined {
+  return duration === undefined ? undefined : BigInt(millis(duration));
+}
+
+/** Converts a time for a field of a request, in which 0 means that no time is set. */
+export function timeField(time: Date | undefined): bigint {
+  if (time === undefined) return 0n;
+  if (typeof time?.getTime !== "function" || Number.isNaN(time.getTime())) {
+    throw invalid(`${inspect(time)} is not a valid Date`);
+  }
+  return BigInt(Math.max(time.getTime(), 1));
+}
+
+export function toDate(ms: bigint | undefined): Date {
+  return new Date(Number(ms));
+}
+
+/** Returns the name of a value of a generated enum, in lower case. */
+export function enumName<Names extends string>(names: Record<number, string>, value: number): Names {
+  return (names[value] ?? "unspecified").toLowerCase() as Names;
+}

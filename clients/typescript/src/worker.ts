@@ -1,0 +1,177 @@
+import { hostname } from "node:os";
+import { inspect } from "node:util";
+import { sleep, startTimer } from "./abort.js";
+import { AlmanacError, invalid } from "./errors.js";
+import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
+import { GiveUp, Job, Snooze } from "./job.js";
+import { Lease, type Update, type Updater } from "./lease.js";
+import { backoff, isTransient } from "./retry.js";
+import type { Runner } from "./runners.js";
+import { withTraceparent } from "./trace.js";
+import { type Duration, millis, type Optional } from "./values.js";
+
+export type WorkerOptions<T = unknown> = Optional<{
+  /** How many handlers run at once. The default is 1. */
+  concurrency: number;
+  /** The worker's name in lists of running jobs. The default is the host name and the process ID. */
+  name: string;
+  /** Receives the errors of handlers, and those that the worker survives. The default logs them. */
+  onError: (error: unknown, job?: Job<T>) => void;
+}>;
+
+/** Runs the jobs of a consumer group. */
+export interface Worker extends AsyncDisposable {
+  /**
+   * Resolves when the worker has stopped. It rejects if the worker cannot continue, for example
+   * without a permission. If nothing handles that rejection, Node ends the process.
+   */
+  readonly done: Promise<void>;
+  /**
+   * Takes no further jobs, and waits for the running handlers and their acks. After the timeout, it
+   * aborts their signals. A job whose handler then throws is released without counting a failure.
+   */
+  stop(options?: Optional<{ timeout: Duration }>): Promise<void>;
+}
+
+const release: Update = { action: DeliveryAction.RELEASE };
+
+// Aborting a poll strands the events of a response that is in transit, until their deadline. So
+// while events keep coming, polls are short, and a stop waits for them. Only an idle poll is long.
+const shortPollWait = 200;
+const longPollWait = 20_000;
+const shortPollStopTimeout = 5000;
+const maxPollEvents = 1000;
+
+export class PollingWorker<T> implements Worker {
+  readonly done: Promise<void>;
+  readonly #updater: Updater;
+  readonly #runner: Runner<T>;
+  readonly #concurrency: number;
+  readonly #member: string;
+  readonly #onError: (error: unknown, job?: Job<T>) => void;
+  readonly #stopping = new AbortController();
+  readonly #stopOverdue = new AbortController();
+  /** The jobs whose handlers are running. */
+  readonly #running = new Set<Lease>();
+  /** The number of jobs that are running, or whose results are being reported. */
+  #held = 0;
+  #wake = (): void => {};
+
+  constructor(updater: Updater, runner: Runner<T>, options: WorkerOptions<T>, onEnd: () => void) {
+    const { topic, group } = updater;
+    const { concurrency = 1, name = `${hostname().slice(0, 100)}:${process.pid}`, onError } = options;
+    if (!Number.isInteger(concurrency) || concurrency < 1) throw invalid("concurrency must be a positive integer");
+    this.#updater = updater;
+    this.#runner = runner;
+    this.#concurrency = concurrency;
+    this.#member = name;
+    this.#onError = onError ?? ((error) => console.error(`almanac: worker of ${topic}/${group}:`, error));
+    // The worker outlives the span that starts it.
+    this.done = withTraceparent(undefined, () => this.#run()).finally(onEnd);
+  }
+
+  async stop({ timeout }: Optional<{ timeout: Duration }> = {}): Promise<void> {
+    const timers = [startTimer(shortPollStopTimeout, () => this.#stopOverdue.abort()).unref()];
+    if (timeout !== undefined) timers.push(startTimer(millis(timeout), () => this.#interrupt()));
+    this.#stopping.abort();
+    this.#wake();
+    await this.done.finally(() => timers.forEach(clearTimeout));
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.stop();
+  }
+
+  async #run(): Promise<void> {
+    try {
+      await this.#poll();
+    } finally {
+      while (this.#held > 0) await this.#change();
+    }
+  }
+
+  async #poll(): Promise<void> {
+    const { connection, topic, group } = this.#updater;
+    const stopping = this.#stopping.signal;
+    let idle: boolean = false;
+    let failures = 0;
+    while (!stopping.aborted) {
+      // A handler's slot is free while its ack is in flight, but the number of such acks is bounded.
+      const max = Math.min(this.#concurrency - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
+      if (max === 0) await this.#change();
+      else {
+        const wait: number = idle ? longPollWait : shortPollWait;
+        const signal: AbortSignal = idle ? stopping : this.#stopOverdue.signal;
+        try {
+          const request = { topic, group, max, waitMs: BigInt(wait), member: this.#member };
+          const policy = { kind: "read", patient: true, wait, signal } as const;
+          const { events } = await connection.call(Events.method.receive, request, policy);
+          for (const delivery of events) void this.#process(delivery);
+          idle = events.length === 0;
+          failures = 0;
+        } catch (error) {
+          if (signal.aborted) return;
+          if (!isTransient(error)) throw error;
+          this.#reportError(error);
+          await sleep(backoff(failures++), stopping);
+        }
+      }
+      await new Promise(setImmediate); // lets more handlers finish, so that the next poll is larger
+    }
+  }
+
+  async #process(delivery: Delivery): Promise<void> {
+    const lease = new Lease(this.#updater, delivery);
+    const job = new Job<T>(delivery, lease.abort);
+    this.#held++;
+    const update = this.#stopping.signal.aborted ? release : await this.#handle(job, delivery, lease);
+    if (update) await lease.report(update).catch((error) => this.#reportError(error, job));
+    lease.end();
+    this.#held--;
+    this.#wake();
+  }
+
+  async #handle(job: Job<T>, { id }: Delivery, lease: Lease): Promise<Update | undefined> {
+    this.#running.add(lease);
+    try {
+      const { topic, group } = this.#updater;
+      return await this.#runner(job, { topic, group, id });
+    } catch (error) {
+      if (error instanceof Snooze) {
+        if (error.cause) this.#reportError(error.cause, job);
+        return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
+      }
+      if (job.signal.reason?.reason === "cancelled") return release;
+      this.#reportError(error, job);
+      return { action: error instanceof GiveUp ? DeliveryAction.GIVE_UP : DeliveryAction.NACK, error: describe(error) };
+    } finally {
+      this.#running.delete(lease);
+      this.#wake();
+    }
+  }
+
+  /** Waits until a job has made progress, or `stop` has been called. */
+  #change(): Promise<void> {
+    return new Promise((resolve) => {
+      this.#wake = resolve;
+    });
+  }
+
+  #interrupt(): void {
+    this.#stopOverdue.abort();
+    for (const { abort } of this.#running) abort.abort(new AlmanacError("cancelled", "the worker is stopping"));
+  }
+
+  #reportError(error: unknown, job?: Job<T>): void {
+    try {
+      this.#onError(error, job);
+    } catch (thrown) {
+      console.error("almanac: onError has thrown:", thrown);
+    }
+  }
+}
+
+/** Returns the text that the cluster stores with a failed job. It keeps the first 1,024 bytes. */
+function describe(error: unknown): string {
+  return (typeof error === "string" ? error : inspect(error)).slice(0, 1024).toWellFormed();
+}

@@ -1,0 +1,123 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Almanac, UnknownOutcomeError } from "@almanacdb/client";
+import { Access } from "@almanacdb/client/api/access";
+import { Dev } from "@almanacdb/client/api/dev";
+import { Keyspaces } from "@almanacdb/client/api/keyspaces";
+import { PutRequestSchema } from "@almanacdb/client/api/kv";
+import { startDevNode } from "@almanacdb/client/testing";
+import { fromBinary } from "@bufbuild/protobuf";
+import { clientThrough, proxy, rejection, sharedNode } from "./support.mjs";
+
+const node = sharedNode();
+const lost = () => undefined;
+const reject = (reason, fields) => () => rejection(reason, fields);
+const status = (code) => () => new Response("<html>", { status: code });
+
+/** Returns a client whose first calls meet the given faults, and the bodies of all its calls. */
+async function faulty(t, faults) {
+  const bodies = [];
+  const client = await clientThrough(t, node, ({ method, body, forward }) =>
+    method === "Level" ? forward() : (faults[bodies.push(body) - 1] ?? forward)(),
+  );
+  return { client, bodies };
+}
+
+test("a write follows the retry table", async (t) => {
+  for (const [faults, reason, again] of [
+    [[reject("busy"), reject("locked"), reject("unavailable")], undefined, [false, false, false, false]],
+    [[reject("not_leader"), lost, status(502)], undefined, [false, false, true, true]],
+    [[reject("permission_denied")], "permission_denied", [false]],
+    [[reject("rate_limited")], "rate_limited", [false]],
+    [[status(413)], "too_large", [false]],
+    [[lost, reject("rate_limited", { retry_after_ms: 5 })], undefined, [false, true, true]],
+    [[lost, reject("permission_denied")], "unknown_outcome", [false, true]],
+    [[reject("unknown_outcome"), reject("compare_failed")], "compare_failed", [false, true]],
+  ]) {
+    const { client, bodies } = await faulty(t, faults);
+    const error = await client.put("k", "v").then(lost, (error) => error);
+    assert.equal(error?.reason, reason);
+    assert.equal(error instanceof UnknownOutcomeError, reason === "unknown_outcome");
+    const ids = bodies.map((body) => fromBinary(PutRequestSchema, body).requestId);
+    assert.deepEqual(
+      ids.map((id) => id.again),
+      again,
+    );
+    assert.equal(new Set(ids.map((id) => `${id.clientId} ${id.number}`)).size, 1);
+  }
+});
+
+test("a generic call is repeated after a lost response only if it is idempotent", async (t) => {
+  const { client } = await faulty(t, [lost, lost]);
+  await assert.rejects(client.call(Keyspaces.method.list, {}), UnknownOutcomeError);
+  await client.call(Keyspaces.method.list, {}, { idempotent: true });
+});
+
+test("a timeout leaves the outcome of a write unknown, but not that of a read", async (t) => {
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    method === "Level" ? forward() : new Promise(lost),
+  );
+  await assert.rejects(client.put("k", "v", { signal: AbortSignal.abort() }), { reason: "cancelled" });
+  await assert.rejects(client.get("k", { timeout: 100 }), {
+    reason: "unavailable",
+    message: /did not respond in time/,
+  });
+  await assert.rejects(client.put("k", "v", { timeout: "2s" }), UnknownOutcomeError);
+});
+
+test("the client leaves a node that hangs", async (t) => {
+  let hung;
+  const hangs =
+    (name) =>
+    ({ method, forward }) => {
+      if (method === "Put") hung ??= name;
+      return name === hung ? new Promise(lost) : forward();
+    };
+  const client = new Almanac({ endpoints: [await proxy(t, node, hangs("a")), await proxy(t, node, hangs("b"))] });
+  await client.put("k", "v", { timeout: "9s" });
+});
+
+test("a write that never reached a node has failed for certain", async () => {
+  const stopped = await startDevNode();
+  await stopped.stop();
+  const client = new Almanac({ endpoints: [stopped.endpoint] });
+  await assert.rejects(client.put("k", "v", { timeout: "1s" }), { reason: "unavailable", remedy: /./ });
+});
+
+test("the client refuses a cluster whose upgrade is not finalized", async (t) => {
+  const level4 = () => new Response(Uint8Array.of(8, 4), { headers: { "content-type": "application/proto" } });
+  const client = await clientThrough(t, node, level4);
+  await assert.rejects(client.put("k", "v"), { reason: "unimplemented", remedy: /cluster finalize/ });
+});
+
+test("calls share one login, and renew it when it has expired", async (t) => {
+  const secured = await startDevNode();
+  t.after(secured.stop);
+  const { method } = Access;
+  await secured.client.call(method.createUser, { user: { name: "ann", grants: ["write:default/*"] }, password: "pw" });
+  const { secret: token } = await secured.client.call(method.createToken, { token: { name: "roots", user: "root" } });
+  const root = new Almanac({ endpoints: [secured.endpoint], token });
+  await root.call(method.set, { on: true });
+
+  let logins = 0;
+  const countLogins = ({ method, forward }) => {
+    if (method === "Login") logins++;
+    return forward();
+  };
+  const ann = await clientThrough(t, secured, countLogins, { user: "ann", password: "pw" });
+  const writeAll = () => Promise.all([1, 2, 3].map((i) => ann.put(`k${i}`, "v")));
+  await writeAll();
+  assert.equal(logins, 1);
+  await root.call(Dev.method.advance, { target: { case: "byMs", value: 7_200_000n } });
+  await writeAll();
+  assert.equal(logins, 2);
+  await assert.rejects(ann.get("k1"), { reason: "permission_denied" });
+
+  const wrong = await clientThrough(t, secured, countLogins, { user: "ann", password: "wrong" });
+  await Promise.all([1, 2, 3].map(() => assert.rejects(wrong.put("k", "v"), { reason: "unauthenticated" })));
+  assert.equal(logins, 3);
+});
+
+test("startDevNode explains a missing binary", async () => {
+  await assert.rejects(startDevNode({ binary: "/missing/almanac" }), /cannot run \/missing\/almanac/);
+});

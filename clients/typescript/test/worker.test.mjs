@@ -1,0 +1,150 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { GiveUp, Snooze } from "@almanacdb/client";
+import { DeadLetters } from "@almanacdb/client/api/deadletters";
+import { aborted, clientThrough, collect, deferred, rejection, sharedNode, until } from "./support.mjs";
+
+const node = sharedNode();
+const quiet = { onError() {} };
+
+/** Creates a topic with the group "g", and a job for each ID. */
+async function prepare(topic, ids, options) {
+  await node.client.createTopic(topic);
+  await node.client.createGroup(topic, "g", { ackDeadline: "1h", backoff: 1, ...options });
+  await node.client.publishMany(
+    topic,
+    ids.map((id) => ({ id, payload: id })),
+  );
+}
+
+const standing = async (topic, id) => (await node.client.getEvent(topic, { id })).groups.g;
+const awaitStanding = (topic, id, want) => until(async () => (await standing(topic, id)) === want);
+
+/** Returns the next delivery of a topic. */
+async function nextJob(topic) {
+  const job = deferred();
+  const worker = node.client.work(topic, "g", job.resolve);
+  return job.promise.finally(() => worker.stop());
+}
+
+test("a handler's result acks, retries, snoozes or dead-letters its job", async () => {
+  await prepare("results", ["ok", "error", "snooze", "give up"], { maxAttempts: 2 });
+  const runs = [];
+  const errors = [];
+  const handler = (job) => {
+    runs.push(`${job.id} ${job.failures}`);
+    if (job.id === "error") throw new Error("disk on fire \ud800");
+    if (job.id === "give up") throw new GiveUp("hopeless");
+    if (job.id === "snooze" && job.attempt <= 3) throw new Snooze(1);
+  };
+  const worker = node.client.work("results", "g", handler, { onError: (_, job) => errors.push(job.id) });
+  for (const [id, want] of Object.entries({ ok: "acked", error: "dead", snooze: "acked", "give up": "dead" })) {
+    await awaitStanding("results", id, want);
+  }
+  await worker.stop();
+  assert.deepEqual(runs.sort(), ["error 0", "error 1", "give up 0", "ok 0", ...Array(4).fill("snooze 0")]);
+  assert.deepEqual(errors.sort(), ["error", "error", "give up"]);
+  const letters = await collect(node.client.stream(DeadLetters.method.list, { topic: "results", group: "g" }));
+  const texts = JSON.stringify(letters, (_, value) => (typeof value === "bigint" ? undefined : value));
+  assert.match(texts, /Error: disk on fire/);
+  assert.match(texts, /GiveUp: hopeless/);
+});
+
+test("a worker takes no more jobs than it can start, and stop waits for them", async () => {
+  const ids = [..."abcdefgh"];
+  await prepare("bounded", ids);
+  const finish = deferred();
+  let started = 0;
+  const worker = node.client.work("bounded", "g", () => ++started && finish.promise, { concurrency: 3 });
+  await until(() => started >= 3);
+  const count = async (want) =>
+    (await Promise.all(ids.map((id) => standing("bounded", id)))).filter((s) => s === want).length;
+  assert.equal(await count("in_flight"), 3);
+  const stopped = worker.stop();
+  finish.resolve();
+  await stopped;
+  assert.deepEqual([started, await count("acked"), await count("in_flight")], [3, 3, 0]);
+});
+
+test("stop releases the jobs of a poll that is in flight", async (t) => {
+  await prepare("released", ["a"]);
+  let worker;
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    const response = await forward();
+    if (method === "Receive") void worker.stop();
+    return response;
+  });
+  let runs = 0;
+  worker = client.work("released", "g", () => runs++);
+  await worker.done;
+  assert.deepEqual([runs, (await nextJob("released")).failures], [0, 0]);
+});
+
+test("after the timeout of stop, a handler is aborted and its job is released", async () => {
+  await prepare("interrupted", ["a"]);
+  const started = deferred();
+  const worker = node.client.work("interrupted", "g", async ({ signal }) => {
+    started.resolve();
+    await aborted(signal);
+    signal.throwIfAborted();
+  });
+  await started.promise;
+  await worker.stop({ timeout: 10 });
+  assert.equal((await nextJob("interrupted")).failures, 0);
+});
+
+test("a job's signal aborts when it is cancelled, or when no extension gets through", async (t) => {
+  const cutOff = await clientThrough(t, node, ({ method, forward }) => method !== "UpdateDeliveries" && forward());
+  for (const [topic, client, ackDeadline, message] of [
+    ["cancelled", node.client, "6s", /did not extend/],
+    ["cut-off", cutOff, "1s", /deadline passed/],
+  ]) {
+    await prepare(topic, ["a"], { ackDeadline });
+    const lost = deferred();
+    const handler = async ({ signal }) => {
+      if (topic === "cancelled") await client.cancel(topic, { id: "a" });
+      await aborted(signal);
+      lost.resolve(signal.reason);
+    };
+    const worker = client.work(topic, "g", handler, quiet);
+    const [error] = await Promise.all([lost.promise, lost.promise.then(() => worker.stop())]);
+    assert.equal(error.reason, "job_lost");
+    assert.match(error.message, message);
+  }
+});
+
+test("a transactional handler writes nothing for a job that is cancelled meanwhile", async () => {
+  await prepare("exactly", ["a"]);
+  const [ran, errors] = [deferred(), []];
+  const handler = async (_, tx) => {
+    tx.put("effect", "x");
+    ran.resolve(await node.client.cancel("exactly", { id: "a" }));
+  };
+  const worker = node.client.workInTransaction("exactly", "g", handler, { onError: (error) => errors.push(error) });
+  await ran.promise;
+  await worker.stop();
+  assert.deepEqual([await node.client.get("effect"), errors], [undefined, []]);
+});
+
+test("an outage does not count as a failure of a transactional job", async (t) => {
+  await prepare("outage", ["a"], { maxAttempts: 1 });
+  let commits = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    method === "Commit" && ++commits === 1 ? rejection("disk_full") : forward(),
+  );
+  const worker = client.workInTransaction("outage", "g", (job, tx) => tx.put("failures", job.failures), quiet);
+  await awaitStanding("outage", "a", "acked");
+  await worker.stop();
+  assert.equal((await client.get("failures")).json(), 0);
+});
+
+test("a worker survives a failed poll, but not a missing topic", async (t) => {
+  let polls = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    method === "Receive" && ++polls === 1 ? rejection("disk_full") : forward(),
+  );
+  const errors = [];
+  const worker = client.work("missing", "g", () => {}, { onError: (error) => errors.push(error.reason) });
+  await assert.rejects(worker.done, { reason: "not_found" });
+  assert.deepEqual(errors, ["disk_full"]);
+});
