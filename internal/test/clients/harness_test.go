@@ -1,0 +1,224 @@
+package clients
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+// These variables are read before TestMain clears the environment.
+var (
+	drivers = strings.Fields(os.Getenv("ALMANAC_DRIVERS"))
+	binary  = os.Getenv("ALMANAC_BIN")
+)
+
+func TestMain(m *testing.M) {
+	tier.ClearEnvironment()
+	os.Exit(m.Run())
+}
+
+const group = "workers"
+
+// settings is the second argument of a driver.
+type settings struct {
+	Name      string   `json:"name"`
+	Endpoints []string `json:"endpoints"`
+	User      string   `json:"user,omitempty"`
+	Password  string   `json:"password,omitempty"`
+	CA        string   `json:"ca,omitempty"`
+	Cert      string   `json:"cert,omitempty"`
+	Key       string   `json:"key,omitempty"`
+}
+
+// run is one language's part in a scenario. It has a topic and a prefix of keys, which both have
+// the run's name.
+type run struct {
+	settings
+	t       *testing.T
+	client  *client.Client
+	driver  string
+	process localcluster.Process
+}
+
+// newRuns returns a run for each language, which reaches the nodes through lossy proxies.
+func newRuns(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) (runs []*run) {
+	for _, entry := range drivers {
+		language, driver, _ := strings.Cut(entry, "=")
+		r := &run{t: t, client: c.Client, driver: driver}
+		r.Name = strings.ToLower(filepath.Base(t.Name())) + "-" + language
+		r.process.LogPath = filepath.Join(t.TempDir(), "output")
+		lossy := new(faults)
+		for _, n := range c.Nodes {
+			r.Endpoints = append(r.Endpoints, lossy.proxy(t, n.HTTP))
+		}
+		t.Cleanup(func() {
+			if r.process.Kill(); t.Failed() {
+				t.Logf("--- end of the output of %s ---\n%s", r.Name, r.process.LogTail(3000))
+			}
+		})
+		_, err := c.Client.Events.CreateTopic(r.context(), r.Name, client.TopicOptions{Partitions: 4})
+		r.must(err)
+		// A job whose delivery the proxy drops misses its deadline, and must not become a dead letter.
+		_, err = c.Client.Groups.Create(r.context(), &almanacv1.GroupsCreateRequest{
+			Topic: r.Name, Group: group, Policy: &almanacv1.GroupPolicy{
+				AckDeadlineMs: new(ackDeadline.Milliseconds()), BackoffMs: new(int64(10)),
+				MaxAttempts: new(uint32(100)), MaxDeliveries: new(uint32(100)),
+			},
+		})
+		r.must(err)
+		runs = append(runs, r)
+	}
+	return runs
+}
+
+// bypassProxies makes the driver connect directly to the nodes.
+func (r *run) bypassProxies(c *proctest.Cluster) {
+	for i, n := range c.Nodes {
+		r.Endpoints[i] = n.HTTP
+	}
+}
+
+func (r *run) context() context.Context { return poll.Context(r.t, 30*time.Second) }
+
+func (r *run) must(err error) {
+	r.t.Helper()
+	if err != nil {
+		r.t.Fatalf("%s: %v", r.Name, err)
+	}
+}
+
+func (r *run) errorf(format string, args ...any) {
+	r.t.Helper()
+	r.t.Errorf("%s: %s", r.Name, fmt.Sprintf(format, args...))
+}
+
+// start starts a program of the driver. Its output follows that of earlier programs.
+func (r *run) start(program string) {
+	r.t.Helper()
+	text, err := json.Marshal(r.settings)
+	r.must(err)
+	r.process.Command = func() (string, []string) { return r.driver, []string{program, string(text)} }
+	r.must(r.process.Start())
+}
+
+// stop sends SIGTERM, and expects the driver to exit without an error.
+func (r *run) stop() {
+	r.t.Helper()
+	r.must(r.process.Stop(r.context()))
+	r.must(r.process.ExitError())
+}
+
+// await waits until check returns "". It fails at once if the driver has failed.
+func (r *run) await(what string, check func() string) {
+	r.t.Helper()
+	poll.Until(r.t, 30*time.Second, what+" in "+r.Name, func(context.Context) string {
+		r.must(r.process.ExitError())
+		return check()
+	})
+}
+
+func (r *run) awaitExit() {
+	r.t.Helper()
+	r.await("the driver to exit", func() string { return unless(!r.process.Running(), "it is running") })
+	r.must(r.process.ExitError())
+}
+
+// awaitLines waits until at least n lines of the output start with the word.
+func (r *run) awaitLines(word string, n int) {
+	r.t.Helper()
+	r.await(fmt.Sprintf("%d lines with %q", n, word), func() string {
+		got := len(r.lines(word))
+		return unless(got >= n, "there are %d", got)
+	})
+}
+
+// lines returns the rest of each line of the output that starts with the word.
+func (r *run) lines(word string) (rests []string) {
+	output, err := os.ReadFile(r.process.LogPath)
+	r.must(err)
+	for line := range strings.Lines(string(output)) {
+		if first, rest, _ := strings.Cut(strings.TrimSpace(line), " "); first == word {
+			rests = append(rests, rest)
+		}
+	}
+	return rests
+}
+
+// publishJobs publishes jobs of a given duration, and returns their IDs.
+func (r *run) publishJobs(n int, duration time.Duration) (ids []string) {
+	r.t.Helper()
+	var events []client.NewEvent
+	for i := range n {
+		ids = append(ids, fmt.Sprintf("job-%03d", i))
+		events = append(events, client.NewEvent{MessageID: ids[i], Payload: fmt.Append(nil, duration.Milliseconds())})
+	}
+	_, err := r.client.Events.Publish(r.context(), r.Name, events...)
+	r.must(err)
+	return ids
+}
+
+// unfinished returns the numbers of jobs that are not settled, and of dead letters.
+func (r *run) unfinished() (lag, dead uint64) {
+	r.t.Helper()
+	description, err := r.client.Groups.Describe(r.context(), r.Name, group)
+	r.must(err)
+	for _, p := range description.GetPartitions() {
+		lag, dead = lag+p.GetLag(), dead+p.GetDead()
+	}
+	return lag, dead
+}
+
+func (r *run) awaitAcks() {
+	r.t.Helper()
+	r.await("all jobs to be acked", func() string {
+		lag, dead := r.unfinished()
+		return unless(lag+dead == 0, "%d are unsettled, and %d are dead", lag, dead)
+	})
+}
+
+func (r *run) put(key, value string) (revision uint64) {
+	r.t.Helper()
+	revision, err := r.client.KV.Put(r.context(), []byte(r.Name+"/"+key), []byte(value))
+	r.must(err)
+	return revision
+}
+
+// keys returns the run's keys that have a prefix, by the rest of their names.
+func (r *run) keys(prefix string) map[string]client.KeyValue {
+	r.t.Helper()
+	prefix = r.Name + "/" + prefix
+	found := make(map[string]client.KeyValue)
+	for kv, err := range r.client.KV.Scan(r.context(), client.Prefix([]byte(prefix)), client.ScanOptions{}) {
+		r.must(err)
+		found[string(kv.Key[len(prefix):])] = kv
+	}
+	return found
+}
+
+func (r *run) number(kv client.KeyValue) int {
+	r.t.Helper()
+	n, err := strconv.Atoi(string(kv.Value))
+	r.must(err)
+	return n
+}
+
+// unless returns "" if the condition holds, and the formatted text otherwise.
+func unless(holds bool, format string, args ...any) string {
+	if holds {
+		return ""
+	}
+	return fmt.Sprintf(format, args...)
+}

@@ -1,0 +1,70 @@
+package clients
+
+import (
+	"bufio"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+)
+
+// faults decides which messages the proxies of one client lose. It counts instead of drawing random
+// numbers, so that every run of a scenario meets every kind of fault.
+type faults struct{ requests, lines atomic.Int64 }
+
+// proxy starts a lossy proxy for a node's HTTP address, and returns the proxy's address.
+func (f *faults) proxy(t *testing.T, node string) string {
+	transport := &http.Transport{DisableCompression: true, MaxIdleConnsPerHost: 32}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		turn := f.requests.Add(1) % 10
+		if turn == 3 {
+			panic(http.ErrAbortHandler) // closes the connection
+		}
+		forwarded := r.Clone(r.Context())
+		forwarded.RequestURI, forwarded.URL.Scheme, forwarded.URL.Host = "", "http", node
+		response, err := transport.RoundTrip(forwarded)
+		if err != nil {
+			http.Error(w, "the node is unreachable", http.StatusBadGateway)
+			return
+		}
+		defer response.Body.Close()
+		if turn == 8 {
+			panic(http.ErrAbortHandler)
+		}
+		maps.Copy(w.Header(), response.Header)
+		w.WriteHeader(response.StatusCode)
+		if response.Header.Get("Content-Type") == "application/x-ndjson" {
+			err = f.copyLines(w, response.Body)
+		} else {
+			_, err = io.Copy(w, response.Body)
+		}
+		if err != nil {
+			panic(http.ErrAbortHandler)
+		}
+	}))
+	t.Cleanup(func() {
+		server.CloseClientConnections()
+		server.Close()
+		transport.CloseIdleConnections()
+	})
+	return server.Listener.Addr().String()
+}
+
+// copyLines forwards a stream, and fails in the middle of every fourth line.
+func (f *faults) copyLines(w http.ResponseWriter, stream io.Reader) error {
+	for lines := bufio.NewReader(stream); ; {
+		line, err := lines.ReadBytes('\n')
+		if err == nil && f.lines.Add(1)%4 == 0 {
+			line, err = line[:len(line)/2], io.ErrUnexpectedEOF
+		}
+		_, _ = w.Write(line) // if the client has left, the next read fails
+		_ = http.NewResponseController(w).Flush()
+		if err == io.EOF {
+			return nil
+		} else if err != nil {
+			return err
+		}
+	}
+}
