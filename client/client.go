@@ -107,6 +107,7 @@ type Client struct {
 	Groups      *Groups
 	Schedules   *Schedules
 	DeadLetters *DeadLetters
+	Jobs        *Jobs
 	Access      *Access
 	Backups     *Backups
 
@@ -158,6 +159,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	c.ctx, c.end = context.WithCancel(context.Background())
 	c.KV, c.Events, c.Cluster, c.Keyspaces = &KV{c: c}, &Events{c: c}, &Cluster{c: c}, &Keyspaces{c: c}
 	c.Groups, c.DeadLetters, c.Schedules = &Groups{c: c}, &DeadLetters{c: c}, &Schedules{c: c}
+	c.Jobs = &Jobs{c: c}
 	c.Access, c.Backups = &Access{c: c}, &Backups{c: c}
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)

@@ -129,6 +129,12 @@ func TestRulesRequireExpectedGrants(t *testing.T) {
 			"subscribe:mail", 0},
 		{almanacv1.Events_DeleteTopic_FullMethodName, &almanacv1.DeleteTopicRequest{Name: "mail"},
 			"subscribe:mail publish:mail", fault.Unauthenticated},
+		{almanacv1.Jobs_List_FullMethodName, &almanacv1.JobsListRequest{Topic: "mail"}, "subscribe:mail", 0},
+		{almanacv1.Jobs_List_FullMethodName, &almanacv1.JobsListRequest{Topic: "mail"},
+			"view publish:mail subscribe:other", fault.Unauthenticated},
+		{almanacv1.Jobs_Retry_FullMethodName, &almanacv1.JobsRetryRequest{Topic: "mail"}, "subscribe:mail", 0},
+		{almanacv1.Jobs_Retry_FullMethodName, &almanacv1.JobsRetryRequest{Topic: "mail"},
+			"view publish:mail subscribe:other", fault.Unauthenticated},
 		{almanacv1.DeadLetters_Get_FullMethodName, &almanacv1.DeadLettersGetRequest{
 			Select: &almanacv1.DeadLetterSelection{Topic: "mail"},
 		}, "subscribe:mail", 0},

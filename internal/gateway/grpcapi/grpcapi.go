@@ -89,6 +89,7 @@ type Options struct {
 	Events       Events
 	Timeline     Timeline
 	Groups       Groups
+	Jobs         Jobs
 	Pusher       Pusher
 	Schedules    Schedules
 	Backups      Backups
@@ -126,6 +127,7 @@ type Server struct {
 	keyspaces    *keyspacesServer
 	groups       *groupsServer
 	deadLetters  *deadLettersServer
+	jobs         *jobsServer
 	schedules    *schedulesServer
 	backups      *backupsServer
 	access       *accessServer
@@ -217,6 +219,7 @@ func New(o Options) *Server {
 	s.deadLetters = &deadLettersServer{
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
+	s.jobs = &jobsServer{errorEncoder: errs, jobs: o.Jobs, memory: o.MemoryLimiter}
 	s.schedules = &schedulesServer{now: o.Now, errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
 	s.backups = &backupsServer{
 		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
@@ -252,6 +255,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterKeyspacesServer(r, s.keyspaces)
 	almanacv1.RegisterGroupsServer(r, s.groups)
 	almanacv1.RegisterDeadLettersServer(r, s.deadLetters)
+	almanacv1.RegisterJobsServer(r, s.jobs)
 	almanacv1.RegisterSchedulesServer(r, s.schedules)
 	almanacv1.RegisterBackupsServer(r, s.backups)
 	almanacv1.RegisterAccessServer(r, s.access)

@@ -78,6 +78,9 @@ var Methods = auth.Methods{
 	almanacv1.DeadLetters_Redrive_FullMethodName: auth.Unmetered(deadLetterRule),
 	almanacv1.DeadLetters_Purge_FullMethodName:   auth.Unmetered(deadLetterRule),
 
+	almanacv1.Jobs_List_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Jobs_Retry_FullMethodName: auth.Metered(onTopic(rbac.Subscribe)),
+
 	almanacv1.Keyspaces_Create_FullMethodName: auth.Recorded(auth.Needs(createKeyspaceGrants),
 		"name", "replicas", "split_bytes", "ranges", "split_at", "if_not_exists", "in", "leaders_in",
 		"protocol", "history_ms", "quota_bytes"),

@@ -210,7 +210,7 @@ func (g Groups) Retry(ctx context.Context, topic, name string, ref *Ref) error {
 // These are the reasons why an event cannot be retried.
 const (
 	isMissing   = "the group has no retrying or dead job with that ID or position"
-	isRunning   = "a member is processing it"
+	isRunning   = "a member has received it, and has not acked or nacked it yet"
 	isWaiting   = "it is waiting for its first attempt"
 	isWithdrawn = "it was cancelled or skipped"
 	isFinished  = "the group has finished with it"
@@ -225,7 +225,7 @@ func notRetriable(f *Found, group base.GroupID) string {
 		return isWithdrawn
 	}
 	for _, flight := range f.Flights {
-		if flight.Group == group && flight.UntilMS != 0 {
+		if flight.Group == group {
 			return isRunning
 		}
 	}
@@ -253,7 +253,7 @@ func notRetried(topic, group, why string) error {
 		return f.WithRemedy("to deliver it again, use `almanac event replay %s --group %s` with a filter",
 			fault.ShellQuote(topic), fault.ShellQuote(group))
 	}
-	return f
+	return f.WithRemedy("`almanac event get` shows the event's state in each group")
 }
 
 // searchJob scans the retrying and dead jobs of one partition for the message ID of ref.

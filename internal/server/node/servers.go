@@ -75,6 +75,7 @@ func newServers(m *member) *servers {
 		Events:          grpcapi.EventsOf(m.events),
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
+		Jobs:            events.Groups{Gateway: m.events},
 		Pusher:          m.pusher,
 		Schedules:       events.Schedules{Gateway: m.events},
 		Backups:         m.backups,

@@ -1,0 +1,161 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// polled is a node with a topic "t" of four partitions, whose group "g" has polled some events.
+type polled struct {
+	*client.Client
+	t          *testing.T
+	ctx        context.Context
+	events     almanacv1.EventsClient
+	deliveries []*almanacv1.Delivery
+}
+
+func startPolled(t *testing.T, count, payloadBytes int, policy *almanacv1.GroupPolicy) *polled {
+	n := start(t, testOptions(t.TempDir()))
+	p := &polled{
+		Client: connect(t, n), t: t, ctx: poll.Context(t, 2*time.Minute),
+		events: almanacv1.NewEventsClient(rawConnection(t, n.Address())),
+	}
+	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{Partitions: 4}))
+	policy.AckDeadlineMs = new(int64(600_000))
+	p.check(p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g", Policy: policy}))
+	p.check(almanacv1.NewClusterClient(rawConnection(t, n.Address())).Split(p.ctx,
+		&almanacv1.SplitRequest{Topic: "t", Partition: 2}))
+	var events []client.NewEvent
+	for i := range count {
+		events = append(events, client.NewEvent{MessageID: fmt.Sprint(i), Payload: make([]byte, payloadBytes)})
+	}
+	p.check(p.Events.Publish(p.ctx, "t", events...))
+	for len(p.deliveries) < count {
+		r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", Max: uint32(count)})
+		p.check(r, err)
+		p.deliveries = append(p.deliveries, r.GetEvents()...)
+	}
+	return p
+}
+
+func (p *polled) check(_ any, err error) {
+	p.t.Helper()
+	if err != nil {
+		p.t.Fatal(err)
+	}
+}
+
+func (p *polled) settle(s *almanacv1.Settlement) almanacv1.AckOutcome {
+	p.t.Helper()
+	r, err := p.events.Settle(p.ctx,
+		&almanacv1.SettleRequest{Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{s}})
+	p.check(r, err)
+	return r.GetResults()[0].GetOutcome()
+}
+
+// wantJobs waits until the pages of a list have exactly the given events.
+func (p *polled) wantJobs(r *almanacv1.JobsListRequest, want []*almanacv1.Delivery) {
+	p.t.Helper()
+	r.Topic, r.Group = "t", "g"
+	var ids []string
+	for _, d := range want {
+		ids = append(ids, d.GetMessageId())
+	}
+	slices.Sort(ids)
+	poll.Until(p.t, 30*time.Second, r.String(), func(ctx context.Context) error {
+		var got []string
+		for j, err := range p.Jobs.List(ctx, r) {
+			p.check(j, err)
+			got = append(got, j.GetEvent().GetMessageId())
+		}
+		if slices.Sort(got); !slices.Equal(got, ids) {
+			return fmt.Errorf("the list is %v, want %v", got, ids)
+		}
+		return nil
+	})
+}
+
+func TestJobsListPagesThroughRanges(t *testing.T) {
+	t.Parallel()
+	for state, attempts := range map[almanacv1.JobState]uint32{
+		almanacv1.JobState_JOB_STATE_RETRYING: 2, almanacv1.JobState_JOB_STATE_DEAD: 1,
+	} {
+		p := startPolled(t, 40, 10, &almanacv1.GroupPolicy{MaxAttempts: &attempts})
+		for i, d := range p.deliveries[:25] {
+			p.settle(&almanacv1.Settlement{Id: d.GetId(), Error: new(fmt.Sprint(i / 10)), DelayMs: new(int64(600_000))})
+		}
+		for _, limit := range []uint32{0, 1, 7} {
+			p.wantJobs(&almanacv1.JobsListRequest{State: almanacv1.JobState_JOB_STATE_RUNNING, Limit: limit},
+				p.deliveries[25:])
+			p.wantJobs(&almanacv1.JobsListRequest{State: state, Limit: limit}, p.deliveries[:25])
+			p.wantJobs(&almanacv1.JobsListRequest{State: state, Limit: limit, Error: new("1")}, p.deliveries[10:20])
+		}
+		r := &almanacv1.JobsListRequest{Topic: "t", Group: "g", State: state, Limit: 25}
+		if page, err := p.Jobs.Page(p.ctx, r); err != nil || len(page.GetToken()) > 0 {
+			t.Errorf("the last page has the token %x: %v", page.GetToken(), err)
+		}
+		r.Limit = 1
+		page, err := p.Jobs.Page(p.ctx, r)
+		p.check(page, err)
+		for _, bad := range []*almanacv1.JobsListRequest{
+			{}, {State: 4}, {State: state, Token: []byte("x")},
+			{State: almanacv1.JobState_JOB_STATE_RUNNING, Token: page.GetToken()},
+		} {
+			bad.Topic, bad.Group = "t", "g"
+			if _, err := p.Jobs.Page(p.ctx, bad); client.ReasonOf(err) != client.ReasonInvalid {
+				t.Errorf("%v: %v", bad, err)
+			}
+		}
+	}
+}
+
+func TestJobsListLimitsTheSizeOfAPage(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 6, 400<<10, &almanacv1.GroupPolicy{})
+	r := &almanacv1.JobsListRequest{State: almanacv1.JobState_JOB_STATE_RUNNING}
+	p.wantJobs(r, p.deliveries)
+	for payloadBytes, want := range map[uint32]int{0: 2, 10: 6} {
+		r.PayloadBytes = payloadBytes
+		if page, err := p.Jobs.Page(p.ctx, r); err != nil || len(page.GetJobs()) != want {
+			t.Errorf("with payload_bytes %d, the page has %d jobs: %v", payloadBytes, len(page.GetJobs()), err)
+		}
+	}
+}
+
+func TestLateAckReportsDeadLetter(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []almanacv1.GroupMode{
+		almanacv1.GroupMode_GROUP_MODE_SHARED, almanacv1.GroupMode_GROUP_MODE_ORDERED,
+	} {
+		p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1)), Mode: mode})
+		d := p.deliveries[0]
+		p.settle(&almanacv1.Settlement{Id: d.GetId(), Error: new("no")})
+		if got := p.settle(&almanacv1.Settlement{Id: d.GetId()}); got != almanacv1.AckOutcome_ACK_OUTCOME_DEAD {
+			t.Errorf("%v: the ack returned %v", mode, got)
+		}
+	}
+}
+
+func TestTransactionReportsAckOfDeadLetter(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	s, err := p.Events.Subscribe(p.ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	p.check(s, err)
+	e, err := s.Next(p.ctx)
+	p.check(e, err)
+	p.check(nil, errors.Join(s.Nack(client.NackOptions{GiveUp: true}, e), s.Flush(p.ctx)))
+	_, err = p.Update(p.ctx, func(tx *client.Tx) error { return tx.Ack(s, e) })
+	if f, ok := errors.AsType[*client.Error](err); !ok || f.Refused == nil || f.Refused.Answer != "dead" {
+		t.Errorf("the transaction returned %v", err)
+	}
+	p.check(nil, s.Close(p.ctx))
+}
