@@ -158,13 +158,7 @@ the rest.`,
 		Example: "almanac dlq redrive reminders --group mail --rate 100",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if rate < 0 {
-				return cli.Usagef("--rate must not be negative")
-			}
-			return f.change(cmd, a, args[0], "redriven",
-				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
-					return c.DeadLetters.Redrive(cmd.Context(), s, rate, progress)
-				})
+			return f.redrive(cmd, a, args[0], "redriven", rate)
 		},
 	}
 	f.add(cmd)
@@ -199,6 +193,17 @@ command is interrupted, run it again to purge the rest.`,
 	f.add(cmd)
 	cli.YesFlag(cmd, &yes)
 	return cmd
+}
+
+// redrive redrives the selected dead letters. `done` is the verb with which it reports their number.
+func (f *letterFlags) redrive(cmd *cobra.Command, a *cli.App, topic, done string, rate int) error {
+	if rate < 0 {
+		return cli.Usagef("--rate must not be negative")
+	}
+	return f.change(cmd, a, topic, done,
+		func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
+			return c.DeadLetters.Redrive(cmd.Context(), s, rate, progress)
+		})
 }
 
 // change redrives or purges the selected dead letters, using the callback `do`. It prints how many

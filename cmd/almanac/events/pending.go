@@ -22,11 +22,16 @@ type refFlags struct {
 }
 
 func (f *refFlags) add(flags *pflag.FlagSet) {
+	flags.Uint32Var(&f.partition, "partition", 0, "partition that contains the event. Use with --at-position")
+	f.addOthers(flags)
+}
+
+// addOthers adds all flags except --partition, for a command that gets it from letterFlags.
+func (f *refFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringVar(&f.id, "id", "", "message ID of the event")
 	flags.StringVar(&f.key, "key", "", "ordering key of the event, if it has one")
 	flags.StringVar(&f.position, "at-position", "",
 		"position of the event in its partition, such as 1797518888444-0. Requires --partition")
-	flags.Uint32Var(&f.partition, "partition", 0, "partition that contains the event. Use with --at-position")
 }
 
 // ref returns a reference to the event that the flags identify.
@@ -134,27 +139,39 @@ func parseHeaders(flags []string) (headers []client.Header, err error) {
 
 func newEventListCommand(a *cli.App) *cobra.Command {
 	var f filterFlags
-	var state string
+	var state, group string
 	var limit int
 	cmd := &cobra.Command{
 		Use:   "list TOPIC",
-		Short: "List the events of a topic in order of due time",
+		Short: "List the events of a topic, or the running, retrying or dead jobs of a consumer group",
 		Long: `List the events of a topic in order of due time. By default, the command lists only pending
 events, which are events that are not due yet. To list due events, use --state. If you pass
-several filters, an event must match all of them. Listing does not consume events.`,
+several filters, an event must match all of them. Listing does not consume events.
+
+With --group, the command lists that consumer group's jobs in one state, by partition:
+  running   a member is processing the event; shows the member, the start and the ack deadline
+  retrying  the event waits for another attempt; shows the time of that attempt
+  dead      the event is in the dead-letter queue; shows its number there
+
+Each job also shows its attempt number, its number of failures and its last error. To run a
+retrying or dead job now, use "almanac event retry".`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
-almanac event list reminders --id-prefix order-17/ --state all`,
+almanac event list reminders --id-prefix order-17/ --state all
+almanac event list reminders --group mail --state retrying`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
+				return cli.Usagef("--limit must be at least 1")
+			}
+			if _, ofGroup := jobStates[state]; ofGroup || cmd.Flags().Changed("group") {
+				return listJobs(cmd, a, args[0], group, state, f.tz, limit)
+			}
 			filter, zone, err := f.filter(parserForState(state))
 			if err != nil {
 				return err
 			}
 			if err := filterState(&filter, state); err != nil {
 				return err
-			}
-			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
-				return cli.Usagef("--limit must be at least 1")
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				out := bufio.NewWriter(a.Out)
@@ -172,7 +189,9 @@ almanac event list reminders --id-prefix order-17/ --state all`,
 	}
 	f.add(cmd.Flags())
 	cmd.Flags().StringVar(&state, "state", "pending",
-		"which events to list: \"pending\" (not due yet), \"due\" or \"all\"")
+		"which events to list: \"pending\" (not due yet), \"due\" or \"all\"; with --group, \"running\", "+
+			"\"retrying\" or \"dead\"")
+	cmd.Flags().StringVar(&group, "group", "", "list the jobs of this consumer group. Requires --state")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
 	return cmd
 }
