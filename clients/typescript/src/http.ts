@@ -113,6 +113,7 @@ function bodyError({ error, reason, remedy, retry_after_ms, refused }: ErrorBody
 }
 
 const checkEndpoint = "check that the endpoint is the HTTP address of a running node, by default port 7402";
+const useTls = "the node requires TLS: set the option tls";
 const foreignReasons: Record<number, Reason> = { 401: "unauthenticated", 403: "permission_denied", 413: "too_large" };
 
 /** Classifies a response of a proxy, of another program, or of a node of an earlier release. */
@@ -121,7 +122,7 @@ function foreignFailure(endpoint: string, status: number): Failure {
   if (status >= 500 || [408, 429, 499].includes(status)) {
     return new Failure(new AlmanacError("unavailable", message), "unknown");
   }
-  const remedy = `${checkEndpoint}, and that the cluster's release has feature level 5`;
+  const remedy = status === 426 ? useTls : `${checkEndpoint}, and that the cluster has feature level 5`;
   const error = new AlmanacError(foreignReasons[status] ?? "unimplemented", message, { remedy });
   return new Failure(error, status < 400 ? "unknown" : "rejected");
 }
@@ -129,8 +130,9 @@ function foreignFailure(endpoint: string, status: number): Failure {
 function networkFailure({ endpoint, signal }: Attempt, thrown: unknown): Failure {
   if (thrown instanceof Failure) return thrown;
   if (signal.aborted) return new Failure(signal.reason, "unknown");
-  const wrapped = (thrown as Error).cause ?? thrown;
-  const cause: NodeJS.ErrnoException = wrapped instanceof AggregateError ? wrapped.errors[0] : wrapped;
+  // fetch wraps the cause, which is a list if the host name has several addresses.
+  const wrapped = ((thrown as Error).cause ?? thrown) as Error & { errors?: Error[] };
+  const cause: NodeJS.ErrnoException = wrapped.errors?.[0] ?? wrapped;
   const { code = "", syscall = "" } = cause;
   const fail = (reason: Reason, remedy: string): AlmanacError =>
     new AlmanacError(reason, `the connection to ${endpoint} failed: ${cause.message}`, { remedy, cause });

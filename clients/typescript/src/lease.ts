@@ -12,6 +12,7 @@ export interface Update {
 }
 
 const maxBatchUpdates = 1000;
+const maxCallTimeout = 30_000;
 const maxExtensionInterval = 10_000;
 
 /** Sends the updates of one turn of the event loop in one request. */
@@ -69,10 +70,13 @@ export class Lease {
     this.#expiry = this.#startExpiry();
   }
 
-  /** Reports the result, and retries for as long as the worker may still hold the job. */
-  async report(update: Update): Promise<void> {
+  /** Reports the result. It retries while the worker may still hold the job, or until it must stop. */
+  async report(update: Update, stopping: AbortSignal): Promise<void> {
     this.#state = "reporting";
-    await this.#deliver(update, () => this.#confirmedAt + this.#duration);
+    const stopLimit = performance.now() + maxCallTimeout;
+    await this.#deliver(update, () =>
+      Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity),
+    );
   }
 
   end(): void {
@@ -100,7 +104,7 @@ export class Lease {
   /** Retries an update that has failed on its own, which the retries of its request do not cover. */
   async #deliver(update: Update, retryUntil: () => number): Promise<AckOutcome> {
     // A short deadline needs a short timeout, so that the client leaves a hung node in time.
-    const timeout = Math.min(Math.max(this.#duration, 1000), 30_000);
+    const timeout = Math.min(Math.max(this.#duration, 1000), maxCallTimeout);
     for (let retries = 0; ; retries++) {
       try {
         return await this.#updater.send(this.#delivery.id, update, timeout);

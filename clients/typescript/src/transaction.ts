@@ -190,7 +190,10 @@ export class TransactionRun implements Transaction {
     const request = { requestId: this.#reservation?.requestId, snapshot, reads, items };
     const { publishOutcomes } = await this.#connection
       .call(Transactions.method.commit, request, { ...this.#policy, kind: "write" })
-      .catch((error) => Promise.reject(this.#noteConflict(error)));
+      .catch((error) => {
+        if (isConflict(error)) this.conflict = error;
+        throw error;
+      });
     for (const [i, pending] of this.#publishes.entries()) {
       const outcome = publishOutcomes[i];
       if (outcome) pending.outcome = enumName<PublishOutcome>(Outcomes, outcome);
@@ -239,8 +242,9 @@ export class TransactionRun implements Transaction {
     return this.#snapshot;
   }
 
+  /** A read that is still in flight during the commit must not cause a second run. */
   #noteConflict(error: unknown): unknown {
-    if (hasReason(error, "conflict", "compacted")) this.conflict = error;
+    if (isConflict(error) && !this.#ended) this.conflict = error;
     return error;
   }
 
@@ -267,6 +271,10 @@ export class TransactionRun implements Transaction {
 
 export async function currentRevision(connection: Connection, policy: Policy): Promise<bigint> {
   return (await connection.call(Transactions.method.begin, {}, policy)).snapshot;
+}
+
+function isConflict(error: unknown): error is AlmanacError {
+  return hasReason(error, "conflict", "compacted");
 }
 
 function identify({ keyspace, key }: Read): string {

@@ -1,4 +1,4 @@
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 import { invalid } from "./errors.js";
 
 /** A key: text, which is stored as UTF-8, or bytes. */
@@ -17,14 +17,14 @@ export const noBytes: Uint8Array = new Uint8Array();
 
 /** Encodes a key. Like encodeValue, it copies bytes, so that the caller may reuse its buffer. */
 export function encodeKey(key: Key): Uint8Array {
-  if (key instanceof Uint8Array) return new Uint8Array(key);
+  if (types.isUint8Array(key)) return new Uint8Array(key);
   return Buffer.from(checkText("a key", key));
 }
 
 export function encodeValue(value: Value): Uint8Array {
   if (typeof value === "string") return Buffer.from(checkText("a value", value));
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength).slice();
-  if (value instanceof ArrayBuffer) return new Uint8Array(value).slice();
+  if (types.isAnyArrayBuffer(value)) return new Uint8Array(value).slice();
   const json: string | undefined = JSON.stringify(value);
   if (json === undefined) throw invalid(`${inspect(value)} cannot be stored as JSON`);
   return Buffer.from(json);

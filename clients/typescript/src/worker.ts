@@ -40,6 +40,7 @@ const release: Update = { action: DeliveryAction.RELEASE };
 const shortPollWait = 200;
 const longPollWait = 20_000;
 const shortPollStopTimeout = 5000;
+const pollTimeout = 30_000; // in addition to the wait
 const maxPollEvents = 1000;
 
 export class PollingWorker<T> implements Worker {
@@ -91,41 +92,44 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #poll(): Promise<void> {
-    const { connection, topic, group } = this.#updater;
     const stopping = this.#stopping.signal;
-    let idle: boolean = false;
+    let idle = false;
     let failures = 0;
     while (!stopping.aborted) {
       // A handler's slot is free while its ack is in flight, but the number of such acks is bounded.
       const max = Math.min(this.#concurrency - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
-      if (max === 0) await this.#change();
-      else {
-        const wait: number = idle ? longPollWait : shortPollWait;
-        const signal: AbortSignal = idle ? stopping : this.#stopOverdue.signal;
-        try {
-          const request = { topic, group, max, waitMs: BigInt(wait), member: this.#member };
-          const policy = { kind: "read", patient: true, wait, signal } as const;
-          const { events } = await connection.call(Events.method.receive, request, policy);
-          for (const delivery of events) void this.#process(delivery);
-          idle = events.length === 0;
-          failures = 0;
-        } catch (error) {
-          if (signal.aborted) return;
-          if (!isTransient(error)) throw error;
-          this.#reportError(error);
-          await sleep(backoff(failures++), stopping);
-        }
+      try {
+        if (max === 0) await this.#change();
+        else idle = (await this.#receive(max, idle)) === 0;
+        failures = 0;
+      } catch (error) {
+        if (stopping.aborted) return;
+        if (!isTransient(error)) throw error;
+        this.#reportError(error);
+        await sleep(backoff(failures++), stopping);
       }
       await new Promise(setImmediate); // lets more handlers finish, so that the next poll is larger
     }
+  }
+
+  /** Polls once, starts the jobs, and returns their number. */
+  async #receive(max: number, idle: boolean): Promise<number> {
+    const { connection, topic, group } = this.#updater;
+    const [wait, { signal }] = idle ? [longPollWait, this.#stopping] : [shortPollWait, this.#stopOverdue];
+    const request = { topic, group, max, waitMs: BigInt(wait), member: this.#member };
+    const policy = { kind: "read", patient: true, timeout: pollTimeout, wait, signal } as const;
+    const { events } = await connection.call(Events.method.receive, request, policy);
+    for (const delivery of events) void this.#process(delivery);
+    return events.length;
   }
 
   async #process(delivery: Delivery): Promise<void> {
     const lease = new Lease(this.#updater, delivery);
     const job = new Job<T>(delivery, lease.abort);
     this.#held++;
-    const update = this.#stopping.signal.aborted ? release : await this.#handle(job, delivery, lease);
-    if (update) await lease.report(update).catch((error) => this.#reportError(error, job));
+    const stopping = this.#stopping.signal;
+    const update = stopping.aborted ? release : await this.#handle(job, delivery, lease);
+    if (update) await lease.report(update, stopping).catch((error) => this.#reportError(error, job));
     lease.end();
     this.#held--;
     this.#wake();
