@@ -28,15 +28,16 @@ export interface DevNode extends AsyncDisposable {
 
 const startTimeout = 60_000;
 
+/** Runs a program until its standard input closes, so that it ends even if the test is killed. */
+const endWithStdin = 'exec 3<&0; (read -r _ <&3; kill $$) 2>/dev/null & exec "$@"';
+
 /** Starts `almanac dev` on free ports. Any number of nodes can run at once. */
 export async function startDevNode({ at, binary }: DevNodeOptions = {}): Promise<DevNode> {
   const program = binary ?? (process.env.ALMANAC_BIN || "almanac");
   const args = ["dev", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", ...(at ? [`--at=${at.toISOString()}`] : [])];
-  const child = spawn(program, args, { stdio: ["ignore", "ignore", "pipe"] });
+  const child = spawn("sh", ["-c", endWithStdin, "sh", program, ...args], { stdio: ["pipe", "ignore", "pipe"] });
   const closed = new Promise((resolve) => child.on("close", resolve));
-  const kill = (): boolean => child.kill();
-  process.on("exit", kill);
-  child.on("close", () => process.off("exit", kill));
+  const kill = (): void => void child.stdin.destroy();
 
   const timer = setTimeout(kill, startTimeout);
   const endpoint = await new Promise<string>((resolve, reject) => {
@@ -46,12 +47,15 @@ export async function startDevNode({ at, binary }: DevNodeOptions = {}): Promise
       const address = /http:\/\/(127\.0\.0\.1:\d+)\//.exec(output)?.[1];
       if (address) resolve(address);
     });
-    child.on("error", (cause) => reject(new Error(`cannot run ${program}: install it, or set ALMANAC_BIN`, { cause })));
-    child.on("close", () => reject(new Error(`${program} dev did not start: ${output}`)));
+    child.on("error", reject);
+    child.on("close", (status) => {
+      const remedy = status === 127 ? "; install almanac, or set ALMANAC_BIN" : "";
+      reject(new Error(`cannot run ${program} dev: ${output.trim()}${remedy}`));
+    });
   }).finally(() => clearTimeout(timer));
 
-  // A test that forgets to stop its node still ends, and the node ends with it.
-  const handles = [child, child.stderr as Socket];
+  // A test that forgets to stop its node still ends.
+  const handles = [child, child.stdin as Socket, child.stderr as Socket];
   for (const handle of handles) handle.unref();
   const client = new Almanac({ endpoints: [endpoint] });
   const advance = async (target: DevAdvanceRequest["target"]): Promise<Date> =>

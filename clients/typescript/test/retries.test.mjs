@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 import { Almanac, UnknownOutcomeError } from "@almanacdb/client";
 import { Access } from "@almanacdb/client/api/access";
@@ -7,7 +8,7 @@ import { Keyspaces } from "@almanacdb/client/api/keyspaces";
 import { PutRequestSchema } from "@almanacdb/client/api/kv";
 import { startDevNode } from "@almanacdb/client/testing";
 import { fromBinary } from "@bufbuild/protobuf";
-import { clientThrough, proxy, rejection, sharedNode } from "./support.mjs";
+import { clientThrough, proxy, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const lost = () => undefined;
@@ -116,6 +117,17 @@ test("calls share one login, and renew it when it has expired", async (t) => {
   const wrong = await clientThrough(t, secured, countLogins, { user: "ann", password: "wrong" });
   await Promise.all([1, 2, 3].map(() => assert.rejects(wrong.put("k", "v"), { reason: "unauthenticated" })));
   assert.equal(logins, 3);
+});
+
+test("a development node ends with the process that started it", async () => {
+  const program = `require("@almanacdb/client/testing").startDevNode().then((node) => console.log(node.endpoint))`;
+  const endpoint = execFileSync(process.execPath, ["-e", program], { encoding: "utf8" }).trim();
+  await until(() =>
+    fetch(`http://${endpoint}/healthz`).then(
+      () => false,
+      () => true,
+    ),
+  );
 });
 
 test("startDevNode explains a missing binary", async () => {
