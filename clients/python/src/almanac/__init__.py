@@ -1,0 +1,36 @@
+"""The client for Almanac, a distributed key-value store with an event scheduler."""
+
+from almanac._blocking import Almanac, Transaction, Worker
+from almanac._client import AsyncAlmanac
+from almanac._encoding import quote
+from almanac._errors import AlmanacError, Refusal, UnknownOutcomeError
+from almanac._events import Event, EventRef, NewEvent, Published, Schedule
+from almanac._job import GiveUp, Job, JobLost, Snooze
+from almanac._keys import Change, Entry
+from almanac._transaction import AsyncTransaction, PendingPublish
+from almanac._worker import AsyncWorker
+
+__all__ = [
+    "Almanac",
+    "AlmanacError",
+    "AsyncAlmanac",
+    "AsyncTransaction",
+    "AsyncWorker",
+    "Change",
+    "Entry",
+    "Event",
+    "EventRef",
+    "GiveUp",
+    "Job",
+    "JobLost",
+    "NewEvent",
+    "PendingPublish",
+    "Published",
+    "Refusal",
+    "Schedule",
+    "Snooze",
+    "Transaction",
+    "UnknownOutcomeError",
+    "Worker",
+    "quote",
+]

@@ -1,0 +1,496 @@
+"""The asyncio client. The blocking client runs this one on a background thread."""
+
+import asyncio
+import copy
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+from almanac import _events, _http, _keys, _publish, _transaction, api
+from almanac._batch import Batcher
+from almanac._encoding import (
+    Duration,
+    Headers,
+    Key,
+    duration_ms,
+    encode_headers,
+    encode_key,
+    encode_value,
+    optional_ms,
+    time_ms,
+)
+from almanac._errors import AlmanacError, UnknownOutcomeError
+from almanac._events import (
+    CancelOutcome,
+    Event,
+    EventOptions,
+    EventRef,
+    NewEvent,
+    Published,
+    RescheduleOutcome,
+    Schedule,
+)
+from almanac._job import Job
+from almanac._keys import Change, Entry
+from almanac._method import Method, Request, Response, StreamMethod
+from almanac._retry import Effect
+from almanac._session import Session, Settings
+from almanac._transaction import AsyncTransaction
+from almanac._worker import AsyncWorker, stopping_on_signals
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+
+_START_RULES = {"earliest": api.START_RULE_EARLIEST, "latest": api.START_RULE_LATEST}
+_EVENT_STATES = {"pending": api.EVENT_STATES_PENDING, "due": api.EVENT_STATES_DUE, "all": api.EVENT_STATES_ALL}
+
+
+@dataclass
+class _LoopState:
+    session: Session
+    publishers: dict[str, Batcher[api.NewEvent, Published]] = field(default_factory=dict)
+    workers: set[AsyncWorker] = field(default_factory=set)
+
+
+class AsyncAlmanac:
+    """A client of one cluster, for asyncio. It connects when it makes its first call.
+
+    Args:
+        endpoints: The HTTP addresses of nodes, as a list or separated by commas. Each is `host`,
+            `host:port` or a URL.
+        keyspace: The keyspace of calls that do not name one.
+        timeout: The time limit of each call, including its retries.
+        tls: An SSL context, or a directory with ca.crt and, optionally, tls.crt and tls.key.
+        token: An API token.
+        user: The user to log in as, with `password`. The client renews the login.
+        insecure: Allow sending a token or a password to other machines without TLS.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] = "localhost:7402",
+        *,
+        keyspace: str = "default",
+        timeout: Duration = 30,
+        tls: _http.TLS | None = None,
+        token: str | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        insecure: bool = False,
+    ) -> None:
+        addresses = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+        urls = [*{_http.parse_endpoint(address.strip(), encrypted=tls is not None): None for address in addresses}]
+        if not urls:
+            raise ValueError("at least one endpoint is required")
+        if not duration_ms(timeout):
+            raise ValueError("the timeout must be positive")
+        if bool(user) != bool(password) or (user and token):
+            raise ValueError("pass either `token`, or both `user` and `password`")
+        if token is not None and not re.fullmatch("[!-~]+", token := token.strip()):
+            raise ValueError("the token must be one word of ASCII text")
+        if (token or user) and not insecure and not all(map(_http.is_private, urls)):
+            raise ValueError("the credentials would be sent in clear text; pass `tls`, or insecure=True")
+        if tls is not None:
+            _http.tls_context(tls)  # Unusable certificates fail here, and not in the first call.
+        self._settings = Settings(urls, duration_ms(timeout) / 1000, tls, token, user, password)
+        self._keyspace = keyspace
+        self._states: dict[asyncio.AbstractEventLoop, _LoopState] = {}
+        self._closed = False
+
+    async def close(self) -> None:
+        """Stop the client's workers gracefully, and close its connections."""
+        if state := self._states.get(asyncio.get_running_loop()):
+            await asyncio.gather(*(worker.stop() for worker in state.workers), return_exceptions=True)
+            await state.session.close()
+        self._closed = True
+
+    async def __aenter__(self) -> "AsyncAlmanac":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    # Keys
+
+    async def get(self, key: Key, *, revision: int = 0, keyspace: str | None = None) -> Entry | None:
+        """Return a key, or None if it does not exist. Pass a revision to read a past state."""
+        request = api.GetRequest(keyspace=self._resolve(keyspace), key=encode_key(key), revision=revision)
+        response = await self._session.call(api.KV.Get, request)
+        return _keys.entry(response.kv) if response.HasField("kv") else None
+
+    async def put(
+        self,
+        key: Key,
+        value: object,
+        *,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        keyspace: str | None = None,
+    ) -> int:
+        """Write a key, and return the revision. The value is bytes, text, or anything else as JSON.
+
+        A false condition fails with `compare_failed`. A key that does not exist has revision 0.
+        """
+        request = api.PutRequest(
+            keyspace=self._resolve(keyspace),
+            key=encode_key(key),
+            value=encode_value(value),
+            if_absent=if_absent or if_revision == 0,
+            if_revision=if_revision,
+        )
+        return (await self._write(api.KV.Put, request)).revision
+
+    async def delete(self, key: Key, *, if_revision: int | None = None, keyspace: str | None = None) -> bool:
+        """Delete a key, and report whether it existed. A false condition is `compare_failed`."""
+        delete = api.Op(delete=api.DeleteRequest(key=encode_key(key)))
+        request = api.TxnRequest(keyspace=self._resolve(keyspace), then=[delete])
+        if if_revision is not None:
+            target = api.Compare.TARGET_MOD_REVISION
+            request.compares.append(api.Compare(key=encode_key(key), target=target, number=if_revision))
+        response = await self._write(api.KV.Txn, request)
+        if not response.succeeded:
+            raise AlmanacError("compare_failed", f"the key's revision is not {if_revision}", "read the key again")
+        return response.results[0].delete.deleted > 0
+
+    async def revision(self) -> int:
+        """Return a revision that includes every write that has been acknowledged."""
+        return (await self._session.call(api.Transactions.Begin, api.BeginRequest())).snapshot
+
+    async def scan(
+        self,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        revision: int = 0,
+        reverse: bool = False,
+        keys_only: bool = False,
+        keyspace: str | None = None,
+    ) -> AsyncGenerator[Entry, None]:
+        """Iterate over one snapshot of the keys with a prefix, or from `start` to before `end`."""
+        start, end = _keys.span(prefix, start, end)
+        request = api.ScanRequest(
+            keyspace=self._resolve(keyspace),
+            start=start,
+            end=end,
+            revision=revision,
+            reverse=reverse,
+            keys_only=keys_only,
+        )
+        async for entry in _keys.scan(self._session, request):
+            yield entry
+
+    async def watch(
+        self,
+        key: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        start: Key | None = None,
+        end: Key | None = None,
+        from_revision: int = 0,
+        keyspace: str | None = None,
+    ) -> AsyncGenerator[Change, None]:
+        """Iterate over the changes of keys, each once and in order. The watch outlasts outages.
+
+        Without `from_revision`, it starts when the iteration does.
+        """
+        if key is not None:
+            if (prefix, start, end) != (None, None, None):
+                raise ValueError("`key` must not be combined with `prefix`, `start` or `end`")
+            start, end = key, _keys.successor(encode_key(key))
+        start, end = _keys.span(prefix, start, end)
+        request = api.WatchRequest(keyspace=self._resolve(keyspace), start=start, end=end, from_revision=from_revision)
+        async for change in _keys.watch(self._session, request):
+            yield change
+
+    # Transactions
+
+    async def transaction(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+        """Run a function in a serializable transaction, and return its result.
+
+        After a conflict, the function runs again, so it must have no other side effects. If it
+        raises an exception, nothing is written.
+        """
+        return await _transaction.run(self._session, self._keyspace, function)
+
+    def transactional(
+        self, handler: Callable[[Job, AsyncTransaction], Awaitable[object]]
+    ) -> Callable[[Job], Coroutine[Any, Any, None]]:
+        """Turn `handler(job, tx)` into a handler whose writes commit with the job's ack."""
+        return lambda job: self._run_job(partial(handler, job), job)
+
+    # Topics and groups
+
+    async def create_topic(
+        self,
+        name: str,
+        *,
+        partitions: int | None = None,
+        retention: Duration | None = None,
+        dedup_window: Duration | None = None,
+    ) -> None:
+        """Create a topic. If it already exists, it keeps its settings."""
+        request = api.CreateTopicRequest(
+            name=name,
+            partitions=partitions,
+            retention_ms=optional_ms(retention),
+            dedup_window_ms=optional_ms(dedup_window),
+            if_not_exists=True,
+        )
+        await self._write(api.Events.CreateTopic, request)
+
+    async def create_group(
+        self,
+        topic: str,
+        group: str,
+        *,
+        ordered: bool = False,
+        ack_deadline: Duration | None = None,
+        max_attempts: int | None = None,
+        backoff: Duration | None = None,
+        max_backoff: Duration | None = None,
+        start: Literal["earliest", "latest"] | datetime = "earliest",
+    ) -> None:
+        """Create a consumer group. If it already exists, it keeps its settings."""
+        policy = api.GroupPolicy(
+            mode=api.GROUP_MODE_ORDERED if ordered else api.GROUP_MODE_SHARED,
+            ack_deadline_ms=optional_ms(ack_deadline),
+            max_attempts=max_attempts,
+            backoff_ms=optional_ms(backoff),
+            backoff_max_ms=optional_ms(max_backoff),
+        )
+        if isinstance(start, datetime):
+            position = api.GroupStart(at_ms=time_ms(start))
+        else:
+            position = api.GroupStart(rule=_choose("start", start, _START_RULES))
+        request = api.GroupsCreateRequest(topic=topic, group=group, start=position, policy=policy, if_not_exists=True)
+        await self._write(api.Groups.Create, request)
+
+    # Events
+
+    async def publish(self, topic: str, payload: object = b"", **options: "Unpack[EventOptions]") -> Published:
+        """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
+        event, state = _events.encode_event(NewEvent(payload, **options), self._keyspace), self._state
+        if topic not in state.publishers:
+            state.publishers[topic] = Batcher(partial(_publish.publish_unrelated, state.session, topic))
+        return await state.publishers[topic].submit(event)
+
+    async def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
+        """Publish up to 10,000 events in one request.
+
+        Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
+        """
+        encoded = [_events.encode_event(event, self._keyspace) for event in events]
+        results = await _publish.publish(self._session, topic, encoded) if encoded else []
+        if errors := [result for result in results if isinstance(result, AlmanacError)]:
+            error = copy.copy(max(errors, key=lambda error: isinstance(error, UnknownOutcomeError)))
+            error.results = results
+            raise error
+        return [result for result in results if isinstance(result, Published)]
+
+    async def cancel(
+        self, topic: str, ref: EventRef | None = None, *, id: str | None = None, key: Key | None = None
+    ) -> CancelOutcome:
+        """Cancel an event, given its `ref`, or its `id` and any ordering `key`."""
+        request = api.EventsCancelRequest(topic=topic, events=[_events.encode_ref(ref, id, key)])
+        response = await self._write(api.Events.Cancel, request)
+        outcome: CancelOutcome = _events.CHANGE_OUTCOMES[response.results[0].answer]
+        return outcome
+
+    async def reschedule(
+        self,
+        topic: str,
+        ref: EventRef | None = None,
+        *,
+        id: str | None = None,
+        key: Key | None = None,
+        delay: Duration | None = None,
+        at: datetime | None = None,
+        payload: object = None,
+    ) -> RescheduleOutcome:
+        """Change a pending event's due time and, optionally, its payload."""
+        request = _events.encode_reschedule(topic, _events.encode_ref(ref, id, key), at, delay, payload)
+        response = await self._write(api.Events.Reschedule, request)
+        outcome: RescheduleOutcome = _events.CHANGE_OUTCOMES[response.result.answer]
+        return outcome
+
+    async def get_event(
+        self, topic: str, ref: EventRef | None = None, *, id: str | None = None, key: Key | None = None
+    ) -> Event:
+        """Return an event and its state in each group, or fail with `not_found`."""
+        request = api.EventsGetRequest(topic=topic, event=_events.encode_ref(ref, id, key))
+        response = await self._session.call(api.Events.Get, request)
+        return _events.decode_event(response.event, response.groups)
+
+    async def list_events(
+        self,
+        topic: str,
+        *,
+        state: Literal["pending", "due", "all"] = "pending",
+        start: datetime | None = None,
+        end: datetime | None = None,
+        id_prefix: str = "",
+        key: Key = b"",
+    ) -> AsyncGenerator[Event, None]:
+        """Iterate over the events that are due from `start` to before `end`, by due time."""
+        selection = api.EventFilter(
+            states=_choose("state", state, _EVENT_STATES),
+            from_ms=time_ms(start),
+            to_ms=time_ms(end),
+            id_prefix=id_prefix,
+            ordering_key=encode_key(key),
+        )
+        request = api.EventsListRequest(topic=topic, filter=selection)
+        async for chunk in self._session.stream(api.Events.List, request):
+            for event in chunk.events:
+                yield _events.decode_event(event)
+            if not chunk.token:
+                return
+            request.token = chunk.token
+
+    # Schedules
+
+    async def put_schedule(
+        self,
+        topic: str,
+        name: str,
+        payload: object = b"",
+        *,
+        cron: str | None = None,
+        time_zone: str | None = None,
+        every: Duration | None = None,
+        headers: Headers | None = None,
+        catch_up: bool = False,
+    ) -> None:
+        """Create or redefine a schedule with `cron` or `every`. It stays paused if it is."""
+        definition = api.ScheduleDefinition(
+            cron=cron,
+            time_zone=time_zone,
+            every_ms=optional_ms(every),
+            catch_up_all=catch_up,
+            headers=encode_headers(headers),
+            payload=encode_value(payload),
+        )
+        await self._write(api.Schedules.Put, api.SchedulesPutRequest(topic=topic, name=name, definition=definition))
+
+    async def get_schedule(self, topic: str, name: str) -> Schedule:
+        """Return a schedule, or fail with `not_found`."""
+        response = await self._session.call(api.Schedules.Get, api.SchedulesGetRequest(topic=topic, name=name))
+        return _events.decode_schedule(response.schedule)
+
+    async def list_schedules(self, topic: str) -> AsyncGenerator[Schedule, None]:
+        """Iterate over a topic's schedules, by name."""
+        request = api.SchedulesListRequest(topic=topic)
+        while True:
+            page = await self._session.call(api.Schedules.List, request, patient=bool(request.after))
+            for schedule in page.schedules:
+                yield _events.decode_schedule(schedule)
+            if not page.next_after:
+                return
+            request.after = page.next_after
+
+    async def pause_schedule(self, topic: str, name: str) -> None:
+        """Pause a schedule. The runs that fall into the pause are never published."""
+        await self._write(api.Schedules.SetPaused, api.SchedulesSetPausedRequest(topic=topic, name=name, paused=True))
+
+    async def resume_schedule(self, topic: str, name: str) -> None:
+        """Resume a paused schedule."""
+        await self._write(api.Schedules.SetPaused, api.SchedulesSetPausedRequest(topic=topic, name=name, paused=False))
+
+    async def delete_schedule(self, topic: str, name: str) -> None:
+        """Delete a schedule. Runs that are already due stay in the topic."""
+        await self._write(api.Schedules.Delete, api.SchedulesDeleteRequest(topic=topic, name=name))
+
+    # Workers
+
+    async def work(
+        self,
+        topic: str,
+        group: str,
+        handler: Callable[[Job], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        name: str | None = None,
+    ) -> None:
+        """Run a worker until SIGINT, SIGTERM or cancellation, and then stop it gracefully."""
+        async with self.start_worker(topic, group, handler, concurrency=concurrency, name=name) as worker:
+            with stopping_on_signals(worker):
+                await worker.wait()
+
+    def start_worker(
+        self,
+        topic: str,
+        group: str,
+        handler: Callable[[Job], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        name: str | None = None,
+    ) -> AsyncWorker:
+        """Start a worker in the background. `name` identifies it in lists of running jobs."""
+        state = self._state
+        worker = AsyncWorker(state.session, topic, group, handler, concurrency, name)
+        state.workers.add(worker)
+        worker._task.add_done_callback(lambda _: state.workers.discard(worker))
+        return worker
+
+    # Any other method of the API
+
+    async def call(self, method: Method[Request, Response], request: Request, *, read_only: bool = False) -> Response:
+        """Call a method of `almanac.api`.
+
+        The client fills in any request ID. A method without one is retried only if its attempt had
+        no effect, unless you declare it `read_only`.
+        """
+        effect = Effect.IDEMPOTENT_WRITE if hasattr(request, "request_id") else Effect.WRITE
+        return await self._session.call(method, _checked(method, request), Effect.READ if read_only else effect)
+
+    async def stream(self, method: StreamMethod[Request, Response], request: Request) -> AsyncGenerator[Response, None]:
+        """Call a streaming method of `almanac.api`. The stream does not resume after a failure."""
+        async for response in self._session.stream(method, _checked(method, request), Effect.WRITE):
+            yield response
+
+    @property
+    def _state(self) -> _LoopState:
+        """The state of the running event loop.
+
+        A forked process runs a new loop, and so has its own connections and request IDs.
+        """
+        if self._closed:
+            raise AlmanacError("closed", "the client is closed")
+        loop = asyncio.get_running_loop()
+        if loop not in self._states:
+            for other in [other for other in list(self._states) if other.is_closed()]:
+                self._states.pop(other, None)
+            self._states[loop] = _LoopState(Session(self._settings))
+        return self._states[loop]
+
+    @property
+    def _session(self) -> Session:
+        return self._state.session
+
+    def _resolve(self, keyspace: str | None) -> str:
+        return self._keyspace if keyspace is None else keyspace
+
+    async def _write(self, method: Method[Request, Response], request: Request) -> Response:
+        return await self._session.call(method, request, Effect.IDEMPOTENT_WRITE)
+
+    async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:
+        await _transaction.run_job(self._session, self._keyspace, function, job)
+
+
+def _choose(parameter: str, choice: str, choices: Mapping[str, int]) -> int:
+    if choice not in choices:
+        raise ValueError(f"`{parameter}` must be one of {', '.join(map(repr, choices))}, but is {choice!r}")
+    return choices[choice]
+
+
+def _checked(method: Method[Request, Any] | StreamMethod[Request, Any], request: Request) -> Request:
+    """Return a copy of the request, so that the caller's never receives a request ID."""
+    if not isinstance(request, method.request):
+        raise TypeError(f"{method.path} takes api.{method.request.__name__}, not {type(request).__name__}")
+    return copy.deepcopy(request)

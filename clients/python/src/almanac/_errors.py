@@ -1,0 +1,79 @@
+"""The errors that calls raise."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from almanac import api
+
+if TYPE_CHECKING:
+    from almanac._events import Published
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """The event operation that made a transaction fail with the reason `item_refused`."""
+
+    index: int
+    """Its position among the transaction's publishes, cancels and reschedules, from 0."""
+    outcome: str
+    """The result that it would have had outside a transaction, such as `already_due`."""
+    reason: str
+    """Why the topic rejected the event, such as `quota_exceeded`; otherwise empty."""
+
+
+class AlmanacError(Exception):
+    """A call failed. Branch on `reason`, never on the message."""
+
+    retry_after: timedelta | None = None
+    """How long to wait, if the reason is `rate_limited`."""
+    refused: Refusal | None = None
+    """The rejected operation, if the reason is `item_refused`."""
+    results: Sequence[Published | AlmanacError] = ()
+    """The result of each event, if the events of a `publish_many` had results of their own."""
+
+    def __init__(self, reason: str, message: str, remedy: str = "") -> None:
+        super().__init__(reason, message, remedy)
+        self.reason = reason
+        self.message = message
+        self.remedy = remedy
+
+    def __str__(self) -> str:
+        return f"{self.reason}: {self.message}" + (f" ({self.remedy})" if self.remedy else "")
+
+
+class UnknownOutcomeError(AlmanacError):
+    """A write may have taken effect, or may take effect later."""
+
+
+class NotSentError(AlmanacError):
+    """The request did not reach a node."""
+
+
+def unknown_outcome(message: str) -> UnknownOutcomeError:
+    remedy = "the write may or may not have taken effect: read the data before you retry"
+    return UnknownOutcomeError("unknown_outcome", message, remedy)
+
+
+def from_json(body: Mapping[str, Any]) -> AlmanacError:
+    """Convert the body of a failed response, or the last line of a failed stream."""
+    error = _new(body["reason"], body.get("error", ""), body.get("remedy", ""), body.get("retry_after_ms", 0))
+    if refused := body.get("refused"):
+        outcome = refused.get("answer", "").split("_", 2)[-1].lower()  # from EVENT_ANSWER_ALREADY_DUE
+        error.refused = Refusal(refused.get("item", 0), outcome, refused.get("reason", ""))
+    return error
+
+
+def from_item(error: api.Error) -> AlmanacError:
+    """Convert the error of one item in a batch."""
+    return _new(error.detail.reason, error.message, error.detail.remedy, error.detail.retry_after_ms)
+
+
+def _new(reason: str, message: str, remedy: str, retry_after_ms: int) -> AlmanacError:
+    error = (UnknownOutcomeError if reason == "unknown_outcome" else AlmanacError)(reason, message, remedy)
+    if retry_after_ms:
+        error.retry_after = timedelta(milliseconds=retry_after_ms)
+    return error

@@ -1,0 +1,58 @@
+"""What a handler receives, and the exceptions with which it decides a job's fate."""
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from almanac import api
+from almanac._encoding import Duration, decode_headers, decode_time, duration_ms
+from almanac._events import HasPayload
+
+
+class Snooze(Exception):
+    """Raise it in a handler to run the job again after a delay, without counting a failure."""
+
+    def __init__(self, delay: Duration) -> None:
+        super().__init__(delay)
+        self.delay_ms = duration_ms(delay)
+
+
+class GiveUp(Exception):
+    """Raise it in a handler to move the job to the dead-letter queue at once."""
+
+
+class JobLost(Exception):
+    """The worker no longer holds the job, so the handler should end."""
+
+
+class Job(HasPayload):
+    """One delivery of an event to a worker."""
+
+    def __init__(self, topic: str, group: str, delivery: api.Delivery) -> None:
+        self.topic = topic
+        self.group = group
+        self.id = delivery.message_id
+        self.key = delivery.ordering_key
+        self.payload = delivery.payload
+        self.headers: Mapping[str, bytes] = decode_headers(delivery.headers)
+        self.attempt = delivery.attempt
+        """The number of this delivery, from 1."""
+        self.failures = delivery.failures
+        """The number of earlier deliveries that failed or missed their deadline."""
+        self.lost = False
+        """Whether the job was cancelled, or may be running on another worker."""
+        self._delivery = delivery
+        self._acked = False
+
+    @property
+    def due(self) -> datetime:
+        return decode_time(self._delivery.position.due_ms)
+
+    def raise_if_lost(self) -> None:
+        """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
+        if self.lost:
+            raise JobLost(f"{self!r} is lost")
+
+    def __repr__(self) -> str:
+        position = self._delivery.position
+        name = repr(self.id) if self.id else f"{self._delivery.partition}/{position.due_ms}-{position.sequence}"
+        return f"<Job {name} of {self.topic}/{self.group}, attempt {self.attempt}>"

@@ -1,0 +1,80 @@
+"""Publishes a batch of events, each of which has its own outcome."""
+
+import copy
+from collections.abc import Sequence
+
+from almanac import _errors, api
+from almanac._errors import AlmanacError, UnknownOutcomeError
+from almanac._events import Published, decode_published
+from almanac._retry import TRANSIENT, Effect, final_error
+from almanac._session import Session
+
+# One event can make a node reject a whole request with these reasons, for example by its guard.
+_CONTAGIOUS = {"invalid_argument", "too_large", "permission_denied", "not_found"}
+
+
+class _Outcomes:
+    """What is known about each event. Every attempt sends all events again."""
+
+    def __init__(self, count: int) -> None:
+        self.answered = False
+        self.latest: dict[int, Published | AlmanacError] = {}
+        self._undecided = set(range(count))
+        self._ambiguous: dict[int, AlmanacError] = {}
+
+    def on_failure(self, error: AlmanacError) -> None:
+        for index in self._undecided:
+            self._fail(index, error)
+
+    def on_response(self, response: api.PublishResponse) -> AlmanacError | None:
+        """Record the results, and return the error that calls for another attempt, if any."""
+        self.answered, retry = True, None
+        for index in sorted(self._undecided):
+            result = response.results[index]
+            error = _errors.from_item(result.error) if result.HasField("error") else None
+            if error is None or (result.outcome and error.reason not in TRANSIENT):
+                self.latest[index] = error or decode_published(result)
+                self._undecided.remove(index)
+                continue
+            self._fail(index, error)
+            if error.reason in TRANSIENT and not isinstance(retry, UnknownOutcomeError):
+                retry = error
+        return retry
+
+    def _fail(self, index: int, error: AlmanacError) -> None:
+        self.latest[index] = final_error(error, self._ambiguous.get(index))
+        if isinstance(error, UnknownOutcomeError):
+            self._ambiguous[index] = error
+
+
+async def publish(session: Session, topic: str, events: Sequence[api.NewEvent]) -> list[Published | AlmanacError]:
+    """Return a result for each event, or raise if the request failed as a whole."""
+    request, outcomes = api.PublishRequest(topic=topic, events=events), _Outcomes(len(events))
+    try:
+        await session.call(
+            api.Events.Publish,
+            request,
+            Effect.IDEMPOTENT_WRITE,
+            on_response=outcomes.on_response,
+            on_failure=outcomes.on_failure,
+        )
+    except AlmanacError:
+        if not outcomes.answered:
+            raise
+    return [outcomes.latest[index] for index in range(len(events))]
+
+
+async def publish_unrelated(
+    session: Session, topic: str, events: Sequence[api.NewEvent]
+) -> list[Published | AlmanacError]:
+    """Publish the events of different callers, so that no caller fails because of another."""
+    try:
+        return await publish(session, topic, events)
+    except AlmanacError as error:
+        if len(events) == 1:
+            return [error]
+        if error.reason not in _CONTAGIOUS:
+            return [copy.copy(error) for _ in events]
+    half = len(events) // 2
+    first = await publish_unrelated(session, topic, events[:half])
+    return first + await publish_unrelated(session, topic, events[half:])

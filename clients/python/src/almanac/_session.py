@@ -1,0 +1,265 @@
+"""Makes calls: failover, retries, request IDs and logins."""
+
+import asyncio
+import copy
+import json
+import math
+import random
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import dataclass, field
+
+import httpx
+from google.protobuf import json_format
+from google.protobuf.message import Message
+
+from almanac import _errors, _tracing, api
+from almanac._errors import AlmanacError, NotSentError, UnknownOutcomeError
+from almanac._http import ADDRESS_REMEDY, TLS, Connections, read_error, read_lines
+from almanac._method import Method, Request, Response, StreamMethod
+from almanac._retry import FAIL_OVER, TRANSIENT, Effect, Retry
+
+# Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
+_FEATURE_LEVEL = 5
+_MAX_CONCURRENT_CALLS = 128
+# These calls wait for long, or must not wait behind others, so the limit does not apply to them.
+_UNLIMITED = {api.Events.Receive.path, api.Events.UpdateDeliveries.path, api.Transactions.Turn.path}
+_MIN_ATTEMPT_TIMEOUT = 5.0
+_MAX_SILENCE = 15.0
+# The client waits this much longer than it allows the node, so that it learns a definite outcome.
+_RESPONSE_DELAY = 0.5
+# A client that has never reached a node is probably misconfigured, and gives up after about 3 s.
+_MAX_INITIAL_FAILURES = 8
+
+
+@dataclass(frozen=True)
+class Settings:
+    endpoints: Sequence[httpx.URL]
+    timeout: float
+    tls: TLS | None
+    token: str | None = field(repr=False)
+    user: str | None
+    password: str | None = field(repr=False)
+
+
+class RequestIds:
+    """Generates request IDs from a random client ID, the cluster's time and a counter."""
+
+    _COUNTER_BITS = 20
+    _MAX_AGE = 60
+
+    def __init__(self) -> None:
+        self._client = self._number = self._cluster_ms = 0
+        self._observed_at = self._observed_at_wall = -math.inf
+
+    @property
+    def ready(self) -> bool:
+        # The monotonic clock stops while the machine is suspended, so the wall clock counts too.
+        return max(time.monotonic() - self._observed_at, time.time() - self._observed_at_wall) < self._MAX_AGE
+
+    def observe(self, cluster_ms: int) -> None:
+        self._cluster_ms, self._observed_at, self._observed_at_wall = cluster_ms, time.monotonic(), time.time()
+        if not self._client or cluster_ms < self._number >> self._COUNTER_BITS:
+            self._client, self._number = 1 + secrets.randbelow(2**64 - 1), 0
+
+    def assign(self, request_id: api.RequestId) -> None:
+        if request_id.number:
+            return
+        # The time must not be ahead of the cluster's, even if the local clock runs 0.2 % fast.
+        now_ms = self._cluster_ms + int((time.monotonic() - self._observed_at) * 998)
+        self._number = max(self._number + 1, now_ms << self._COUNTER_BITS)
+        request_id.client_id, request_id.number = self._client, self._number
+
+
+class Session:
+    """The connections and the identity of a client within one event loop."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.timeout = settings.timeout
+        self._settings = settings
+        self._connections = Connections(settings.tls)
+        self._node = random.choice(settings.endpoints)
+        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
+        self._ids = RequestIds()
+        self._preparing = asyncio.Lock()
+        self._reached = self._level_checked = self._closed = False
+        self._token = settings.token
+        self._renew_at = -math.inf if settings.user else math.inf
+        self._rejected_login: tuple[float, AlmanacError] | None = None
+
+    async def call(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        effect: Effect = Effect.READ,
+        *,
+        timeout: float | None = None,
+        wait: float = 0,
+        patient: bool = False,
+        on_response: Callable[[Response], AlmanacError | None] = lambda _: None,
+        on_failure: Callable[[AlmanacError], None] = lambda _: None,
+    ) -> Response:
+        """Make a call, with retries. A write receives its request ID in `request`.
+
+        `wait` is how long the node may hold a long poll. The callbacks see the result of each
+        attempt. If `on_response` returns an error, the attempt counts as failed.
+        """
+        timeout = timeout or self.timeout
+        retry = Retry(effect, timeout + wait, patient=patient)
+        # A call that can be repeated leaves time to try other nodes, in case the first one hangs.
+        attempt_timeout = timeout if effect is Effect.WRITE else max(timeout / 3, _MIN_ATTEMPT_TIMEOUT) + wait
+        request_id = None if effect is Effect.READ else getattr(request, "request_id", None)
+        while True:
+            try:
+                async with nullcontext() if method.path in _UNLIMITED else self._slots:
+                    await self._prepare(retry, needs_time=request_id is not None and not request_id.number)
+                    if request_id is not None:
+                        self._ids.assign(request_id)
+                        request_id.again |= retry.ambiguous is not None
+                    response = await self._attempt(method, request, min(retry.remaining, attempt_timeout))
+            except AlmanacError as error:
+                on_failure(error)
+                await self._recover(retry, error)
+            else:
+                if (failure := on_response(response)) is None:
+                    return response
+                await self._recover(retry, failure)
+
+    async def stream(
+        self,
+        method: StreamMethod[Request, Response],
+        request: Request,
+        effect: Effect = Effect.READ,
+        *,
+        endless: bool = False,
+    ) -> AsyncGenerator[Response, None]:
+        """Yield the responses of a stream.
+
+        A read resumes after a failure, so the caller must update `request` after each response. An
+        endless stream sends a response every few seconds, and outlasts outages once it has started.
+        """
+        retry, started = Retry(effect, self.timeout), False
+        while True:
+            try:
+                await self._prepare(retry)
+                silence = _MAX_SILENCE if endless else self.timeout
+                async with self._post(method.path, request, {"Accept": "application/x-ndjson"}, silence) as response:
+                    async for line in read_lines(response):
+                        yield _parse_line(line, method.response)
+                        retry, started = Retry(effect, math.inf if endless else self.timeout, patient=True), True
+                if not endless:
+                    return
+                raise AlmanacError("unavailable", "the stream ended unexpectedly")
+            except AlmanacError as error:
+                if started and effect is not Effect.READ:
+                    raise
+                await self._recover(retry, error)
+
+    async def close(self) -> None:
+        self._closed = True
+        await self._connections.close()
+
+    async def _recover(self, retry: Retry, error: AlmanacError) -> None:
+        login_expired = error.reason == "unauthenticated" and self._settings.user and not self._rejected_login
+        if login_expired and not retry.logged_in_again:
+            retry.logged_in_again = True
+        elif not self._reached and retry.failures >= _MAX_INITIAL_FAILURES + len(self._settings.endpoints):
+            raise error
+        else:
+            await retry.after(error)
+
+    async def _prepare(self, retry: Retry, *, needs_time: bool = False) -> None:
+        """Obtain what a request needs: a login, the cluster's feature level and its time."""
+        if self._closed:
+            raise AlmanacError("closed", "the client is closed")
+
+        def must_ask() -> bool:
+            return not self._level_checked or (needs_time and not self._ids.ready)
+
+        if must_ask() or time.monotonic() >= self._renew_at:
+            async with self._preparing:
+                try:
+                    if time.monotonic() >= self._renew_at:
+                        await self._log_in(min(retry.remaining, _MIN_ATTEMPT_TIMEOUT))
+                    if must_ask():
+                        await self._check_level(min(retry.remaining, _MIN_ATTEMPT_TIMEOUT))
+                except AlmanacError as error:
+                    if error.reason not in TRANSIENT:
+                        raise
+                    remedy = ADDRESS_REMEDY if isinstance(error, UnknownOutcomeError) else error.remedy
+                    raise NotSentError("unavailable", error.message, remedy) from error
+            if must_ask():
+                self._fail_over(self._node)
+                remedy = "check that a majority of the nodes is running: `almanac cluster status`"
+                raise NotSentError("unavailable", "the node does not know the cluster's time", remedy)
+
+    async def _check_level(self, timeout: float) -> None:
+        response = await self._attempt(api.Cluster.Level, api.LevelRequest(at_least=_FEATURE_LEVEL), timeout)
+        if response.level < _FEATURE_LEVEL:
+            message = f"this client needs feature level {_FEATURE_LEVEL}, but the cluster has level {response.level}"
+            raise AlmanacError("unimplemented", message, "upgrade all nodes, and then run `almanac cluster finalize`")
+        self._level_checked = True
+
+    async def _log_in(self, timeout: float) -> None:
+        began = time.monotonic()
+        if self._rejected_login and began < self._rejected_login[0]:
+            raise copy.copy(self._rejected_login[1])
+        request = api.LoginRequest(user=self._settings.user, password=self._settings.password)
+        try:
+            login = await self._attempt(api.Access.Login, request, timeout)
+        except AlmanacError as error:
+            if error.reason == "unauthenticated":  # Other calls share it, as nodes throttle guessing.
+                self._rejected_login = time.monotonic() + 1, error
+            raise
+        self._rejected_login = None
+        self._token, self._renew_at = login.token, began + 0.8 * login.lasts_ms / 1000
+
+    async def _attempt(self, method: Method[Request, Response], request: Request, timeout: float) -> Response:
+        if timeout <= 0:
+            raise NotSentError("deadline_exceeded", "the call timed out before it was sent")
+        headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
+        async with self._post(method.path, request, headers, timeout + _RESPONSE_DELAY) as response:
+            body = await response.aread()
+            if response.headers.get("Content-Type") != "application/proto":
+                raise _errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
+        return method.response.FromString(body)
+
+    @asynccontextmanager
+    async def _post(
+        self, path: str, request: Message, headers: dict[str, str], timeout: float
+    ) -> AsyncIterator[httpx.Response]:
+        """Send a request to the current node, and learn from the response or the failure."""
+        node, token = self._node, None if path == api.Access.Login.path else self._token
+        headers["Content-Type"] = "application/proto"
+        if token:
+            headers["Authorization"] = f"Bearer {token}"
+        if traceparent := _tracing.traceparent():
+            headers["traceparent"] = traceparent
+        try:
+            async with self._connections.post(node, path, headers, request.SerializeToString(), timeout) as response:
+                self._reached = True
+                if cluster_ms := response.headers.get("Almanac-Time"):
+                    self._ids.observe(int(cluster_ms))
+                if response.status_code != httpx.codes.OK:
+                    raise await read_error(response, node)
+                yield response
+        except AlmanacError as error:
+            if error.reason in FAIL_OVER:
+                self._fail_over(node)
+            if error.reason == "unauthenticated" and self._settings.user and token == self._token:
+                self._renew_at = -math.inf
+            raise
+
+    def _fail_over(self, failed: httpx.URL) -> None:
+        if self._node is failed:  # Of the calls that fail together, only the first moves on.
+            nodes = self._settings.endpoints
+            self._node = nodes[(nodes.index(failed) + 1) % len(nodes)]
+
+
+def _parse_line(line: bytes, kind: type[Response]) -> Response:
+    fields = json.loads(line)
+    if isinstance(fields.get("error"), str) and "reason" in fields:
+        raise _errors.from_json(fields)
+    return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)

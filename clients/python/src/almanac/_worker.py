@@ -1,0 +1,272 @@
+"""Receives jobs, runs their handlers, and reports the results."""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+import traceback
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from almanac import _errors, _tracing, api
+from almanac._batch import Batcher
+from almanac._encoding import Duration, optional_ms
+from almanac._errors import AlmanacError
+from almanac._job import GiveUp, Job, JobLost, Snooze
+from almanac._retry import Effect, backoff
+from almanac._session import Session
+
+logger = logging.getLogger("almanac")
+
+_MAX_RECEIVE = 1000
+# If a stopping worker abandons a poll, the events in its response wait for their deadline. Polls
+# are therefore short enough to wait for, unless the previous one has found the group idle.
+_BUSY_POLL_WAIT, _BUSY_POLL_STOP_TIMEOUT = 0.25, 10
+_IDLE_POLL_WAIT, _IDLE_POLL_STOP_TIMEOUT = 20, 0.25
+# A worker pauses while this many times its concurrency in jobs are running or await their ack.
+_MAX_HELD_FACTOR = 4
+_MAX_EXTENSION_INTERVAL = 10
+# If a node hangs, the worker must reach another one before the deadlines of its jobs.
+_UPDATE_TIMEOUT = 5
+_MAX_ERROR_BYTES = 1024
+# Polling again cannot succeed until the application or an operator has changed something.
+_FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
+
+
+class AsyncWorker:
+    """A running worker. Leaving its `async with` block stops it."""
+
+    def __init__(
+        self,
+        session: Session,
+        topic: str,
+        group: str,
+        handler: Callable[[Job], Awaitable[object]],
+        concurrency: int,
+        name: str | None,
+    ) -> None:
+        if not isinstance(concurrency, int) or concurrency < 1:
+            raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
+        self._session = session
+        self._topic = topic
+        self._group = group
+        self._handler = handler
+        self._concurrency = concurrency
+        self._name = name or f"{socket.gethostname()[:100]}:{os.getpid()}"
+        self._running: dict[Job, asyncio.Task[object]] = {}
+        self._held: dict[Job, asyncio.Task[None]] = {}
+        self._has_room = asyncio.Event()
+        self._stopping = asyncio.get_running_loop().create_future()
+        # Extensions have requests of their own, so that they never wait behind results.
+        self._results: Batcher[api.DeliveryUpdate, int] = Batcher(self._send)
+        self._extensions: Batcher[api.DeliveryUpdate, int] = Batcher(self._send)
+        self._task = asyncio.create_task(self._run())
+
+    async def stop(self, timeout: Duration | None = None) -> None:
+        """Take no more jobs, and wait until the running ones have finished and are reported.
+
+        Jobs that are still running after `timeout` become lost, and return to the group when their
+        handlers have ended.
+        """
+        timeout_ms = optional_ms(timeout)
+        self._request_stop()
+        await asyncio.wait([self._task], timeout=None if timeout_ms is None else timeout_ms / 1000)
+        for job in self._running:
+            self._lose(job)
+        await self.wait()
+
+    async def wait(self) -> None:
+        """Wait until the worker has stopped. If an error has stopped it, raise that error."""
+        await asyncio.shield(self._task)
+
+    async def __aenter__(self) -> "AsyncWorker":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    def _request_stop(self) -> None:
+        if not self._stopping.done():
+            self._stopping.set_result(None)
+        self._has_room.set()
+
+    async def _run(self) -> None:
+        idle, max_held = False, _MAX_HELD_FACTOR * self._concurrency
+        try:
+            while not self._stopping.done():
+                if room := min(self._concurrency - len(self._running), max_held - len(self._held), _MAX_RECEIVE):
+                    deliveries = await self._poll(room, idle)
+                    idle = not deliveries
+                    for delivery in deliveries:
+                        self._start(Job(self._topic, self._group, delivery))
+                else:
+                    self._has_room.clear()
+                    await self._has_room.wait()
+        except AlmanacError as error:
+            logger.error("The worker of %s/%s stops: %s", self._topic, self._group, error)
+            raise
+        finally:
+            self._request_stop()
+            if self._held:
+                await asyncio.wait(self._held.values())
+
+    async def _poll(self, count: int, idle: bool) -> Sequence[api.Delivery]:
+        wait = _IDLE_POLL_WAIT if idle else _BUSY_POLL_WAIT
+        request = api.ReceiveRequest(
+            topic=self._topic, group=self._group, max=count, wait_ms=int(wait * 1000), member=self._name
+        )
+        poll = asyncio.create_task(self._session.call(api.Events.Receive, request, wait=wait, patient=True))
+        try:
+            await asyncio.wait([poll, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+            if not poll.done():
+                await asyncio.wait([poll], timeout=_IDLE_POLL_STOP_TIMEOUT if idle else _BUSY_POLL_STOP_TIMEOUT)
+            return poll.result().events if poll.done() else ()
+        except AlmanacError as error:
+            if error.reason in _FATAL:
+                raise
+            logger.warning("The worker of %s/%s cannot receive jobs, and retries: %s", self._topic, self._group, error)
+            await asyncio.wait([self._stopping], timeout=1)
+            return ()
+        finally:
+            if poll.cancel():
+                await asyncio.wait([poll])
+
+    def _start(self, job: Job) -> None:
+        self._running[job] = asyncio.create_task(self._handle(job))
+        self._held[job] = asyncio.create_task(self._supervise(job, self._running[job], received=time.monotonic()))
+
+    async def _handle(self, job: Job) -> None:
+        if self._stopping.done():
+            raise JobLost
+        with _tracing.continue_trace(job.headers):
+            await self._handler(job)
+
+    def _lose(self, job: Job) -> None:
+        if not job.lost and not job._acked:
+            job.lost = True
+            if handler := self._running.get(job):
+                handler.cancel()
+
+    async def _supervise(self, job: Job, handler: asyncio.Task[object], received: float) -> None:
+        """Hold the job while its handler runs, and until the cluster has recorded the result."""
+        keeper = None  # It starts only when it is needed, because it costs more than a short job.
+        try:
+            if not handler.done():
+                keeper = asyncio.create_task(self._keep(job, received))
+                await asyncio.wait([handler])
+            del self._running[job]
+            self._has_room.set()
+            update = _result(job, handler)
+            deadline, failures = time.monotonic() + self._session.timeout, 0
+            while not job._acked and (error := await self._report(update)):
+                if error.reason in _FATAL or (time.monotonic() > deadline and (job.lost or self._stopping.done())):
+                    logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
+                    break
+                keeper = keeper or asyncio.create_task(self._keep(job, received))
+                await asyncio.sleep(backoff(failures))
+                failures += 1
+        finally:
+            del self._held[job]
+            self._has_room.set()
+            if keeper:
+                keeper.cancel()
+
+    async def _report(self, update: api.DeliveryUpdate) -> AlmanacError | None:
+        try:
+            await self._results.submit(update)
+        except AlmanacError as error:
+            return error
+        return None
+
+    async def _keep(self, job: Job, received: float) -> None:
+        """Extend the job's deadline. The job is lost if that is rejected, or comes too late."""
+        delivery, loop = job._delivery, asyncio.get_running_loop()
+        update = api.DeliveryUpdate(id=delivery.id, action=api.DELIVERY_ACTION_EXTEND, duration_ms=delivery.deadline_ms)
+        deadline = delivery.deadline_ms / 1000
+        interval = min(deadline / 3, _MAX_EXTENSION_INTERVAL)
+        expiry = loop.call_later(received + deadline - time.monotonic(), self._lose, job)
+        next_attempt, failures = received + interval, 0
+        try:
+            while True:
+                await asyncio.sleep(next_attempt - time.monotonic())
+                sent = time.monotonic()
+                try:
+                    outcome = await self._extensions.submit(update)
+                except AlmanacError:
+                    next_attempt, failures = time.monotonic() + min(backoff(failures), interval), failures + 1
+                    continue
+                next_attempt, failures = sent + interval, 0
+                expiry.cancel()
+                if outcome == api.ACK_OUTCOME_EXTENDED:
+                    expiry = loop.call_later(sent + deadline - time.monotonic(), self._lose, job)
+                else:  # The extensions continue, so that a cancelled job still blocks its ordering key.
+                    self._lose(job)
+        finally:
+            expiry.cancel()
+
+    async def _send(self, updates: Sequence[api.DeliveryUpdate]) -> list[int | AlmanacError]:
+        request = api.UpdateDeliveriesRequest(topic=self._topic, group=self._group, updates=updates)
+        response = await self._session.call(
+            api.Events.UpdateDeliveries, request, Effect.IDEMPOTENT_WRITE, timeout=_UPDATE_TIMEOUT, patient=True
+        )
+        return [_outcome(result) for result in response.results]
+
+
+def _outcome(result: api.Settled) -> int | AlmanacError:
+    if result.HasField("error"):
+        return _errors.from_item(result.error)
+    if result.outcome == api.ACK_OUTCOME_WINDOW_FULL:
+        return AlmanacError("busy", "the group has too many unfinished events")
+    return result.outcome
+
+
+def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:
+    """Turn the way in which a handler has ended into an update, and log any failure."""
+    update = partial(api.DeliveryUpdate, id=job._delivery.id)
+    error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
+    if error is None:
+        return update(action=api.DELIVERY_ACTION_ACK)
+    if isinstance(error, Snooze):
+        return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
+    if isinstance(error, JobLost) or (job.lost and handler.cancelled()):
+        if job.lost and not job._acked:
+            logger.warning("%r was lost before its handler finished", job)
+        return update(action=api.DELIVERY_ACTION_RELEASE)
+    logger.error("%r failed", job, exc_info=error)
+    summary = "".join(traceback.format_exception_only(error)).strip()
+    if isinstance(error, GiveUp):
+        action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
+    else:
+        action = api.DELIVERY_ACTION_NACK
+    # The text may contain lone surrogates, which protobuf rejects.
+    return update(action=action, error=summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore"))
+
+
+@contextmanager
+def stopping_on_signals(worker: AsyncWorker) -> Iterator[None]:
+    """Stop the worker at the first SIGINT or SIGTERM. A second signal ends the process."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def stop(received: int, _: object) -> None:
+        for number in previous:
+            signal.signal(number, signal.SIG_DFL)
+        if os.getpid() == pid:
+            worker._task.get_loop().call_soon_threadsafe(worker._request_stop)
+        else:  # A process that a handler has forked must remain possible to terminate.
+            signal.raise_signal(received)
+
+    pid = os.getpid()
+    previous = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        for number in previous:
+            signal.signal(number, stop)
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, signal.SIG_DFL if handler is None else handler)

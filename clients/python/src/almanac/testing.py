@@ -1,0 +1,101 @@
+"""A development node for tests. With pytest, use the fixture `almanac_node`."""
+
+import os
+import re
+import shutil
+import subprocess
+import threading
+from concurrent.futures import Future
+from datetime import datetime
+
+from almanac import Almanac, api
+from almanac._encoding import Duration, decode_time, duration_ms, time_ms
+
+__all__ = ["DevNode"]
+
+_START_TIMEOUT = 60
+
+
+def _program() -> str:
+    name = os.environ.get("ALMANAC_BIN") or "almanac"
+    if (program := shutil.which(name)) is None:
+        raise FileNotFoundError(f"cannot find the program {name}; put almanac on the PATH, or set ALMANAC_BIN")
+    return program
+
+
+class DevNode:
+    """Runs `almanac dev` on free ports. The node keeps its data in memory until it stops.
+
+    The program is $ALMANAC_BIN, or else `almanac` on the PATH. `at` is the cluster's first time.
+    """
+
+    endpoint: str
+    """The node's HTTP address, for other clients."""
+    client: Almanac
+
+    def __init__(self, at: datetime | None = None) -> None:
+        command = [_program(), "dev", "--listen=127.0.0.1:0", "--http=127.0.0.1:0"]
+        if at is not None:
+            command.append(f"--at={decode_time(time_ms(at)).isoformat()}")
+        self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE)
+        # If this process is killed, the pipe closes, and the shell ends the node.
+        self._watchdog = subprocess.Popen(f"read _; kill {self._process.pid}", shell=True, stdin=subprocess.PIPE)
+        endpoint: Future[str] = Future()
+        threading.Thread(target=self._read_log, args=[endpoint], daemon=True).start()
+        try:
+            self.endpoint = endpoint.result(_START_TIMEOUT)
+        except BaseException:
+            self._kill()
+            raise
+        self.client = Almanac(self.endpoint)
+
+    def now(self) -> datetime:
+        """Return the cluster's time."""
+        return decode_time(self.client.call(api.Dev.Now, api.DevNowRequest(), read_only=True).now_ms)
+
+    def advance(self, by: Duration) -> datetime:
+        """Move the cluster's time forward, and return it. This does not wait for workers."""
+        return self._advance(api.DevAdvanceRequest(by_ms=duration_ms(by)))
+
+    def advance_to(self, time: datetime) -> datetime:
+        """Move the cluster's time forward to a given time."""
+        return self._advance(api.DevAdvanceRequest(to_ms=time_ms(time)))
+
+    def advance_to_next(self) -> datetime:
+        """Move the cluster's time forward to the due time of the next pending event."""
+        return self._advance(api.DevAdvanceRequest(next=True))
+
+    def stop(self) -> None:
+        """Stop the workers of `client`, and then the node."""
+        try:
+            self.client.close()
+        finally:
+            self._kill()
+
+    def __enter__(self) -> "DevNode":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def _advance(self, request: api.DevAdvanceRequest) -> datetime:
+        return decode_time(self.client.call(api.Dev.Advance, request).now_ms)
+
+    def _kill(self) -> None:
+        with self._watchdog:
+            self._watchdog.kill()
+        self._process.kill()
+        self._process.wait()
+
+    def _read_log(self, endpoint: Future[str]) -> None:
+        """Find the node's address, and keep reading so that the node never blocks on the pipe."""
+        assert self._process.stderr
+        log = b""
+        with self._process.stderr as lines:
+            for line in lines:
+                if not endpoint.done():
+                    log += line
+                    if found := re.match(rb"dashboard: http://([^/]+)/", line):
+                        endpoint.set_result(found[1].decode())
+        if not endpoint.done():
+            endpoint.set_exception(RuntimeError(f"almanac dev did not start: {log.decode(errors='replace').strip()}"))

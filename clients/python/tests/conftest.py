@@ -1,0 +1,113 @@
+import itertools
+import threading
+import time
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+
+from almanac import Almanac
+from almanac.testing import DevNode
+
+names = (f"name-{n}" for n in itertools.count())
+
+
+@pytest.fixture(scope="session")
+def node():
+    """One node for the tests that neither advance its time nor change its settings."""
+    with DevNode() as node:
+        yield node
+
+
+@pytest.fixture
+def almanac(node):
+    with Almanac(node.endpoint) as almanac:
+        yield almanac
+
+
+@pytest.fixture
+def name():
+    return next(names)
+
+
+@pytest.fixture
+def topic(almanac, name):
+    almanac.create_topic(name, partitions=1)
+    return name
+
+
+@pytest.fixture
+def until():
+    def wait(condition):
+        deadline = time.monotonic() + 60
+        while not (result := condition()):
+            assert time.monotonic() < deadline, "the condition did not become true"
+            time.sleep(0.01)
+        return result
+
+    return wait
+
+
+class Proxy(ThreadingHTTPServer):
+    """Forwards unary calls and finite streams to a node.
+
+    `faults` maps a method's name to a function that takes the request's body and a function that
+    forwards it. It returns a status and a body, or None to close the connection.
+    """
+
+    def __init__(self, target):
+        super().__init__(("127.0.0.1", 0), ProxyHandler)
+        self.target, self.endpoint = target, f"127.0.0.1:{self.server_port}"
+        self.faults, self.requests = {}, []
+
+    def bodies(self, method):
+        return [body for name, _, body in self.requests if name == method]
+
+    def script(self, method, *steps):
+        """Apply one fault to each of the next calls of a method."""
+        remaining = iter(steps)
+        self.faults[method] = lambda body, forward: next(remaining, lambda _, forward: forward())(body, forward)
+
+    def handle_error(self, *_):
+        """Clients may hang up at any time."""
+
+
+class ProxyHandler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        method, body = self.path.rpartition("/")[2], self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.requests.append((method, self.headers, body))
+        headers = {"Content-Type": "application/proto"}
+
+        def forward():
+            connection = HTTPConnection(self.server.target)
+            try:
+                connection.request("POST", self.path, body, dict(self.headers))
+                response = connection.getresponse()
+                headers.update({name: response.getheader(name, "") for name in ("Content-Type", "Almanac-Time")})
+                return response.status, response.read()
+            finally:
+                connection.close()
+
+        if response := self.server.faults.get(method, lambda _, forward: forward())(body, forward):
+            self.send_response(response[0])
+            for name, value in {**headers, "Content-Length": len(response[1]), "Connection": "close"}.items():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(response[1])
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def proxy(node):
+    with Proxy(node.endpoint) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=[0.01], daemon=True).start()
+        yield proxy
+        proxy.shutdown()
+
+
+@pytest.fixture
+def proxied(proxy):
+    with Almanac(proxy.endpoint) as almanac:
+        yield almanac

@@ -1,0 +1,115 @@
+"""The programs that the scenarios in internal/test/clients run. They use both clients."""
+
+import asyncio
+import json
+import random
+import signal
+import ssl
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from almanac import Almanac, AsyncAlmanac, AsyncTransaction, Entry, Job, Transaction
+
+program, settings = sys.argv[1], json.loads(sys.argv[2])
+name: str = settings["name"]
+
+
+def options() -> dict[str, Any]:
+    tls = None
+    if settings.get("ca"):
+        tls = ssl.create_default_context(cafile=settings["ca"])
+        if settings.get("cert"):
+            tls.load_cert_chain(settings["cert"], settings["key"])
+    credentials = {option: settings.get(option) for option in ("user", "password")}
+    return {"endpoints": settings["endpoints"], "timeout": 60, "tls": tls, **credentials}
+
+
+def say(line: str) -> None:
+    sys.stdout.write(line + "\n")
+    sys.stdout.flush()
+
+
+def number(entry: Entry | None) -> int:
+    return int(entry.value) if entry else 0
+
+
+def writes() -> None:
+    def count(tx: Transaction) -> None:
+        tx.put(f"{name}/counter", number(tx.get(f"{name}/counter")) + 1)
+        tx.publish(name, "tx")
+
+    def write(i: int) -> None:
+        almanac.put(f"{name}/put/{i}", "x")
+        almanac.put(f"{name}/absent/{i}", "x", if_absent=True)
+        almanac.put(f"{name}/gone/{i}", "x")
+        if not almanac.delete(f"{name}/gone/{i}"):
+            raise RuntimeError(f"the key {name}/gone/{i} did not exist")
+        almanac.publish(name, str(i))
+        almanac.transaction(count)
+
+    with Almanac(**options()) as almanac, ThreadPoolExecutor(8) as callers:
+        list(callers.map(write, range(40)))
+
+
+async def transfers() -> None:
+    stop = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+
+    async def caller(counter: str) -> None:
+        async def transfer(tx: AsyncTransaction) -> None:
+            source, target = (f"{name}/{account}" for account in random.sample(range(10), 2))
+            changes = {source: -1, target: 1, counter: 1}
+            for key, entry in zip(changes, await asyncio.gather(*map(tx.get, changes)), strict=True):
+                tx.put(key, number(entry) + changes[key])
+
+        while not stop.is_set():
+            await almanac.transaction(transfer)
+            say("committed")
+
+    async with AsyncAlmanac(**options()) as almanac:
+        await asyncio.gather(*(caller(f"{name}/count/{i}") for i in range(4)))
+
+
+def work() -> None:
+    def sleep(job: Job) -> None:
+        say(f"start {job.id}")
+        time.sleep(int(job.payload) / 1000)
+        say(f"{'lost' if job.lost else 'done'} {job.id}")
+
+    with Almanac(**options()) as almanac:
+        almanac.work(name, "workers", sleep, concurrency=10)
+
+
+async def work_in_transaction() -> None:
+    async def count(job: Job, tx: AsyncTransaction) -> None:
+        tx.put(f"{name}/{job.id}", number(await tx.get(f"{name}/{job.id}")) + 1)
+
+    async with AsyncAlmanac(**options()) as almanac:
+        await almanac.work(name, "workers", almanac.transactional(count), concurrency=10)
+
+
+def mirror() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    source, target = f"{name}/in/".encode(), f"{name}/out/".encode()
+
+    def copy(entry: Entry, deleted: bool) -> None:
+        key = target + entry.key.removeprefix(source)
+        if deleted:
+            almanac.delete(key)
+        else:
+            almanac.put(key, b"%d:%b" % (entry.revision, entry.value))
+
+    with Almanac(**options()) as almanac:
+        revision = almanac.revision()
+        for entry in almanac.scan(prefix=source, revision=revision):
+            copy(entry, deleted=False)
+        say("watching")
+        for change in almanac.watch(prefix=source, from_revision=revision + 1):
+            copy(change, change.deleted)
+
+
+if asyncio.iscoroutine(main := globals()[program.replace("-", "_")]()):
+    asyncio.run(main)

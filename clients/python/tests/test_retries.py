@@ -1,0 +1,116 @@
+import json
+import pickle
+import socket
+from datetime import timedelta
+
+import pytest
+
+from almanac import Almanac, AlmanacError, NewEvent, UnknownOutcomeError, api
+
+
+def lose_response(_, forward):
+    forward()
+
+
+def reject(reason, **fields):
+    return lambda *_: (400, json.dumps({"error": "rejected", "reason": reason, "remedy": "fix it", **fields}).encode())
+
+
+@pytest.fixture
+def closed_port():
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{unused.getsockname()[1]}"
+
+
+def test_retried_write_takes_effect_once(proxy, proxied, name):
+    proxy.script("Put", reject("busy"), lose_response, lambda *_: (502, b"Bad Gateway"))
+    proxied.put(name, "x", if_absent=True)
+    ids = [api.PutRequest.FromString(body).request_id for body in proxy.bodies("Put")]
+    assert [id.again for id in ids] == [False, False, True, True]
+    assert len({(id.client_id, id.number) for id in ids}) == proxied.get(name).version == 1
+
+
+@pytest.mark.parametrize(
+    ("faults", "reason"),
+    [
+        ([reject("permission_denied")], "permission_denied"),
+        ([reject("rate_limited", retry_after_ms=5)], "rate_limited"),
+        ([lose_response, reject("permission_denied")], "unknown_outcome"),
+        ([lose_response, lambda *_: (404, b"no such route")], "unknown_outcome"),
+        ([lose_response, reject("rate_limited", retry_after_ms=5), reject("compare_failed")], "compare_failed"),
+    ],
+)
+def test_error_claims_only_what_is_known(proxy, proxied, name, faults, reason):
+    proxy.script("Put", *faults)
+    with pytest.raises(AlmanacError) as failure:
+        proxied.put(name, "x")
+    error = pickle.loads(pickle.dumps(failure.value))
+    assert (error.reason, isinstance(error, UnknownOutcomeError)) == (reason, reason == "unknown_outcome")
+    assert error.remedy
+    assert error.retry_after == (timedelta(milliseconds=5) if reason == "rate_limited" else None)
+
+
+def test_administrative_change_is_not_repeated(proxy, proxied, topic):
+    proxy.script("DeleteTopic", reject("busy"), lose_response)
+    with pytest.raises(UnknownOutcomeError):
+        proxied.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=topic))
+    assert len(proxy.bodies("DeleteTopic")) == 2
+
+
+def test_each_event_has_its_own_outcome(proxy, proxied, topic):
+    def fail_two(_, forward):
+        response = api.PublishResponse.FromString(forward()[1])
+        for result, reason in zip(response.results[1:], ["unknown_outcome", "unavailable"], strict=True):
+            result.CopyFrom(api.Published(error=api.Error(detail=api.ErrorDetail(reason=reason))))
+        return 200, response.SerializeToString()
+
+    proxy.script("Publish", fail_two, reject("permission_denied"))
+    with pytest.raises(UnknownOutcomeError) as failure:
+        proxied.publish_many(topic, [NewEvent()] * 3)
+    published, unknown, rejected = failure.value.results
+    assert (published.outcome, unknown.reason, rejected.reason) == ("published", "unknown_outcome", "permission_denied")
+
+
+def test_client_fails_over(node, closed_port, proxy, name):
+    proxy.faults["Put"] = lambda *_: None
+    for _ in range(5):  # The first endpoint is chosen at random.
+        with Almanac([closed_port, proxy.endpoint, node.endpoint]) as almanac:
+            almanac.put(name, "x")
+
+
+def test_unreachable_node_is_a_definite_failure(closed_port):
+    with Almanac(closed_port, timeout=0.2) as almanac, pytest.raises(AlmanacError, match=closed_port) as failure:
+        almanac.put("key", "x")
+    assert not isinstance(failure.value, UnknownOutcomeError)
+
+
+def test_client_rejects_an_old_cluster(proxy, proxied):
+    proxy.script("Level", lambda *_: (200, api.LevelResponse(level=4).SerializeToString()))
+    with pytest.raises(AlmanacError, match="almanac cluster finalize"):
+        proxied.put("key", "x")
+    assert not proxy.bodies("Put")
+
+
+def test_closed_client_fails(almanac):
+    almanac.close()
+    with pytest.raises(AlmanacError, match=r"^closed"):
+        almanac.get("key")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"endpoints": []}, "at least one"),
+        ({"endpoints": "localhost,"}, "must be host:port"),
+        ({"endpoints": "localhost:port"}, "is invalid"),
+        ({"endpoints": "http://localhost", "tls": "certs"}, "https://"),
+        ({"endpoints": "node.invalid", "token": "secret"}, "clear text"),
+        ({"token": ""}, "the token must be"),
+        ({"user": "ada"}, "`password`"),
+        ({"tls": "no such directory"}, "ca.crt"),
+    ],
+)
+def test_bad_settings_fail_before_any_call(options, message):
+    with pytest.raises((ValueError, AlmanacError), match=message):
+        Almanac(**options)

@@ -1,0 +1,155 @@
+import asyncio
+import sys
+import threading
+from queue import Queue
+
+import pytest
+
+from almanac import AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, api
+
+TIMEOUT = 60
+
+
+def states(almanac, topic):
+    return [almanac.get_event(topic, event.ref).groups["g"] for event in almanac.list_events(topic, state="due")]
+
+
+def updates(proxy):
+    requests = map(api.UpdateDeliveriesRequest.FromString, proxy.bodies("UpdateDeliveries"))
+    return [update for request in requests for update in request.updates]
+
+
+def respond(outcome):
+    return lambda *_: (200, api.UpdateDeliveriesResponse(results=[api.Settled(outcome=outcome)]).SerializeToString())
+
+
+def test_handler_decides_the_result(proxy, proxied, topic, until):
+    proxied.create_group(topic, "g", backoff=0.001)
+    proxied.publish(topic)
+    errors, seen = [Snooze(0.001), ValueError("bad \udc80"), StopIteration(), SystemExit(), GiveUp("hopeless")], []
+
+    def handle(job):
+        seen.append(job.failures)
+        raise errors.pop(0)
+
+    with proxied.start_worker(topic, "g", handle):
+        until(lambda: states(proxied, topic) == ["dead"])
+    assert seen == [0, 0, 1, 2, 3]
+    assert [update.error for update in updates(proxy) if update.error][::3] == ["ValueError: bad ?", "hopeless"]
+
+
+def test_worker_takes_only_what_it_can_start_and_stops_gracefully(almanac, topic):
+    almanac.publish_many(topic, [NewEvent()] * 5)
+    started, finish = Queue(), threading.Event()
+
+    def handle(job):
+        started.put(job)
+        finish.wait(TIMEOUT)
+
+    worker = almanac.start_worker(topic, "g", handle, concurrency=3)
+    jobs = [started.get(timeout=TIMEOUT) for _ in range(3)]
+    assert states(almanac, topic) == ["in_flight"] * 3 + ["unsettled"] * 2
+
+    stopper = threading.Thread(target=worker.stop, args=[0])
+    stopper.start()
+    while not all(job.lost for job in jobs):
+        stopper.join(0.01)
+    assert stopper.is_alive()
+    finish.set()
+    stopper.join()
+    assert states(almanac, topic) == ["acked"] * 3 + ["unsettled"] * 2
+
+
+def test_stop_with_timeout_cancels_a_coroutine_without_a_failure(node, topic):
+    async def main():
+        jobs = asyncio.Queue()
+
+        async def hang(job):
+            jobs.put_nowait(job)
+            await asyncio.Event().wait()
+
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            await almanac.publish(topic)
+            for _ in range(2):
+                worker = almanac.start_worker(topic, "g", hang)
+                assert (await jobs.get()).failures == 0
+                await worker.stop(timeout=0)
+
+    asyncio.run(main())
+
+
+def shorten_deadlines(_, forward):
+    """Make the worker extend early, without the risk that a slow test misses the real deadline."""
+    response = api.ReceiveResponse.FromString(forward()[1])
+    for event in response.events:
+        event.deadline_ms = 150
+    return 200, response.SerializeToString()
+
+
+@pytest.mark.parametrize("extension", [respond(api.ACK_OUTCOME_EXPIRED), lambda *_: None])
+def test_job_is_lost_if_it_cannot_be_extended(proxy, proxied, topic, until, extension):
+    proxy.script("Receive", shorten_deadlines)
+    proxy.faults["UpdateDeliveries"] = extension
+    proxied.publish(topic)
+
+    def handle(job):
+        until(lambda: job.lost and updates(proxy))
+        del proxy.faults["UpdateDeliveries"]
+        job.raise_if_lost()
+
+    with proxied.start_worker(topic, "g", lambda job: job.attempt > 1 or handle(job)):
+        until(lambda: states(proxied, topic) == ["acked"])
+    actions = [update.action for update in updates(proxy)]
+    assert actions[0] == api.DELIVERY_ACTION_EXTEND
+    assert api.DELIVERY_ACTION_NACK not in actions
+
+
+def test_ack_is_repeated_while_the_window_is_full(proxy, proxied, topic, until):
+    proxy.script("UpdateDeliveries", *[respond(api.ACK_OUTCOME_WINDOW_FULL)] * 2)
+    proxied.publish(topic)
+    jobs = []
+    with proxied.start_worker(topic, "g", jobs.append):
+        until(lambda: jobs)
+    assert (len(jobs), states(proxied, topic)) == (1, ["acked"])
+
+
+def test_transactional_handler_writes_nothing_for_a_lost_job(almanac, topic, until):
+    almanac.publish(topic)
+    jobs = []
+
+    @almanac.transactional
+    def handle(job, tx):
+        tx.put(topic, "x")
+        ack = api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_ACK)
+        almanac.call(api.Events.UpdateDeliveries, api.UpdateDeliveriesRequest(topic=topic, group="g", updates=[ack]))
+        jobs.append(job)
+
+    with almanac.start_worker(topic, "g", handle):
+        until(lambda: jobs)
+    assert jobs[0].lost
+    assert almanac.get(topic) is None
+
+
+def test_outage_is_not_a_failure_of_a_transactional_job(proxy, proxied, topic, until):
+    proxy.script("Commit", lambda *_: (429, b'{"reason": "disk_full"}'))
+    proxied.publish(topic)
+    with proxied.start_worker(topic, "g", proxied.transactional(lambda job, tx: tx.put(topic, job.failures))):
+        assert until(lambda: proxied.get(topic)).json() == 0
+
+
+def test_worker_survives_errors_until_its_topic_is_missing(proxy, proxied):
+    proxy.script("Receive", lambda *_: (500, b'{"reason": "internal"}'))
+    with pytest.raises(AlmanacError, match=r"^not_found"):
+        proxied.work("missing", "g", sys.exit)
+
+
+def test_blocking_worker_never_acks_a_coroutine(almanac, topic, until):
+    async def handle(job):
+        pass
+
+    with pytest.raises(TypeError, match="AsyncAlmanac"):
+        almanac.start_worker(topic, "g", handle)
+    almanac.create_group(topic, "g", max_attempts=1)
+    almanac.publish(topic)
+    with almanac.start_worker(topic, "g", lambda job: handle(job)):
+        until(lambda: states(almanac, topic) == ["dead"])
