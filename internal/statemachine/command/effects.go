@@ -48,6 +48,7 @@ type GroupChange struct {
 	Group     base.GroupID
 	Settled   []base.Position // events that are now acked or dead-lettered, by this command or an earlier one
 	Retrying  []base.Position // events whose entry in the retry list was added or updated
+	Ignored   []base.Position // events whose failures came too late, for example after a cancel
 	// Gone is set if retention has deleted events that the group had not processed yet. It is the
 	// position up to which events were deleted.
 	Gone base.Position
@@ -171,6 +172,10 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 			case timeline.Dead:
 				fx.Dead++
 				change.Settled = append(change.Settled, b.Failures[j].Position)
+			case timeline.Already:
+				if b.Failures[j].Kind != timeline.FailureAside {
+					change.Ignored = append(change.Ignored, b.Failures[j].Position)
+				}
 			case timeline.Retrying:
 				if k := b.Failures[j].Kind; k == timeline.FailureNack || k == timeline.FailureGiveUp ||
 					k == timeline.FailureOverdue {
@@ -180,7 +185,7 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 			}
 		}
 		outcomes = outcomes[b.Len():]
-		if len(change.Settled)+len(change.Retrying) > 0 {
+		if len(change.Settled)+len(change.Retrying)+len(change.Ignored) > 0 {
 			fx.Groups = append(fx.Groups, change)
 		}
 	}

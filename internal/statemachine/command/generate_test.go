@@ -261,6 +261,16 @@ func drawBody(t *rapid.T, k Kind) any {
 			Group: base.GroupID(rapid.Uint64().Draw(t, "group")), Delete: rapid.Bool().Draw(t, "delete"),
 			To: timeline.Start{Behind: drawPosition(t)}, Partitions: several(t, 3, "partitions", drawPartition),
 		}
+	case KindAssign:
+		return &timeline.Assign{List: several(t, 3, "assignments", func(t *rapid.T) timeline.Assignment {
+			a := timeline.Assignment{Position: drawPosition(t), Attempt: rapid.Uint32Range(0, 2).Draw(t, "attempt")}
+			a.Partition, a.Group = drawPartition(t), base.GroupID(rapid.Uint64Range(1, 2).Draw(t, "group"))
+			if a.Attempt > 0 {
+				a.Member, a.Name = rapid.Uint64().Draw(t, "member"), rapid.String().Draw(t, "name")
+				a.Polled, a.LeftMS = rapid.Bool().Draw(t, "polled"), rapid.Int64().Draw(t, "left")
+			}
+			return a
+		})}
 	case KindOpenGroup:
 		return &timeline.OpenGroup{Partitions: several(t, 3, "lanes", func(t *rapid.T) timeline.GroupPartition {
 			return timeline.GroupPartition{
@@ -419,6 +429,8 @@ func flatten(v any) any {
 	case *timeline.DeadLetterOp:
 		return *b
 	case *timeline.ChangeGroup:
+		return *b
+	case *timeline.Assign:
 		return *b
 	case *timeline.OpenGroup:
 		return *b

@@ -48,6 +48,7 @@ const (
 	KindMerge          Kind = 42
 	KindAbortMerge     Kind = 43
 	KindSnooze         Kind = 44 // like KindSettle, but includes a FailureSnooze
+	KindAssign         Kind = 45
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -97,6 +98,8 @@ var kinds = [...]kind{
 		encodeSettle, decodeSettle, applySettle),
 	KindSnooze: withBody(kind{name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true},
 		encodeSettle, decodeSettle, applySettle),
+	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
+		encodeAssign, decodeAssign, applyAssign),
 	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: JobsLevel},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
 	KindCreateGroup: withBody(kind{

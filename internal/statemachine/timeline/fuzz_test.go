@@ -90,6 +90,9 @@ func FuzzDecodeRecords(f *testing.F) {
 		if wantCorrupt(t, err); err == nil {
 			same(appendRetry(nil, &e))
 		}
+		if a, err := decodeAssignment(testPartition, make([]byte, 17), b); err == nil {
+			same(AppendAssignment([]byte{assignmentFormat}, &a))
+		}
 		s, err := decodeCheckpoint(testPartition, b)
 		if wantCorrupt(t, err); err == nil {
 			same(appendCheckpoint(nil, s))

@@ -23,8 +23,9 @@ import (
 // due time has passed since the prewrite.
 
 // These are the kinds of record in keys.FamilyIntent. A kindIntent record holds a transaction's
-// uncommitted changes. All other records are locks, whose value identifies the transaction attempt
-// that holds the lock. The constants are stored on disk; never renumber them.
+// uncommitted changes. The value of a lock identifies the transaction attempt that holds it.
+// Assignments share the family because they too describe work in progress, which backups omit. The
+// constants are stored on disk; never renumber them.
 const (
 	kindIntent    = 1 // the uncommitted changes of a transaction attempt, keyed by the attempt
 	kindEvent     = 2 // a lock on an event, keyed by position
@@ -32,6 +33,8 @@ const (
 	kindKey       = 4 // a lock on an ordering key
 	kindMessageID = 5 // a lock on a message ID
 	kindRequest   = 6 // a lock on a request ID
+
+	kindAssignment = 7 // an Assignment, keyed by group and position
 )
 
 // intent records the changes that one attempt of a transaction will make in a partition if it
@@ -210,7 +213,7 @@ func visitIntents(r storage.Reader, span base.Span, f func(*partition, *intent) 
 			return err
 		}
 		p := newPartition(id)
-		if len(suffix) == 0 || suffix[0] != kindIntent { // the rest of this partition's keys are locks
+		if len(suffix) == 0 || suffix[0] != kindIntent { // the rest of this partition's keys are no intents
 			ok = it.SeekGE(base.PrefixEnd(p.prefix(keys.FamilyIntent)))
 			continue
 		}

@@ -118,6 +118,9 @@ const (
 	Retrying Outcome = 6 // the event is in the retry list
 	Dead     Outcome = 7 // the event is in the dead-letter queue
 	Locked   Outcome = 8 // a transaction has locked the event; nothing was changed
+	// Extended is the leader's response to a member that still holds the event and has moved its
+	// ack deadline. No command has this outcome.
+	Extended Outcome = 9
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of

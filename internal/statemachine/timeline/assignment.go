@@ -1,0 +1,121 @@
+package timeline
+
+import (
+	"bytes"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// Assignment records that a member of a group may hold an event, so that the next leader does not
+// deliver the event to another member (E13). Only leaders interpret assignments. No other command
+// reads or deletes them, so an assignment can outlive its delivery.
+type Assignment struct {
+	GroupPartition
+	Position   base.Position
+	Generation uint64
+	Attempt    uint32 // attempt number of the delivery; in a command, 0 deletes the assignment
+	KeyHash    uint64 // hash of the ordering key; 0 unless the group is ordered
+	Member     uint64 // ID of the member
+	Polled     bool   // the member polls, so it keeps the event without claiming it
+	Name       string // name or address of the member
+	SinceMS    int64  // when the event was sent
+	AtMS       int64  // when the leader made this record
+	// LeftMS is the time from AtMS to the ack deadline, or 0 if the application had not taken the
+	// event.
+	LeftMS int64
+}
+
+// Assign is the command that writes and deletes assignments, in order.
+type Assign struct{ List []Assignment }
+
+const assignmentFormat = 1
+
+// ApplyAssign applies an Assign command. Every error is fatal.
+func ApplyAssign(v storage.View, c *Assign) (err error) {
+	var p *partition
+	var value []byte
+	for i := 0; i < len(c.List) && err == nil; i++ {
+		a := &c.List[i]
+		if p == nil || p.id != a.Partition {
+			p = newPartition(a.Partition)
+		}
+		p.buf = keys.AppendPosition(keys.AppendOrdered(p.intentPrefix(kindAssignment), uint64(a.Group)), a.Position)
+		if a.Attempt == 0 {
+			err = v.Delete(p.buf)
+		} else {
+			value = AppendAssignment(append(value[:0], assignmentFormat), a)
+			err = v.Set(p.buf, value)
+		}
+	}
+	return fatal(err)
+}
+
+// AppendAssignment appends the fields of an assignment that are not part of its key.
+func AppendAssignment(b []byte, a *Assignment) []byte {
+	if b = codec.AppendNumbers(b, uint64(a.Attempt)); a.Attempt == 0 {
+		return b
+	}
+	b = codec.AppendNumbers(b, a.Generation, a.KeyHash, a.Member, uint64(a.SinceMS), uint64(a.AtMS), uint64(a.LeftMS))
+	return codec.AppendBytes(codec.AppendBool(b, a.Polled), a.Name)
+}
+
+// ReadAssignment is the inverse of AppendAssignment.
+func ReadAssignment(r *codec.Reader, a *Assignment) {
+	if a.Attempt = r.Uint32(); a.Attempt == 0 {
+		return
+	}
+	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
+	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
+	a.Polled, a.Name = r.Bool(), r.Text()
+}
+
+// Assignments returns the assignments of a partition, in order of group and position.
+func Assignments(r storage.Reader, id base.PartitionID) (list []Assignment, err error) {
+	prefix := bytes.Clone(newPartition(id).intentPrefix(kindAssignment))
+	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
+	if err != nil {
+		return nil, err
+	}
+	defer closeInto(&err, it)
+	for ok := it.First(); ok; ok = it.Next() {
+		value, err := it.Value()
+		if err != nil {
+			return nil, err
+		}
+		a, err := decodeAssignment(id, it.Key()[len(prefix):], value)
+		if err != nil {
+			return nil, corruptRecord(err, "cannot decode the assignment with the key %x", it.Key())
+		}
+		list = append(list, a)
+	}
+	return list, it.Error()
+}
+
+func decodeAssignment(id base.PartitionID, suffix, value []byte) (a Assignment, err error) {
+	group, rest, err := keys.DecodeOrdered(suffix)
+	if err != nil {
+		return a, err
+	}
+	a.GroupPartition = GroupPartition{id, base.GroupID(group)}
+	if a.Position, rest, err = keys.DecodePosition(rest); err != nil || len(rest) > 0 {
+		return a, fault.New(fault.Corrupt, "the key does not end in a position")
+	}
+	r := codec.NewReader(value)
+	r.Format(assignmentFormat, "an assignment")
+	ReadAssignment(&r, &a)
+	return a, r.End("an assignment")
+}
+
+// Passed reports whether a group's cursor has passed an event, or may do so. The group has then
+// finished with the event, unless it is in the retry list.
+func Passed(r storage.Reader, id base.PartitionID, g *Group, pos base.Position) (bool, error) {
+	if passed := pos.Compare(g.Cursor) <= 0; passed || g.Acked == 0 {
+		return passed, nil
+	}
+	_, marked, err := r.Get(newPartition(id).ackedKey(g.Group, pos))
+	return marked, err
+}
