@@ -110,8 +110,7 @@ func (k *consumer) step(ctx context.Context) error {
 	// Keep extending the ack deadlines of this batch and of the queued batches, so that no deadline
 	// expires while the transaction runs or is retried.
 	waiting, _ := k.s.stillHeld(slices.Concat(k.batches...))
-	stop := k.s.keepExtending(append(waiting, events...))
-	defer stop()
+	defer k.s.hold(append(waiting, events...), nil)()
 
 	returned := false
 	defer func() {

@@ -24,6 +24,11 @@ type delivery struct {
 	// depend on it: that is always takenAt plus inbox.timeout,
 	// because Extend shifts takenAt.
 	extendedBy time.Duration
+	// confirmedUntil is the latest time until which the member is known to keep the event.
+	confirmedUntil time.Time
+	holders        []*holder // while there are any, holdTimer extends the deadline
+	holdTimer      *time.Timer
+	settled        bool // the application has acked or nacked the event
 }
 
 // inbox queues the deliveries of a stream until the application takes them, in order of arrival. It
@@ -43,17 +48,34 @@ type inbox struct {
 
 // restart prepares the inbox for a new stream. It drops the queued deliveries, because the server
 // redelivers them to this or another group member. It keeps tracking the events that the
-// application has already received, until their ack deadline expires.
-func (b *inbox) restart(now time.Time) {
+// application has already received, until their ack deadline expires. If the member keeps those
+// events, they keep their credits too, and restart returns the number of those.
+func (b *inbox) restart(now time.Time, kept bool) (credits int) {
 	clear(b.queue)
 	b.queue = b.queue[:0]
 	for id, d := range b.held {
 		if d.takenAt.IsZero() || b.overdue(d, now) {
 			delete(b.held, id)
+		} else if d.usesCredit = d.usesCredit && kept; d.usesCredit {
+			credits++
 		}
-		d.usesCredit = false
 	}
 	b.credit, b.taken, b.reported = 0, 0, 0
+	return credits
+}
+
+// setTimeout adopts the group's current ack deadline, unless the server has reported none. The
+// deadlines of the events that the application already has do not change.
+func (b *inbox) setTimeout(timeout time.Duration) {
+	if timeout <= 0 || timeout == b.timeout {
+		return
+	}
+	for _, d := range b.held {
+		if !d.takenAt.IsZero() {
+			d.takenAt = d.takenAt.Add(b.timeout - timeout)
+		}
+	}
+	b.timeout = timeout
 }
 
 // creditMessage builds the message that gives the free flow-control credits back to the server. The
@@ -109,6 +131,12 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 	b.skip()
 }
 
+// forget drops a delivery that the member has lost.
+func (b *inbox) forget(d *delivery) {
+	delete(b.held, d.event.id())
+	b.free(d)
+}
+
 func (b *inbox) free(d *delivery) {
 	if d.usesCredit {
 		b.credit++
@@ -140,7 +168,7 @@ func (b *inbox) next(now time.Time) *Event {
 		return nil
 	}
 	d := b.pop()
-	d.takenAt, d.event.taken = now, b.given
+	d.takenAt, d.confirmedUntil, d.event.taken = now, now.Add(b.timeout), b.given
 	b.given++
 	b.skip()
 	return &d.event
@@ -154,6 +182,7 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 		return 0
 	}
 	delete(b.held, id)
+	d.settled = true
 	// If d is still queued, it is a redelivery, and the application's ack refers to an earlier
 	// delivery of the same event. Drop d as a duplicate.
 	if d.takenAt.IsZero() {

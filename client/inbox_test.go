@@ -103,7 +103,7 @@ func (m *inboxModel) Pass(t *rapid.T) {
 func (m *inboxModel) Expire(*rapid.T) { m.b.expire(m.now) }
 
 func (m *inboxModel) Restart(*rapid.T) {
-	m.b.restart(m.now)
+	m.b.restart(m.now, false)
 	m.credits = m.prefetch
 }
 

@@ -12,6 +12,9 @@ type NackOptions struct {
 	Delay  time.Duration // delay before the next delivery; 0 means the backoff of the group's policy
 	GiveUp bool          // the failure is permanent: dead-letter the events immediately
 	Error  string        // shown with the dead letter; the cluster keeps the first 1,024 bytes
+	// Snooze redelivers the events after Delay, and counts neither a failure nor a delivery. Until
+	// the cluster's upgrade from release 2026-12-29 is finalized, it has no effect.
+	Snooze bool
 }
 
 // Nack reports that the application could not process the events. They are redelivered to the group
@@ -25,6 +28,9 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 			Remedy:  "use a positive delay, or 0 for the backoff of the group's policy",
 		}
 	}
+	if o.GiveUp && o.Snooze {
+		return &Error{Reason: ReasonInvalid, Message: "a nack must not both give up and snooze"}
+	}
 	if e := checkText(&almanacv1.Nack{Error: o.Error}); e != nil {
 		return e
 	}
@@ -34,16 +40,21 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 		return err
 	}
 	for _, e := range events {
-		id := e.id()
-		if _, settled := s.unsettled[id]; settled {
-			continue
-		}
-		attempt := max(s.inbox.ack(id), e.Attempt)
-		s.unsettled[id] = settling{attempt, true}
-		s.addNack(id, attempt, &o)
+		s.nack(e, &o)
 	}
-	s.wakeSender()
 	return nil
+}
+
+// nack queues the nack of one event. The caller must hold s.mu.
+func (s *Subscription) nack(e *Event, o *NackOptions) {
+	id := e.id()
+	if _, settled := s.unsettled[id]; settled {
+		return
+	}
+	attempt := max(s.inbox.ack(id), e.Attempt)
+	s.unsettled[id] = settling{attempt, true}
+	s.addNack(id, attempt, o)
+	s.wakeSender()
 }
 
 // addNack adds an event to a queued nack that has the same options. If there is none, it queues a
@@ -77,6 +88,7 @@ func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
 			DelayMs:    wholeMillis(b.nack.Delay),
 			GiveUp:     b.nack.GiveUp,
 			Error:      b.nack.Error,
+			Snooze:     b.nack.Snooze,
 		}
 		nacks = append(nacks, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{
 			Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{nack}},
@@ -103,80 +115,6 @@ func protoPositions(from []Position) []*almanacv1.Position {
 		to[i] = p.proto()
 	}
 	return to
-}
-
-// Extend moves the ack deadline of the events to the current time plus the given duration. The
-// maximum duration is one day.
-func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
-	if by <= 0 {
-		return &Error{
-			Reason:  ReasonInvalid,
-			Message: "the ack deadline extension must be positive",
-			Remedy:  "pass a duration greater than 0",
-		}
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := s.endedErr(); err != nil {
-		return err
-	}
-	now := time.Now()
-	for _, e := range events {
-		id := e.id()
-		// An ack deadline can be extended only once it is running. It starts when the application
-		// receives the event.
-		if d := s.inbox.held[id]; d != nil && !d.takenAt.IsZero() {
-			d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
-			s.extended = append(s.extended, extension{id, by})
-		}
-	}
-	s.wakeSender()
-	return nil
-}
-
-// AckDeadline returns how long the application has to ack an event after receiving it from
-// [Subscription.Next]. The group's policy sets this duration.
-func (s *Subscription) AckDeadline() time.Duration {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.inbox.timeout
-}
-
-// repeatExtension resends an ack deadline extension when its event is redelivered, for example
-// after a reconnect. Otherwise the server would use the group's default ack deadline for the new
-// delivery. The caller must hold s.mu.
-func (s *Subscription) repeatExtension(id eventID, now time.Time) {
-	d := s.inbox.held[id]
-	if d == nil || d.extendedBy == 0 {
-		return
-	}
-	if left := d.takenAt.Add(s.inbox.timeout).Sub(now); left > s.inbox.timeout {
-		s.extended = append(s.extended, extension{id, left})
-		s.wakeSender()
-	}
-}
-
-// extension is a new ack deadline that has not been sent to the server yet.
-type extension struct {
-	eventID
-	by time.Duration
-}
-
-// outgoingExtensions returns the ack deadline extensions to send now. The caller must hold s.mu.
-func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequest) {
-	var last *almanacv1.SubscribeExtend
-	for _, e := range s.extended {
-		if last == nil || last.Partition != e.partition || last.ByMs != wholeMillis(e.by) ||
-			len(last.Positions) == maxAckPositions {
-			last = &almanacv1.SubscribeExtend{Partition: e.partition, ByMs: wholeMillis(e.by)}
-			requests = append(requests, &almanacv1.SubscribeRequest{
-				Request: &almanacv1.SubscribeRequest_Extend{Extend: last},
-			})
-		}
-		last.Positions = append(last.Positions, e.position.proto())
-	}
-	s.extended = nil
-	return requests
 }
 
 // AckUpTo is a cumulative ack. It acks e and every event of the same partition that this

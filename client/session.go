@@ -131,9 +131,14 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 			Remedy:  "subscribe again to join the new group that now has the same name",
 		}
 	}
-	s.streamErr = nil
-	if ms := opened.GetAckTimeoutMs(); ms > 0 {
-		s.inbox.timeout = time.Duration(ms) * time.Millisecond
+	s.streamErr, s.keepsEvents = nil, opened.GetKeepsEvents()
+	s.inbox.setTimeout(time.Duration(opened.GetAckTimeoutMs()) * time.Millisecond)
+	if s.keepsEvents {
+		// An extension may have been lost with the last stream, and so may the event.
+		s.extended = nil
+		for _, d := range s.inbox.held {
+			s.repeatExtension(d, time.Now(), 0)
+		}
 	}
 	s.mu.Unlock()
 	if !s.joinedBefore() {
@@ -157,7 +162,9 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.inbox.restart(time.Now())
+	held := s.heldEvents()
+	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
+	clear(s.extending)
 	for id, batch := range s.inFlight {
 		delete(s.inFlight, id)
 		s.sendAgain(batch, batch.positions)
@@ -165,18 +172,41 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	clear(s.busy)
 	open := &almanacv1.SubscribeOpen{
 		Topic: s.options.Topic, Group: s.options.Group,
-		Start: almanacv1.StartRule_START_RULE_EARLIEST, Credits: uint32(s.options.Prefetch), TellsTaken: true,
+		Start: almanacv1.StartRule_START_RULE_EARLIEST, Credits: uint32(credits), TellsTaken: true,
 		Policy: s.options.Policy, Mode: s.options.Mode,
+		Member: s.options.Member, MemberId: s.memberID, Reconnects: s.streams, Held: held,
 	}
+	s.streams++
 	if s.options.Start == Latest {
 		open.Start = almanacv1.StartRule_START_RULE_LATEST
 	}
-	if s.closing || !s.started {
+	if s.closing || s.draining || !s.started {
 		// Request no deliveries. Either the application has not called Next yet, or the stream is
 		// needed only to send the remaining acks.
 		open.Credits = 0
 	}
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
+}
+
+// heldEvents lists the events that the member claims on a new stream. The caller must hold s.mu.
+func (s *Subscription) heldEvents() (list []*almanacv1.HeldEvent) {
+	add := func(id eventID, attempt uint32) {
+		if attempt == 0 { // the application has acked an Event that it made up
+			return
+		}
+		list = append(list, &almanacv1.HeldEvent{
+			Partition: id.partition, Position: id.position.proto(), Generation: id.generation, Attempt: attempt,
+		})
+	}
+	for id, d := range s.inbox.held {
+		if !d.takenAt.IsZero() {
+			add(id, d.attempt)
+		}
+	}
+	for id, settling := range s.unsettled {
+		add(id, settling.attempt)
+	}
+	return list
 }
 
 type subscribeStream = almanacv1.Events_SubscribeClient
@@ -258,6 +288,10 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 	requests = append(requests, s.outgoingNacks()...)
 	// When the subscription closes, tell the server one last time how many events the application
 	// has received. Only those events count as delivered; the prefetched ones do not.
+	report, s.reportDue = report || s.reportDue, false
+	if s.draining {
+		s.inbox.credit = 0
+	}
 	if b := &s.inbox; s.closing {
 		b.credit = 0
 		return append(requests, b.creditMessage()), true
@@ -308,12 +342,15 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, e := range events {
+		s.inbox.setTimeout(time.Duration(e.GetDeadlineMs()) * time.Millisecond)
 		d := &delivery{event: s.event(e, now)}
 		s.inbox.arrive(d, s.alreadySettled(&d.event))
 		if d.dropped {
-			s.repeatExtension(d.event.id(), now)
+			// The new delivery would otherwise have the group's ack deadline.
+			s.repeatExtension(s.inbox.held[d.event.id()], now, s.inbox.timeout)
 		}
 	}
+	s.returnQueued()
 	s.signal()
 }
 
@@ -349,6 +386,11 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if list, ok := s.extending[result.GetAckId()]; ok {
+		delete(s.extending, result.GetAckId())
+		s.confirmExtensions(list, result)
+		s.signal()
+	}
 	batch, ok := s.inFlight[result.GetAckId()]
 	if !ok {
 		return nil

@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -36,6 +37,8 @@ type SubscribeOptions struct {
 	Policy *almanacv1.GroupPolicy
 	// Prefetch limits how many events can be delivered but not yet acked. 0 means 1,000.
 	Prefetch int
+	// Member is this member's name in lists of running events. By default, they show its address.
+	Member string
 }
 
 // Event is an event as a subscription receives it. Each redelivery produces a new Event.
@@ -84,8 +87,8 @@ type eventID struct {
 func (e *Event) id() eventID { return eventID{ackKey{e.Partition, e.generation}, e.Position} }
 
 // Subscription receives the due events of a topic as a member of a consumer group, with
-// at-least-once delivery. If it loses its connection, it reconnects automatically and resends its
-// unconfirmed acks. The cluster redelivers unacked events, to this or another member.
+// at-least-once delivery. If it loses its connection, it reconnects automatically resends its
+// unconfirmed acks, and claims the events that the application is processing.
 //
 // One goroutine owns the connection, and starts a sender goroutine for each stream.
 type Subscription struct {
@@ -103,11 +106,12 @@ type Subscription struct {
 	inbox     inbox
 	unsettled map[eventID]settling // acks and nacks that the server has not confirmed yet
 	waiting   map[ackKey][]Position
-	nacks     []ackBatch          // nacks that are waiting to be sent
-	groupID   uint64              // ID of the joined group; 0 if no node has reported it
-	extended  []extension         // deadline extensions that are waiting to be sent
-	inFlight  map[uint64]ackBatch // sent acks and nacks that await confirmation, by ack ID
-	busy      map[ackKey]int      // number of acks in flight, by partition and consumer group generation
+	nacks     []ackBatch             // nacks that are waiting to be sent
+	groupID   uint64                 // ID of the joined group; 0 if no node has reported it
+	extended  []extension            // deadline extensions that are waiting to be sent
+	extending map[uint64][]extension // sent extensions that await confirmation, by ack ID
+	inFlight  map[uint64]ackBatch    // sent acks and nacks that await confirmation, by ack ID
+	busy      map[ackKey]int         // number of acks in flight, by partition and consumer group generation
 	lastAck   uint64
 	ackPause  bool // acks are paused for backoff after a failure
 	pauses    int  // number of consecutive times that the subscription has backed off
@@ -117,6 +121,13 @@ type Subscription struct {
 	err       *Error // why the subscription ended; nil while it runs or after Close
 	streamErr *Error // the error that explains why the subscription currently has no stream
 	notice    *Error // why the server last said it is not delivering events; cleared by the next delivery
+
+	memberID    uint64 // identifies this member across its streams
+	streams     uint32 // number of streams opened so far
+	keepsEvents bool   // see almanacv1.SubscribeOpened
+	draining    bool   // the application takes no further events
+	reporting   bool   // a timer will set reportDue
+	reportDue   bool   // the server must be told how many events the application has taken
 
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
 }
@@ -141,7 +152,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	if o.Prefetch <= 0 {
 		o.Prefetch = defaultPrefetch
 	}
-	if e := checkText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group}); e != nil {
+	if e := checkText(&almanacv1.SubscribeOpen{Topic: o.Topic, Group: o.Group, Member: o.Member}); e != nil {
 		return nil, e
 	}
 	o.Policy = proto.CloneOf(o.Policy) // copied, because every reconnect resends the policy
@@ -156,7 +167,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 		},
 		unsettled: map[eventID]settling{},
 		waiting:   map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
-		settled: make(chan struct{}),
+		settled: make(chan struct{}), extending: map[uint64][]extension{}, memberID: rand.Uint64() | 1,
 	}
 	ctx, stop := e.c.withTimeout(ctx)
 	defer stop()
@@ -230,8 +241,23 @@ func (s *Subscription) tryNext() (*Event, error) {
 		s.inbox.credit += uint32(s.options.Prefetch)
 	}
 	e := s.inbox.next(time.Now())
+	if e != nil && !s.reporting {
+		s.reporting = true
+		time.AfterFunc(takenReportDelay, s.reportTaken)
+	}
 	s.signal()
 	return e, nil
+}
+
+// takenReportDelay is how long the subscription waits for a credit message that could carry the
+// news that the application has taken an event. The cluster records a delivery only after that.
+const takenReportDelay = 100 * time.Millisecond
+
+func (s *Subscription) reportTaken() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.reporting, s.reportDue = false, true
+	s.wakeSender()
 }
 
 // signal wakes a caller of Next if events are queued. It also wakes the sender goroutine if there

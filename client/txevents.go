@@ -1,11 +1,9 @@
 package client
 
 import (
-	"context"
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -117,7 +115,7 @@ func (tx *Tx) Ack(s *Subscription, events ...*Event) error {
 	err := tx.addEventOp(len(events), invalid,
 		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Ack{Ack: r}}, from: s, acked: events})
 	if err == nil {
-		tx.holds = append(tx.holds, s.keepExtending(events))
+		tx.holds = append(tx.holds, s.hold(events, nil))
 	}
 	return err
 }
@@ -171,36 +169,6 @@ func (s *Subscription) toAck(r *almanacv1.TxnAck, events []*Event) *Error {
 		last.Positions, last.Attempts = append(last.Positions, e.Position.proto()), append(last.Attempts, attempt)
 	}
 	return nil
-}
-
-// keepExtending periodically extends the ack deadlines of the given events. It continues until the
-// returned function is called.
-func (s *Subscription) keepExtending(events []*Event) (stop func()) {
-	s.mu.Lock()
-	timeout, now, late := s.inbox.timeout, time.Now(), false
-	for _, e := range events {
-		d := s.inbox.held[e.id()]
-		late = late || d != nil && now.Sub(d.takenAt) > timeout/3
-	}
-	s.mu.Unlock()
-	if late {
-		// The error can be ignored: if the subscription has ended, the ack fails too.
-		_ = s.Extend(timeout, events...)
-	}
-	ctx, stop := context.WithCancel(context.Background())
-	go func() {
-		again := time.NewTicker(max(timeout/3, time.Millisecond))
-		defer again.Stop()
-		for {
-			select {
-			case <-again.C:
-				_ = s.Extend(timeout, events...)
-			case <-ctx.Done():
-				return
-			}
-		}
-	}()
-	return stop
 }
 
 // release removes events from the subscription's inbox without sending an ack. Pass true for

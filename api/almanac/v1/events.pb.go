@@ -5575,7 +5575,7 @@ var File_almanac_v1_events_proto protoreflect.FileDescriptor
 const file_almanac_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/events.proto\x12\n" +
-	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/policy.proto\x1a\x18almanac/v1/request.proto\"\xf3\x04\n" +
+	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x16almanac/v1/level.proto\x1a\x17almanac/v1/policy.proto\x1a\x18almanac/v1/request.proto\"\xf3\x04\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12\x1e\n" +
@@ -5731,7 +5731,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x04acks\x18\x03 \x01(\v2\x19.almanac.v1.SubscribeAcksH\x00R\x04acks\x122\n" +
 	"\x05nacks\x18\x04 \x01(\v2\x1a.almanac.v1.SubscribeNacksH\x00R\x05nacks\x125\n" +
 	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extendB\t\n" +
-	"\arequest\"\xff\x02\n" +
+	"\arequest\"\x9f\x03\n" +
 	"\rSubscribeOpen\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +
@@ -5740,14 +5740,14 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\vtells_taken\x18\x05 \x01(\bR\n" +
 	"tellsTaken\x12/\n" +
 	"\x06policy\x18\x06 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12)\n" +
-	"\x04mode\x18\a \x01(\x0e2\x15.almanac.v1.GroupModeR\x04mode\x12\x16\n" +
-	"\x06member\x18\b \x01(\tR\x06member\x12\x1b\n" +
-	"\tmember_id\x18\t \x01(\x04R\bmemberId\x12\x1e\n" +
+	"\x04mode\x18\a \x01(\x0e2\x15.almanac.v1.GroupModeR\x04mode\x12\x1e\n" +
+	"\x06member\x18\b \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06member\x12#\n" +
+	"\tmember_id\x18\t \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\bmemberId\x12&\n" +
 	"\n" +
 	"reconnects\x18\n" +
-	" \x01(\rR\n" +
-	"reconnects\x12)\n" +
-	"\x04held\x18\v \x03(\v2\x15.almanac.v1.HeldEventR\x04held\"\x95\x01\n" +
+	" \x01(\rB\x06\xc0\xb6\xa8\x9a\x02\x00R\n" +
+	"reconnects\x121\n" +
+	"\x04held\x18\v \x03(\v2\x15.almanac.v1.HeldEventB\x06\xc0\xb6\xa8\x9a\x02\x00R\x04held\"\x95\x01\n" +
 	"\tHeldEvent\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12\x1e\n" +
@@ -5770,7 +5770,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x03(\rR\battempts\x12)\n" +
 	"\x05up_to\x18\x06 \x01(\v2\x14.almanac.v1.PositionR\x04upTo\"8\n" +
 	"\x0eSubscribeNacks\x12&\n" +
-	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\x8d\x02\n" +
+	"\x05nacks\x18\x01 \x03(\v2\x10.almanac.v1.NackR\x05nacks\"\x95\x02\n" +
 	"\x04Nack\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\rR\tpartition\x12\x1e\n" +
@@ -5781,17 +5781,17 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x03(\rR\battempts\x12\x19\n" +
 	"\bdelay_ms\x18\x06 \x01(\x03R\adelayMs\x12\x17\n" +
 	"\agive_up\x18\a \x01(\bR\x06giveUp\x12\x14\n" +
-	"\x05error\x18\b \x01(\tR\x05error\x12\x16\n" +
-	"\x06snooze\x18\t \x01(\bR\x06snooze\"\xcb\x01\n" +
+	"\x05error\x18\b \x01(\tR\x05error\x12\x1e\n" +
+	"\x06snooze\x18\t \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06snooze\"\xe3\x01\n" +
 	"\x0fSubscribeExtend\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x122\n" +
 	"\tpositions\x18\x02 \x03(\v2\x14.almanac.v1.PositionR\tpositions\x12\x13\n" +
-	"\x05by_ms\x18\x03 \x01(\x03R\x04byMs\x12\x15\n" +
-	"\x06ack_id\x18\x04 \x01(\x04R\x05ackId\x12\x1e\n" +
+	"\x05by_ms\x18\x03 \x01(\x03R\x04byMs\x12\x1d\n" +
+	"\x06ack_id\x18\x04 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\x05ackId\x12&\n" +
 	"\n" +
-	"generation\x18\x05 \x01(\x04R\n" +
-	"generation\x12\x1a\n" +
-	"\battempts\x18\x06 \x03(\rR\battempts\"\x7f\n" +
+	"generation\x18\x05 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\n" +
+	"generation\x12\"\n" +
+	"\battempts\x18\x06 \x03(\rB\x06\xc0\xb6\xa8\x9a\x02\x00R\battempts\"\x7f\n" +
 	"\tAckResult\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x122\n" +
 	"\boutcomes\x18\x02 \x03(\x0e2\x16.almanac.v1.AckOutcomeR\boutcomes\x12'\n" +
@@ -5833,13 +5833,13 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	" \x01(\x03R\n" +
 	"deadlineMs\x12\x1a\n" +
 	"\breplayed\x18\v \x01(\bR\breplayed\x12\x0e\n" +
-	"\x02id\x18\f \x01(\tR\x02id\"\x90\x01\n" +
+	"\x02id\x18\f \x01(\tR\x02id\"\x98\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +
 	"\x03max\x18\x03 \x01(\rR\x03max\x12\x1c\n" +
-	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12\x16\n" +
-	"\x06member\x18\x05 \x01(\tR\x06memberB\n" +
+	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12\x1e\n" +
+	"\x06member\x18\x05 \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06memberB\n" +
 	"\n" +
 	"\b_wait_ms\"?\n" +
 	"\x0fReceiveResponse\x12,\n" +
@@ -6299,6 +6299,7 @@ func file_almanac_v1_events_proto_init() {
 	}
 	file_almanac_v1_compare_proto_init()
 	file_almanac_v1_error_proto_init()
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_policy_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_events_proto_msgTypes[1].OneofWrappers = []any{}

@@ -18,13 +18,13 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-const (
-	// envPrefix is the prefix of the environment variables that describe an event to the --exec
-	// command.
-	envPrefix = "ALMANAC_EVENT_"
-	// extendInterval is how often an event's ack deadline is extended while its command runs.
-	extendInterval = 10 * time.Second
-)
+// envPrefix is the prefix of the environment variables that describe an event to the --exec
+// command.
+const envPrefix = "ALMANAC_EVENT_"
+
+// statusSnooze is the exit status with which a command asks to be run again later. It is
+// EX_TEMPFAIL of sysexits.h.
+const statusSnooze = 75
 
 // execute runs the --exec command for each event, one at a time. It returns after f.count events,
 // or when the context `timed` ends. It always lets a running command finish first.
@@ -39,14 +39,21 @@ func (f *subscribeFlags) execute(
 		if err != nil {
 			return received, err
 		}
-		stop := keepInFlight(s, e)
+		held, stop := s.Hold(context.Background(), e)
+		warn := context.AfterFunc(held, func() {
+			a.Note(fmt.Sprintf("%s/%d %s was cancelled or may be redelivered, but its command is still running",
+				e.Topic, e.Partition, e.Position))
+		})
 		status, failure, err := f.runCommand(a, e)
+		warn()
 		stop()
 		switch {
 		case err != nil:
 			return received, err
 		case status == 0:
 			succeeded, err = true, s.Ack(e)
+		case status == statusSnooze && f.snooze > 0:
+			succeeded, err = true, s.Nack(client.NackOptions{Snooze: true, Delay: f.snooze}, e)
 		case cannotRun(status) && !succeeded: // probably a typo in the command, so do not nack the event
 			return received, errCannotRun(failure)
 		case signalled(ctx, status):
@@ -74,33 +81,6 @@ func signalled(ctx context.Context, status int) bool {
 	case <-time.After(grace):
 	}
 	return ctx.Err() != nil
-}
-
-// keepInFlight keeps extending an event's ack deadline until the caller calls the returned
-// function. The first extension is immediate, because the group's ack deadline may be shorter than
-// extendInterval.
-func keepInFlight(s *client.Subscription, e *client.Event) (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
-		ticker := time.NewTicker(extendInterval)
-		defer ticker.Stop()
-		for {
-			// Ignore the error. If the subscription has ended, acking the event will fail too and
-			// report it.
-			_ = s.Extend(max(3*extendInterval, s.AckDeadline()), e)
-			select {
-			case <-ticker.C:
-			case <-ctx.Done():
-				return
-			}
-		}
-	}()
-	return func() {
-		cancel()
-		<-done
-	}
 }
 
 // runCommand runs the --exec command for one event. It returns the exit status, which is -1 if a

@@ -24,6 +24,8 @@ type subscribeFlags struct {
 	exec    string // the shell command that handles each event; empty to print the events
 	nackAll bool   // nack the printed events instead of acking them
 	nack    client.NackOptions
+	snooze  time.Duration // the delay after the handler has exited with statusSnooze; 0 to nack
+	member  string
 	start   *almanacv1.GroupStart
 	limits  policyFlags
 	policy  *almanacv1.GroupPolicy
@@ -51,6 +53,7 @@ one event at a time, and reads the payload from stdin.
   - If the handler exits with status 0, the event is acked.
   - With any other status, the event is rejected (nacked). The last line of the handler's
     stderr is recorded as the error message.
+  - With --snooze, status 75 runs the event again later, and does not count as a failure.
   - While the handler runs, the event's ack deadline is extended automatically.
   - After a signal or --timeout, a running handler is allowed to finish.
   - If the shell cannot start the handler, the subscription stops. This check applies only
@@ -99,6 +102,8 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 					"status decides whether an event is acked or nacked")
 			case !f.nackAll && !cmd.Flags().Changed("exec") && f.nack != client.NackOptions{}:
 				return cli.Usagef("--nack-delay, --give-up and --error require --nack or --exec")
+			case cmd.Flags().Changed("snooze") && (f.snooze <= 0 || !cmd.Flags().Changed("exec")):
+				return cli.Usagef("--snooze must be greater than 0, and requires --exec")
 			case f.nack.Delay < 0:
 				return cli.Usagef("--nack-delay must not be negative")
 			}
@@ -131,6 +136,9 @@ almanac event subscribe jobs --group workers --exec ./handle-job`,
 	flags.StringVar(&f.exec, "exec", "",
 		"shell command (the handler) to run for each event. It reads the payload from stdin, and acks the event by "+
 			"exiting with status 0")
+	cli.SpanVar(flags, &f.snooze, "snooze", 0,
+		"with --exec: if the handler exits with status 75, run the event again after this delay")
+	flags.StringVar(&f.member, "member", "", "this member's name in lists of running events (default: its address)")
 	flags.BoolVar(&f.nackAll, "nack", false, "reject (nack) the events instead of acking them")
 	cli.SpanVar(flags, &f.nack.Delay, "nack-delay", 0,
 		"with --nack or --exec: delay before a nacked event is retried. 0 uses the group's retry backoff")
@@ -212,7 +220,7 @@ func (f *subscribeFlags) join(
 	ctx context.Context, c *client.Client, topic string, warn io.Writer,
 ) (*client.Subscription, error) {
 	o := client.SubscribeOptions{
-		Topic: topic, Group: f.group, Prefetch: min(f.count, maxPublishEvents), Policy: f.policy,
+		Topic: topic, Group: f.group, Member: f.member, Prefetch: min(f.count, maxPublishEvents), Policy: f.policy,
 	}
 	if f.exec != "" {
 		o.Prefetch = 1 // the --exec command may be slow, so leave other events to other members

@@ -35,15 +35,16 @@ func (l *partitionDispatcher) saveDeliveredBound() {
 }
 
 // Cancelled tells the Dispatcher that a command has cancelled events that were already due. The
-// Dispatcher stops tracking those events for all groups.
+// Dispatcher stops tracking those events for all groups, except for running events of ordered ones.
 func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions []base.Position) error {
 	if len(positions) == 0 {
 		return nil
 	}
 	for _, l := range slices.Clone(d.partitions[p]) {
-		if err := d.Changed(r, &command.GroupChange{
-			Partition: p, Group: l.group.Group, Settled: positions,
-		}); err != nil {
+		gone := slices.DeleteFunc(slices.Clone(positions), func(pos base.Position) bool {
+			return l.items[pos] != nil && l.keepForHolder(l.items[pos])
+		})
+		if err := d.Changed(r, &command.GroupChange{Partition: p, Group: l.group.Group, Settled: gone}); err != nil {
 			return err
 		}
 	}

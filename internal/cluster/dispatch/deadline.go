@@ -32,22 +32,41 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 		}
 		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s &&
 			it.flight.deadline != 0 {
-			d.expiry.add(d.opts.deadline(now, e.ByMS), it.flight)
+			d.extendDelivery(now, it.flight, e.ByMS)
 		}
 	}
 }
 
+func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64) {
+	d.expiry.add(d.opts.deadline(now, ms), del)
+	del.counts = del.session.member.ID != 0
+	d.record(del.item)
+}
+
 // take starts the ack deadlines of the deliveries that the application has taken from the client's
 // prefetch buffer. Those are all deliveries with a number less than the argument `below`.
-func (d *Dispatcher) take(now clock.Mono, s *session, below uint64) {
+func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wire.Taker) {
 	if below = min(below, s.sent); below > s.taken {
 		s.taken, s.lastProgress, s.stalled = below, now, false
 	}
 	n := 0
 	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
-		if del := s.untaken[n]; del.inFlight() {
-			del.caughtUp = s.caughtUp
+		del := s.untaken[n]
+		if !del.heldBy(s) {
+			continue
+		}
+		for len(takers) > 0 && takers[0].Below <= del.number {
+			takers = takers[1:]
+		}
+		if len(takers) > 0 && del.member == "" {
+			del.member = takers[0].Name
+			del.state = min(del.state, recordingUntaken) // an extension may have been recorded without the name
+		}
+		if del.caughtUp, del.takenAt = s.caughtUp, now; del.deadline == 0 {
 			d.startDeadline(now, del)
+		}
+		if s.member.ID != 0 {
+			s.recent = append(s.recent, del)
 		}
 	}
 	if n > 0 {
@@ -86,8 +105,11 @@ func (del *delivery) queued() bool {
 // number.
 func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	s.untaken = slices.DeleteFunc(s.untaken, func(del *delivery) bool {
-		if !del.inFlight() {
+		if !del.heldBy(s) {
 			return true
+		}
+		if del.deadline != 0 {
+			return false // an extension has overtaken the report that the application has the event
 		}
 		l := del.item.owner
 		idle := func(o *session) bool { return o != s && o.idle() }
@@ -126,7 +148,11 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		}
 		d.overdue(now, del)
 	}
+	for len(d.absent) > 0 && d.absent[0].lastSeen.Add(d.opts.SessionTimeout) <= now {
+		d.abandon(now, d.absent[0])
+	}
 	for _, s := range slices.Clone(d.sessions) {
+		d.recordOld(now, s)
 		s.probeDue = s.unresponsive && now >= s.nextProbe
 		d.reassignStalled(now, s)
 		var cause *fault.Error
@@ -139,7 +165,7 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		default:
 			continue
 		}
-		d.drop(s, s.taken)
+		d.abandon(now, s)
 		emit(Batch{Session: s.id, End: cause})
 	}
 }

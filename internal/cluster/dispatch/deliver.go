@@ -103,6 +103,8 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		if len(s.untaken) == 0 {
 			s.lastProgress = now
 		}
+		// In an ordered group, the next leader must know of every delivery.
+		recorded := s.member.ID != 0 && (l.ordered() || now < d.yieldingUntil)
 		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
 		for i, p := range picked[:share] {
 			it := p.item
@@ -113,6 +115,9 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 			l.inFlight++
 			it.flight = &delivery{item: it, session: s, number: s.sent + uint64(i), sinceMS: nowMS}
 			s.untaken = append(s.untaken, it.flight)
+			if recorded {
+				d.record(it)
+			}
 			out.Deliveries[i] = wire.Delivery{
 				Partition: l.partition, Generation: l.group.Generation, Attempt: it.deliveries, Failures: it.failures,
 				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
@@ -120,6 +125,15 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		}
 		s.sent, s.unsettled = s.sent+uint64(share), s.unsettled+share
 		picked = picked[share:]
-		emit(out)
+		if recorded || s.emitted < out.First {
+			d.AfterRecording(func() { s.emit(out, emit) })
+		} else {
+			s.emit(out, emit)
+		}
 	}
+}
+
+func (s *session) emit(out Batch, emit func(Batch)) {
+	s.emitted = max(s.emitted, out.First+uint64(len(out.Deliveries)))
+	emit(out)
 }

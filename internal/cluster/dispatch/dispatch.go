@@ -2,9 +2,9 @@
 // with credit-based flow control (E7).
 //
 // The range's leader has one Dispatcher per term. The Dispatcher tracks which events are in flight,
-// to which session, and their ack deadlines. None of this state is replicated. The Dispatcher is a
-// passive state machine that its replica drives; it knows nothing about leases, logs or the
-// network.
+// to which session, and their ack deadlines. It records some of that for the next leader (E13). The
+// Dispatcher is a passive state machine that its replica drives; it knows nothing about leases,
+// logs or the network.
 package dispatch
 
 import (
@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -54,6 +55,8 @@ type Dispatcher struct {
 
 	opts     Options
 	sessions []*session // in the order in which they were opened
+	absent   []*session // ended sessions whose members may still claim their deliveries
+	resumed  bool       // Resume has read the assignments of earlier leaders
 	// one dispatcher per consumer group, in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher
 	busy       []*partitionDispatcher // the partition dispatchers that may have events to deliver
@@ -74,6 +77,11 @@ type Dispatcher struct {
 	// A partitionDispatcher saves its position here before it is discarded or reset, because
 	// MayHaveDelivered still needs that position.
 	deliveredUpTo map[base.PartitionID]base.Position
+
+	changed       []eventRef // the events whose assignments the next Recording must update
+	waiting       []func()   // called when that Recording is committed
+	lastRecording *Recording // the latest Recording, while it is in flight
+	yieldingUntil clock.Mono // until then, all deliveries are recorded before they are sent
 }
 
 // New returns a Dispatcher that has no sessions yet.
@@ -90,6 +98,11 @@ func New(o Options) *Dispatcher {
 // Idle reports whether the Dispatcher has no state to keep. That is the case if it has no sessions,
 // and no longer tracks any unacked events of closed sessions.
 func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
+
+// NeedsTicks reports whether the Dispatcher has timeouts to watch, or commands to propose.
+func (d *Dispatcher) NeedsTicks() bool {
+	return len(d.sessions)+len(d.absent)+len(d.changed)+len(d.reports)+d.load.InFlight > 0
+}
 
 // dropIfIdle discards a partitionDispatcher that has no sessions and no state that must be kept.
 func (d *Dispatcher) dropIfIdle(l *partitionDispatcher) {
@@ -153,8 +166,16 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	// reset, or when a new leader fences it with an OpenGroup command. In all these cases, the
 	// deliveries in flight are no longer valid.
 	if !ok || rec.Generation != l.group.Generation {
+		var assigned []*item
 		for _, it := range l.items {
 			l.end(it)
+			if it.assigned {
+				assigned = append(assigned, it)
+			}
+		}
+		slices.SortFunc(assigned, inOrder)
+		for _, it := range assigned {
+			d.unassign(it)
 		}
 		for _, s := range l.sessions {
 			s.groupDeleted = !ok
@@ -173,6 +194,11 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		}
 	}
 	l.settled(c.Settled)
+	for _, pos := range c.Ignored {
+		if it := l.items[pos]; it != nil && it.cancelled {
+			l.drop(it)
+		}
+	}
 	for _, pos := range c.Retrying {
 		e, ok, err := timeline.ReadRetry(r, c.Partition, c.Group, pos)
 		if err != nil {
@@ -232,6 +258,7 @@ func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 		}
 	}
 	d.sessions, d.busy, d.expiry, d.reports, d.toOpen = nil, nil, expiry{}, nil, nil
+	d.absent, d.resumed, d.changed, d.waiting, d.lastRecording = nil, false, nil, nil, nil
 	clear(d.partitions)
 	clear(d.opened)
 }

@@ -31,6 +31,10 @@ type item struct {
 	listed     bool  // the event is in the retry list, so the group's cursor may move past it
 	replayed   bool  // a redrive or replay queued the event again after the group had finished with it
 	delivered  bool  // a group member might already have received the event
+	assigned   bool  // the log has an assignment of the event, or will get one
+	cancelled  bool  // the event is tracked only because its holder still blocks its ordering key
+	// blocksCursor is set if the item is counted in partitionDispatcher.unlisted.
+	blocksCursor bool
 	flight     *delivery
 	missedBy   *session // the last session with a window that missed the ack deadline of this event
 	// report holds a delivery failure that still has to be recorded in the log. It is 0 if there is
@@ -42,6 +46,10 @@ type item struct {
 // it is in flight. A failed delivery stays unfinished until the failure is recorded in the log.
 func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
+func (it *item) ref() eventRef {
+	return eventRef{timeline.GroupPartition{Partition: it.owner.partition, Group: it.owner.group.Group}, it.pos}
+}
+
 type delivery struct {
 	item     *item
 	session  *session
@@ -50,6 +58,10 @@ type delivery struct {
 	progress uint64     // the session's answers plus its heartbeat when the ack deadline last started
 	caughtUp uint64     // session.caughtUp when the ack deadline first started
 	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
+	takenAt  clock.Mono // when the gateway reported that the application has the event
+	member   string     // name or address of the client; empty until then
+	state    recordState
+	counts   bool // the application has the event, whatever its session reports later
 }
 
 // answered records that the client has acked or nacked the item's delivery, if there is one. A
@@ -66,6 +78,9 @@ func (it *item) answered() {
 
 // inFlight reports whether d is the current delivery of its event.
 func (d *delivery) inFlight() bool { return d.item.flight == d }
+
+// heldBy reports whether d is in flight, and has not moved on to a later session than s.
+func (d *delivery) heldBy(s *session) bool { return d.inFlight() && d.session == s }
 
 // queue holds the items that are waiting for delivery, sorted by readyMS and then by position.
 type queue []*item

@@ -72,7 +72,8 @@ func (p *jobPage) add(j wire.Job) error {
 // running reports whether an application has taken the item's event, and has not settled it.
 func (it *item) running() bool { return it != nil && it.flight != nil && it.flight.deadline != 0 }
 
-// addRetrying adds jobs from the current partition's retry list. l is nil if no member is connected.
+// addRetrying adds jobs from the current partition's retry list. l is nil if no member is
+// connected.
 func (p *jobPage) addRetrying(l *partitionDispatcher) error {
 	var failed error
 	err := timeline.ScanRetriesAfter(p.reader, p.partition(), p.req.Group, p.After, func(e timeline.Retry) bool {
@@ -103,6 +104,7 @@ func (p *jobPage) addRunning(l *partitionDispatcher) error {
 		if err == nil {
 			err = p.add(wire.Job{
 				Attempt: it.deliveries, Failures: it.failures, Error: e.Error,
+				Member:  it.flight.member,
 				SinceMS: it.flight.sinceMS, DeadlineMS: p.nowMS + it.flight.deadline.Sub(p.now).Milliseconds(),
 			})
 		}
@@ -114,8 +116,8 @@ func (p *jobPage) addRunning(l *partitionDispatcher) error {
 	return nil
 }
 
-// firstRunning returns the first n running items after a position, in order. It checks every item in
-// memory, because an ordered index would slow down each delivery.
+// firstRunning returns the first n running items after a position, in order. It checks every item
+// in memory, because an ordered index would slow down each delivery.
 func (l *partitionDispatcher) firstRunning(after base.Position, n int) (first []*item) {
 	for pos, it := range l.items {
 		if !it.running() || pos.Compare(after) <= 0 || len(first) == n && inOrder(it, first[n-1]) > 0 {

@@ -75,6 +75,31 @@ func (l *partitionDispatcher) yield(it *item) {
 	}
 }
 
+// promote makes an item the head of its keyQueue, because a member already holds it.
+func (l *partitionDispatcher) promote(it *item) {
+	if l.isKeyHead(it) {
+		return
+	}
+	if i, found := slices.BinarySearchFunc(l.ahead, it, inOrder); found {
+		l.ahead = slices.Delete(l.ahead, i, i+1)
+	}
+	l.leaveKeyQueue(it)
+	q := l.keyQueues[it.key]
+	if q.head != nil {
+		l.waiting.remove(q.head)
+		i, _ := slices.BinarySearchFunc(q.rest, q.head, inOrder)
+		q.rest = slices.Insert(q.rest, i, q.head)
+	}
+	l.keyQueues[it.key] = keyQueue{head: it, rest: q.rest}
+}
+
+// keepForHolder is called for an event that the group need not process any more. It reports whether
+// the item must stay, because a member is still processing the event and so blocks its key.
+func (l *partitionDispatcher) keepForHolder(it *item) bool {
+	it.cancelled = it.key != 0 && it.flight != nil
+	return it.cancelled
+}
+
 // isKeyHead reports whether the item is first in line among the events with its ordering key. This
 // is always true if the item has no ordering key, or if the group is in shared (unordered) mode.
 func (l *partitionDispatcher) isKeyHead(it *item) bool {

@@ -148,7 +148,7 @@ func (l *partitionDispatcher) canDeliver() bool {
 // change of leader would lose them too.
 func (l *partitionDispatcher) forgettable() bool {
 	short := l.parent.opts.Memory.Full()
-	if len(l.sessions) > 0 || l.unlisted > 0 && !short {
+	if len(l.sessions) > 0 || l.inFlight > 0 || l.unlisted > 0 && !short {
 		return false
 	}
 	for _, it := range l.items {
@@ -165,11 +165,21 @@ func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	it := &item{owner: l, pos: pos}
 	l.parent.opts.Memory.Hold(itemBytes)
 	l.items[pos] = it
-	l.unlisted++
+	l.setBlocksCursor(it, true)
 	if l.ordered() && key != 0 {
 		l.addToKeyQueue(it, key)
 	}
 	return it
+}
+
+func (l *partitionDispatcher) setBlocksCursor(it *item, blocks bool) {
+	switch {
+	case blocks && !it.blocksCursor:
+		l.unlisted++
+	case !blocks && it.blocksCursor:
+		l.unlisted--
+	}
+	it.blocksCursor = blocks
 }
 
 // end marks an item as no longer in flight. If the item has a delivery failure that is not in the
@@ -188,29 +198,11 @@ func (l *partitionDispatcher) drop(it *item) {
 	l.parent.opts.Memory.Put(itemBytes)
 	delete(l.items, it.pos)
 	l.end(it)
-	if !it.listed {
-		l.unlisted--
-	}
+	l.parent.unassign(it)
+	l.setBlocksCursor(it, false)
 	if it.key != 0 {
 		l.leaveKeyQueue(it)
 	}
-}
-
-// leave removes a session and returns its in-flight deliveries.
-func (l *partitionDispatcher) leave(s *session) (held []*delivery) {
-	i := slices.Index(l.sessions, s)
-	if i < 0 {
-		return nil
-	}
-	l.sessions = slices.Delete(l.sessions, i, i+1)
-	for _, it := range l.items {
-		if it.flight != nil && it.flight.session == s {
-			held = append(held, it.flight)
-		}
-	}
-	// Sort, so that the result does not depend on map iteration order.
-	slices.SortFunc(held, func(a, b *delivery) int { return a.item.pos.Compare(b.item.pos) })
-	return held
 }
 
 // markDue records that there may be due events that have not been read yet.
@@ -237,7 +229,12 @@ func (l *partitionDispatcher) clearBusyIfIdle() bool {
 
 // giveBack ends an item's delivery and queues the item for redelivery.
 func (l *partitionDispatcher) giveBack(it *item) {
+	if it.cancelled {
+		l.drop(it)
+		return
+	}
 	l.end(it)
+	l.parent.unassign(it)
 	if it.key != 0 {
 		l.yield(it)
 	}
@@ -246,9 +243,9 @@ func (l *partitionDispatcher) giveBack(it *item) {
 
 // wait queues an item for delivery by adding it to l.waiting. It does nothing in two cases:
 //   - An earlier event with the same ordering key must be delivered first.
-//   - The item's last failure is not recorded in the log yet.
+//   - The item is in flight, or its last failure is not recorded in the log yet.
 func (l *partitionDispatcher) wait(it *item) {
-	if it.report == 0 && l.isKeyHead(it) {
+	if !it.outstanding() && l.isKeyHead(it) {
 		l.waiting.add(it)
 		l.markBusy()
 	}
@@ -290,7 +287,7 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 				return err
 			}
 		}
-		if !kept {
+		if !kept && !l.keepForHolder(it) {
 			l.drop(it)
 		}
 	}
@@ -306,10 +303,8 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 		it.delivered = true // an earlier leader might have delivered the event, so assume that it did
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
-	if !it.listed {
-		it.listed = true
-		l.unlisted--
-	}
+	it.listed = true
+	l.setBlocksCursor(it, false)
 	l.waiting.remove(it)
 	it.recorded, it.untaken, it.failures, it.readyMS, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.NotBeforeMS,
 		e.Replayed
@@ -488,6 +483,10 @@ func (l *partitionDispatcher) pickNew(
 		l.catchUp()
 		held = len(fresh) > 0
 		for _, ev := range fresh {
+			if it := l.items[ev.Position]; it != nil { // a member has it from an earlier leader
+				l.setBlocksCursor(it, !it.listed)
+				continue
+			}
 			it := l.track(ev.Position, l.keyOf(&ev))
 			if !l.isKeyHead(it) {
 				continue

@@ -19,11 +19,13 @@ type SessionID struct {
 
 type session struct {
 	id         SessionID
+	member     wire.Member
 	topic      base.TopicID
 	group      base.GroupID
 	partitions []*partitionDispatcher
 	granted    uint64 // total number of flow-control credits granted since the session opened
 	sent       uint64 // number of deliveries since the session opened
+	emitted    uint64 // like `sent`, but without the deliveries that still wait to be recorded
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
 	window     int    // limit for `unsettled`; 0 means none
 	unsettled  int    // deliveries that are in flight
@@ -36,6 +38,9 @@ type session struct {
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
 	// Some of their events may already be settled.
 	untaken []*delivery
+	// recent lists the taken deliveries that may not be recorded as such, in order of their
+	// numbers.
+	recent []*delivery
 	// heartbeat is the highest SessionUpdate.Heartbeat received so far. That counter increases as
 	// the application makes progress.
 	heartbeat uint64
@@ -88,12 +93,12 @@ func (d *Dispatcher) Open(
 			d.drop(s, 0)
 			return err
 		}
-		s.partitions = append(s.partitions, l)
+		if !slices.Contains(s.partitions, l) { // the list `parts` may contain duplicates
+			s.partitions = append(s.partitions, l)
+		}
 	}
 	for _, l := range s.partitions {
-		if !slices.Contains(l.sessions, s) { // the list `parts` may contain duplicates
-			l.sessions = append(l.sessions, s)
-		}
+		l.sessions = append(l.sessions, s)
 	}
 	d.sessions = append(d.sessions, s)
 	return nil
@@ -114,7 +119,9 @@ type SessionUpdate struct {
 	// there are several, Heartbeat counts the client's acks and nacks in all of them.
 	Ranges int
 	// Sent is the number of deliveries that this client has been sent from all those ranges.
-	Sent uint64
+	Sent   uint64
+	Member wire.Member
+	Takers []wire.Taker
 }
 
 // Refresh applies a gateway's update to a session and keeps the session alive. It returns the
@@ -135,9 +142,15 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	// is twice their sum, because the heartbeat lags.
 	s.caughtUp = min(n.Sent, s.heartbeat+uint64(2*s.window*s.ranges))
 	s.giveBack(n.Returned)
-	d.take(now, s, n.Taken)
+	if s.member.ID == 0 && n.Member.ID != 0 { // the cluster has reached command.AssignLevel
+		s.member = n.Member
+		for _, del := range s.held() {
+			d.record(del.item)
+		}
+	}
+	d.take(now, s, n.Taken, n.Takers)
 	d.extend(now, s, n.Extended)
-	return s.sent, true
+	return s.emitted, true
 }
 
 // Answers returns the number of acks and nacks of a session with a window, and 0 for other
@@ -168,7 +181,7 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 			continue
 		}
 		for _, del := range s.untaken[from:to] {
-			if del.inFlight() {
+			if del.heldBy(s) {
 				del.item.deliveries--
 				del.item.owner.giveBack(del.item)
 			}
@@ -191,20 +204,43 @@ func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) 
 }
 
 func (d *Dispatcher) drop(s *session, taken uint64) {
-	var held []*delivery
-	for _, l := range s.partitions {
-		held = append(held, l.leave(s)...)
-	}
+	d.leave(s)
+	held := s.held()
 	for i := 0; s.window > 0 && i < len(held); i++ { // only the first can have crashed the client
 		taken = min(taken, held[i].number+1)
 	}
 	for _, del := range held {
-		d.lost(del.item, del.number < taken)
+		d.lost(del.item, del.number < taken || del.counts && s.window == 0)
 	}
 	for _, l := range s.partitions {
 		d.dropIfIdle(l)
 	}
-	d.sessions = slices.DeleteFunc(d.sessions, func(t *session) bool { return t == s })
+}
+
+// leave stops all further deliveries to a session.
+func (d *Dispatcher) leave(s *session) {
+	same := func(t *session) bool { return t == s }
+	for _, l := range s.partitions {
+		l.sessions = slices.DeleteFunc(l.sessions, same)
+	}
+	d.sessions, d.absent = slices.DeleteFunc(d.sessions, same), slices.DeleteFunc(d.absent, same)
+}
+
+// held returns the session's deliveries that are in flight, by partition and position.
+func (s *session) held() (held []*delivery) {
+	for _, l := range s.partitions {
+		from := len(held)
+		if from == s.unsettled {
+			break
+		}
+		for _, it := range l.items {
+			if it.flight != nil && it.flight.session == s {
+				held = append(held, it.flight)
+			}
+		}
+		slices.SortFunc(held[from:], func(a, b *delivery) int { return inOrder(a.item, b.item) })
+	}
+	return held
 }
 
 func (d *Dispatcher) session(id SessionID) *session {

@@ -21,6 +21,8 @@ type chains struct{ *term }
 const (
 	// fenceTimeout is the timeout of a fence request, which tells a chain replica to stop serving.
 	fenceTimeout = time.Second
+	// yieldTimeout is how long a head has to record its deliveries before it is replaced.
+	yieldTimeout = time.Second
 	// confirmTimeout bounds the check that this node still leads the system range.
 	confirmTimeout = time.Second
 )
@@ -115,7 +117,7 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 		}
 		done(err)
 	}
-	t.later(func(now *term) {
+	t.afterYields(steps, func(now *term) {
 		if now != t.term {
 			return // this node's term as placement leader has ended; the next leader plans again
 		}
@@ -153,6 +155,25 @@ func (t *chains) write(steps []allocator.ChainStep, done func(error)) {
 			finish(err)
 		})
 	})
+}
+
+// afterYields is like t.later, but first asks each working head of a topic's chain that the steps
+// replace to record its deliveries (E13). A head that does not respond in time counts as crashed.
+func (t *chains) afterYields(steps []allocator.ChainStep, f func(*term)) {
+	pending := 1
+	next := func(error) {
+		if pending--; pending == 0 {
+			t.later(f)
+		}
+	}
+	for _, s := range steps {
+		head, d := s.ReplacedHead(), t.view.Catalogue.Range(s.Range)
+		if head != 0 && d != nil && d.Topic != 0 && t.opts.Store.Level() >= command.AssignLevel {
+			pending++
+			t.call(head, wire.MethodYield, s.Range, nil, yieldTimeout, next)
+		}
+	}
+	next(nil)
 }
 
 // notifyMembers sends each new chain configuration to the nodes of that chain's replicas. If a call

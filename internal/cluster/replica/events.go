@@ -75,11 +75,12 @@ func (l *leaderState) wakeAt(now clock.Mono, ms int64) clock.Mono {
 	return now.Add(time.Millisecond) // the time has passed, but the work could not be done yet; check again in 1 ms
 }
 
-// proposeDispatchReports proposes the commands that the event dispatcher has queued. There are two
-// kinds:
+// proposeDispatchReports proposes the commands that the event dispatcher has queued. There are
+// three kinds:
 //   - An OpenGroup command, which lets this leader start delivering to ordered consumer groups.
 //   - Commands that record failed deliveries for which the consumer sent no nack.
-func (l *leaderState) proposeDispatchReports() {
+//   - Commands that update assignments.
+func (l *leaderState) proposeDispatchReports(now clock.Mono) {
 	if l.paused() {
 		return
 	}
@@ -99,12 +100,21 @@ func (l *leaderState) proposeDispatchReports() {
 			events.Reported(s, res.Outcomes)
 		})
 	}
+	l.proposeAssignments(now)
 }
 
 // dispatchDue delivers the events that are due, once this replica has confirmed that it is still
 // the leader (E7). It returns true if more events are ready.
 func (l *leaderState) dispatchDue(now clock.Mono) bool {
-	if l.events == nil || l.events.Idle() || l.splitting() || l.r.broken {
+	if l.events == nil || l.splitting() || l.r.broken || !l.resumeDeliveries(now) {
+		return false
+	}
+	defer func() {
+		if l.events.RecordingAwaited() && !l.paused() {
+			l.proposeAssignments(now)
+		}
+	}()
+	if l.events.Idle() {
 		return false
 	}
 	confirming := false
@@ -175,17 +185,19 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 		if err := l.openPartitions(now, id, m); err != nil {
 			return wire.SessionOpened{}, err
 		}
-		l.proposeDispatchReports() // a group in ordered mode needs an OpenGroup command before it gets events
+		l.proposeDispatchReports(now) // a group in ordered mode needs an OpenGroup command before it gets events
 	}
 	next, ok := l.events.Refresh(now, id, dispatch.SessionUpdate{
 		Granted: m.Granted, Taken: m.Taken, Heartbeat: m.Heartbeat, Returned: m.Returned, Extended: m.Extended,
-		Window: int(m.Window), Ranges: int(m.Ranges), Sent: m.Sent,
+		Window: int(m.Window), Ranges: int(m.Ranges), Sent: m.Sent, Member: m.Member, Takers: m.Takers,
 	})
 	if !ok {
 		return wire.SessionOpened{}, fault.New(fault.NotFound,
 			"cannot refresh the consumer's session: it is not open on the leader of range %d", l.r.id).OnRange(l.r.id)
 	}
-	return wire.SessionOpened{Next: next, Pause: l.events.Pause(id), Answers: l.events.Answers(id)}, nil
+	return wire.SessionOpened{
+		Next: next, Pause: l.events.Pause(id), Answers: l.events.Answers(id), Recorded: l.events.Recorded(id),
+	}, nil
 }
 
 // DeliveryStatuses asks a range's leader for delivery state that the leader keeps only in memory.
@@ -235,7 +247,13 @@ func (l *leaderState) openPartitions(now clock.Mono, id dispatch.SessionID, m *w
 			return fault.New(fault.WrongRange, "partition %v is not in range %d", parts[i], l.r.id).OnRange(l.r.id)
 		}
 	}
-	return l.events.Open(now, l.r.opts.Engine, id, parts, m.Group)
+	if !l.resumeDeliveries(now) {
+		return l.r.notLeader()
+	}
+	if err := l.events.Open(now, l.r.opts.Engine, id, parts, m.Group); err != nil {
+		return err
+	}
+	return l.events.Adopt(l.times(now), l.r.opts.Engine, id, m.Member, m.Claims)
 }
 
 // SessionReturn tells a range's leader that some deliveries could not be sent to the gateway. Their
@@ -258,12 +276,17 @@ type SessionClose struct {
 	Session  dispatch.SessionID
 	Returned []wire.Numbers // deliveries that never reached the group member
 	Taken    uint64         // the application has received every delivery numbered below this value
+	Keep     bool           // the member keeps its events, because it may open another session
 }
 
-func (s SessionClose) deliver(r *Replica, _ clock.Mono) {
+func (s SessionClose) deliver(r *Replica, now clock.Mono) {
 	if l := r.leader; l != nil && l.events != nil {
-		l.events.Close(s.Session, s.Returned, s.Taken)
+		if s.Keep {
+			l.events.Detach(now, s.Session, s.Returned, s.Taken)
+		} else {
+			l.events.Close(s.Session, s.Returned, s.Taken)
+		}
 		// a group in ordered mode is blocked until its failed deliveries are recorded in the log
-		l.proposeDispatchReports()
+		l.proposeDispatchReports(now)
 	}
 }

@@ -54,6 +54,7 @@ type leaderState struct {
 	reservations reservation.Table
 	lockWaiters  []lockWaiter         // the lock wait queue, oldest request first
 	events       *dispatch.Dispatcher // nil unless the range belongs to a topic
+	recording    []Item               // requests that wait until assignments are committed
 	oracle       *oracleRole          // nil unless this is the system range
 
 	hold *backupHold // set while a backup has paused writes to the range
@@ -113,7 +114,7 @@ func (l *leaderState) end(cause *fault.Error) {
 		l.hold.Reject(cause)
 	}
 	if l.events != nil {
-		l.events.EndAll(cause, l.r.emit)
+		l.endDeliveries(cause)
 	}
 	if l.oracle != nil {
 		l.oracle.end(cause)
@@ -204,7 +205,7 @@ func (r *Replica) notReady(Item) *fault.Error {
 // is waiting for a timestamp, for a timeout, or for confirmation that this replica is still the
 // leader.
 func (l *leaderState) hasWork() bool {
-	return l.oracle != nil || !l.reservations.Empty() || l.events != nil && l.events.Sessions() > 0 ||
+	return l.oracle != nil || !l.reservations.Empty() || l.events != nil && l.events.NeedsTicks() ||
 		l.reads.len() > 0 || l.shouldFetch()
 }
 
@@ -224,7 +225,7 @@ func (l *leaderState) tick(now clock.Mono) {
 	l.resumeLockWaiters(now)
 	if l.events != nil {
 		l.events.Expire(now, l.r.emit)
-		l.proposeDispatchReports()
+		l.proposeDispatchReports(now)
 	}
 	if l.oracle != nil {
 		l.oracle.tick(now)
@@ -236,6 +237,7 @@ func (l *leaderState) expire(now clock.Mono) {
 	noQuorum := func(*ReadIndex) *fault.Error { return l.r.noQuorum() }
 	noTimestamp := func(*ReadIndex) *fault.Error { return l.noTimestamp() }
 	l.awaitingTimestamp = expire(l.awaitingTimestamp, now, l.expireWrite)
+	l.recording = expire(l.recording, now, func(Item) *fault.Error { return l.r.noQuorum() })
 	l.lockWaiters = expire(l.lockWaiters, now, func(w lockWaiter) *fault.Error { return w.conflict })
 	l.reads.awaitingTimestamp = expire(l.reads.awaitingTimestamp, now, noTimestamp)
 	l.reads.blocked = expire(l.reads.blocked, now, noQuorum)

@@ -62,12 +62,16 @@ func (s *Seal) Reject(cause error) { s.Done(cause) }
 // Deadline implements Item.
 func (s *Seal) Deadline() clock.Mono { return s.Until }
 
-func (s *Seal) deliver(r *Replica, _ clock.Mono) {
+func (s *Seal) deliver(r *Replica, now clock.Mono) {
 	if r.leaderFor(s) == nil {
 		return
 	}
 	if !seals(&s.Seal, r.state) {
 		s.Reject(sealRejected(r.id))
+		return
+	}
+	if !r.leader.yield(now) && s.Seal.To != base.NoProtocol {
+		s.Reject(r.busy())
 		return
 	}
 	mark, err := r.machine.Propose(base.EntryProtocolSwitch, s.Seal.Append(nil))

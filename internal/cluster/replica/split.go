@@ -109,6 +109,6 @@ func (l *leaderState) splitting() bool {
 func (l *leaderState) beginSplit(at base.LogMark) {
 	l.lastSplit = at.Index
 	if l.events != nil {
-		l.events.EndAll(fault.New(fault.Unavailable, "range %d is being split", l.r.id).OnRange(l.r.id), l.r.emit)
+		l.endDeliveries(fault.New(fault.Unavailable, "range %d is being split", l.r.id).OnRange(l.r.id))
 	}
 }

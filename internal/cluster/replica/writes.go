@@ -88,6 +88,8 @@ func (p *Proposal) deliver(r *Replica, now clock.Mono) {
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
 	case p.needsTimestamp || p.needsTime:
 		l.awaitingTimestamp = append(l.awaitingTimestamp, p)
+	case p.isSplit && !l.yield(now):
+		p.Reject(r.busy())
 	case h.Lazy && l.mayDeferLazy():
 		l.lazy.add(now, p)
 	default:

@@ -51,6 +51,8 @@ func (h handlers) register() {
 	p.Handle(wire.MethodReservation, h.reservation)
 	p.Handle(wire.MethodSessionOpen, h.openSession)
 	p.Handle(wire.MethodSessionClose, h.closeSession)
+	p.Handle(wire.MethodExtend, h.extend)
+	p.Handle(wire.MethodYield, h.yield)
 }
 
 // replicated routes a replication message to the local replica. It may drop the message, because
@@ -293,7 +295,27 @@ func (h handlers) closeSession(from base.NodeID, c *wire.Call, done rpc.Done) {
 		}
 		err = h.store.Post(c.Range, replica.SessionClose{
 			Session: dispatch.SessionID{Gateway: from, ID: m.Session}, Returned: m.Returned, Taken: m.Taken,
+			Keep: m.Keep,
 		})
 	}
 	done(nil, err)
+}
+
+func (h handlers) extend(_ base.NodeID, c *wire.Call, done rpc.Done) {
+	item := &replica.Extend{Until: h.peers.Deadline(c)}
+	item.Done = func(m wire.Extended, err error) {
+		if err != nil {
+			err = h.store.redirect(err, c.Range, item.Request.Span())
+		}
+		done(m.Append(nil), err)
+	}
+	if err := item.Request.Decode(c.Body); err != nil {
+		done(nil, err)
+		return
+	}
+	h.store.Submit(c.Range, item)
+}
+
+func (h handlers) yield(_ base.NodeID, c *wire.Call, done rpc.Done) {
+	h.store.Submit(c.Range, &replica.Yield{Until: h.peers.Deadline(c), Done: func(err error) { done(nil, err) }})
 }

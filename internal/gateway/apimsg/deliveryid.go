@@ -19,18 +19,21 @@ type DeliveryID struct {
 	Generation uint64
 	Attempt    uint32
 	Position   base.Position
+	Member     uint64 // ID of the member that polled the event; 0 if leaders do not know it
 }
 
 // IDOf returns the ID of a delivery to the given group.
 func IDOf(d *wire.Delivery, to base.GroupID) DeliveryID {
-	return DeliveryID{d.Partition, to, d.Generation, d.Attempt, d.Event.Position}
+	return DeliveryID{d.Partition, to, d.Generation, d.Attempt, d.Event.Position, 0}
 }
 
 // String encodes the ID as the opaque, checksummed string that clients see.
 func (d DeliveryID) String() string {
 	b := codec.AppendNumbers(nil, uint64(d.Partition.Topic), uint64(d.Partition.Partition), uint64(d.Group),
 		d.Generation, uint64(d.Attempt))
-	b = codec.AppendPosition(b, d.Position)
+	if b = codec.AppendPosition(b, d.Position); d.Member != 0 {
+		b = binary.AppendUvarint(b, d.Member)
+	}
 	return base64.RawURLEncoding.EncodeToString(binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b)))
 }
 
@@ -46,6 +49,11 @@ func ParseDeliveryID(text string) (d DeliveryID, err error) {
 		r := codec.NewReader(b[:n])
 		d.Partition = base.PartitionID{Topic: base.TopicID(r.Uvarint()), Partition: base.Partition(r.Uint32())}
 		d.Group, d.Generation, d.Attempt, d.Position = base.GroupID(r.Uvarint()), r.Uvarint(), r.Uint32(), r.Position()
+		if r.Len() > 0 {
+			if d.Member = r.Uvarint(); d.Member == 0 {
+				r.Fail("the optional field must not be 0")
+			}
+		}
 		if r.End("a delivery ID") == nil {
 			return d, nil
 		}

@@ -76,8 +76,13 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 			d, MaxNackDelayMS)
 	}
 	kind := timeline.FailureNack
-	if m.GetGiveUp() {
+	switch {
+	case m.GetGiveUp() && m.GetSnooze():
+		return nil, fault.New(fault.Invalid, "a nack must not both give up and snooze")
+	case m.GetGiveUp():
 		kind = timeline.FailureGiveUp
+	case m.GetSnooze():
+		kind = timeline.FailureSnooze
 	}
 	errorText := strings.ToValidUTF8(m.GetError()[:min(len(m.GetError()), timeline.MaxFailureError)], "")
 	failures := make([]timeline.Failure, len(positions))
@@ -93,6 +98,37 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 	return failures, nil
 }
 
+// maxExtensionMS is the latest ack deadline that a member can ask for, from now.
+const maxExtensionMS = 24 * 3600 * 1000
+
+// Extensions validates a request to extend the ack deadlines of at most `limit` events, and
+// converts it to one claim for each.
+func Extensions(m *almanacv1.SubscribeExtend, limit int) ([]wire.Claim, error) {
+	positions, attempts := m.GetPositions(), m.GetAttempts()
+	switch by := m.GetByMs(); {
+	case by <= 0 || by > maxExtensionMS:
+		return nil, fault.New(fault.Invalid, "cannot extend an ack deadline by %d ms", by).
+			WithRemedy("extend it by 1 ms to 24 h")
+	case len(positions) > limit:
+		return nil, fault.New(fault.Invalid, "cannot extend %d ack deadlines at once", len(positions)).
+			WithRemedy("extend at most %d events at once", limit)
+	case len(attempts) > 1 && len(attempts) != len(positions):
+		return nil, fault.New(fault.Invalid, "the extension has %d positions, but %d attempt numbers",
+			len(positions), len(attempts)).WithRemedy("send one attempt number for each position, or one for all")
+	}
+	claims := make([]wire.Claim, len(positions))
+	for i, p := range positions {
+		claims[i] = wire.Claim{
+			Partition: base.Partition(m.GetPartition()), Position: Position(p), Generation: m.GetGeneration(),
+			ExtendMS: m.GetByMs(),
+		}
+		if len(attempts) > 0 {
+			claims[i].Attempt = attempts[min(i, len(attempts)-1)]
+		}
+	}
+	return claims, nil
+}
+
 // AckOutcomes maps the outcome of an ack or nack to its API value.
 var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Done:     almanacv1.AckOutcome_ACK_OUTCOME_DONE,
@@ -102,6 +138,7 @@ var AckOutcomes = map[timeline.Outcome]almanacv1.AckOutcome{
 	timeline.Expired:  almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED,
 	timeline.Retrying: almanacv1.AckOutcome_ACK_OUTCOME_RETRYING,
 	timeline.Dead:     almanacv1.AckOutcome_ACK_OUTCOME_DEAD,
+	timeline.Extended: almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED,
 }
 
 // Position converts an event position from the API. A nil message gives the zero position.

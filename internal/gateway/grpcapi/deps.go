@@ -76,6 +76,7 @@ type Events interface {
 	Publish(ctx context.Context, b events.Batch) ([]events.Published, error)
 	BeginPublish(ctx context.Context, timeout time.Duration, b events.Batch, done func([]events.Published, error)) bool
 	Settle(ctx context.Context, batches []timeline.SettleBatch) ([]timeline.Outcome, error)
+	Extend(ctx context.Context, x *wire.Extend) ([]timeline.Outcome, error)
 	RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID, error)
 	// WithTxnItems converts a transaction's event operations to timeline items. Each item applies
 	// to a single partition. It then passes the items, in their original order, to the callback
@@ -83,7 +84,9 @@ type Events interface {
 	WithTxnItems(
 		ctx context.Context, by base.RequestID, eventItems []events.Op, commit func([]timeline.Item) error,
 	) error
-	Subscribe(ctx context.Context, topic, group string, as events.NewGroup) (subscriber.Subscription, error)
+	Subscribe(
+		ctx context.Context, topic, group string, as events.NewGroup, who events.Identity,
+	) (subscriber.Subscription, error)
 }
 
 // Groups manages consumer groups and their dead-letter queues, for the Groups and DeadLetters
@@ -206,9 +209,9 @@ type eventsOf struct{ *events.Gateway }
 
 // Subscribe implements Events.
 func (e eventsOf) Subscribe(
-	ctx context.Context, topic, group string, as events.NewGroup,
+	ctx context.Context, topic, group string, as events.NewGroup, who events.Identity,
 ) (subscriber.Subscription, error) {
-	s, err := e.Gateway.Subscribe(ctx, topic, group, as)
+	s, err := e.Gateway.Subscribe(ctx, topic, group, as, who)
 	if err != nil {
 		return nil, err // returning s would wrap a nil pointer in a non-nil interface
 	}

@@ -176,13 +176,17 @@ func (r *routes) WithTxnItems(
 	return commit(items)
 }
 
+func (*routes) Extend(context.Context, *wire.Extend) ([]timeline.Outcome, error) {
+	return nil, fault.New(fault.Unimplemented, "only real nodes extend deadlines")
+}
+
 // RangeOf puts two partitions into each range.
 func (r *routes) RangeOf(_ context.Context, p base.PartitionID) (base.RangeID, error) {
 	return base.RangeID(10 + p.Partition/2), nil
 }
 
 func (r *routes) Subscribe(
-	_ context.Context, topic, group string, as events.NewGroup,
+	_ context.Context, topic, group string, as events.NewGroup, _ events.Identity,
 ) (subscriber.Subscription, error) {
 	return r.subscribe(topic, group, as.Start.Rule)
 }
@@ -465,7 +469,13 @@ func (s *subscription) AssumeTaken() {
 
 func (s *subscription) Pause() wire.Pause { return wire.NotPaused }
 
-func (s *subscription) Extend(base.Partition, []base.Position, time.Duration) {}
+func (s *subscription) Detach() { s.Close() }
+
+func (s *subscription) Member() wire.Member { return wire.Member{} }
+
+func (s *subscription) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {
+	return make([]timeline.Outcome, len(claims)), nil
+}
 
 func (s *subscription) Taken(n int) {
 	s.mu.Lock()
@@ -484,11 +494,23 @@ func (s *subscription) Grant(n int) {
 	}
 }
 
-func (s *subscription) SetDemand(n int) {
-	s.mu.Lock()
-	s.credit = 0
-	s.mu.Unlock()
-	s.Grant(n)
+func (s *subscription) Poll(ctx context.Context, p events.Poll) (batch []wire.Delivery, err error) {
+	for wait := time.After(p.Wait); len(batch) < p.Events && (len(batch) == 0 || len(s.feed) > 0); {
+		select {
+		case <-ctx.Done():
+			return nil, fault.Wrap(fault.Cancelled, ctx.Err(), "the caller went away")
+		case <-s.closed:
+			return nil, fault.New(fault.Cancelled, "the subscription was closed")
+		case err := <-s.failure:
+			return nil, err
+		case <-wait:
+			return batch, nil
+		case d := <-s.feed:
+			batch = append(batch, d)
+			s.Taken(1)
+		}
+	}
+	return batch, nil
 }
 
 func (s *subscription) Next(ctx context.Context) ([]wire.Delivery, error) {

@@ -2,12 +2,10 @@ package grpcapi
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
-	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
@@ -22,90 +20,91 @@ const (
 	// timeout. maxReceiveWait is the longest timeout that a client can set.
 	defaultReceiveWait = 20 * time.Second
 	maxReceiveWait     = time.Minute
-	// receiveLingerDelay is how long Receive waits for further events after some have arrived. The
-	// delay is needed because the ranges of a topic do not all respond at the same time.
-	receiveLingerDelay = 20 * time.Millisecond
+	// receiverGrace is how long a receiver outlasts the ack deadline after its last poll.
+	receiverGrace = 5 * time.Second
 )
 
 // membership identifies a consumer group by its topic and name.
 type membership struct{ topic, group string }
 
-// receivers is a pool of subscriptions for clients that poll with Receive instead of streaming. A
-// subscription must stay open between calls, because closing it would return its unacked deliveries
-// to the group. The pool closes an idle subscription only after all its ack deadlines have passed.
+// receivers holds one subscription for each group that clients poll through this node.
 type receivers struct {
-	mu    sync.Mutex
-	idle  map[membership][]*receiver
-	ended bool
+	mu     sync.Mutex
+	groups map[membership]*receiver
+	ended  bool
 }
 
+// receiver is a subscription that polls share. After the last poll, it stays open for an ack
+// deadline, because the group has members as long as clients may be working on its events.
 type receiver struct {
 	subscriber.Subscription
-	expire *time.Timer // closes the subscription if it stays idle
+
+	// receivers.mu guards these fields.
+	polls      int
+	deadlineMS int64       // the longest ack deadline so far
+	expire     *time.Timer // set while there are no polls
 }
 
-// take removes an idle subscription from the pool and returns it, or nil if there is none.
-func (x *receivers) take(m membership) *receiver {
+// acquire returns the group's receiver for one poll. If there is none, it stores `fresh`, which may
+// be nil.
+func (x *receivers) acquire(m membership, fresh subscriber.Subscription) *receiver {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	list := x.idle[m]
-	if len(list) == 0 {
-		return nil
+	r := x.groups[m]
+	if r == nil && fresh != nil && !x.ended {
+		if x.groups == nil {
+			x.groups = make(map[membership]*receiver)
+		}
+		r = &receiver{Subscription: fresh, deadlineMS: fresh.Group().Policy.AckDeadlineMS}
+		x.groups[m] = r
 	}
-	r := list[len(list)-1]
-	x.remove(m, r)
+	if r != nil {
+		if r.polls++; r.expire != nil {
+			r.expire.Stop()
+		}
+	}
 	return r
 }
 
-// remove deletes r from the pool, and reports whether it was there. The caller must hold mu.
-func (x *receivers) remove(m membership, r *receiver) bool {
-	i := slices.Index(x.idle[m], r)
-	if i < 0 {
-		return false
-	}
-	r.expire.Stop()
-	if x.idle[m] = slices.Delete(x.idle[m], i, i+1); len(x.idle[m]) == 0 {
-		delete(x.idle, m)
-	}
-	return true
-}
-
-// put returns a subscription to the pool. Unless another call reuses it, the subscription is closed
-// shortly after its deliveries reach their ack deadline.
-func (x *receivers) put(m membership, r *receiver) {
+// release ends a poll that has received the given deliveries.
+func (x *receivers) release(m membership, r *receiver, batch []wire.Delivery) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	if x.ended {
-		r.Close()
-		return
+	if len(batch) > 0 {
+		r.deadlineMS = max(r.deadlineMS, batch[len(batch)-1].DeadlineMS)
 	}
-	if x.idle == nil {
-		x.idle = make(map[membership][]*receiver)
+	if r.polls--; r.polls == 0 && x.groups[m] == r {
+		r.expire = time.AfterFunc(time.Duration(r.deadlineMS)*time.Millisecond+receiverGrace, func() {
+			x.discard(m, r, false)
+		})
 	}
-	x.idle[m] = append(x.idle[m], r)
-	r.expire = time.AfterFunc(time.Duration(r.Group().Policy.AckDeadlineMS)*time.Millisecond+5*time.Second, func() {
-		x.mu.Lock()
-		mine := x.remove(m, r)
-		x.mu.Unlock()
-		if mine {
-			r.Close()
-		}
-	})
 }
 
-// end closes all idle subscriptions. A subscription that is returned to the pool afterwards is
-// closed immediately.
+// discard ends a receiver that has failed or is idle.
+func (x *receivers) discard(m membership, r *receiver, failed bool) {
+	x.mu.Lock()
+	ends := x.groups[m] == r && (failed || r.polls == 0)
+	if ends {
+		delete(x.groups, m)
+	}
+	x.mu.Unlock()
+	if ends {
+		r.Detach()
+	}
+}
+
+// end ends all receivers, and admits no new ones.
 func (x *receivers) end() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.ended = true
-	for _, list := range x.idle {
-		for _, r := range list {
+	for _, r := range x.groups {
+		if r.expire != nil {
 			r.expire.Stop()
-			r.Close()
 		}
+		r.Detach()
 	}
-	x.idle = nil
+	x.groups = nil
 }
 
 // Receive implements almanacv1.EventsServer.
@@ -118,88 +117,78 @@ func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 	if denied := done(); denied != nil {
 		return nil, s.status(denied)
 	}
+	if err != nil && s.stopping.Err() != nil {
+		err = errStopping()
+	}
 	return resp, s.status(err)
 }
 
 func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
-	limit, wait := int(max(r.Max, 1)), defaultReceiveWait
+	p := events.Poll{Events: int(max(r.Max, 1)), Bytes: apimsg.MaxDeliveryBytes, Wait: defaultReceiveWait}
 	if r.WaitMs != nil {
-		wait = time.Duration(*r.WaitMs) * time.Millisecond
+		p.Wait = time.Duration(*r.WaitMs) * time.Millisecond
 	}
-	if limit > apimsg.MaxDeliveries || wait < 0 || wait > maxReceiveWait {
+	if p.Events > apimsg.MaxDeliveries || p.Wait < 0 || p.Wait > maxReceiveWait {
 		return nil, fault.New(fault.Invalid, "the wait time (%v) or the number of events (%d) is out of range",
-			wait, limit).
+			p.Wait, p.Events).
 			WithRemedy("request at most %d events, and wait between 0 and %v", apimsg.MaxDeliveries, maxReceiveWait)
 	}
-	m := membership{r.Topic, r.Group}
-	member := s.receivers.take(m)
-	fresh := member == nil
-	for {
+	var err error
+	if p.Name, err = apimsg.MemberName(ctx, r.Member); err != nil {
+		return nil, err
+	}
+	for m := (membership{r.Topic, r.Group}); ; {
+		member := s.receivers.acquire(m, nil)
+		fresh := member == nil
 		if fresh {
-			sub, err := s.events.Subscribe(ctx, r.Topic, r.Group,
-				events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}})
-			if err != nil {
+			if member, err = s.joinPolls(ctx, m); err != nil {
 				return nil, err
 			}
-			member = &receiver{Subscription: sub}
 		}
-		batch, err := s.collect(ctx, member, limit, wait)
+		batch, err := member.Poll(ctx, p)
+		// The topic or group may have been deleted since an earlier poll. This poll then joins the
+		// group that now has its name.
+		deleted := fault.KindOf(err) == fault.NotFound
+		if deleted {
+			s.receivers.discard(m, member, true)
+		}
+		s.receivers.release(m, member, batch)
 		if err == nil {
-			s.receivers.put(m, member)
-			return receiveResponse(batch, member.Group().ID), nil
+			return receiveResponse(batch, member), nil
 		}
-		member.Close()
-		// If a subscription from the pool fails with NotFound, its topic or group has been deleted
-		// since the previous call. Retry with a new subscription in that case. Return all other
-		// errors.
-		if fresh || fault.KindOf(err) != fault.NotFound {
+		if fresh || !deleted {
 			return nil, err
 		}
-		fresh = true
 	}
 }
 
-// collect waits for at most `limit` deliveries to a group member. It returns them and starts their
-// ack deadlines.
-func (s *eventsServer) collect(
-	ctx context.Context, member *receiver, limit int, wait time.Duration,
-) (batch []wire.Delivery, err error) {
-	member.SetDemand(limit)
-	defer member.SetDemand(0)
-	size, until := 0, time.Now().Add(wait)
-	for len(batch) < limit && size < apimsg.MaxDeliveryBytes {
-		waiting, cancel := context.WithDeadline(ctx, until)
-		unwatch := context.AfterFunc(s.stopping, cancel)
-		more, err := member.Next(waiting)
-		over := waiting.Err() != nil
-		unwatch()
-		cancel()
-		switch {
-		case len(more) > 0:
-			member.Taken(len(more))
-			until = time.Now().Add(receiveLingerDelay)
-		case err == nil: // the group was paused or resumed; keep waiting
-		case len(batch) > 0 || over && ctx.Err() == nil && s.stopping.Err() == nil:
-			return batch, nil
-		case s.stopping.Err() != nil:
-			return nil, errStopping()
-		default:
-			return nil, err
-		}
-		for i := range more {
-			size += more[i].Event.Weight()
-		}
-		batch = append(batch, more...)
+// joinPolls subscribes to a group, and acquires its receiver.
+func (s *eventsServer) joinPolls(ctx context.Context, m membership) (*receiver, error) {
+	sub, err := s.events.Subscribe(ctx, m.topic, m.group,
+		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}},
+		events.Identity{Member: wire.Member{Polls: true}})
+	if err != nil {
+		return nil, err
 	}
-	return batch, nil
+	r := s.receivers.acquire(m, sub)
+	if r == nil || r.Subscription != sub { // the node is stopping, or another poll was faster
+		sub.Close()
+	}
+	if r == nil {
+		return nil, errStopping()
+	}
+	return r, nil
 }
 
 // receiveResponse converts deliveries to a response. Each delivery gets an ID with which the client
-// can ack or nack it.
-func receiveResponse(batch []wire.Delivery, to base.GroupID) *almanacv1.ReceiveResponse {
+// can update it.
+func receiveResponse(batch []wire.Delivery, to *receiver) *almanacv1.ReceiveResponse {
 	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
+	group, member := to.Group().ID, to.Member().ID
 	for i := range list {
-		list[i].Id = apimsg.IDOf(&batch[i], to).String()
+		id := apimsg.IDOf(&batch[i], group)
+		id.Member = member
+		list[i].Id = id.String()
 	}
 	return &almanacv1.ReceiveResponse{Events: list}
 }

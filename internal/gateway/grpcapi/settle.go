@@ -3,23 +3,85 @@ package grpcapi
 import (
 	"context"
 	"slices"
+	"sync"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Settle implements almanacv1.EventsServer.
 func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
-	resp, err := s.settle(ctx, r)
-	return resp, s.status(err)
+	q := &almanacv1.UpdateDeliveriesRequest{Topic: r.Topic, Group: r.Group}
+	for _, m := range r.Settlements {
+		u := &almanacv1.DeliveryUpdate{
+			Id: m.GetId(), Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK, DurationMs: m.GetDelayMs(),
+			Error: m.GetError(),
+		}
+		if m != nil && (m.Error != nil || m.DelayMs != nil) {
+			u.Action = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
+		}
+		q.Updates = append(q.Updates, u)
+	}
+	resp, err := s.UpdateDeliveries(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	return &almanacv1.SettleResponse{Results: resp.Results}, nil
 }
 
-func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
-	if n := len(r.Settlements); n > s.limits.PublishEvents {
+// UpdateDeliveries implements almanacv1.EventsServer.
+func (s *eventsServer) UpdateDeliveries(
+	ctx context.Context, r *almanacv1.UpdateDeliveriesRequest,
+) (*almanacv1.UpdateDeliveriesResponse, error) {
+	x, err := s.newUpdater(ctx, r)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	resp := &almanacv1.UpdateDeliveriesResponse{Results: make([]*almanacv1.Settled, len(r.Updates))}
+	for i, u := range r.Updates {
+		resp.Results[i] = &almanacv1.Settled{}
+		if err := x.add(ctx, u, resp.Results[i]); err != nil {
+			resp.Results[i].Error = s.message(err)
+		}
+	}
+	var calls sync.WaitGroup
+	for key, c := range x.calls {
+		calls.Go(func() { x.commit(ctx, key, c) })
+	}
+	calls.Wait()
+	return resp, nil
+}
+
+// updater groups the updates of one request into as few calls to range leaders as possible.
+type updater struct {
+	*eventsServer
+	topic  catalogue.Topic
+	group  base.GroupID
+	ranges map[base.Partition]base.RangeID
+	calls  map[updateCallKey]*updateCall
+}
+
+// updateCallKey holds the properties that all updates of one call share. Acks do not share a call
+// with failures, which must wait for the timestamp oracle.
+type updateCallKey struct {
+	to     base.RangeID
+	action almanacv1.DeliveryAction
+	member uint64 // set for extensions
+}
+
+type updateCall struct {
+	batches []timeline.SettleBatch
+	claims  []wire.Claim
+	results [][]*almanacv1.Settled // one list for each batch, or one for the claims
+}
+
+func (s *eventsServer) newUpdater(ctx context.Context, r *almanacv1.UpdateDeliveriesRequest) (*updater, error) {
+	if n := len(r.Updates); n > s.limits.PublishEvents {
 		return nil, fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
 			n, s.limits.PublishEvents).
 			WithRemedy("ack or nack them in several requests")
@@ -36,86 +98,88 @@ func (s *eventsServer) settle(ctx context.Context, r *almanacv1.SettleRequest) (
 	if i < 0 {
 		return nil, fault.New(fault.NotFound, "topic %q has no group %q", r.Topic, r.Group)
 	}
-	x := settleBatcher{topic: topic.ID, group: groups[i].ID, batches: make(map[settleBatchKey]*settledBatch)}
-	resp := &almanacv1.SettleResponse{Results: make([]*almanacv1.Settled, len(r.Settlements))}
-	for i, m := range r.Settlements {
-		resp.Results[i] = &almanacv1.Settled{}
-		if err := x.add(i, m); err != nil {
-			resp.Results[i].Error = s.message(err)
-		}
-	}
-	for _, b := range x.order {
-		outcomes, err := s.events.Settle(ctx, []timeline.SettleBatch{b.SettleBatch})
-		if err == nil && len(outcomes) != len(b.indexes) {
-			err = fault.New(fault.UnknownOutcome,
-				"the outcome of the acks and nacks is unknown: the node got %d results for %d events",
-				len(outcomes), len(b.indexes))
-		}
-		for i, at := range b.indexes {
-			if err != nil {
-				resp.Results[at].Error = s.message(err)
-			} else {
-				resp.Results[at].Outcome = apimsg.AckOutcomes[outcomes[i]]
-			}
-		}
-	}
-	return resp, nil
+	return &updater{s, topic, groups[i].ID, map[base.Partition]base.RangeID{}, map[updateCallKey]*updateCall{}}, nil
 }
 
-// settleBatcher groups the acks and nacks of a Settle request into batches.
-type settleBatcher struct {
-	topic   base.TopicID
-	group   base.GroupID
-	batches map[settleBatchKey]*settledBatch
-	order   []*settledBatch
-}
-
-// settleBatchKey holds the properties that all acks or nacks of one batch share.
-type settleBatchKey struct {
-	partition  base.Partition
-	generation uint64
-	nack       bool
-}
-
-type settledBatch struct {
-	timeline.SettleBatch
-	indexes []int // for each ack or nack in the batch, its index in the request
-}
-
-func (x *settleBatcher) add(i int, m *almanacv1.Settlement) error {
-	id, err := apimsg.ParseDeliveryID(m.GetId())
+// add validates an update, and adds it to a call, which will fill in its result.
+func (x *updater) add(ctx context.Context, u *almanacv1.DeliveryUpdate, result *almanacv1.Settled) error {
+	id, err := apimsg.ParseDeliveryID(u.GetId())
 	if err != nil {
 		return err
 	}
-	if id.Partition.Topic != x.topic || id.Group != x.group {
+	if id.Partition.Topic != x.topic.ID || id.Group != x.group {
 		return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
 			WithRemedy("specify the topic and group from which the event was received")
 	}
-	key := settleBatchKey{id.Partition.Partition, id.Generation, m.Error != nil || m.DelayMs != nil}
-	b := x.batches[key]
-	if b == nil {
-		b = &settledBatch{
-			SettleBatch: timeline.SettleBatch{Partition: id.Partition, Group: id.Group, Generation: id.Generation},
-		}
+	failures, claims, err := apimsg.Update(u, id)
+	if err != nil {
+		return err
 	}
-	if key.nack {
-		at := &almanacv1.Position{DueMs: id.Position.DueMS, Sequence: id.Position.Seq}
-		failures, err := apimsg.Failures(&almanacv1.Nack{
-			Positions: []*almanacv1.Position{at},
-			Attempts:  []uint32{id.Attempt},
-			DelayMs:   m.GetDelayMs(),
-			Error:     m.GetError(),
-		})
-		if err != nil {
+	key := updateCallKey{to: x.ranges[id.Partition.Partition], action: u.GetAction()}
+	if key.to == 0 {
+		if key.to, err = x.events.RangeOf(ctx, id.Partition); err != nil {
 			return err
 		}
-		b.Failures = append(b.Failures, failures...)
-	} else {
+		x.ranges[id.Partition.Partition] = key.to
+	}
+	if claims != nil {
+		key.member = id.Member
+	}
+	c := x.calls[key]
+	if c == nil {
+		c = &updateCall{}
+		x.calls[key] = c
+	}
+	i := 0
+	if c.claims = append(c.claims, claims...); claims == nil {
+		i = c.settle(id, failures)
+	}
+	if i == len(c.results) {
+		c.results = append(c.results, nil)
+	}
+	c.results[i] = append(c.results[i], result)
+	return nil
+}
+
+// settle adds the failures of a delivery, or else its ack, and returns the index of its batch.
+func (c *updateCall) settle(id apimsg.DeliveryID, failures []timeline.Failure) int {
+	i := slices.IndexFunc(c.batches, func(b timeline.SettleBatch) bool {
+		return b.Partition == id.Partition && b.Generation == id.Generation
+	})
+	if i < 0 {
+		i = len(c.batches)
+		c.batches = append(c.batches,
+			timeline.SettleBatch{Partition: id.Partition, Group: id.Group, Generation: id.Generation})
+	}
+	b := &c.batches[i]
+	if b.Failures = append(b.Failures, failures...); failures == nil {
 		b.Acks, b.Attempts = append(b.Acks, id.Position), append(b.Attempts, id.Attempt)
 	}
-	if b.indexes = append(b.indexes, i); len(b.indexes) == 1 {
-		x.batches[key] = b
-		x.order = append(x.order, b)
+	return i
+}
+
+// commit makes one call, and fills in the results of its updates.
+func (x *updater) commit(ctx context.Context, key updateCallKey, c *updateCall) {
+	var outcomes []timeline.Outcome
+	var err error
+	if c.claims != nil {
+		outcomes, err = x.events.Extend(ctx, &wire.Extend{
+			Topic: x.topic.ID, Group: x.group, Member: wire.Member{ID: key.member, Polls: true}, Claims: c.claims,
+		})
+	} else {
+		outcomes, err = x.events.Settle(ctx, c.batches)
 	}
-	return nil
+	results := slices.Concat(c.results...)
+	if err == nil && len(outcomes) != len(results) {
+		err = fault.New(fault.UnknownOutcome,
+			"the outcome of the acks and nacks is unknown: the node got %d results for %d events",
+			len(outcomes), len(results))
+	}
+	for i, result := range results {
+		if err != nil {
+			result.Error = x.message(err)
+		} else {
+			result.Outcome = apimsg.AckOutcomes[outcomes[i]]
+		}
+	}
 }

@@ -1,12 +1,16 @@
 package grpcapi
 
 import (
+	"context"
 	"errors"
 	"io"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/gateway/subscriber"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -30,11 +34,31 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 		}
 		as.Policy.Mode = mode
 	}
-	sub, err := s.events.Subscribe(stream.Context(), open.GetTopic(), open.GetGroup(), as)
+	who, err := identityOf(stream.Context(), open)
+	if err != nil {
+		return s.status(err)
+	}
+	sub, err := s.events.Subscribe(stream.Context(), open.GetTopic(), open.GetGroup(), as, who)
 	if err != nil {
 		return s.status(err)
 	}
 	return s.status(subscriber.Serve(s.subscribers, stream, open, limit, sub))
+}
+
+// identityOf returns the member that opens a stream, with the events that it claims.
+func identityOf(ctx context.Context, open *almanacv1.SubscribeOpen) (who events.Identity, err error) {
+	who.Member = wire.Member{ID: open.GetMemberId(), Reconnects: open.GetReconnects()}
+	for _, e := range open.GetHeld() {
+		if who.ID == 0 || e.GetAttempt() == 0 {
+			return who, fault.New(fault.Invalid, "a held event needs its attempt number, and the stream a member_id")
+		}
+		who.Held = append(who.Held, wire.Claim{
+			Partition: base.Partition(e.GetPartition()), Position: apimsg.Position(e.GetPosition()),
+			Generation: e.GetGeneration(), Attempt: e.GetAttempt(),
+		})
+	}
+	who.Name, err = apimsg.MemberName(ctx, open.GetMember())
+	return who, err
 }
 
 // receiveOpen receives and validates the first message of a Subscribe stream. That message must set

@@ -15,12 +15,28 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
-// settlement is the JSON form of an ack for one delivery. If Error or DelayMS is set, it is a nack
-// instead.
+// settlement is the JSON form of the update of one delivery. Without an action, it is a nack if
+// Error or DelayMS is set, and an ack otherwise.
 type settlement struct {
 	ID      string  `json:"id"`
+	Action  *string `json:"action"`
 	Error   *string `json:"error"`
 	DelayMS *int64  `json:"delay_ms"`
+}
+
+func (s *settlement) update() *almanacv1.DeliveryUpdate {
+	u := &almanacv1.DeliveryUpdate{Id: s.ID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_ACK}
+	if s.Error != nil {
+		u.Action, u.Error = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, *s.Error
+	}
+	if s.DelayMS != nil {
+		u.Action, u.DurationMs = almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, *s.DelayMS
+	}
+	if s.Action != nil {
+		name := "DELIVERY_ACTION_" + strings.ToUpper(*s.Action)
+		u.Action = almanacv1.DeliveryAction(almanacv1.DeliveryAction_value[name])
+	}
+	return u
 }
 
 // ackItem is one value in the body of an ack request.
@@ -54,7 +70,7 @@ func (x *exchange) settle(topic, group string) error {
 	if err != nil {
 		return err
 	}
-	q := &almanacv1.SettleRequest{Topic: topic, Group: group}
+	q := &almanacv1.UpdateDeliveriesRequest{Topic: topic, Group: group}
 	var items []ackItem
 	for item := range parseAcks(body) {
 		if err := x.memory.Hold(ackItemBytes); err != nil {
@@ -62,15 +78,14 @@ func (x *exchange) settle(topic, group string) error {
 		}
 		items = append(items, item)
 		if item.err == nil {
-			q.Settlements = append(q.Settlements,
-				&almanacv1.Settlement{Id: item.ID, Error: item.Error, DelayMs: item.DelayMS})
+			q.Updates = append(q.Updates, item.update())
 		}
 	}
-	reply, err := x.call(almanacv1.Events_Settle_FullMethodName, copyRequest(q))
+	reply, err := x.call(almanacv1.Events_UpdateDeliveries_FullMethodName, copyRequest(q))
 	if err != nil {
 		return err
 	}
-	results := reply.(*almanacv1.SettleResponse).GetResults()
+	results := reply.(*almanacv1.UpdateDeliveriesResponse).GetResults()
 	var lines bytes.Buffer
 	status := http.StatusOK
 	for i, item := range items {

@@ -22,8 +22,8 @@ func eventsServer(o Options) (*Server, *falls) {
 func TestAcksAcceptAnyJSONLayout(t *testing.T) {
 	const ack, nack = `{"id":"x1"}`, `{"id":"x1","error":"no"}`
 	const prettyAck, prettyNack = "{\n  \"id\": \"x1\"\n}", "{\n  \"id\": \"x1\",\n  \"error\": \"no\"\n}"
-	want := &almanacv1.SettleRequest{Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{
-		{Id: "x1"}, {Id: "x1", Error: new("no")},
+	want := &almanacv1.UpdateDeliveriesRequest{Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{
+		{Id: "x1", Action: acks}, {Id: "x1", Action: nacks, Error: "no"},
 	}}
 	for body, lines := range map[string][2]int{
 		ack + nack:                                     {1, 1},

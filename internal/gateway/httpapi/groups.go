@@ -25,6 +25,10 @@ func (x *exchange) receive(topic, group string) error {
 			q.Max = uint32(n)
 			return err
 		},
+		"member": func(v string) error {
+			q.Member = v
+			return nil
+		},
 		"wait": func(v string) error {
 			ms, err := parseDelay(v)
 			q.WaitMs = &ms

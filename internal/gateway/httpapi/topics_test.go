@@ -20,7 +20,7 @@ type falls struct {
 	asked     *almanacv1.EventsReplayRequest
 	published *almanacv1.NewEvent
 	received  *almanacv1.ReceiveRequest
-	settled   *almanacv1.SettleRequest
+	settled   *almanacv1.UpdateDeliveriesRequest
 }
 
 func (f *falls) Replay(
@@ -141,11 +141,15 @@ func (f *falls) Receive(_ context.Context, r *almanacv1.ReceiveRequest) (*almana
 	}, nil
 }
 
-// Settle knows the delivery x1 alone.
-func (f *falls) Settle(_ context.Context, r *almanacv1.SettleRequest) (*almanacv1.SettleResponse, error) {
+const acks, nacks = almanacv1.DeliveryAction_DELIVERY_ACTION_ACK, almanacv1.DeliveryAction_DELIVERY_ACTION_NACK
+
+// UpdateDeliveries knows the delivery x1 alone.
+func (f *falls) UpdateDeliveries(
+	_ context.Context, r *almanacv1.UpdateDeliveriesRequest,
+) (*almanacv1.UpdateDeliveriesResponse, error) {
 	f.settled = r
-	out := &almanacv1.SettleResponse{}
-	for _, s := range r.Settlements {
+	out := &almanacv1.UpdateDeliveriesResponse{}
+	for _, s := range r.Updates {
 		one := &almanacv1.Settled{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DONE}
 		if s.Id != "x1" {
 			one = &almanacv1.Settled{
@@ -185,9 +189,9 @@ func TestGroups(t *testing.T) {
 			t.Errorf("line %d of the answer is not %s:\n%s", i, want, a.body)
 		}
 	}
-	want := &almanacv1.SettleRequest{
-		Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{
-			{Id: "x1"}, {Id: "x1", Error: new("no"), DelayMs: new(int64(5))}, {Id: "y"},
+	want := &almanacv1.UpdateDeliveriesRequest{
+		Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{
+			{Id: "x1", Action: acks}, {Id: "x1", Action: nacks, Error: "no", DurationMs: 5}, {Id: "y", Action: acks},
 		},
 	}
 	if !proto.Equal(f.settled, want) {

@@ -31,6 +31,7 @@ type job struct {
 
 // process pushes one event, and acks, nacks or snoozes it.
 func (s *sender) process(waits, requests context.Context, j *job) {
+	stopExtending := s.keepExtending(requests, j)
 	changed := s.targetChanged()
 	v := s.push(waits, requests, j)
 	d := &j.delivery
@@ -45,6 +46,7 @@ func (s *sender) process(waits, requests context.Context, j *job) {
 			failure.Kind, failure.DelayMS, v.rest = timeline.FailureUntaken, 0, 0
 		}
 	}
+	stopExtending()
 	newest := s.forget(j)
 	if v.rest == 0 {
 		s.release(j) // the next event need not wait for the ack to be committed

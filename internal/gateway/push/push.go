@@ -263,7 +263,8 @@ func (p *Pusher) join(ctx context.Context, a *assignment) (*events.Subscription,
 			return nil, err
 		}
 	}
-	return p.opts.Events.Join(ctx, a.topic, a.group, events.Scope{CallerTraces: true})
+	who := events.Identity{Name: fmt.Sprintf("push sender on node %d", p.opts.Events.Node())}
+	return p.opts.Events.Join(ctx, a.topic, a.group, events.Scope{Identity: who, CallerTraces: true})
 }
 
 // CheckURL returns an error if a URL is invalid, or if this node could never connect to it.

@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -18,7 +19,7 @@ const (
 	// maxInFlight limits the events that a sender holds, and so its requests.
 	maxInFlight = 16
 
-	// Every extendInterval, a sender moves the ack deadlines of its events to `extension` from now.
+	// Every extendInterval, a sender moves the ack deadline of an event to `extension` from now.
 	// The difference allows for several extensions to be lost.
 	extendInterval = 5 * time.Second
 	extension      = 30 * time.Second
@@ -28,9 +29,9 @@ const (
 type subscription interface {
 	Next(context.Context) ([]wire.Delivery, error)
 	Grant(n int)
-	SetDemand(n int)
+	Refuse()
 	Taken(n int)
-	Extend(p base.Partition, positions []base.Position, by time.Duration)
+	Extend(context.Context, []wire.Claim) ([]timeline.Outcome, error)
 	InFlight(context.Context, *wire.Delivery) (bool, error)
 	Reread(context.Context, *wire.Delivery) (*timeline.Event, error)
 	StartSpan(*wire.Delivery) trace.Span
@@ -87,17 +88,13 @@ func (s *sender) update(g catalogue.Group) {
 // flight finish, so that their events are not pushed again. Cancelling `requests` aborts those too.
 func (s *sender) run(running, requests context.Context) error {
 	holding, abandonAll := context.WithCancel(requests)
-	var jobs, keeper sync.WaitGroup
-	finished := make(chan struct{})
+	var jobs sync.WaitGroup
 	s.slots = make(chan struct{}, maxInFlight)
-	keeper.Go(func() { s.extendAll(finished) })
 	defer func() {
 		s.markStopped()
-		s.sub.SetDemand(0)
+		s.sub.Refuse()
 		abandonAll()
 		jobs.Wait()
-		close(finished)
-		keeper.Wait()
 	}()
 	for running.Err() == nil {
 		s.requestMore()
@@ -144,19 +141,16 @@ func (s *sender) requestMore() {
 func (s *sender) hold(j *job) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// A new leader delivers the unacked events again. Only the newest delivery continues.
+	// After a leader's crash, an event may be delivered again. Only the newest delivery continues.
 	if older := s.held[j.key]; older != nil {
 		older.abandon()
 	}
 	s.held[j.key], j.counted = j, j.weight
 	s.active, s.credit, s.bytes = s.active+1, s.credit-1, s.bytes+j.weight
 	s.largest = max(j.weight, s.largest-s.largest/8, 1)
-	if s.group.Policy.AckDeadlineMS < extension.Milliseconds() {
-		s.extend(j)
-	}
 }
 
-// forget stops extending a job's deadline, and reports whether it was the event's newest delivery.
+// forget reports whether a job that has ended was its event's newest delivery.
 func (s *sender) forget(j *job) (newest bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -185,26 +179,21 @@ func (s *sender) dropContents(j *job) {
 	s.requestMore()
 }
 
-func (s *sender) extend(j *job) {
-	s.sub.Extend(j.key.partition, []base.Position{j.key.position}, extension)
-}
-
-// extendAll periodically extends the ack deadlines of the sender's events.
-func (s *sender) extendAll(finished <-chan struct{}) {
-	ticker := time.NewTicker(extendInterval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-finished:
-			return
-		case <-ticker.C:
-			s.mu.Lock()
-			for _, j := range s.held {
-				s.extend(j)
+// keepExtending extends the ack deadline of a job until the returned function is called. If the
+// sender loses the event, the job stops waiting for its turn.
+func (s *sender) keepExtending(ctx context.Context, j *job) (stop func()) {
+	claim := events.ClaimOf(&j.delivery)
+	claim.ExtendMS = extension.Milliseconds()
+	ctx, cancel := context.WithCancel(ctx)
+	first := time.AfterFunc(min(time.Duration(j.delivery.DeadlineMS)*time.Millisecond/3, extendInterval), func() {
+		for ctx.Err() == nil {
+			if outcomes, err := s.sub.Extend(ctx, []wire.Claim{claim}); err == nil && outcomes[0] != timeline.Extended {
+				j.abandon()
 			}
-			s.mu.Unlock()
+			sleep(ctx, nil, extendInterval)
 		}
-	}
+	})
+	return func() { first.Stop(); cancel() }
 }
 
 func (s *sender) settings() catalogue.Group {

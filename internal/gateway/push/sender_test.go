@@ -105,6 +105,9 @@ func (r *rig) after(d time.Duration, f func()) {
 func (r *rig) Next(ctx context.Context) ([]wire.Delivery, error) {
 	select {
 	case d := <-r.arrived:
+		r.lock.Lock()
+		defer r.lock.Unlock()
+		d.DeadlineMS, r.deadline = 10_000, time.Now().Add(10*time.Second)
 		return []wire.Delivery{d}, nil
 	case <-ctx.Done():
 		return nil, ctx.Err()
@@ -144,15 +147,16 @@ func (r *rig) redeliver(f *timeline.Failure, delay time.Duration) {
 	})
 }
 
-func (*rig) SetDemand(int) {}
+func (*rig) Refuse() {}
 
 func (*rig) Taken(int) {}
 
-func (r *rig) Extend(_ base.Partition, _ []base.Position, by time.Duration) {
+func (r *rig) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {
 	r.lock.Lock()
 	defer r.lock.Unlock()
 	r.missed = r.missed || !r.deadline.IsZero() && time.Now().After(r.deadline)
-	r.deadline = time.Now().Add(by)
+	r.deadline = time.Now().Add(time.Duration(claims[0].ExtendMS) * time.Millisecond)
+	return []timeline.Outcome{timeline.Extended}, nil
 }
 
 func (r *rig) InFlight(context.Context, *wire.Delivery) (bool, error) {

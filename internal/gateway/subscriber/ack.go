@@ -2,6 +2,7 @@ package subscriber
 
 import (
 	"context"
+	"slices"
 	"sync"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -9,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/coalesce"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -34,14 +36,17 @@ type acker struct {
 	closed  bool      // acker.finish has been called
 }
 
-// ack is an ack or a nack from the client.
+// ack is an ack, a nack or an extension from the client.
 type ack struct {
-	id    uint64
-	batch timeline.SettleBatch
-	upTo  bool // the ack is cumulative: the client sent only the last position (up_to)
+	id     uint64
+	batch  timeline.SettleBatch
+	upTo   bool         // the ack is cumulative: the client sent only the last position (up_to)
+	extend []wire.Claim // set for an extension, whose batch is empty
 }
 
-func (a ack) weight() int { return max(1, a.batch.Len()) }
+func (a ack) weight() int { return max(1, a.batch.Len(), len(a.extend)) }
+
+func (a ack) wantsResponse() bool { return a.id != 0 || len(a.extend) == 0 }
 
 func newAcker(ctx context.Context, to *subscriber) *acker {
 	a := &acker{ctx: ctx, subscriber: to}
@@ -89,6 +94,7 @@ func (a *acker) ack(m *almanacv1.Ack) error {
 // nack queues a nack from the client. The response is sent to the client later. nack returns an
 // error if the stream is broken.
 func (a *acker) nack(m *almanacv1.Nack) error {
+	m.Snooze = m.Snooze && a.subscriber.keepsEvents()
 	failures, err := apimsg.Failures(m)
 	if err != nil {
 		return a.reject(m.GetAckId(), err)
@@ -96,6 +102,20 @@ func (a *acker) nack(m *almanacv1.Nack) error {
 	a.subscriber.unacked.remove(m.GetPartition(), apimsg.Positions(m.GetPositions()))
 	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}},
 		m.GetPartition())
+}
+
+// extend queues an extension of ack deadlines. An invalid one ends the stream, unless the client
+// has asked for a response.
+func (a *acker) extend(m *almanacv1.SubscribeExtend) error {
+	claims, err := apimsg.Extensions(m, a.subscriber.MaxCredits)
+	nothing := len(claims) == 0 || m.GetPartition() >= a.subscriber.sub.Topic().Partitions
+	switch {
+	case m.GetAckId() == 0 && nothing:
+		return err
+	case err != nil:
+		return a.reject(m.GetAckId(), err)
+	}
+	return a.add(ack{id: m.GetAckId(), extend: claims}, m.GetPartition())
 }
 
 // add fills in the partition and consumer group of an ack or nack. It then queues the ack or nack
@@ -110,7 +130,9 @@ func (a *acker) add(one ack, partition uint32) error {
 	one.batch.Group = a.subscriber.sub.Group().ID
 	where, err := a.subscriber.Events.RangeOf(a.ctx, one.batch.Partition)
 	if err != nil {
-		a.restoreUnsettled(&one, nil)
+		if a.restoreUnsettled(&one, nil); !one.wantsResponse() {
+			return nil
+		}
 		return a.reject(one.id, err)
 	}
 	a.mu.Lock()
@@ -144,13 +166,20 @@ func (a *acker) reject(id uint64, err error) error {
 // commit proposes the queued acks of a range until its queue is empty.
 func (a *acker) commit(where base.RangeID) {
 	for batch := a.acks.Take(where); batch != nil; batch = a.acks.Take(where) {
-		results, events := a.propose(batch), 0
-		for i := range batch {
-			events += batch[i].weight()
-		}
+		var extensions []ack
+		events := 0
+		batch = slices.DeleteFunc(batch, func(one ack) bool {
+			if events += one.weight(); len(one.extend) > 0 {
+				extensions = append(extensions, one)
+			}
+			return len(one.extend) > 0
+		})
+		results := append(a.proposeExtensions(extensions), a.propose(batch)...)
 		// Ignore a send error, and continue to commit the queued acks. The goroutine that reads
 		// from the stream will notice that it is broken.
-		_ = a.respond(results)
+		if len(results) > 0 {
+			_ = a.respond(results)
+		}
 		a.mu.Lock()
 		a.pending -= events
 		a.changed.Broadcast()
@@ -194,6 +223,30 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 			results[i].Outcomes = ackOutcomes(outcomes[:n])
 			a.restoreUnsettled(&batch[i], outcomes[:n])
 			outcomes = outcomes[n:]
+		}
+	}
+	return results
+}
+
+// proposeExtensions commits extensions, and returns the results that the client has asked for.
+func (a *acker) proposeExtensions(list []ack) (results []*almanacv1.AckResult) {
+	if len(list) == 0 {
+		return nil
+	}
+	var claims []wire.Claim
+	for i := range list {
+		claims = append(claims, list[i].extend...)
+	}
+	outcomes, err := a.subscriber.sub.Extend(a.ctx, claims)
+	for _, one := range list {
+		result := &almanacv1.AckResult{AckId: one.id}
+		if err != nil {
+			result.Error = a.subscriber.Message(err)
+		} else {
+			result.Outcomes, outcomes = ackOutcomes(outcomes[:len(one.extend)]), outcomes[len(one.extend):]
+		}
+		if one.wantsResponse() {
+			results = append(results, result)
 		}
 	}
 	return results

@@ -16,6 +16,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -72,9 +73,6 @@ type Subscription interface {
 	Group() catalogue.Group
 	// Grant allows Next to return n more deliveries.
 	Grant(n int)
-	// SetDemand sets the number of further deliveries that Next may return. Unlike Grant, it
-	// replaces the previous allowance. It is meant for clients that poll for each batch.
-	SetDemand(n int)
 	// Next waits for at least one delivery, and returns as many deliveries as the credits allow. It
 	// returns an empty batch to signal that the result of the Pause method has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
@@ -89,8 +87,15 @@ type Subscription interface {
 	// report its progress. The ack deadline of a delivery then starts as soon as Next returns the
 	// delivery.
 	AssumeTaken()
-	// Extend extends the ack deadlines of deliveries in one partition.
-	Extend(p base.Partition, positions []base.Position, by time.Duration)
+	// Extend moves the ack deadlines of deliveries from one range, and returns an outcome for each.
+	Extend(ctx context.Context, claims []wire.Claim) ([]timeline.Outcome, error)
+	// Member returns the member as leaders know it. Its ID is 0 unless the cluster keeps events.
+	Member() wire.Member
+	// Poll is used instead of Grant, Next and Taken if the member polls.
+	Poll(ctx context.Context, p events.Poll) ([]wire.Delivery, error)
+	// Detach is like Close, but leaves the deliveries to a member that can continue without this
+	// subscription.
+	Detach()
 	// Close immediately returns all unacked deliveries to the group. A delivery that never reached
 	// the client's application does not count as a delivery attempt.
 	Close()
@@ -137,6 +142,7 @@ func (c *subscriber) run(credits uint32) error {
 			Partitions:   topic.Partitions,
 			AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
 			GroupId:      uint64(c.sub.Group().ID),
+			KeepsEvents:  c.keepsEvents(),
 		},
 	}})
 	var received error // why the receive loop ended; io.EOF if the client half-closed the stream
@@ -157,7 +163,11 @@ func (c *subscriber) run(credits uint32) error {
 	if !left && c.stream.Context().Err() != nil {
 		c.markFirstUnackedTaken()
 	}
-	c.sub.Close()
+	if !left && c.Stopping.Err() != nil {
+		c.sub.Detach()
+	} else {
+		c.sub.Close()
+	}
 	if left {
 		return nil
 	}
@@ -194,7 +204,7 @@ func (c *subscriber) receive() error {
 				}
 			}
 		case *almanacv1.SubscribeRequest_Extend:
-			if err := c.extend(r.Extend); err != nil {
+			if err := c.acks.extend(r.Extend); err != nil {
 				return err
 			}
 		default:
@@ -206,19 +216,7 @@ func (c *subscriber) receive() error {
 	}
 }
 
-// extend validates a request to extend ack deadlines, and forwards it to the subscription.
-func (c *subscriber) extend(m *almanacv1.SubscribeExtend) error {
-	const day = 24 * 3600 * 1000
-	if m.GetByMs() <= 0 || m.GetByMs() > day || len(m.GetPositions()) > c.MaxCredits {
-		return fault.New(fault.Invalid,
-			"cannot extend %d ack deadlines by %d ms: the number of events or the duration is out of range",
-			len(m.GetPositions()), m.GetByMs()).
-			WithRemedy("extend at most %d events at once, by 1 ms to 24 h", c.MaxCredits)
-	}
-	c.sub.Extend(base.Partition(m.GetPartition()), apimsg.Positions(m.GetPositions()),
-		time.Duration(m.GetByMs())*time.Millisecond)
-	return nil
-}
+func (c *subscriber) keepsEvents() bool { return c.sub.Member().ID != 0 }
 
 // grant records that the client has granted n more credits. The subscription holds at most
 // MaxCredits at a time, so grant keeps any excess for later.

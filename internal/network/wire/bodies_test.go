@@ -47,7 +47,7 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"RangesEnded":       bodies[RangesEnded](),
 		"SnapshotFile":      bodies[SnapshotFile](),
 		"SnapshotRequest":   bodies[SnapshotRequest](),
-		"SessionOpen":       bodies[SessionOpen](),
+		"Extended":          bodies[Extended](),
 		"SessionOpened":     bodies[SessionOpened](),
 		"DeliveryStatuses":  bodies[DeliveryStatuses](),
 		"SessionClose":      bodies[SessionClose](),
@@ -87,6 +87,14 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"KeyLeases":         bodies[KeyLeases](),
 		"PlacementReply":    placementReplies,
 		"PlacementRequest":  placementGen,
+		"SessionOpen": bodies[SessionOpen]().Filter(func(p payload) bool {
+			x := p.(*SessionOpen)
+			if x.Member.ID == 0 {
+				x.Member, x.Claims, x.Takers = Member{}, nil, nil
+			}
+			return true
+		}),
+		"Extend": bodies[Extend]().Filter(func(p payload) bool { return len(p.(*Extend).Claims) > 0 }),
 		"SessionEnd": rapid.Custom(func(t *rapid.T) payload {
 			return &SessionEnd{Fault: faultGen.Draw(t, "fault")}
 		}),

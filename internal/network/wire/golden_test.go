@@ -26,7 +26,8 @@ var level4 = []string{
 // level5 are the fields that feature level 5 added.
 var level5 = []string{
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
-	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS",
+	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
+	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep",
 }
 
 // The encoding of messages is the same in all releases that use the same version of the peer
@@ -59,6 +60,8 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	}
 	open := new(SessionOpen)
 	fuzztest.Fill(open)
+	encodings["SessionOpen.Member"] = open.Append(nil)
+	open.Member = Member{}
 	open.Window, open.Ranges, open.Sent = 0, 0, 0
 	encodings["SessionOpen.NoWindow"] = open.Append(nil)
 	encodings["SessionOpened.NoWindow"] = (&SessionOpened{Next: 2, Pause: 3}).Append(nil)
@@ -76,6 +79,8 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"Replica.Restoring":          &Heartbeat{Replicas: []allocator.Replica{{Restoring: true}}},
 		"EventRead.NextSeqs":         &EventRead{NextSeqs: true},
 		"EventReadReply.NextSeqs":    &EventReadReply{NextSeqs: []uint64{0, 300}},
+		"SessionOpened.Recorded":     &SessionOpened{Next: 2, Recorded: 1},
+		"SessionClose.Keep":          &SessionClose{Session: 2, Keep: true},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {
 		encodings[name] = encode(levels[0], b)

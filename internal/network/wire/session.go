@@ -37,6 +37,12 @@ type SessionOpen struct {
 	Ranges uint32
 	// Sent is the number of deliveries that the client has been sent from all those ranges.
 	Sent uint64
+	// The remaining fields are sent only with a Member.ID.
+	Member Member
+	// Claims are the deliveries from the member's earlier sessions that may not be recorded as
+	// taken. They become the first deliveries of this session. A refresh has none.
+	Claims []Claim
+	Takers []Taker // covers the deliveries by which Taken has grown
 }
 
 // Extension extends the ack deadline of a delivery.
@@ -62,12 +68,16 @@ func (x *SessionOpen) Append(b []byte) []byte {
 		return binary.AppendVarint(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Position),
 			e.ByMS)
 	})
-	windowed := x.Window > 0 || x.Ranges > 0 || x.Sent > 0
+	windowed := x.Window > 0 || x.Ranges > 0 || x.Sent > 0 || x.Member.ID != 0
 	if x.Heartbeat > 0 || windowed {
 		b = binary.AppendUvarint(b, x.Heartbeat)
 	}
 	if windowed {
 		b = codec.AppendNumbers(b, uint64(x.Window), uint64(x.Ranges), x.Sent)
+	}
+	if x.Member.ID != 0 {
+		b = codec.AppendList(appendClaims(appendMember(b, x.Member), x.Claims), x.Takers,
+			func(b []byte, t *Taker) []byte { return codec.AppendBytes(binary.AppendUvarint(b, t.Below), t.Name) })
 	}
 	return b
 }
@@ -102,6 +112,11 @@ func (x *SessionOpen) Decode(b []byte) error {
 			x.Window, x.Ranges, x.Sent = d.Uint32(), d.Uint32(), d.Uvarint()
 			last = uint64(x.Window|x.Ranges) | x.Sent
 		}
+		if d.Len() > 0 {
+			x.Member, x.Claims = decodeMember(&d), decodeClaims(&d)
+			x.Takers = codec.List(&d, 2, func(d *codec.Reader, t *Taker) { t.Below, t.Name = d.Uvarint(), d.Text() })
+			last = x.Member.ID
+		}
 		if last == 0 {
 			d.Fail("the last of the optional fields must not be 0")
 		}
@@ -124,6 +139,9 @@ type SessionOpened struct {
 	Pause Pause  // set if at least one of the session's partitions has paused the delivery of new events
 	// Answers counts the acks and nacks of the session's deliveries, if the session has a window.
 	Answers uint64
+	// Recorded is set if the session has a Member.ID. The deliveries numbered below it need no
+	// claim.
+	Recorded uint64
 }
 
 // Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
@@ -151,8 +169,11 @@ func (p Pause) String() string {
 // Append implements Body.
 func (x *SessionOpened) Append(b []byte) []byte {
 	b = append(binary.AppendUvarint(b, x.Next), byte(x.Pause))
-	if x.Answers > 0 {
+	if x.Answers > 0 || x.Recorded > 0 {
 		b = binary.AppendUvarint(b, x.Answers)
+	}
+	if x.Recorded > 0 {
+		b = binary.AppendUvarint(b, x.Recorded)
 	}
 	return b
 }
@@ -162,8 +183,13 @@ func (x *SessionOpened) Decode(b []byte) error {
 	d := codec.NewReader(b)
 	x.Next, x.Pause = d.Uvarint(), Pause(d.Byte())
 	if d.Len() > 0 {
-		if x.Answers = d.Uvarint(); x.Answers == 0 {
-			d.Fail("the optional field must not be 0")
+		last := d.Uvarint()
+		if x.Answers = last; d.Len() > 0 {
+			last = d.Uvarint()
+			x.Recorded = last
+		}
+		if last == 0 {
+			d.Fail("the last of the optional fields must not be 0")
 		}
 	}
 	return d.End("SessionOpened")
@@ -223,6 +249,9 @@ type SessionClose struct {
 	// Taken tells which deliveries the application has received: exactly those numbered below
 	// Taken. The special value AllTaken means that it may have received all of them.
 	Taken uint64
+	// Keep is set if the member keeps its events, because it will open another session. The field
+	// requires feature level command.AssignLevel.
+	Keep bool
 }
 
 // AllTaken is a special value of SessionClose.Taken. It means that the application may have
@@ -233,8 +262,11 @@ const AllTaken = math.MaxUint64
 // Append implements Body.
 func (x *SessionClose) Append(b []byte) []byte {
 	b = codec.AppendBool(appendNumbers(binary.AppendUvarint(b, x.Session), x.Returned), x.Left)
-	if x.Taken != AllTaken {
+	if x.Taken != AllTaken || x.Keep {
 		b = binary.AppendUvarint(b, x.Taken)
+	}
+	if x.Keep {
+		b = codec.AppendBool(b, true)
 	}
 	return b
 }
@@ -245,8 +277,14 @@ func (x *SessionClose) Decode(b []byte) error {
 	x.Session = d.Uvarint()
 	x.Returned, x.Left, x.Taken = decodeNumbers(&d), d.Bool(), AllTaken
 	if d.Len() > 0 {
-		if x.Taken = d.Uvarint(); x.Taken == AllTaken {
-			d.Fail("the optional field Taken must be omitted when its value is AllTaken")
+		x.Taken = d.Uvarint()
+		last := x.Taken != AllTaken
+		if d.Len() > 0 {
+			last = d.Bool()
+			x.Keep = last
+		}
+		if !last {
+			d.Fail("the last of the optional fields must not have its default value")
 		}
 	}
 	return d.End("SessionClose")

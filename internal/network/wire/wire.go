@@ -110,6 +110,11 @@ const (
 
 	MethodVerify Method = 52 // body: Verify; reply: Verification
 	MethodJobs   Method = 53 // body: JobsRequest, sent to the leader; reply: Jobs
+
+	MethodExtend Method = 54 // body: Extend, sent to the leader; reply: Extended
+	// MethodYield has no body, and is sent to the head of a chain that is about to be replaced. The
+	// empty reply comes once the head has recorded all deliveries.
+	MethodYield Method = 55
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

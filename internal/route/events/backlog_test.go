@@ -56,7 +56,7 @@ func TestBacklogs(t *testing.T) {
 			}
 		}
 		for _, name := range []string{"busy", "idle"} {
-			sub, err := m.events.Subscribe(t.Context(), "t", name, earliest)
+			sub, err := m.events.Subscribe(t.Context(), "t", name, earliest, anyone)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -45,10 +45,10 @@ func (m *member) publish(ctx context.Context, topic, payload string) error {
 func (m *member) read(t *testing.T, topic string) map[string]bool {
 	t.Helper()
 	group := fmt.Sprintf("reader %d", time.Now().UnixNano())
-	sub, err := m.events.Subscribe(t.Context(), topic, group, earliest)
+	sub, err := m.events.Subscribe(t.Context(), topic, group, earliest, anyone)
 	for n := 0; fault.KindOf(err) == fault.Busy && n < 100; n++ {
 		<-time.After(50 * time.Millisecond)
-		sub, err = m.events.Subscribe(t.Context(), topic, group, earliest)
+		sub, err = m.events.Subscribe(t.Context(), topic, group, earliest, anyone)
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -111,7 +111,7 @@ func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 			}
 		},
 		"subscribe": func(t *testing.T, m *member, now base.TopicID) {
-			sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest)
+			sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 			if err != nil || sub.Topic().ID != now {
 				t.Fatal(sub, err)
 			}
@@ -126,7 +126,7 @@ func TestDeletedTopicIsForgottenEverywhere(t *testing.T) {
 				if err := two.publish(t.Context(), "t", "old"); err != nil {
 					t.Fatal(err)
 				}
-				old, err := w.at(3).events.Subscribe(t.Context(), "t", "g", earliest)
+				old, err := w.at(3).events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -171,7 +171,7 @@ func TestDeletedTopicIsGoneEverywhere(t *testing.T) {
 			wants("publish", two.publish(t.Context(), "t", "late"))
 			_, err := two.events.Topic(t.Context(), "t")
 			wants("describe", err)
-			_, err = two.events.Subscribe(t.Context(), "t", "g", earliest)
+			_, err = two.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 			wants("subscribe", err)
 			wants("delete", two.events.DeleteTopic(t.Context(), "t"))
 			if list, err := two.events.Topics(t.Context()); err != nil || len(list) != 0 {
@@ -343,3 +343,6 @@ func TestRouterFailsOverFromFrozenRangeLeader(t *testing.T) {
 		}
 	})
 }
+
+// anyone is a member that has no name, and never reconnects.
+var anyone events.Identity

@@ -24,7 +24,7 @@ func TestRedriveAndPurgeIgnoreLaterDeadLetters(t *testing.T) {
 		w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1})
 		m := w.at(2)
 		groups, letters := events.Groups{Gateway: m.events}, &events.DeadLetterSelection{Topic: "t", Group: "g"}
-		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest)
+		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 		if err != nil {
 			t.Fatal(err)
 		}

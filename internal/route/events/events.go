@@ -58,3 +58,6 @@ func New(o Options) *Gateway {
 	g.topics.byName = make(map[string]cachedTopic)
 	return g
 }
+
+// Node returns the ID of the gateway's node.
+func (g *Gateway) Node() base.NodeID { return g.store.Node() }

@@ -227,7 +227,9 @@ type faces struct {
 	w *flowWorld
 }
 
-func (f faces) Subscribe(context.Context, string, string, events.NewGroup) (subscriber.Subscription, error) {
+func (f faces) Subscribe(
+	context.Context, string, string, events.NewGroup, events.Identity,
+) (subscriber.Subscription, error) {
 	return f.w.events.JoinRanges(flowTopic, theGroup, f.w.ranges, flowPartitions), nil
 }
 

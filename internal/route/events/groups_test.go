@@ -78,10 +78,10 @@ func TestGroupLifecycle(t *testing.T) {
 			t.Fatalf("made again: %v", err)
 		}
 		other := events.NewGroup{Start: as.Start, Policy: timeline.Policy{MaxAttempts: 3}}
-		if _, err := m.events.Subscribe(t.Context(), "t", "g", other); fault.KindOf(err) != fault.Invalid {
+		if _, err := m.events.Subscribe(t.Context(), "t", "g", other, anyone); fault.KindOf(err) != fault.Invalid {
 			t.Fatalf("joined with another policy: %v", err)
 		}
-		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest)
+		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 		must(err)
 		defer sub.Close()
 
@@ -179,7 +179,7 @@ func TestGroupLifecycle(t *testing.T) {
 		if _, err := sub.Next(ctx); fault.KindOf(err) != fault.NotFound {
 			t.Fatalf("a member of the deleted group hears %v", err)
 		}
-		anew, err := m.events.Subscribe(t.Context(), "t", "g", earliest)
+		anew, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 		must(err)
 		defer anew.Close()
 		if anew.Group().ID == group.ID {

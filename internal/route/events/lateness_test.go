@@ -42,7 +42,7 @@ func TestE2SlowSyncsDelayEventsOnce(t *testing.T) {
 		w.well()
 		m := w.at(1)
 		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
-		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest)
+		sub, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -45,7 +45,7 @@ func TestRetentionSparesEventsOfGroupThatLostItsCursor(t *testing.T) {
 				t.Fatal(err)
 			}
 			<-time.After(2 * time.Minute)
-			sub, err := m.events.Subscribe(t.Context(), "t", "g", events.NewGroup{})
+			sub, err := m.events.Subscribe(t.Context(), "t", "g", events.NewGroup{}, anyone)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -3,9 +3,11 @@ package events
 import (
 	"context"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -30,6 +32,8 @@ type rangeSubscription struct {
 	unusedCredit int         // credits granted to the range and not used yet
 	held         int         // number of deliveries in sub.queue that came from this range
 	memory       memoryState // whether there is memory to buffer deliveries
+	unrecorded   []passedDelivery // the deliveries that a new session must claim, oldest first
+	lastTurn     uint64           // sub.passed after this range's latest delivery
 	sessionState
 }
 
@@ -50,9 +54,16 @@ type sessionState struct {
 	over            bool             // the session must be closed
 	granted         uint64           // total credits granted since the session was opened
 	sentCredit      uint64           // the credit total that was last sent to the leader
+	confirmedCredit uint64           // the credit total that the leader has confirmed
+	grantedAt       clock.Mono       // when it did
 	received        uint64           // sequence number of the next delivery expected from the leader
 	passed          uint64           // deliveries numbered below this value have been sent to the client
 	taken           uint64           // the application has received all deliveries numbered below this value
+	firstUntaken    int              // index in rangeSubscription.unrecorded up to which `taken` is computed
+	sentTaken       uint64           // the value of SessionOpen.Taken that was last sent to the leader
+	confirmedTaken  uint64           // the value that the leader has confirmed
+	takenUnreported bool             // the application's progress alone calls for a refresh
+	claims          []wire.Claim     // to send with the message that opens the session
 	answers         uint64           // the part of sub.heartbeat that this session's acks and nacks have added
 	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
 	returnsInFlight []wire.Numbers   // returned deliveries that the leader has not confirmed yet
@@ -179,7 +190,11 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 		l.missed(first + uint64(len(deliveries)))
 	}
 	if s.credit == 0 {
-		time.AfterFunc(prefetchHold, s.giveBack)
+		hold := prefetchHold
+		if s.identity.Polls { // once the polls have stopped, other nodes' clients must not wait
+			hold -= min(now.Sub(s.idleSince), hold)
+		}
+		time.AfterFunc(hold, s.giveBack)
 	}
 	s.poke()
 }
@@ -260,9 +275,11 @@ func (l *rangeSubscription) splitOff(own base.Span) {
 		rest := &rangeSubscription{
 			sub: l.sub, partitions: l.partitions[i:], wake: make(chan struct{}, 1), unusedCredit: 1,
 		}
-		l.partitions = l.partitions[:i]
 		l.sub.mu.Lock()
 		defer l.sub.mu.Unlock()
+		l.partitions = l.partitions[:i]
+		rest.unrecorded = slices.DeleteFunc(slices.Clone(l.unrecorded), inPartitions(l.partitions))
+		l.unrecorded = slices.DeleteFunc(l.unrecorded, inPartitions(rest.partitions))
 		l.sub.startRange(rest)
 		return
 	}
@@ -339,7 +356,11 @@ func (l *rangeSubscription) begin(sink *sessionSink, id uint64) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
 	sink.id = id
-	l.sessionState = sessionState{id: id, granted: uint64(max(l.unusedCredit, 0))}
+	claims := l.renumber()
+	n := uint64(len(claims))
+	l.sessionState = sessionState{
+		id: id, claims: claims, received: n, passed: n, sentCredit: n, granted: n + uint64(max(l.unusedCredit, 0)),
+	}
 }
 
 // end discards the session and its queued deliveries, and returns the close message for the leader.
@@ -360,7 +381,10 @@ func (l *rangeSubscription) end() wire.SessionClose {
 	}
 	clear(s.queue[len(keep):])
 	s.queue = keep
-	m := wire.SessionClose{Session: l.id, Returned: append(l.returnsInFlight, l.returned...), Taken: l.taken}
+	m := wire.SessionClose{
+		Session: l.id, Returned: append(l.returnsInFlight, l.returned...), Taken: l.updateTaken(),
+		Keep: !s.released && s.gateway.KeepsEvents(),
+	}
 	m.Returned = append(m.Returned, wire.Numbers{From: l.received, To: math.MaxUint64})
 	if s.gateway.store.Level() < command.TakenLevel {
 		m.Taken = wire.AllTaken
@@ -382,7 +406,7 @@ func (l *rangeSubscription) probeMemory() {
 func (l *rangeSubscription) pendingWork() (over, needsRefresh bool) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0
+	return l.over, l.allowed() > l.sentCredit || len(l.returned) > 0 || len(l.extended) > 0 || l.takenUnreported
 }
 
 // sendRefresh sends the leader a message that opens or refreshes the session. The message contains:
@@ -396,32 +420,32 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	l.sentCredit = l.allowed()
 	l.returnsInFlight = append(l.returnsInFlight, l.returned...)
 	l.returned = nil
-	id := l.id
+	l.sentTaken, l.takenUnreported = l.deadlinesStarted(), false
 	m := wire.SessionOpen{
-		Session: id, Topic: l.sub.topic.ID, Partitions: l.partitions, Group: l.sub.group.ID,
-		Granted: l.sentCredit, Refresh: l.confirmed, Taken: l.taken, Returned: l.returnsInFlight,
-		Extended: l.extended,
+		Session: l.id, Topic: l.sub.topic.ID, Partitions: l.partitions, Group: l.sub.group.ID,
+		Granted: l.sentCredit, Refresh: l.confirmed, Taken: l.sentTaken, Returned: l.returnsInFlight,
+		Extended: l.extended, Member: l.sub.Member(),
+	}
+	if m.Member.ID != 0 {
+		m.Claims, m.Takers = l.claims, l.takers(l.confirmedTaken, m.Taken)
 	}
 	if l.sub.window > 0 {
 		m.Window = uint32(max(1, l.sub.window/len(l.sub.ranges)))
 		m.Ranges, m.Sent = uint32(len(l.sub.ranges)), l.sub.sent
 	}
-	if l.sub.assumeTaken {
-		m.Taken = l.passed
-	}
 	if l.sub.gateway.store.Level() >= command.TakenLevel {
 		m.Heartbeat = l.sub.heartbeat
 	}
-	l.extended = nil
+	l.extended, l.claims = nil, nil
 	body := m.Append(nil)
 	l.sub.mu.Unlock()
 	l.sub.gateway.peers.Call(l.leader, wire.MethodSessionOpen, l.at, body, timeout, func(b []byte, err error) {
-		var m wire.SessionOpened
+		var response wire.SessionOpened
 		if err == nil {
-			err = m.Decode(b)
+			err = response.Decode(b)
 		}
 		if err == nil {
-			l.handleOpened(id, &m)
+			l.handleOpened(&m, &response)
 		}
 		done(err)
 	})
@@ -430,11 +454,19 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 // handleOpened processes the leader's response to sendRefresh, which confirms the session. The
 // response holds the sequence number of the next delivery. If deliveries are paused, it also says
 // why.
-func (l *rangeSubscription) handleOpened(session uint64, m *wire.SessionOpened) {
+func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.SessionOpened) {
 	l.sub.mu.Lock()
 	defer l.sub.mu.Unlock()
-	if l.id == session {
-		l.confirmed, l.returnsInFlight = true, nil
+	if l.id == request.Session {
+		l.confirmed, l.returnsInFlight, l.confirmedTaken = true, nil, request.Taken
+		if request.Granted > l.confirmedCredit {
+			l.confirmedCredit, l.grantedAt = request.Granted, l.sub.gateway.store.Clock().Mono()
+		}
+		if request.Member.ID == 0 {
+			l.forgetRecorded(request.Taken)
+		} else {
+			l.forgetRecorded(m.Recorded)
+		}
 		l.missed(m.Next)
 		if m.Answers > l.answers && len(l.sub.ranges) > 1 { // the other ranges learn of the progress
 			l.sub.heartbeat, l.answers = l.sub.heartbeat+m.Answers-l.answers, m.Answers

@@ -116,7 +116,7 @@ func TestReplayIntoAGroup(t *testing.T) {
 		if err := failed(m.events.Publish(t.Context(), events.Batch{Topic: "t", Events: batch})); err != nil {
 			t.Fatal(err)
 		}
-		sub, err := m.events.Subscribe(t.Context(), "t", "g", as)
+		sub, err := m.events.Subscribe(t.Context(), "t", "g", as, anyone)
 		if err != nil {
 			t.Fatal(err)
 		}

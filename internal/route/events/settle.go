@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -46,6 +47,9 @@ func (g *Gateway) settle(
 	// Propose such a command on its own, so that other callers' acks do not have to wait for the
 	// oracle.
 	if h := command.SettleHeader(body); h.Timed {
+		if err := g.router.AwaitLevel(ctx, h.Kind.Level(0), "snoozing and releasing events"); err != nil {
+			return nil, err
+		}
 		res, err := g.router.Propose(ctx, span, h, body)
 		if err == nil {
 			err = locked(res.Outcomes)
@@ -58,6 +62,25 @@ func (g *Gateway) settle(
 	p.Task, p.Span, p.Writes, p.Idempotent = p, span, true, true
 	err := g.router.Do(ctx, &p.Request)
 	return p.outcomes, err
+}
+
+// Extend moves ack deadlines, and returns the outcome of each claim, in order. Like the batches of
+// Settle, the claims should belong to one range.
+func (g *Gateway) Extend(ctx context.Context, x *wire.Extend) ([]timeline.Outcome, error) {
+	if err := g.router.AwaitLevel(ctx, command.AssignLevel, "extending the deadlines of polled events"); err != nil {
+		return nil, err
+	}
+	outcomes, err := g.router.Extend(ctx, x)
+	if fault.KindOf(err) != fault.WrongRange || len(x.Claims) == 1 {
+		return outcomes, err
+	}
+	first, second := *x, *x
+	first.Claims, second.Claims = x.Claims[:len(x.Claims)/2], x.Claims[len(x.Claims)/2:]
+	if outcomes, err = g.Extend(ctx, &first); err != nil {
+		return nil, err
+	}
+	rest, err := g.Extend(ctx, &second)
+	return append(outcomes, rest...), err
 }
 
 // ackPart holds the acks of one Settle call. The acks of several calls are combined into one

@@ -167,7 +167,7 @@ func TestStaleRouteIsRetriedWithoutError(t *testing.T) {
 			return err
 		},
 		"subscription": func(ctx context.Context, m *member, _ base.TopicID, name string) error {
-			sub, err := m.events.Subscribe(ctx, "t", name, earliest)
+			sub, err := m.events.Subscribe(ctx, "t", name, earliest, anyone)
 			if err != nil {
 				return err
 			}

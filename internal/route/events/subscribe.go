@@ -19,13 +19,15 @@ import (
 // session with the leader of each of the topic's ranges, and reopens a session when its leader
 // changes. It is safe for concurrent use.
 type Subscription struct {
-	gateway *Gateway
-	topic   catalogue.Topic
-	group   catalogue.Group
-	window  int             // see Scope.Window
-	running context.Context // context of the rangeSubscription goroutines
-	cancel  context.CancelFunc
-	done    sync.WaitGroup // waits for the rangeSubscription goroutines to exit
+	gateway  *Gateway
+	topic    catalogue.Topic
+	group    catalogue.Group
+	identity Identity
+	returns  bool            // the client chose the member's ID, so it can claim its events through another node
+	window   int             // see Scope.Window
+	running  context.Context // context of the rangeSubscription goroutines
+	cancel   context.CancelFunc
+	done     sync.WaitGroup // waits for the rangeSubscription goroutines to exit
 
 	callerTraces bool // see Scope.CallerTraces
 
@@ -41,7 +43,10 @@ type Subscription struct {
 	// had no credit.
 	starved     int
 	queue       []queued      // received from a leader, not yet passed to the client
-	passed      []run         // sent to the client, but its application has not started to process them
+	passed      uint64        // number of deliveries sent to the client
+	taken       uint64        // how many of those its application has started to process
+	reportDue   bool          // a timer will make the ranges report what has been taken
+	released    bool          // the member has left, so its events return to the group
 	sending     int           // bytes reserved for the deliveries that Next last returned
 	average     int           // moving average of the size of a delivery, in bytes
 	err         error         // set once the subscription has ended
@@ -50,6 +55,10 @@ type Subscription struct {
 	heartbeat   uint64        // increases when the application starts on an event or extends a deadline
 	sent        uint64        // deliveries sent to the client of a subscription with a window
 	changed     chan struct{} // wakes up Next; capacity 1
+
+	// These fields are used only if the member polls.
+	idleSince       clock.Mono // when the last poll ended
+	surplusReturned bool       // deliveries went back to the group since the last poll took any
 }
 
 // queued is a delivery that is waiting to be passed to the client. It always belongs to the session
@@ -60,13 +69,6 @@ type queued struct {
 	delivery wire.Delivery
 	bytes    int // memory reserved for the delivery
 	at       clock.Mono
-}
-
-// run is a sequence of deliveries that belong to one session and have consecutive numbers.
-type run struct {
-	from    *rangeSubscription
-	session uint64
-	numbers wire.Numbers
 }
 
 const (
@@ -89,13 +91,15 @@ const (
 // Subscribe joins a consumer group of a topic. If the group does not exist, Subscribe creates it
 // with the settings in the argument `as`. If the group exists, its policy must match all non-zero
 // fields of `as.Policy`.
-func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGroup) (*Subscription, error) {
+func (g *Gateway) Subscribe(
+	ctx context.Context, topic, group string, as NewGroup, who Identity,
+) (*Subscription, error) {
 	t, err := g.CachedTopic(ctx, topic)
 	if err != nil {
 		return nil, err
 	}
 	for {
-		s, err := g.subscribeTo(ctx, t, group, as)
+		s, err := g.subscribeTo(ctx, t, group, as, who)
 		if err == nil {
 			return s, nil
 		}
@@ -106,7 +110,7 @@ func (g *Gateway) Subscribe(ctx context.Context, topic, group string, as NewGrou
 }
 
 func (g *Gateway) subscribeTo(
-	ctx context.Context, t catalogue.Topic, group string, as NewGroup,
+	ctx context.Context, t catalogue.Topic, group string, as NewGroup, who Identity,
 ) (*Subscription, error) {
 	joined, _, err := g.EnsureGroup(ctx, &t, group, as)
 	if err != nil {
@@ -119,11 +123,12 @@ func (g *Gateway) subscribeTo(
 	if err != nil {
 		return nil, err
 	}
-	return g.subscribe(t, joined, ranges, Scope{}), nil
+	return g.subscribe(t, joined, ranges, Scope{Identity: who}), nil
 }
 
 // Scope restricts a subscription. The zero value does not.
 type Scope struct {
+	Identity
 	Partition *base.Partition // nil means all; it must exist
 	// Window, if not 0, limits the deliveries that are neither acked nor failed, whichever node
 	// receives the acks. It is divided among the ranges, and each gets at least one. The caller
@@ -166,14 +171,24 @@ func (g *Gateway) subscribe(
 ) *Subscription {
 	s := &Subscription{
 		gateway: g, topic: t, group: group, window: in.Window, callerTraces: in.CallerTraces, average: firstAverage,
-		changed: make(chan struct{}, 1),
+		changed: make(chan struct{}, 1), identity: in.Identity, returns: in.ID != 0,
+	}
+	if s.identity.Held = nil; !s.returns {
+		s.identity.ID = g.newMemberID()
 	}
 	s.running, s.cancel = context.WithCancel(context.Background())
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, partitions := range ranges {
-		s.startRange(&rangeSubscription{sub: s, partitions: partitions, wake: make(chan struct{}, 1)})
+		l := &rangeSubscription{sub: s, partitions: partitions, wake: make(chan struct{}, 1)}
+		for _, c := range in.Held {
+			if slices.Contains(partitions, c.Partition) {
+				l.pass(c, 0, in.Name)
+			}
+		}
+		s.startRange(l)
 	}
+	s.taken = s.passed
 	return s
 }
 
@@ -222,21 +237,13 @@ func (s *Subscription) Grant(n int) {
 	s.poke()
 }
 
-// SetDemand replaces the subscription's credits with n, so that Next can return n more deliveries.
-// While the demand is 0, any deliveries that arrive are returned to the consumer group. Pull-style
-// clients state their demand with each request, so they call SetDemand instead of Grant.
-func (s *Subscription) SetDemand(n int) {
+// Refuse withdraws the subscription's credits, so that further deliveries return to the group.
+func (s *Subscription) Refuse() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.release()
-	s.credit, s.owed, s.starved = n, nil, 0
-	for _, l := range s.ranges {
-		l.grant((n+len(s.ranges)-1)/len(s.ranges) - l.unusedCredit - l.held)
-	}
-	if n == 0 && len(s.queue) > 0 {
-		time.AfterFunc(prefetchHold, s.giveBack)
-	}
-	s.poke()
+	s.credit, s.owed, s.starved = 0, nil, 0
+	time.AfterFunc(prefetchHold, s.giveBack)
 }
 
 // offer ensures that every range has at least one credit, so that a client with few credits still
@@ -308,35 +315,31 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 		}
 		return nil, s.err
 	}
+	for i := range n {
+		s.owed = append(s.owed, s.queue[i].from)
+	}
+	if s.credit -= n; s.assumeTaken {
+		s.reportTakenSoon()
+	}
+	return s.dequeue(n, s.identity.Name), nil
+}
+
+// dequeue passes the first n buffered deliveries to the named client. The caller must hold mu.
+func (s *Subscription) dequeue(n int, name string) []wire.Delivery {
 	out := make([]wire.Delivery, n)
 	for i := range out {
 		q := &s.queue[i]
 		out[i] = q.delivery
-		s.owed = append(s.owed, q.from)
 		s.sending += q.bytes
-		s.pass(q)
-		q.from.passed = q.number + 1
+		q.from.pass(ClaimOf(&q.delivery), q.number, name)
+		q.from.lastTurn = s.passed
 		if q.from.held--; q.from.allowed() > q.from.sentCredit {
 			q.from.poke()
 		}
 	}
 	clear(s.queue[:n])
 	s.queue = s.queue[n:]
-	s.credit -= n
-	return out, nil
-}
-
-// pass adds a delivery to s.passed, the list of deliveries that have been sent to the client. The
-// caller must hold mu.
-func (s *Subscription) pass(q *queued) {
-	if n := len(s.passed); n > 0 {
-		last := &s.passed[n-1]
-		if last.from == q.from && last.session == q.from.id && last.numbers.To == q.number {
-			last.numbers.To++
-			return
-		}
-	}
-	s.passed = append(s.passed, run{q.from, q.from.id, wire.Numbers{From: q.number, To: q.number + 1}})
+	return out
 }
 
 // AssumeTaken declares that the client does not report when its application starts to process an
@@ -345,46 +348,6 @@ func (s *Subscription) AssumeTaken() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.assumeTaken = true
-}
-
-// Taken records that the client's application has started to process n more deliveries, which
-// starts their ack deadlines. The count refers to deliveries that Next has already returned.
-func (s *Subscription) Taken(n int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.window > 0 { // such a client shows its progress only by acks and nacks
-		s.sent += uint64(n)
-	} else {
-		s.heartbeat += uint64(n)
-	}
-	for n > 0 && len(s.passed) > 0 {
-		first := &s.passed[0]
-		k := min(uint64(n), first.numbers.To-first.numbers.From)
-		first.numbers.From += k
-		n -= int(k)
-		if l := first.from; l.id == first.session {
-			l.taken = first.numbers.From
-		}
-		if first.numbers.From == first.numbers.To {
-			s.passed = s.passed[1:]
-		}
-	}
-}
-
-// Extend asks the leader to extend the ack deadlines of deliveries from a partition.
-func (s *Subscription) Extend(p base.Partition, positions []base.Position, by time.Duration) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.heartbeat++
-	for _, l := range s.ranges {
-		if !slices.Contains(l.partitions, p) {
-			continue
-		}
-		for _, pos := range positions {
-			l.extended = append(l.extended, wire.Extension{Partition: p, Position: pos, ByMS: by.Milliseconds()})
-		}
-		l.poke()
-	}
 }
 
 // InFlight asks the leader whether the group still waits for an ack or nack of a delivered event.
@@ -426,9 +389,11 @@ func (s *Subscription) giveBack() {
 		return
 	}
 	now, n := s.gateway.store.Clock().Mono(), 0
-	for n < len(s.queue) && now.Sub(s.queue[n].at) >= prefetchHold {
+	unwanted := s.identity.Polls && now.Sub(s.idleSince) >= prefetchHold
+	for n < len(s.queue) && (unwanted || now.Sub(s.queue[n].at) >= prefetchHold) {
 		q := &s.queue[n]
 		n++
+		s.surplusReturned = true
 		s.gateway.opts.Deliveries.Put(q.bytes)
 		q.from.held--
 		q.from.returnWithoutCredit(q.number, q.number+1)
@@ -452,7 +417,17 @@ func (s *Subscription) fail(err error) {
 
 // Close ends the subscription and immediately returns all unacked deliveries to the group.
 // Deliveries that the application has not started to process do not count as attempts.
-func (s *Subscription) Close() {
+func (s *Subscription) Close() { s.end(true) }
+
+// Detach ends the subscription because this node cannot continue it. Unlike Close, it leaves the
+// unacked deliveries to clients that poll, and to a client that can claim them through another
+// node.
+func (s *Subscription) Detach() { s.end(!s.returns && !s.identity.Polls) }
+
+func (s *Subscription) end(release bool) {
+	s.mu.Lock()
+	s.released = release
+	s.mu.Unlock()
 	s.fail(fault.New(fault.Cancelled, "the subscription was closed"))
 	s.cancel()
 	s.done.Wait()

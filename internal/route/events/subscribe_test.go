@@ -234,12 +234,9 @@ func TestTaken(t *testing.T) {
 	next(t, s)
 	for i, want := range [][2]uint64{{1, 0}, {2, 0}, {3, 0}, {3, 1}, {3, 2}, {4, 2}, {5, 2}, {5, 2}} {
 		s.Taken(1)
-		if got := [2]uint64{s.ranges[0].taken, s.ranges[1].taken}; got != want {
+		if got := [2]uint64{s.ranges[0].updateTaken(), s.ranges[1].updateTaken()}; got != want {
 			t.Fatalf("after %d taken: %v, want %v", i+1, got, want)
 		}
-	}
-	if len(s.passed) != 0 {
-		t.Errorf("%v is left", s.passed)
 	}
 }
 
@@ -263,9 +260,9 @@ func TestHeartbeatReachesEveryRange(t *testing.T) {
 	if p := pulse(); p != 0 {
 		t.Errorf("a node that may not know it is told %d", p)
 	}
-	g.store.Learn(store.Cluster{Level: command.Level})
+	g.store.Learn(store.Cluster{Level: command.TakenLevel})
 	took := pulse()
-	s.Extend(0, nil, time.Second)
+	_, _ = s.Extend(t.Context(), nil)
 	if extended := pulse(); took == 0 || extended <= took {
 		t.Errorf("the other range hears %d, and %d after a deadline was moved", took, extended)
 	}

@@ -467,7 +467,7 @@ func (s *suite) ask(r *rand.Rand, m *member, name, payload string) {
 		}
 	case n < 70:
 		end := s.begin(m, join, name, "")
-		sub, err := m.events.Subscribe(ctx, name, "g", earliest)
+		sub, err := m.events.Subscribe(ctx, name, "g", earliest, anyone)
 		if err != nil {
 			end(0, false, err)
 			return

@@ -54,7 +54,7 @@ func TestHeavyHeadersReachTheNextMember(t *testing.T) {
 		leads := func(n *node) bool { return w.at(n.id).store.Replica(r).Serving }
 		leader := slices.IndexFunc(w.nodes, leads)
 		for _, i := range []int{leader, (leader + 1) % len(w.nodes)} {
-			sub, err := w.at(w.nodes[i].id).events.Subscribe(t.Context(), "t", "g", earliest)
+			sub, err := w.at(w.nodes[i].id).events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 			if err != nil {
 				t.Fatal(err)
 			}

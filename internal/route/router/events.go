@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // ReadEvents runs a linearizable query on the events of one range. If this node has an up-to-date
@@ -98,14 +99,28 @@ func (r *Router) DeliveryStatuses(ctx context.Context, req *wire.EventRead) (rep
 	return reply, err
 }
 
-// askLeader sends a read-only request to the leader of the range that holds the span, and passes the
-// reply to the callback `decode`.
+// Extend asks the leader of one range to extend ack deadlines. It fails with WrongRange if the
+// claims are in several ranges.
+func (r *Router) Extend(ctx context.Context, req *wire.Extend) ([]timeline.Outcome, error) {
+	var reply wire.Extended
+	err := r.askLeader(ctx, req.Span(), wire.MethodExtend, req.Append(nil), reply.Decode)
+	if err == nil && len(reply.Outcomes) != len(req.Claims) {
+		err = fault.New(fault.Internal, "sent %d extensions, but the response has %d results",
+			len(req.Claims), len(reply.Outcomes))
+	}
+	return reply.Outcomes, err
+}
+
+// askLeader sends an idempotent request to the leader of the range that holds the span, and passes
+// the reply to the callback `decode`.
 func (r *Router) askLeader(
 	ctx context.Context, span base.Span, m wire.Method, body []byte, decode func([]byte) error,
 ) error {
 	ctx, cancel := r.WithTimeout(ctx)
 	defer cancel()
-	q := &Request{Span: span, Gated: true}
+	// Like acks, extensions bypass admission control, so that an overload does not expire running
+	// jobs.
+	q := &Request{Span: span, Gated: m != wire.MethodExtend}
 	q.Task = Attempt(func(q *Request) {
 		q.call(q.Leader(), m, q.route.Desc.Range, body, min(q.TimeLeft(), r.opts.Attempt), func(b []byte, err error) {
 			q.step(func() {

@@ -237,6 +237,7 @@ func (m *member) stop(ctx context.Context) {
 	m.servers.health.Shutdown()
 	m.stopPushing() // first, while the acks of the last requests can still be committed
 	lingered := m.transferLeaderships(ctx)
+	m.yieldRemaining()
 	m.authorizer.StopPacing()
 	m.servers.gateway.Stop()
 	m.servers.etcd.Stop()
@@ -295,6 +296,21 @@ func (m *member) transferLeaderships(ctx context.Context) (lingered <-chan time.
 		lingered = time.After(lingerAfterTransfer)
 	}
 	return lingered
+}
+
+// yieldRemaining makes the ranges that this node still leads record their deliveries, so that
+// members keep their events although no other node has taken over.
+func (m *member) yieldRemaining() {
+	var yields sync.WaitGroup
+	for _, v := range m.store.Replicas() {
+		if v.IsLeader && v.Descriptor.Topic != 0 {
+			yields.Add(1)
+			m.store.Submit(v.Descriptor.Range, &replica.Yield{
+				Until: m.store.Clock().Mono().Add(requestGrace), Done: func(error) { yields.Done() },
+			})
+		}
+	}
+	yields.Wait()
 }
 
 // receiver passes messages from the transport to m.peers. The indirection is needed because m.peers

@@ -40,6 +40,23 @@ type ChainStep struct {
 	Decision
 }
 
+// ReplacedHead returns the node of the chain's head if the step's record replaces that head
+// although the chain works. Otherwise it returns 0.
+func (s *ChainStep) ReplacedHead() base.NodeID {
+	if s.Record.Term == s.Chain.Term || s.Protocol != 0 {
+		return 0
+	}
+	var head base.NodeID
+	for _, m := range s.Chain.Members {
+		if m.Role.Writes() && (!m.Alive || m.Fails != "" && !m.Stops) {
+			return 0
+		} else if m.Role.Writes() && head == 0 {
+			head = m.Node
+		}
+	}
+	return head
+}
+
 // Chains plans the next step for the chain-replicated ranges in this pass. It returns one step for
 // each chain that needs a change or is waiting for a node.
 func (p *Pass) Chains() (steps []ChainStep) {

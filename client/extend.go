@@ -1,0 +1,227 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// ErrEventLost is the cause of a context from [Subscription.Hold] or [Events.Work] that has ended
+// because the application should stop processing its event. Either the event was cancelled, or
+// another member of the group may have received it.
+var ErrEventLost = errors.New("the event was cancelled, or this member has lost it")
+
+// maxHoldInterval limits the time between two extensions by Hold, and so the time until the
+// application learns that it has lost an event.
+const maxHoldInterval = 10 * time.Second
+
+// Extend moves the ack deadline of the events to the current time plus the given duration. The
+// maximum duration is one day. Extend is asynchronous; use [Subscription.Hold] to learn whether the
+// member still has an event.
+func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
+	if by <= 0 || by > 24*time.Hour {
+		return &Error{
+			Reason:  ReasonInvalid,
+			Message: "the ack deadline extension must be positive, and at most a day",
+			Remedy:  "pass a duration between 1 ms and 24 h",
+		}
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.endedErr(); err != nil {
+		return err
+	}
+	now := time.Now()
+	for _, e := range events {
+		// An ack deadline can be extended only once it is running. It starts when the application
+		// receives the event.
+		if d := s.inbox.held[e.id()]; d != nil && !d.takenAt.IsZero() {
+			s.extend(d, now, by)
+		}
+	}
+	return nil
+}
+
+// extend queues an extension. The caller must hold s.mu.
+func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
+	d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
+	s.extended = append(s.extended, extension{d, by, d.attempt, now})
+	s.wakeSender()
+}
+
+// AckDeadline returns how long the application has to ack an event after receiving it from
+// [Subscription.Next]. The group's policy sets this duration.
+func (s *Subscription) AckDeadline() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.inbox.timeout
+}
+
+// Hold keeps extending the ack deadline of an event until you call `stop`. It returns a copy of ctx
+// that ends with the cause [ErrEventLost] if the cluster refuses an extension, or confirms none
+// before the deadline.
+func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	release := s.hold([]*Event{e}, func() { cancel(ErrEventLost) })
+	return ctx, func() {
+		release()
+		cancel(nil)
+	}
+}
+
+// holder is one reason to keep extending the deadlines of events.
+type holder struct {
+	lost func() // called for each event that is lost, with Subscription.mu held; may be nil
+}
+
+func (h *holder) notify() {
+	if h.lost != nil {
+		h.lost()
+	}
+}
+
+// hold keeps extending the ack deadlines of the events until the returned function is called.
+func (s *Subscription) hold(events []*Event, lost func()) (stop func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	h, now, held := &holder{lost}, time.Now(), make([]*delivery, 0, len(events))
+	for _, e := range events {
+		d := s.inbox.held[e.id()]
+		if d == nil || &d.event != e {
+			h.notify()
+			continue
+		}
+		if d.holders, held = append(d.holders, h), append(held, d); len(d.holders) == 1 {
+			d.holdTimer = time.AfterFunc(s.holdDelay(d, now), func() { s.keepHolding(d) })
+		}
+	}
+	return func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		for _, d := range held {
+			if d.holders = slices.DeleteFunc(d.holders, func(o *holder) bool { return o == h }); len(d.holders) == 0 {
+				d.holdTimer.Stop()
+			}
+		}
+	}
+}
+
+func (d *delivery) notifyLost() {
+	for _, h := range d.holders {
+		h.notify()
+	}
+}
+
+// holdDelay returns how long Hold waits before it extends a deadline, which it does when two thirds
+// of the group's ack deadline are left. The caller must hold s.mu.
+func (s *Subscription) holdDelay(d *delivery, now time.Time) time.Duration {
+	return min(d.takenAt.Add(s.inbox.timeout/3).Sub(now), maxHoldInterval)
+}
+
+// keepHolding extends a deadline for Hold. It continues after a cancel, because the event blocks
+// its ordering key only until its deadline.
+func (s *Subscription) keepHolding(d *delivery) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(d.holders) == 0 || d.settled {
+		return
+	}
+	now := time.Now()
+	gone := s.inbox.held[d.event.id()] != d || s.endedErr() != nil
+	if gone || !now.Before(d.confirmedUntil) {
+		d.notifyLost()
+	}
+	if gone {
+		return
+	}
+	s.extend(d, now, max(s.inbox.timeout, d.takenAt.Add(s.inbox.timeout).Sub(now)))
+	delay := s.holdDelay(d, now)
+	if left := d.confirmedUntil.Sub(now); left > 0 {
+		delay = min(delay, left)
+	}
+	d.holdTimer.Reset(delay)
+}
+
+// repeatExtension resends the last extension of a delivery, if more than `least` is left of it. The
+// caller must hold s.mu.
+func (s *Subscription) repeatExtension(d *delivery, now time.Time, least time.Duration) {
+	if d == nil || d.extendedBy == 0 && len(d.holders) == 0 {
+		return
+	}
+	if left := d.takenAt.Add(s.inbox.timeout).Sub(now); left > least {
+		s.extended = append(s.extended, extension{d, left, d.attempt, now})
+		s.wakeSender()
+	}
+}
+
+// extension is a request for a new ack deadline.
+type extension struct {
+	of      *delivery
+	by      time.Duration
+	attempt uint32
+	at      time.Time // the new deadline is no earlier than at+by
+}
+
+// outgoingExtensions returns the ack deadline extensions to send now. The caller must hold s.mu.
+func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequest) {
+	type kind struct {
+		ackKey
+		ms int64
+	}
+	open := map[kind]*almanacv1.SubscribeExtend{}
+	for _, e := range s.extended {
+		id := e.of.event.id()
+		k := kind{id.ackKey, wholeMillis(e.by)}
+		m := open[k]
+		if m == nil || len(m.Positions) == maxAckPositions {
+			m = &almanacv1.SubscribeExtend{Partition: k.partition, ByMs: k.ms, Generation: k.generation}
+			if open[k] = m; s.keepsEvents {
+				s.lastAck++
+				m.AckId = s.lastAck
+			}
+			requests = append(requests,
+				&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Extend{Extend: m}})
+		}
+		m.Positions, m.Attempts = append(m.Positions, id.position.proto()), append(m.Attempts, e.attempt)
+		if s.keepsEvents {
+			s.extending[m.AckId] = append(s.extending[m.AckId], e)
+		} else {
+			e.of.confirmedUntil = e.at.Add(e.by)
+		}
+	}
+	s.extended = nil
+	return requests
+}
+
+// confirmExtensions handles the server's response to extensions. The caller must hold s.mu.
+func (s *Subscription) confirmExtensions(list []extension, result *almanacv1.AckResult) {
+	outcomes := result.GetOutcomes()
+	if len(outcomes) == 0 {
+		time.AfterFunc(reportInterval, func() {
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			for _, e := range list {
+				if d := e.of; s.inbox.held[d.event.id()] == d && len(d.holders) == 0 { // Hold has its own timer
+					s.repeatExtension(d, time.Now(), 0)
+				}
+			}
+		})
+		return
+	}
+	for i, e := range list {
+		d, outcome := e.of, outcomes[min(i, len(outcomes)-1)]
+		switch {
+		case s.inbox.held[d.event.id()] != d || d.attempt != e.attempt: // it was settled, or delivered here again
+			continue
+		case outcome == almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED:
+			d.confirmedUntil = e.at.Add(e.by)
+			continue
+		case outcome != almanacv1.AckOutcome_ACK_OUTCOME_ALREADY: // a redelivery is no longer a duplicate
+			s.inbox.forget(d)
+		}
+		d.notifyLost()
+	}
+}

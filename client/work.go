@@ -1,0 +1,163 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+)
+
+// WorkOptions are the settings of [Events.Work].
+type WorkOptions struct {
+	// SubscribeOptions select the topic and the group. The default of Prefetch is Concurrency here,
+	// so that a worker takes only the events that it can start.
+	SubscribeOptions
+	// Concurrency is the maximum number of handlers that run at once. 0 means 1.
+	Concurrency int
+	// StopTimeout is how long running handlers may continue after the worker's context has ended.
+	// Their contexts are then cancelled. 0 means no limit.
+	StopTimeout time.Duration
+}
+
+// Work joins a consumer group, and calls the handler for each event in a goroutine of its own. It
+// extends the event's ack deadline for as long as the handler runs. The handler's result decides
+// what becomes of the event:
+//   - nil acks it.
+//   - An error from [Snooze] runs it again later, without counting a failure.
+//   - An error from [GiveUp] moves it to the dead-letter queue.
+//   - Any other error, or a panic, nacks it with the error's text.
+//
+// The handler's context ends with the cause [ErrEventLost] if the event is cancelled or lost. It
+// does not end with ctx. When ctx ends, Work takes no further events, waits for the running
+// handlers and for their acks, and returns nil. It returns an error if the subscription fails.
+func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {
+	if o.Concurrency < 0 || o.StopTimeout < 0 {
+		return &Error{Reason: ReasonInvalid, Message: "the concurrency and the stop timeout must not be negative"}
+	}
+	if o.Concurrency = max(o.Concurrency, 1); o.Prefetch <= 0 {
+		o.Prefetch = o.Concurrency
+	}
+	s, err := e.Subscribe(ctx, o.SubscribeOptions)
+	if err != nil {
+		if ctx.Err() != nil {
+			return nil
+		}
+		return err
+	}
+	lasting := context.WithoutCancel(ctx)
+	running, interrupt := context.WithCancelCause(lasting)
+	defer interrupt(nil)
+	var handlers sync.WaitGroup
+	for range o.Concurrency {
+		handlers.Go(func() {
+			for ctx.Err() == nil {
+				event, err := s.Next(ctx)
+				if err != nil {
+					return
+				}
+				s.handle(running, event, handler)
+			}
+		})
+	}
+	select {
+	case <-ctx.Done():
+		if s.drain(); o.StopTimeout > 0 {
+			defer time.AfterFunc(o.StopTimeout, func() { interrupt(errStopTimeout) }).Stop()
+		}
+	case <-s.done:
+		err = s.failure()
+		interrupt(ErrEventLost)
+	}
+	handlers.Wait()
+	closing, cancel := e.c.withTimeout(lasting)
+	defer cancel()
+	if closeErr := s.Close(closing); err == nil {
+		return closeErr
+	}
+	return err
+}
+
+var errStopTimeout = errors.New("the worker is stopping, and its stop timeout has expired")
+
+// handle runs the handler of Work for one event, and acks or nacks the event.
+func (s *Subscription) handle(ctx context.Context, e *Event, handler func(context.Context, *Event) error) {
+	held, stop := s.Hold(ctx, e)
+	err := errors.New("the handler ended its goroutine")
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("the handler panicked: %v", p)
+		}
+		stop()
+		s.mu.Lock()
+		d := s.inbox.held[e.id()]
+		s.mu.Unlock()
+		// Both calls fail only if the subscription has ended, which Work reports.
+		switch mine := d != nil && &d.event == e; {
+		case err == nil && (mine || d == nil):
+			_ = s.Ack(e)
+		case !mine: // a nack could end the delivery that another handler has now
+		case context.Cause(ctx) == errStopTimeout &&
+			(errors.Is(err, context.Canceled) || errors.Is(err, errStopTimeout)):
+			_ = s.Nack(NackOptions{Snooze: true}, e)
+		default:
+			_ = s.Nack(nackFor(err), e)
+		}
+	}()
+	err = handler(held, e)
+}
+
+// verdict is an error that tells Work how to nack an event.
+type verdict struct {
+	error
+	nack NackOptions
+}
+
+func (v *verdict) Unwrap() error { return v.error }
+
+// Snooze returns an error that makes [Events.Work] run the event again after the delay. That counts
+// neither as a failure nor as a delivery.
+func Snooze(delay time.Duration) error {
+	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
+}
+
+// GiveUp wraps an error, so that [Events.Work] dead-letters the event without retrying it.
+func GiveUp(err error) error {
+	if err == nil {
+		err = errors.New("the handler gave up")
+	}
+	return &verdict{err, NackOptions{GiveUp: true}}
+}
+
+func nackFor(err error) (o NackOptions) {
+	if v, ok := errors.AsType[*verdict](err); ok {
+		o = v.nack
+	}
+	if !o.Snooze {
+		o.Error = strings.ToValidUTF8(err.Error(), "\uFFFD")
+	}
+	return o
+}
+
+// drain makes the subscription request no further events, and return those that the application
+// has not taken.
+func (s *Subscription) drain() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.draining = true
+	s.returnQueued()
+}
+
+// returnQueued gives the prefetched events of a draining subscription back to the group. If the
+// cluster cannot do that without counting a failure, they wait for Close. The caller must hold
+// s.mu.
+func (s *Subscription) returnQueued() {
+	for s.draining && s.keepsEvents {
+		e := s.inbox.next(time.Now())
+		if e == nil {
+			return
+		}
+		s.nack(e, &NackOptions{Snooze: true})
+	}
+}

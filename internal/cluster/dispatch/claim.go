@@ -1,0 +1,304 @@
+package dispatch
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// A member keeps its events when its session ends for another reason than its own (E13). They stay
+// in flight to an absent session, until the member's next session claims them.
+
+// Resumed reports whether Resume has been called since New or EndAll.
+func (d *Dispatcher) Resumed() bool { return d.resumed }
+
+// Resume takes over the deliveries that earlier leaders have recorded in the given partitions. The
+// caller must call it once before it opens a session or extends a deadline.
+func (d *Dispatcher) Resume(now Times, r storage.Reader, parts []base.PartitionID) error {
+	d.resumed = true
+	for _, p := range parts {
+		list, err := timeline.Assignments(r, p)
+		for i := 0; i < len(list) && err == nil; i++ {
+			err = d.resumeDelivery(now.Mono, now.OracleMS, r, &list[i])
+		}
+		if err != nil {
+			return err
+		}
+		for _, l := range slices.Clone(d.partitions[p]) {
+			d.dropIfIdle(l)
+		}
+	}
+	return nil
+}
+
+// resumeDelivery restores the delivery of an assignment, or deletes the assignment if the delivery
+// has ended.
+func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reader, a *timeline.Assignment) error {
+	// The earlier leader has recorded every delivery to an ordered group, so none needs fencing.
+	d.opened[a.GroupPartition] = true
+	l, err := d.openPartition(r, a.Partition, a.Group)
+	if err != nil && fault.KindOf(err) != fault.NotFound {
+		return err
+	}
+	var it *item
+	if err == nil && !l.group.Deleted() && l.group.Generation == a.Generation {
+		if it, err = l.unfinished(r, a.Position, a.KeyHash); err != nil {
+			return err
+		}
+	}
+	if it == nil || it.recorded >= a.Attempt {
+		d.changed = append(d.changed, eventRef{a.GroupPartition, a.Position})
+		return nil
+	}
+	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Polls: a.Polled}), a.Attempt, a.SinceMS)
+	it.assigned, del.member, del.state = true, a.Name, recordingUntaken
+	if a.LeftMS > 0 {
+		// The member could not extend its deadline while the range had no leader.
+		left := max(a.LeftMS-max(nowMS-a.AtMS, 0), d.opts.SessionTimeout.Milliseconds())
+		d.expiry.add(d.opts.deadline(now, left), del)
+		del.state, del.counts = recordedTaken, true
+	}
+	return nil
+}
+
+// unfinished returns the item of an event that the group has not finished with, or nil. It starts
+// to track the event if necessary. If `key` is not 0, a cancelled event counts as unfinished,
+// because its holder still blocks that ordering key.
+func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, key uint64) (*item, error) {
+	if it := l.items[pos]; it != nil {
+		return it, nil
+	}
+	entry, listed, err := timeline.ReadRetry(r, l.partition, l.group.Group, pos)
+	if listed || err != nil {
+		if listed {
+			l.retry(&entry)
+		}
+		return l.items[pos], err
+	}
+	ev, exists, err := timeline.ReadEvent(r, l.partition, pos)
+	if err != nil {
+		return nil, err
+	}
+	cancelled := !exists || ev.Flags.Withdrawn()
+	passed, err := timeline.Passed(r, l.partition, &l.group, pos)
+	if err != nil || cancelled && key == 0 || !cancelled && (passed || ev.Undecided()) {
+		return nil, err
+	}
+	it := l.track(pos, key)
+	if it.cancelled = cancelled; pos.Compare(l.scan) > 0 {
+		// The event must not use up the capacity that the unread events before it need.
+		l.setBlocksCursor(it, false)
+	}
+	return it, nil
+}
+
+// restore marks an item as in flight to a member that has received it earlier.
+func (l *partitionDispatcher) restore(it *item, s *session, attempt uint32, sinceMS int64) *delivery {
+	l.waiting.remove(it)
+	l.promote(it)
+	it.delivered, it.deliveries = true, attempt
+	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS}
+	l.inFlight++
+	s.unsettled++
+	return it.flight
+}
+
+// absentSession returns a session that stands for a member until that opens one of its own.
+func (d *Dispatcher) absentSession(now clock.Mono, l *partitionDispatcher, m wire.Member) *session {
+	i := slices.IndexFunc(d.absent, func(s *session) bool { return s.is(m, l) && s.lastSeen == now })
+	if i < 0 {
+		i = len(d.absent)
+		d.absent = append(d.absent, &session{member: m, topic: l.partition.Topic, group: l.group.Group, lastSeen: now})
+	}
+	s := d.absent[i]
+	if !slices.Contains(s.partitions, l) {
+		s.partitions = append(s.partitions, l)
+	}
+	return s
+}
+
+// is reports whether a session belongs to the given member of l's group.
+func (s *session) is(m wire.Member, l *partitionDispatcher) bool {
+	return s.member.ID == m.ID && s.topic == l.partition.Topic && s.group == l.group.Group
+}
+
+// newerThan reports whether a member has opened the session s after the session o.
+func (s *session) newerThan(o *session) bool {
+	return cmp.Or(cmp.Compare(s.member.Reconnects, o.member.Reconnects), cmp.Compare(s.id.ID, o.id.ID)) > 0
+}
+
+// Times are the current readings of a leader's clocks.
+type Times struct {
+	Mono     clock.Mono
+	OracleMS int64 // the timestamp oracle's time
+	ClockMS  int64 // the range's replicated time
+}
+
+// Adopt moves a member's deliveries to the session that it has just opened. The claims become the
+// first deliveries of that session, whether or not they succeed. Of its other deliveries, the
+// member keeps those that its application has taken. The rest never reached it.
+func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Member, claims []wire.Claim) error {
+	s := d.session(id)
+	if s.member.ID != 0 || m.ID == 0 || len(s.partitions) == 0 {
+		return nil
+	}
+	s.member, s.sent = m, uint64(len(claims))
+	s.emitted, s.granted = s.sent, s.sent
+	for i := range claims {
+		l := d.partitionFor(base.PartitionID{Topic: s.topic, Partition: claims[i].Partition}, s.group)
+		if l == nil || !slices.Contains(s.partitions, l) {
+			continue
+		}
+		del, _, err := l.claim(now, r, m, &claims[i], func() *session { return s })
+		if err != nil {
+			return err
+		}
+		if del != nil && !del.session.newerThan(s) {
+			del.moveTo(s, uint64(i))
+			s.untaken = append(s.untaken, del)
+		}
+	}
+	s.lastProgress = now.Mono
+	for _, old := range slices.Concat(d.sessions, d.absent) {
+		if !old.is(m, s.partitions[0]) || !s.newerThan(old) {
+			continue
+		}
+		for _, del := range old.held() {
+			switch {
+			case !slices.Contains(s.partitions, del.item.owner):
+			case del.deadline == 0:
+				d.lost(del.item, false)
+			default:
+				if del.moveTo(s, 0); del.state < recordingTaken {
+					d.record(del.item)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (del *delivery) moveTo(s *session, number uint64) {
+	del.session.unsettled--
+	s.unsettled++
+	del.session, del.number, del.progress, del.counts = s, number, 0, del.deadline != 0
+}
+
+// claim returns the delivery that a member claims, or else the outcome that tells it why it has
+// lost the event. If the previous leader has not recorded the delivery, the claim succeeds unless
+// another member has received the event first. The delivery then goes to the session from `to`.
+func (l *partitionDispatcher) claim(
+	now Times, r storage.Reader, m wire.Member, c *wire.Claim, to func() *session,
+) (*delivery, timeline.Outcome, error) {
+	if c.Attempt != 0 && c.Generation != l.group.Generation || c.Position.DueMS > now.ClockMS {
+		return nil, timeline.Expired, nil
+	}
+	it := l.items[c.Position]
+	if it != nil && it.flight != nil {
+		// The ID of a delivery that was polled before the upgrade was finalized names no member.
+		holder := it.flight.session.member
+		if (holder.ID == m.ID || m.ID == 0 && holder.Polls) && (c.Attempt == 0 || c.Attempt == it.deliveries) {
+			return it.flight, timeline.Extended, nil
+		}
+		return nil, timeline.Expired, nil
+	}
+	if it == nil {
+		passed, err := timeline.Passed(r, l.partition, &l.group, c.Position)
+		if passed && !l.retriesUnread || err != nil {
+			return nil, timeline.Already, err
+		}
+	}
+	if l.ordered() || c.Attempt == 0 || m.ID == 0 {
+		return nil, timeline.Expired, nil
+	}
+	it, err := l.unfinished(r, c.Position, 0)
+	if it == nil {
+		return nil, timeline.Already, err
+	}
+	// After a replay, the attempt numbers start again, so the claim may be for a finished delivery.
+	if it.report != 0 || it.replayed || c.Attempt <= it.recorded || c.Attempt < it.deliveries {
+		return nil, timeline.Expired, nil
+	}
+	return l.restore(it, to(), c.Attempt, now.OracleMS), timeline.Extended, nil
+}
+
+// Extend sets new ack deadlines, and returns an outcome for each claim. The caller must not report
+// the outcomes before the deadlines are recorded; see AfterRecording.
+func (d *Dispatcher) Extend(now Times, r storage.Reader, x *wire.Extend) ([]timeline.Outcome, error) {
+	outcomes := make([]timeline.Outcome, len(x.Claims))
+	for i := range x.Claims {
+		c := &x.Claims[i]
+		l, err := d.openPartition(r, base.PartitionID{Topic: x.Topic, Partition: c.Partition}, x.Group)
+		if fault.KindOf(err) == fault.NotFound {
+			outcomes[i] = timeline.NotFound
+			continue
+		} else if err != nil {
+			return nil, err
+		}
+		var del *delivery
+		del, outcomes[i], err = l.claim(now, r, x.Member, c, func() *session {
+			if i := slices.IndexFunc(l.sessions, func(s *session) bool { return s.is(x.Member, l) }); i >= 0 {
+				return l.sessions[i]
+			}
+			return d.absentSession(now.Mono, l, x.Member)
+		})
+		if err != nil {
+			return nil, err
+		}
+		if del != nil {
+			d.extendDelivery(now.Mono, del, c.ExtendMS)
+			if del.item.cancelled {
+				outcomes[i] = timeline.Already
+			}
+		}
+		d.dropIfIdle(l)
+	}
+	return outcomes, nil
+}
+
+// Detach ends a session whose member is expected to open another. The member keeps its events for
+// Options.SessionTimeout. The other arguments are as for Close.
+func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Numbers, taken uint64) {
+	s := d.session(id)
+	if s == nil || s.member.ID == 0 {
+		d.Close(id, returned, taken)
+		return
+	}
+	s.giveBack(returned)
+	d.take(now, s, taken, nil)
+	d.recordAll(s)
+	d.leave(s)
+	if s.lastSeen = now; s.unsettled > 0 {
+		d.absent = append(d.absent, s)
+	}
+	for _, l := range s.partitions {
+		d.dropIfIdle(l)
+	}
+}
+
+// abandon gives up waiting for the member of a session. A stream's member loses its events. Clients
+// that poll may have received any delivery, and keep it until its deadline.
+func (d *Dispatcher) abandon(now clock.Mono, s *session) {
+	if !s.member.Polls {
+		d.drop(s, s.taken)
+		return
+	}
+	d.leave(s)
+	for _, del := range s.held() {
+		if del.deadline == 0 {
+			d.startDeadline(now, del)
+		}
+		if del.state < recordingTaken {
+			d.record(del.item)
+		}
+	}
+	for _, l := range s.partitions {
+		d.dropIfIdle(l)
+	}
+}

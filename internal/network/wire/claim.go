@@ -1,0 +1,111 @@
+package wire
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Member identifies a member of a consumer group across its sessions (E13). The messages in this
+// file require feature level command.AssignLevel.
+type Member struct {
+	ID uint64 // 0 if the gateway does not identify its members
+	// Reconnects is the number of streams that the client has opened before. It orders the member's
+	// sessions on different gateways.
+	Reconnects uint32
+	Polls      bool // the member stands for the clients that poll through one gateway
+}
+
+// Claim names a delivery that a member holds.
+type Claim struct {
+	Partition  base.Partition
+	Position   base.Position
+	Generation uint64
+	Attempt    uint32 // 0 stands for any delivery of the event to this member, in any generation
+	ExtendMS   int64  // in an Extend, the new ack deadline in ms from now
+}
+
+// Taker names the client that has taken consecutive deliveries of a session.
+type Taker struct {
+	Below uint64 // the number that follows the last of these deliveries
+	Name  string
+}
+
+// Extend asks a range's leader to extend ack deadlines. The leader responds with an Extended once
+// the new deadlines are committed.
+type Extend struct {
+	Topic  base.TopicID
+	Group  base.GroupID
+	Member Member
+	Claims []Claim // at least one
+}
+
+// Extended is the response to Extend.
+type Extended struct {
+	Outcomes []timeline.Outcome // one for each claim
+}
+
+// Span returns the smallest span that contains the partitions of all claims.
+func (x *Extend) Span() base.Span {
+	from, to := x.Claims[0].Partition, x.Claims[0].Partition
+	for i := range x.Claims {
+		from, to = min(from, x.Claims[i].Partition), max(to, x.Claims[i].Partition)
+	}
+	return base.Span{
+		Start: keys.Partition(base.PartitionID{Topic: x.Topic, Partition: from}),
+		End:   base.PointSpan(keys.Partition(base.PartitionID{Topic: x.Topic, Partition: to})).End,
+	}
+}
+
+// Append implements Body.
+func (x *Extend) Append(b []byte) []byte {
+	b = codec.AppendNumbers(b, uint64(x.Topic), uint64(x.Group))
+	return appendClaims(appendMember(b, x.Member), x.Claims)
+}
+
+// Decode implements Body.
+func (x *Extend) Decode(b []byte) error {
+	d := codec.NewReader(b)
+	x.Topic, x.Group, x.Member = base.TopicID(d.Uvarint()), base.GroupID(d.Uvarint()), decodeMember(&d)
+	if x.Claims = decodeClaims(&d); len(x.Claims) == 0 {
+		d.Fail("the request names no delivery")
+	}
+	return d.End("Extend")
+}
+
+// Append implements Body.
+func (x *Extended) Append(b []byte) []byte {
+	return codec.AppendList(b, x.Outcomes, func(b []byte, o *timeline.Outcome) []byte { return append(b, byte(*o)) })
+}
+
+// Decode implements Body.
+func (x *Extended) Decode(b []byte) error {
+	d := codec.NewReader(b)
+	x.Outcomes = codec.List(&d, 1, func(d *codec.Reader, o *timeline.Outcome) { *o = timeline.Outcome(d.Byte()) })
+	return d.End("Extended")
+}
+
+func appendMember(b []byte, m Member) []byte {
+	return codec.AppendBool(codec.AppendNumbers(b, m.ID, uint64(m.Reconnects)), m.Polls)
+}
+
+func decodeMember(d *codec.Reader) Member {
+	return Member{ID: d.Uvarint(), Reconnects: d.Uint32(), Polls: d.Bool()}
+}
+
+func appendClaims(b []byte, list []Claim) []byte {
+	return codec.AppendList(b, list, func(b []byte, c *Claim) []byte {
+		b = codec.AppendPosition(binary.AppendUvarint(b, uint64(c.Partition)), c.Position)
+		return codec.AppendNumbers(b, c.Generation, uint64(c.Attempt), uint64(c.ExtendMS))
+	})
+}
+
+func decodeClaims(d *codec.Reader) []Claim {
+	return codec.List(d, 6, func(d *codec.Reader, c *Claim) {
+		c.Partition, c.Position = base.Partition(d.Uint32()), d.Position()
+		c.Generation, c.Attempt, c.ExtendMS = d.Uvarint(), d.Uint32(), int64(d.Uvarint())
+	})
+}
