@@ -103,6 +103,15 @@ def test_forked_processes_have_their_own_request_ids(proxy, proxied, name):
     assert clients[1] != clients[2]
 
 
+def test_closing_the_client_ends_its_watches(almanac, node, name):
+    changes = almanac.watch(name, from_revision=almanac.put(name, "a"))
+    next(changes)
+    almanac.close()
+    node.client.put(name, "b")
+    with pytest.raises(AlmanacError, match=r"^closed"):
+        next(changes)
+
+
 def test_async_client_works_in_successive_event_loops(node, name):
     client = AsyncAlmanac(node.endpoint)
     asyncio.run(client.put(name, "x"))

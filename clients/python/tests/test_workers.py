@@ -1,4 +1,5 @@
 import asyncio
+import multiprocessing
 import sys
 import threading
 from queue import Queue
@@ -141,6 +142,16 @@ def test_worker_survives_errors_until_its_topic_is_missing(proxy, proxied):
     proxy.script("Receive", lambda *_: (500, b'{"reason": "internal"}'))
     with pytest.raises(AlmanacError, match=r"^not_found"):
         proxied.work("missing", "g", sys.exit)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_worker_stays_in_the_parent_of_a_fork(almanac, topic):
+    jobs = Queue()
+    with almanac.start_worker(topic, "g", jobs.put) as worker:
+        child = multiprocessing.get_context("fork").Process(target=lambda: (almanac.publish(topic), worker.stop()))
+        child.start()
+        child.join()
+        assert jobs.get(timeout=TIMEOUT).ref == next(almanac.list_events(topic, state="due")).ref
 
 
 def test_blocking_worker_never_acks_a_coroutine(almanac, topic, until):

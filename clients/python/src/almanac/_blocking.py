@@ -101,7 +101,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
     put = blocking(AsyncAlmanac.put)
     delete = blocking(AsyncAlmanac.delete)
     revision = blocking(AsyncAlmanac.revision)
-    scan = iterating(AsyncAlmanac.scan)
+    scan = iterating(AsyncAlmanac.scan, step=32)
     watch = iterating(AsyncAlmanac.watch)
 
     create_topic = blocking(AsyncAlmanac.create_topic)
@@ -112,7 +112,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
     cancel = blocking(AsyncAlmanac.cancel)
     reschedule = blocking(AsyncAlmanac.reschedule)
     get_event = blocking(AsyncAlmanac.get_event)
-    list_events = iterating(AsyncAlmanac.list_events)
+    list_events = iterating(AsyncAlmanac.list_events, step=32)
 
     put_schedule = blocking(AsyncAlmanac.put_schedule)
     get_schedule = blocking(AsyncAlmanac.get_schedule)

@@ -108,18 +108,26 @@ def blocking(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> Cal
 
 
 def iterating(
-    method: Callable[Concatenate[A, P], AsyncGenerator[T, None]],
+    method: Callable[Concatenate[A, P], AsyncGenerator[T, None]], step: int = 1
 ) -> Callable[Concatenate[Wrapper[A], P], Generator[T, None, None]]:
-    """Adapt an asynchronous generator method. The event loop closes an abandoned generator."""
+    """Adapt an asynchronous generator method. The event loop closes an abandoned generator.
+
+    The iterator takes `step` items at a time, because changing threads costs more than an item.
+    """
 
     @functools.wraps(method)
     def adapted(self: Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
         items = method(self._async, *args, **kwargs)
 
-        async def advance() -> T | None:
-            return await anext(items, None)
+        async def advance() -> list[T]:
+            taken: list[T] = []
+            async for item in items:
+                taken.append(item)
+                if len(taken) == step:
+                    break
+            return taken
 
-        while (item := run(advance())) is not None:
-            yield item
+        while taken := run(advance()):
+            yield from taken
 
     return adapted

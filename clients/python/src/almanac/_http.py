@@ -1,5 +1,6 @@
 """HTTP connections to nodes."""
 
+import functools
 import ipaddress
 import os
 import ssl
@@ -15,7 +16,7 @@ from almanac._errors import AlmanacError, NotSentError, from_json, unknown_outco
 TLS = str | os.PathLike[str] | ssl.SSLContext
 
 _DEFAULT_PORT = 7402
-ADDRESS_REMEDY = f"check that a node is running, and that this is its HTTP address (by default, port {_DEFAULT_PORT})"
+ADDRESS_REMEDY = f"check that a node is running, and that this is its HTTP address, by default port {_DEFAULT_PORT}"
 _CONNECT_TIMEOUT = 3.0
 _MAX_IDLE_CONNECTIONS = 128
 # A node closes a connection that has been idle for 30 s.
@@ -78,8 +79,9 @@ class Connections:
     ) -> AsyncIterator[httpx.Response]:
         """Make one request. It fails if the node is silent for `timeout` seconds."""
         timeouts = httpx.Timeout(timeout, connect=min(timeout, _CONNECT_TIMEOUT)).as_dict()
-        url = str(node).rstrip("/") + path
-        request = httpx.Request("POST", url, headers=headers, content=body, extensions={"timeout": timeouts})
+        request = httpx.Request(
+            "POST", _url(node, path), headers=headers, content=body, extensions={"timeout": timeouts}
+        )
         idle = self._idle[node]
         connection = idle.pop() if idle else self._connect(node)
         reusable = False
@@ -134,6 +136,11 @@ async def read_lines(response: httpx.Response) -> AsyncIterator[bytes]:
             yield bytes(partial + end)
             partial.clear()
         partial += rest
+
+
+@functools.lru_cache(1024)
+def _url(node: httpx.URL, path: str) -> httpx.URL:
+    return httpx.URL(str(node).rstrip("/") + path)
 
 
 def _explain(error: Exception, node: httpx.URL) -> AlmanacError:

@@ -5,7 +5,7 @@ from datetime import datetime
 
 from almanac import api
 from almanac._encoding import Duration, decode_headers, decode_time, duration_ms
-from almanac._events import HasPayload
+from almanac._events import EventRef, HasPayload
 
 
 class Snooze(Exception):
@@ -47,12 +47,16 @@ class Job(HasPayload):
     def due(self) -> datetime:
         return decode_time(self._delivery.position.due_ms)
 
+    @property
+    def ref(self) -> EventRef:
+        """The event's reference. It is the same in every attempt, and so is an idempotency key."""
+        return EventRef(self._delivery.partition, self._delivery.position.due_ms, self._delivery.position.sequence)
+
     def raise_if_lost(self) -> None:
         """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
         if self.lost:
             raise JobLost(f"{self!r} is lost")
 
     def __repr__(self) -> str:
-        position = self._delivery.position
-        name = repr(self.id) if self.id else f"{self._delivery.partition}/{position.due_ms}-{position.sequence}"
+        name = repr(self.id) if self.id else f"{self.ref.partition}/{self.ref.due_ms}-{self.ref.sequence}"
         return f"<Job {name} of {self.topic}/{self.group}, attempt {self.attempt}>"

@@ -147,6 +147,7 @@ class Session:
                 silence = _MAX_SILENCE if endless else self.timeout
                 async with self._post(method.path, request, {"Accept": "application/x-ndjson"}, silence) as response:
                     async for line in read_lines(response):
+                        self._check_open()
                         yield _parse_line(line, method.response)
                         retry, started = Retry(effect, math.inf if endless else self.timeout, patient=True), True
                 if not endless:
@@ -161,6 +162,10 @@ class Session:
         self._closed = True
         await self._connections.close()
 
+    def _check_open(self) -> None:
+        if self._closed:
+            raise AlmanacError("closed", "the client is closed")
+
     async def _recover(self, retry: Retry, error: AlmanacError) -> None:
         login_expired = error.reason == "unauthenticated" and self._settings.user and not self._rejected_login
         if login_expired and not retry.logged_in_again:
@@ -172,8 +177,7 @@ class Session:
 
     async def _prepare(self, retry: Retry, *, needs_time: bool = False) -> None:
         """Obtain what a request needs: a login, the cluster's feature level and its time."""
-        if self._closed:
-            raise AlmanacError("closed", "the client is closed")
+        self._check_open()
 
         def must_ask() -> bool:
             return not self._level_checked or (needs_time and not self._ids.ready)

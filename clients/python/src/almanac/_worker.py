@@ -56,7 +56,8 @@ class AsyncWorker:
         self._group = group
         self._handler = handler
         self._concurrency = concurrency
-        self._name = name or f"{socket.gethostname()[:100]}:{os.getpid()}"
+        self._pid = os.getpid()
+        self._name = name or f"{socket.gethostname()[:100]}:{self._pid}"
         self._running: dict[Job, asyncio.Task[object]] = {}
         self._held: dict[Job, asyncio.Task[None]] = {}
         self._has_room = asyncio.Event()
@@ -72,6 +73,8 @@ class AsyncWorker:
         Jobs that are still running after `timeout` become lost, and return to the group when their
         handlers have ended.
         """
+        if os.getpid() != self._pid:  # The worker runs only in the parent of this process.
+            return
         timeout_ms = optional_ms(timeout)
         self._request_stop()
         await asyncio.wait([self._task], timeout=None if timeout_ms is None else timeout_ms / 1000)
@@ -256,12 +259,11 @@ def stopping_on_signals(worker: AsyncWorker) -> Iterator[None]:
     def stop(received: int, _: object) -> None:
         for number in previous:
             signal.signal(number, signal.SIG_DFL)
-        if os.getpid() == pid:
+        if os.getpid() == worker._pid:
             worker._task.get_loop().call_soon_threadsafe(worker._request_stop)
         else:  # A process that a handler has forked must remain possible to terminate.
             signal.raise_signal(received)
 
-    pid = os.getpid()
     previous = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         for number in previous:
