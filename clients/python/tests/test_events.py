@@ -2,7 +2,6 @@ import asyncio
 from datetime import datetime, timedelta, timezone
 
 import pytest
-from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 from almanac import AlmanacError, AsyncAlmanac, NewEvent, api, quote
@@ -109,11 +108,20 @@ def test_generic_call_does_not_reuse_a_request_id(almanac, topic):
 
 def test_trace_reaches_the_node_and_the_handler(proxy, proxied, almanac, topic, until):
     with TracerProvider().get_tracer("test").start_as_current_span("caller") as span:
-        proxied.get(topic)
-        proxied.publish(topic)
-    trace_id, seen = span.get_span_context().trace_id, []
-    headers = {method: headers for method, headers, _ in proxy.requests}
-    assert f"{trace_id:032x}" in headers["Get"]["traceparent"]
-    assert "traceparent" not in headers["Publish"]
-    with almanac.start_worker(topic, "g", lambda _: seen.append(trace.get_current_span().get_span_context().trace_id)):
-        assert until(lambda: seen) == [trace_id]
+        proxied.publish(topic, delay=3600)
+        publish_together(proxy.endpoint, topic, {"delay": 3600}, {"delay": 3600})
+    alone, shared = (headers["traceparent"] for method, headers, _ in proxy.requests if method == "Publish")
+    assert (alone.split("-")[2], shared) == (f"{span.get_span_context().span_id:016x}", None)
+    assert [event.traceparent for event in api.PublishRequest.FromString(proxy.bodies("Publish")[1]).events] == [
+        alone
+    ] * 2
+
+    # A node that traces would have set this header.
+    almanac.publish_many(topic, [NewEvent(headers={"traceparent": alone}), NewEvent()])
+    jobs = []
+    with almanac.start_worker(topic, "g", jobs.append):
+        until(lambda: len(jobs) == 2)
+    assert [[link.context.span_id for link in job.trace_links] for job in jobs] == [
+        [span.get_span_context().span_id],
+        [],
+    ]

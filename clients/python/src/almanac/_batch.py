@@ -1,9 +1,10 @@
 """Combines concurrent calls into one request."""
 
 import asyncio
-import contextvars
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextvars import Context, copy_context
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -19,23 +20,29 @@ _MAX_BYTES = 512 * 1024
 _MAX_DELAY = 0.05
 
 
+@dataclass(slots=True)
+class _Call(Generic[Item, Result]):
+    item: Item
+    future: asyncio.Future[Result]
+    context: Context
+
+
 class Batcher(Generic[Item, Result]):
     """Sends an item at once if no request is in flight, and otherwise with the next batch."""
 
     def __init__(self, send: Callable[[Sequence[Item]], Awaitable[Sequence[Result | AlmanacError]]]) -> None:
         self._send = send
-        self._queue: deque[tuple[Item, asyncio.Future[Result]]] = deque()
+        self._queue: deque[_Call[Item, Result]] = deque()
         self._draining = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def submit(self, item: Item) -> asyncio.Future[Result]:
-        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        self._queue.append((item, future))
+        call: _Call[Item, Result] = _Call(item, asyncio.get_running_loop().create_future(), copy_context())
+        self._queue.append(call)
         if not self._draining:
             self._draining = True
-            # A batch belongs to none of its callers, and must not join the trace of the first.
-            contextvars.Context().run(self._spawn, self._drain())
-        return future
+            self._spawn(self._drain())
+        return call.future
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
@@ -46,33 +53,33 @@ class Batcher(Generic[Item, Result]):
     async def _drain(self) -> None:
         try:
             while batch := self._take():
-                await asyncio.wait([self._spawn(self._complete(batch))], timeout=_MAX_DELAY)
+                # A request for several callers belongs to the trace of none of them.
+                context = batch[0].context if len(batch) == 1 else Context()
+                await asyncio.wait([context.run(self._spawn, self._complete(batch))], timeout=_MAX_DELAY)
         finally:
             self._draining = False
 
-    def _take(self) -> list[tuple[Item, asyncio.Future[Result]]]:
-        batch: list[tuple[Item, asyncio.Future[Result]]] = []
+    def _take(self) -> list[_Call[Item, Result]]:
+        batch: list[_Call[Item, Result]] = []
         size = 0
         while self._queue and len(batch) < _MAX_ITEMS:
-            item, future = self._queue[0]
-            size += item.ByteSize()
+            size += self._queue[0].item.ByteSize()
             if batch and size > _MAX_BYTES:
                 break
-            self._queue.popleft()
-            if not future.cancelled():
-                batch.append((item, future))
+            if not (call := self._queue.popleft()).future.cancelled():
+                batch.append(call)
         return batch
 
-    async def _complete(self, batch: list[tuple[Item, asyncio.Future[Result]]]) -> None:
+    async def _complete(self, batch: list[_Call[Item, Result]]) -> None:
         results: Sequence[Result | Exception]
         try:
-            results = await self._send([item for item, _ in batch])
+            results = await self._send([call.item for call in batch])
         except Exception as error:
             results = [error] * len(batch)
-        for (_, future), result in zip(batch, results, strict=True):
-            if future.cancelled():
+        for call, result in zip(batch, results, strict=True):
+            if call.future.cancelled():
                 continue
             if isinstance(result, Exception):
-                future.set_exception(result)
+                call.future.set_exception(result)
             else:
-                future.set_result(result)
+                call.future.set_result(result)

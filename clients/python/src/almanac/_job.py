@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping
 from datetime import datetime
+from typing import Any
 
-from almanac import api
+from almanac import _tracing, api
 from almanac._encoding import Duration, decode_headers, decode_time, duration_ms
 from almanac._events import EventRef, HasPayload
 
@@ -51,6 +52,11 @@ class Job(HasPayload):
     def ref(self) -> EventRef:
         """The event's reference. It is the same in every attempt, and so is an idempotency key."""
         return EventRef(self._delivery.partition, self._delivery.position.due_ms, self._delivery.position.sequence)
+
+    @property
+    def trace_links(self) -> list[Any]:
+        """OpenTelemetry links for the handler's span: one to the publisher's, if that is known."""
+        return _tracing.links(self.headers.get("traceparent", b"").decode("latin-1"))
 
     def raise_if_lost(self) -> None:
         """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""

@@ -1,10 +1,9 @@
 """Propagates the W3C trace context, if OpenTelemetry is installed."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from typing import Any
 
 try:
-    from opentelemetry import context
+    from opentelemetry import trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:
     _propagator = None
@@ -20,14 +19,9 @@ def traceparent() -> str:
     return carrier.get("traceparent", "")
 
 
-@contextmanager
-def continue_trace(headers: Mapping[str, bytes]) -> Iterator[None]:
-    """Make the span that published an event the parent of new spans."""
-    if not _propagator or "traceparent" not in headers:
-        yield
-        return
-    token = context.attach(_propagator.extract({"traceparent": headers["traceparent"].decode("latin-1")}))
-    try:
-        yield
-    finally:
-        context.detach(token)
+def links(traceparent: str) -> list[Any]:
+    """Return a link to the span in a list, which is empty if the text names no span."""
+    if not _propagator:
+        return []
+    span = trace.get_current_span(_propagator.extract({"traceparent": traceparent})).get_span_context()
+    return [trace.Link(span)] if span.is_valid else []

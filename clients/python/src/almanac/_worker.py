@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from almanac import _errors, _tracing, api
+from almanac import _errors, api
 from almanac._batch import Batcher
 from almanac._encoding import Duration, optional_ms
 from almanac._errors import AlmanacError
@@ -145,8 +145,7 @@ class AsyncWorker:
     async def _handle(self, job: Job) -> None:
         if self._stopping.done():
             raise JobLost
-        with _tracing.continue_trace(job.headers):
-            await self._handler(job)
+        await self._handler(job)
 
     def _lose(self, job: Job) -> None:
         if not job.lost and not job._acked:
