@@ -144,6 +144,7 @@ class CeleryOnRedis:
 
 
 def schedule(system: System, seconds: int) -> dict[str, Any]:
+    system.add_concurrently(time.monotonic() + 0.5)  # Celery takes long to open its connections.
     start = time.monotonic()
     return {"jobs": system.add_concurrently(start + seconds), "seconds": time.monotonic() - start}
 
@@ -158,6 +159,7 @@ def process(system: System, seconds: int) -> dict[str, Any]:
 
 def lateness(system: System, seconds: int) -> dict[str, Any]:
     late_ms: list[float] = []
+    system.add({}, datetime.now(timezone.utc) + HOUR)  # This opens the connection.
     with system.worker(lambda payload: late_ms.append(time.time() * 1000 - payload["due_ms"])):
         start = time.time()
         for n in range(100 * seconds):
