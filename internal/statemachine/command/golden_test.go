@@ -38,7 +38,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		}).Example(0)
 		if body != nil {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
-			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome")...)
+			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -62,6 +62,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		&twophase.Prewrite{
 			ReportOutcomes: true, Items: []timeline.Item{{Partition: part.Partition, Publish: &timeline.NewEvent{}}},
 		})
+	encodings["retry of a job"] = mustEncode(t, Header{Kind: KindDeadLetters, SpanEpoch: 1},
+		&timeline.DeadLetterOp{Group: 2, Retry: &base.Position{DueMS: 3, Seq: 4}})
 	put := new(timeline.ChangeSchedule)
 	fuzztest.Fill(put)
 	put.Op = timeline.PutSchedule
