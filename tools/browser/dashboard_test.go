@@ -285,8 +285,8 @@ func (w *window) group(api *client.Client) {
 	}
 	w.shows("#errors", "no route")
 	w.shows("#errors", shownText)
-	w.press(`#list tbody tr:last-child button`)
-	w.shows("#letter pre", shownText)
+	w.press(`#list tbody tr:last-child button.plain`)
+	w.shows("#job pre", shownText)
 	w.until(`document.querySelectorAll('main img, main script, main b:not(#problems b)').length === 0`)
 	w.picture("letters")
 
@@ -306,7 +306,7 @@ func (w *window) group(api *client.Client) {
 	w.until(`document.activeElement.textContent === "Go back"`)
 	w.press("dialog .danger")
 	w.until(dialogClosed)
-	w.shows("#given-up", "has no dead letters")
+	w.shows("#no-jobs", "has no dead letters")
 
 	// A reset shows a preview before it takes effect.
 	w.press("#reset")

@@ -1,11 +1,11 @@
-// The overview page. It shows the cluster's problems, the events of the past and the next hour, the
-// topics and the nodes. This data comes from a single Overview response, which the node caches for
-// all viewers.
+// The overview page. It shows the cluster's problems, the groups with failed jobs, the events of the
+// past and the next hour, the topics and the nodes. This data comes from a single Overview response,
+// which the node caches for all viewers.
 import { call, poll, overview } from './api.js';
 import { confirmAction } from './ask.js';
 import { toBar } from './events.js';
 import { Timeline, sparkline, lineChart, meter } from './timeline.js';
-import { $, $$, el, render, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, groupLink } from './words.js';
+import { $, $$, el, render, int, plural, formatDuration, formatBytes, now, pageURL, sentence, topicLink, groupLink, DAY } from './words.js';
 
 let latest = {}; // the latest Overview response
 
@@ -20,14 +20,18 @@ const chart = new Timeline($('.timeline'), {
 const load = poll(async () => {
   latest = await overview();
   const { problems = [], nodes = [], topics = [], missing = [] } = latest, up = nodes.filter(n => n.node.alive).length;
+  const { failingGroups = [] } = latest, newDead = failingGroups.filter(hasNewDead).length;
   const empty = !problems.length && nodes.length > 0 && !latest.topicsTotal && await hasNoKeys();
   render($('#state'), problems.length ? `${plural(problems.length, 'problem')} ${problems.length === 1 ? 'needs' : 'need'} attention` : empty ? 'The cluster is running and has no data yet' : 'The cluster is healthy');
-  render($('#still'), problems.length ? reassurance(latest) : empty ? `${nodes.length === 1 ? 'One node is' : plural(nodes.length, 'node') + ' are'} up. Write your first key, or schedule an event that is due in ten seconds.` : 'No problems need attention.');
+  render($('#still'), problems.length ? reassurance(latest) : empty ? `${nodes.length === 1 ? 'One node is' : plural(nodes.length, 'node') + ' are'} up. Write your first key, or schedule an event that is due in ten seconds.` : newDead ? 'Its nodes and ranges work normally, but jobs have failed.' : 'No problems need attention.');
   document.title = problems.length ? plural(problems.length, 'problem') + ' · Almanac' : 'Almanac';
   $('#empty').hidden = !empty;
   $('#problems').hidden = !problems.length;
   render($('#problems'), ...problems.map(problemRow));
   if (!nodes.length) return; // the node list is unavailable, so keep showing the previous data
+  $('#failing').hidden = !failingGroups.length;
+  render($('#new-dead'), newDead ? `${plural(newDead, 'group has', 'groups have')} new dead letters from the last 24 hours` : '');
+  render($('#failing tbody'), ...failingGroups.map(failingRow));
   $('#now').hidden = empty;
   $('#details').hidden = false;
   $('#events').hidden = $('#topics').hidden = !latest.topicsTotal;
@@ -92,6 +96,16 @@ function renderMetric(f, points) {
   const [value, unit] = last === undefined ? ['–', ''] : seconds ? formatDuration(last * 1000).split(/ (.*)/) : [rate(last), '/s'];
   render($('.value', f), value, ' ', el('small', {}, unit));
   lineChart($('svg', f), points, { seconds, label: `${name} in the last hour: ${value} ${unit} now, peak ${seconds ? formatDuration(Math.max(...points, 0) * 1000) : rate(Math.max(...points, 0)) + ' /s'}` });
+}
+
+const hasNewDead = g => now() - (g.lastDeadMs ?? 0) < DAY;
+
+// failingRow returns the row of a group with failed jobs. Its links open the tabs of those jobs.
+function failingRow(g) {
+  const count = (jobs, colour) => el('td', { class: 'n ' + (+g[jobs] ? colour : 'quiet') }, +g[jobs] ? el('a', { href: pageURL('/ui/group', { topic: g.topic, name: g.group, jobs }) }, int(g[jobs])) : '0');
+  const colour = hasNewDead(g) ? 'fail' : '';
+  return el('tr', { 'data-id': JSON.stringify([g.topic, g.group]) }, el('td', { class: 'name' }, groupLink(g.topic, g.group)), el('td', { class: 'name' }, topicLink(g.topic)),
+    count('retrying', 'late'), count('dead', colour), el('td', { class: 'n wide ' + colour }, +g.lastDeadMs ? formatDuration(now() - g.lastDeadMs) + ' ago' : '–'));
 }
 
 function topicRow(t) {

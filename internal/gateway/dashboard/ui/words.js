@@ -55,6 +55,9 @@ export const formatDate = t => { const d = new Date(t); return days[d.getUTCDay(
 export const year = t => new Date(t).getUTCFullYear();
 export const formatExact = t => formatClock(t, true) + '.' + String(t % SECOND).padStart(3, '0');
 
+// formatTimestamp formats a time, and includes the date unless it is today.
+export const formatTimestamp = ms => (Math.floor(ms / DAY) === Math.floor(now() / DAY) ? '' : formatDate(ms) + ' ') + formatExact(ms);
+
 // int formats a number as an integer with thousands separators. plural adds a noun in the matching
 // form, as in "1 event" and "2 events".
 export const int = n => Math.round(n).toLocaleString('en');

@@ -1,0 +1,119 @@
+package browser
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/chromedp/chromedp"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// rows waits until the list of jobs has n rows.
+func (w *window) rows(n int) {
+	w.t.Helper()
+	w.until(fmt.Sprintf(`document.querySelectorAll("#list tr.pick").length === %d`, n))
+}
+
+// confirm presses the button of an action in the first row of the list, and confirms its dialog.
+func (w *window) confirm(action, title string) {
+	w.t.Helper()
+	w.press(fmt.Sprintf(`#list tbody tr:first-child [data-action=%q]`, action))
+	w.shows("dialog h2", title)
+	w.press("dialog .main")
+	w.until(dialogClosed)
+}
+
+func TestJobs(t *testing.T) {
+	browser, c := installed(t), cluster(t)
+	w, api, ctx := open(t, browser, c.Nodes[0]), c.NewClient(client.Options{}), poll.Context(t, 3*time.Minute)
+	check := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	check(api.Events.CreateTopic(ctx, hostileName, client.TopicOptions{Partitions: 1}))
+	check(api.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+		Topic: hostileName, Group: hostileGroup, Policy: &almanacv1.GroupPolicy{
+			AckDeadlineMs: new(int64(600_000)), BackoffMs: new(int64(3_600_000)), BackoffMaxMs: new(int64(3_600_000)),
+		},
+	}))
+	member, err := api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: hostileName, Group: hostileGroup})
+	check(member, err)
+	next := func(id string) *client.Event {
+		t.Helper()
+		e, err := member.Next(ctx)
+		if check(e, err); e.MessageID != id {
+			t.Fatalf("received %s, want %s", e.MessageID, id)
+		}
+		return e
+	}
+	for i := range 25 { // two dead jobs, and 23 retrying ones
+		id := fmt.Sprint("<b>job-", i)
+		check(api.Events.Publish(ctx, hostileName, client.NewEvent{MessageID: id, Payload: []byte(`{"to":"<b>"}`)}))
+		check(nil, member.Nack(client.NackOptions{GiveUp: i < 2, Error: hostileText}, next(id)))
+	}
+	check(nil, member.Flush(ctx))
+
+	// Three clicks lead from the front page to a dead job's error, and retry the job.
+	w.do("the window", chromedp.EmulateViewport(1280, 900))
+	w.goTo("/")
+	w.shows("#new-dead", "1 group has new dead letters")
+	w.shows("#failing tbody", "23")
+	w.picture("now-failing")
+	w.press("#failing a")
+	w.rows(2)
+	w.shows("#list", shownText)
+	w.picture("jobs-dead")
+	w.confirm("redrive", "Retry <b>job-0?")
+	next("<b>job-0")
+	w.rows(1)
+	w.confirm("purge", "Purge <b>job-1?")
+	w.shows("#no-jobs", "has no dead letters")
+
+	// The retrying jobs fill two pages.
+	w.press(`[data-tab="retrying"]`)
+	w.shows("#list tbody tr:first-child", "<b>job-2") // job-0 stays until its member reports that it runs
+	w.rows(20)
+	w.press("#list tbody button")
+	w.shows("#job pre", shownText)
+	w.shows("#job pre", `"to": "<b>"`)
+	w.until(`document.querySelectorAll('main img, main script, main b:not(#problems b)').length === 0`)
+	w.picture("jobs-retrying")
+	w.press("#job-pages button:last-child")
+	w.rows(3)
+	w.confirm("retry", "Retry <b>job-22?")
+	next("<b>job-22")
+	w.rows(2)
+	w.confirm("cancel", "Cancel <b>job-23?")
+	w.rows(1)
+
+	// The two retried jobs are running. The URL keeps the tab.
+	w.press(`[data-tab="running"]`)
+	w.rows(2)
+	w.do("a reload", chromedp.Reload())
+	w.rows(2)
+	w.shows("#list", "Running for")
+	w.picture("jobs-running")
+	w.confirm("cancel", "Cancel <b>job-0?")
+	w.rows(1)
+
+	w.do("the window", chromedp.EmulateViewport(390, 900))
+	w.goTo("/?theme=dark")
+	w.shows("#failing", hostileGroup)
+	w.until(`document.querySelector("#new-dead").textContent === ""`)
+	w.until(`document.documentElement.scrollWidth <= innerWidth`)
+	w.picture("now-failing-390")
+	w.press("#failing td.n a")
+	w.rows(20)
+	w.press("#list tbody button")
+	w.shows("#job pre", shownText)
+	w.until(`document.documentElement.scrollWidth <= innerWidth`)
+	w.picture("jobs-390")
+	w.checkNoBrowserErrors()
+	check(nil, member.Close(ctx))
+}
