@@ -102,6 +102,16 @@ groups:
         annotations:
           summary: Schedules have missed runs during an outage.
           description: Run `almanac schedule show`, and publish the missed work if it is still needed.
+      - alert: AlmanacNewDeadLetters
+        expr: >-
+          increase(almanac_events_settled_total{as="dead"}[15m]) > 0
+          or (almanac_events_settled_total{as="dead"} > 0 unless almanac_events_settled_total offset 15m)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A consumer group has moved events to its dead-letter queue.
+          description: Find the group on the dashboard's front page, fix the cause of the errors, and retry the jobs.
       - alert: AlmanacPushFailing
         expr: >-
           sum by (job) (increase(almanac_push_requests_total{result!="acked"}[5m])) > 0

@@ -16,6 +16,7 @@ tests:
       - {series: 'almanac_events_overdue_seconds{job="almanac",instance="a"}', values: 5x40}
       - {series: 'almanac_group_lag_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 0+60x40}
       - {series: 'almanac_schedule_runs_total{job="almanac",instance="a",result="skipped"}', values: 0+1x40}
+      - {series: 'almanac_events_settled_total{job="almanac",instance="a",as="dead"}', values: 0x20 1x20}
       - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0+1x40}
       - {series: 'almanac_store_write_stalled{job="almanac",instance="a",store="log"}', values: 1x40}
       - {series: 'almanac_node_disk_scarce{job="almanac",instance="a"}', values: 1x40}
@@ -36,6 +37,7 @@ tests:
           - {labels: '{alertname="AlmanacEventsOverdue"}', value: 1}
           - {labels: '{alertname="AlmanacGroupFallingBehind"}', value: 1}
           - {labels: '{alertname="AlmanacScheduleRunsSkipped"}', value: 1}
+          - {labels: '{alertname="AlmanacNewDeadLetters"}', value: 1}
           - {labels: '{alertname="AlmanacPushFailing"}', value: 1}
           - {labels: '{alertname="AlmanacDiskSlow"}', value: 1}
           - {labels: '{alertname="AlmanacDiskFull"}', value: 1}
@@ -81,6 +83,7 @@ tests:
     input_series:
       - {series: 'almanac_node_certificate_end_seconds{job="almanac",instance="a"}', values: 0x40}
       - {series: 'almanac_group_lag_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 9000-60x40}
+      - {series: 'almanac_events_settled_total{job="almanac",instance="a",as="failed"}', values: 0+1x40}
       - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0x5 1x35}
       - {series: 'almanac_store_slow_operations_total{job="almanac",instance="a",store="log"}', values: 0x5 1x35}
     promql_expr_test:
