@@ -45,8 +45,8 @@ func (j *Jobs) List(ctx context.Context, r *almanacv1.JobsListRequest) iter.Seq2
 	}
 }
 
-// Retry makes one job ready for delivery now: it ends the job's backoff, or redrives its dead letter.
-// It fails with ReasonNotFound if the event is neither retrying nor dead in the group.
+// Retry makes one job ready for delivery now: it ends the job's backoff, or redrives its dead
+// letter. It fails with ReasonNotFound if the event is neither retrying nor dead in the group.
 func (j *Jobs) Retry(ctx context.Context, topic, group string, event EventRef) error {
 	request := &almanacv1.JobsRetryRequest{Topic: topic, Group: group, Event: event.proto()}
 	return j.c.unary(ctx, nonIdempotent, almanacv1.Jobs_Retry_FullMethodName, request, new(almanacv1.JobsRetryResponse))

@@ -195,7 +195,8 @@ command is interrupted, run it again to purge the rest.`,
 	return cmd
 }
 
-// redrive redrives the selected dead letters. `done` is the verb with which it reports their number.
+// redrive redrives the selected dead letters. `done` is the verb with which it reports their
+// number.
 func (f *letterFlags) redrive(cmd *cobra.Command, a *cli.App, topic, done string, rate int) error {
 	if rate < 0 {
 		return cli.Usagef("--rate must not be negative")

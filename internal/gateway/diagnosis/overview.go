@@ -231,8 +231,8 @@ func groupOverview(name groupName, b timeline.Backlog) *almanacv1.GroupOverview 
 	}
 }
 
-// failingGroups returns at most MaxOverviewGroups groups that have dead letters or retries. The group
-// with the newest dead letter comes first.
+// failingGroups returns at most MaxOverviewGroups groups that have dead letters or retries. The
+// group with the newest dead letter comes first.
 func failingGroups(lags map[groupName]timeline.Backlog) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
 		if b.Dead > 0 || b.Retrying > 0 {

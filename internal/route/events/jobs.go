@@ -51,8 +51,8 @@ type JobQuery struct {
 	Limit        int // the maximum number of jobs, which must be positive
 }
 
-// Jobs passes the selected jobs to the callback `found`, until it returns false. They are ordered by
-// partition, and then by position or, if they are dead, by number.
+// Jobs passes the selected jobs to the callback `found`, until it returns false. They are ordered
+// by partition, and then by position or, if they are dead, by number.
 func (g Groups) Jobs(ctx context.Context, q *JobQuery, found func(*Job) bool) error {
 	if q.State != JobDead {
 		if err := g.router.AwaitLevel(ctx, command.JobsLevel, "lists of running and retrying jobs"); err != nil {
