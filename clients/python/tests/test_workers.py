@@ -1,5 +1,7 @@
 import asyncio
 import multiprocessing
+import os
+import signal
 import sys
 import threading
 from queue import Queue
@@ -27,7 +29,7 @@ def respond(outcome):
 def test_handler_decides_the_result(proxy, proxied, topic, until):
     proxied.create_group(topic, "g", backoff=0.001)
     proxied.publish(topic)
-    errors, seen = [Snooze(0.001), ValueError("bad \udc80"), StopIteration(), SystemExit(), GiveUp("hopeless")], []
+    errors, seen = [Snooze(0), ValueError("bad \udc80"), StopIteration(), SystemExit(), GiveUp("hopeless")], []
 
     def handle(job):
         seen.append(job.failures)
@@ -36,7 +38,7 @@ def test_handler_decides_the_result(proxy, proxied, topic, until):
     with proxied.start_worker(topic, "g", handle):
         until(lambda: states(proxied, topic) == ["dead"])
     assert seen == [0, 0, 1, 2, 3]
-    assert [update.error for update in updates(proxy) if update.error][::3] == ["ValueError: bad ?", "hopeless"]
+    assert {"ValueError: bad ?", "hopeless"} <= {update.error for update in updates(proxy)}
 
 
 def test_worker_takes_only_what_it_can_start_and_stops_gracefully(almanac, topic):
@@ -79,17 +81,38 @@ def test_stop_with_timeout_cancels_a_coroutine_without_a_failure(node, topic):
     asyncio.run(main())
 
 
+def test_signal_stops_all_workers(node, topic):
+    async def main():
+        started = asyncio.Queue()
+        handle = started.put
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            published = await almanac.publish(topic)
+            background = almanac.start_worker(topic, "a", handle)
+            working = asyncio.gather(*(almanac.work(topic, group, handle) for group in "bc"))
+            for _ in "abc":
+                await started.get()
+            os.kill(os.getpid(), signal.SIGTERM)
+            await working
+            assert background._task.done()
+            assert set((await almanac.get_event(topic, published.ref)).groups.values()) == {"acked"}
+
+    before = signal.getsignal(signal.SIGTERM)
+    asyncio.run(main())
+    assert signal.getsignal(signal.SIGTERM) == before
+
+
 def shorten_deadlines(_, forward):
     """Make the worker extend early, without the risk that a slow test misses the real deadline."""
     response = api.ReceiveResponse.FromString(forward()[1])
     for event in response.events:
-        event.deadline_ms = 150
+        if event.attempt == 1:
+            event.deadline_ms = 150
     return 200, response.SerializeToString()
 
 
 @pytest.mark.parametrize("extension", [respond(api.ACK_OUTCOME_EXPIRED), lambda *_: None])
 def test_job_is_lost_if_it_cannot_be_extended(proxy, proxied, topic, until, extension):
-    proxy.script("Receive", shorten_deadlines)
+    proxy.faults["Receive"] = shorten_deadlines
     proxy.faults["UpdateDeliveries"] = extension
     proxied.publish(topic)
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
+from almanac import _signals
 from almanac._bridge import (
     NEEDS_ASYNC_CLIENT,
     Wrapper,
@@ -24,7 +25,7 @@ from almanac._encoding import Duration
 from almanac._http import TLS
 from almanac._job import Job, JobLost
 from almanac._transaction import AsyncTransaction
-from almanac._worker import AsyncWorker, stopping_on_signals
+from almanac._worker import AsyncWorker
 
 T = TypeVar("T")
 
@@ -145,10 +146,10 @@ class Almanac(Wrapper[AsyncAlmanac]):
     def work(
         self, topic: str, group: str, handler: Callable[[Job], object], *, concurrency: int = 1, name: str | None = None
     ) -> None:
-        """Run a worker until SIGINT or SIGTERM, and then stop it gracefully."""
+        """Run a worker until SIGINT or SIGTERM, which stops all workers gracefully."""
         worker = self.start_worker(topic, group, handler, concurrency=concurrency, name=name)
-        with worker, stopping_on_signals(worker._async):
-            worker.wait()
+        with worker, _signals.stopping_workers():
+            run(self._async._wait_for(worker._async))
 
     def start_worker(
         self, topic: str, group: str, handler: Callable[[Job], object], *, concurrency: int = 1, name: str | None = None

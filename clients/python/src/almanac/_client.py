@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from almanac import _events, _http, _keys, _publish, _transaction, api
+from almanac import _events, _http, _keys, _publish, _signals, _transaction, api
 from almanac._batch import Batcher
 from almanac._encoding import (
     Duration,
@@ -39,7 +39,7 @@ from almanac._method import Method, Request, Response, StreamMethod
 from almanac._retry import Effect
 from almanac._session import Session, Settings
 from almanac._transaction import AsyncTransaction
-from almanac._worker import AsyncWorker, stopping_on_signals
+from almanac._worker import AsyncWorker
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -417,10 +417,10 @@ class AsyncAlmanac:
         concurrency: int = 1,
         name: str | None = None,
     ) -> None:
-        """Run a worker until SIGINT, SIGTERM or cancellation, and then stop it gracefully."""
+        """Run a worker until the task is cancelled, or SIGINT or SIGTERM stops all workers."""
         async with self.start_worker(topic, group, handler, concurrency=concurrency, name=name) as worker:
-            with stopping_on_signals(worker):
-                await worker.wait()
+            with _signals.stopping_workers():
+                await self._wait_for(worker)
 
     def start_worker(
         self,
@@ -478,6 +478,12 @@ class AsyncAlmanac:
 
     async def _write(self, method: Method[Request, Response], request: Request) -> Response:
         return await self._session.call(method, request, Effect.IDEMPOTENT_WRITE)
+
+    async def _wait_for(self, worker: AsyncWorker) -> None:
+        """Wait for a worker, and for the others that the same signal has stopped."""
+        workers = self._state.workers
+        await worker.wait()
+        await asyncio.gather(*(other.wait() for other in workers if other._stopping.done()), return_exceptions=True)
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:
         await _transaction.run_job(self._session, self._keyspace, function, job)

@@ -3,16 +3,13 @@
 import asyncio
 import logging
 import os
-import signal
 import socket
-import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from almanac import _errors, api
+from almanac import _errors, _signals, api
 from almanac._batch import Batcher
 from almanac._encoding import Duration, optional_ms
 from almanac._errors import AlmanacError
@@ -66,6 +63,9 @@ class AsyncWorker:
         self._results: Batcher[api.DeliveryUpdate, int] = Batcher(self._send)
         self._extensions: Batcher[api.DeliveryUpdate, int] = Batcher(self._send)
         self._task = asyncio.create_task(self._run())
+        on_signal = partial(asyncio.get_running_loop().call_soon_threadsafe, self._request_stop)
+        _signals.listeners[on_signal] = self._pid
+        self._task.add_done_callback(lambda _: _signals.listeners.pop(on_signal))
 
     async def stop(self, timeout: Duration | None = None) -> None:
         """Take no more jobs, and wait until the running ones have finished and are reported.
@@ -246,28 +246,3 @@ def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:
         action = api.DELIVERY_ACTION_NACK
     # The text may contain lone surrogates, which protobuf rejects.
     return update(action=action, error=summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore"))
-
-
-@contextmanager
-def stopping_on_signals(worker: AsyncWorker) -> Iterator[None]:
-    """Stop the worker at the first SIGINT or SIGTERM. A second signal ends the process."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-
-    def stop(received: int, _: object) -> None:
-        for number in previous:
-            signal.signal(number, signal.SIG_DFL)
-        if os.getpid() == worker._pid:
-            worker._task.get_loop().call_soon_threadsafe(worker._request_stop)
-        else:  # A process that a handler has forked must remain possible to terminate.
-            signal.raise_signal(received)
-
-    previous = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        for number in previous:
-            signal.signal(number, stop)
-        yield
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)

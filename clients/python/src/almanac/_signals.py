@@ -1,0 +1,45 @@
+"""Turns SIGINT and SIGTERM into a graceful stop of all workers of the process."""
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+_SIGNALS = signal.SIGINT, signal.SIGTERM
+
+listeners: dict[Callable[[], object], int] = {}
+"""The function that stops each worker, and the ID of the worker's process."""
+_previous_handlers: dict[int, Any] = {}
+_users = 0
+
+
+@contextmanager
+def stopping_workers() -> Iterator[None]:
+    """Handle the signals during the block. The blocks of several tasks may overlap in any way."""
+    global _users
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    if not _users:
+        _previous_handlers.update({number: signal.signal(number, _handle) for number in _SIGNALS})
+    _users += 1
+    try:
+        yield
+    finally:
+        _users -= 1
+        if not _users:
+            for number, handler in _previous_handlers.items():
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+def _handle(received: int, _: object) -> None:
+    for number in _SIGNALS:  # A second signal ends the process.
+        signal.signal(number, signal.SIG_DFL)
+    own = [stop for stop, pid in listeners.copy().items() if pid == os.getpid()]
+    for stop in own:
+        with suppress(RuntimeError):  # The worker's event loop was closed.
+            stop()
+    if not own:  # For example, a handler has forked this process.
+        signal.raise_signal(received)
