@@ -19,6 +19,7 @@ type polled struct {
 	t          *testing.T
 	ctx        context.Context
 	events     almanacv1.EventsClient
+	cluster    almanacv1.ClusterClient
 	deliveries []*almanacv1.Delivery
 }
 
@@ -31,13 +32,15 @@ func startPolled(t *testing.T, count, payloadBytes int, policy *almanacv1.GroupP
 	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{Partitions: 4}))
 	policy.AckDeadlineMs = new(int64(600_000))
 	p.check(p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g", Policy: policy}))
-	p.check(almanacv1.NewClusterClient(rawConnection(t, n.Address())).Split(p.ctx,
-		&almanacv1.SplitRequest{Topic: "t", Partition: 2}))
+	p.cluster = almanacv1.NewClusterClient(rawConnection(t, n.Address()))
+	p.check(p.cluster.Split(p.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: 2}))
 	var events []client.NewEvent
 	for i := range count {
 		events = append(events, client.NewEvent{MessageID: fmt.Sprint(i), Payload: make([]byte, payloadBytes)})
 	}
-	p.check(p.Events.Publish(p.ctx, "t", events...))
+	if count > 0 {
+		p.check(p.Events.Publish(p.ctx, "t", events...))
+	}
 	for len(p.deliveries) < count {
 		r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", Max: uint32(count)})
 		p.check(r, err)

@@ -1,0 +1,204 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+)
+
+const (
+	extended = almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED
+	retrying = almanacv1.AckOutcome_ACK_OUTCOME_RETRYING
+)
+
+func (p *polled) update(d *almanacv1.Delivery, action string, ms int64) *almanacv1.Settled {
+	p.t.Helper()
+	r, err := p.events.UpdateDeliveries(p.ctx, &almanacv1.UpdateDeliveriesRequest{
+		Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{{
+			Id: d.GetId(), DurationMs: ms,
+			Action: almanacv1.DeliveryAction(almanacv1.DeliveryAction_value["DELIVERY_ACTION_"+action]),
+		}},
+	})
+	p.check(r, err)
+	return r.GetResults()[0]
+}
+
+func (p *polled) want(d *almanacv1.Delivery, action string, ms int64, outcome almanacv1.AckOutcome) {
+	p.t.Helper()
+	if got := p.update(d, action, ms); got.GetOutcome() != outcome {
+		p.t.Fatalf("%s of attempt %d: got %v, want %v", action, d.GetAttempt(), got, outcome)
+	}
+}
+
+func (p *polled) receive(waitMS int64) *almanacv1.Delivery {
+	p.t.Helper()
+	r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", WaitMs: &waitMS})
+	if p.check(r, err); len(r.GetEvents()) == 0 {
+		return nil
+	}
+	return r.GetEvents()[0]
+}
+
+// Snoozes and releases use up attempt numbers, but count against neither limit.
+func TestPolledDeliveriesTakeEveryAction(t *testing.T) {
+	p := startPolled(t, 1, 0, &almanacv1.GroupPolicy{
+		MaxAttempts: new(uint32(2)), MaxDeliveries: new(uint32(2)), BackoffMs: new(int64(1)),
+	})
+	d := p.deliveries[0]
+	for i, action := range []string{"SNOOZE", "RELEASE", "SNOOZE", "EXTEND"} {
+		if action == "EXTEND" {
+			p.want(d, action, 1, extended) // the deadline then passes at once
+		} else {
+			p.want(d, action, 0, retrying)
+		}
+		next := p.receive(60_000)
+		if next.GetAttempt() != uint32(i+2) || (next.GetFailures() == 1) != (action == "EXTEND") {
+			t.Fatalf("after %s: %v", action, next)
+		}
+		p.want(d, "EXTEND", 60_000, almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
+		d = next
+	}
+	for action, ms := range map[string]int64{"": 0, "ACK": 5, "EXTEND": 0, "SNOOZE": -1, "RELEASE": 5} {
+		if got := p.update(d, action, ms); got.GetError().GetDetail().GetReason() != "invalid_argument" {
+			t.Errorf("%q with %d ms: %v", action, ms, got)
+		}
+	}
+	p.want(d, "EXTEND", 60_000, extended)
+	p.want(d, "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_DEAD)
+	p.want(d, "EXTEND", 60_000, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
+}
+
+// The split makes the leader forget everything that it has not recorded.
+func TestCancelledEventBlocksItsKeyWhileItRuns(t *testing.T) {
+	for _, action := range []string{"ACK", "NACK"} {
+		p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})
+		key := []byte("k")
+		p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "first", OrderingKey: key},
+			client.NewEvent{MessageID: "second", OrderingKey: key}))
+		first := p.receive(60_000)
+		p.check(p.Events.Cancel(p.ctx, "t", client.EventRef{MessageID: "first", OrderingKey: key}))
+		p.want(first, "EXTEND", 60_000, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
+		p.check(p.cluster.Split(p.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: first.GetPartition() | 1}))
+		if d := p.receive(500); d != nil {
+			t.Fatalf("%v overlaps the cancelled event", d)
+		}
+		p.update(first, action, 0)
+		if d := p.receive(20_000); d.GetMessageId() != "second" {
+			t.Fatalf("after %s: %v", action, d)
+		}
+	}
+}
+
+// A node that stops alone has no successor to hand its deliveries to.
+func TestPolledEventSurvivesRestartOfOnlyNode(t *testing.T) {
+	o := testOptions(t.TempDir())
+	n := start(t, o)
+	p := &polled{Client: connect(t, n), t: t, ctx: t.Context()}
+	p.events = almanacv1.NewEventsClient(rawConnection(t, n.Address()))
+	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{}))
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	d := p.receive(60_000)
+	stop(n)
+	p.events = almanacv1.NewEventsClient(rawConnection(t, start(t, o).Address()))
+	if again := p.receive(500); again != nil {
+		t.Fatalf("%v was delivered again", again)
+	}
+	p.want(d, "ACK", 0, almanacv1.AckOutcome_ACK_OUTCOME_DONE)
+}
+
+func (p *polled) work(o client.WorkOptions, handler func(context.Context, *client.Event) error) (stop func()) {
+	ctx, cancel := context.WithCancel(p.ctx)
+	var done sync.WaitGroup
+	o.Topic, o.Group = "t", "g"
+	done.Go(func() {
+		if err := p.Events.Work(ctx, o, handler); err != nil {
+			p.t.Error(err)
+		}
+	})
+	stop = func() { cancel(); done.Wait() }
+	p.t.Cleanup(stop)
+	return stop
+}
+
+func TestWorkSettlesByTheHandlersResult(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{BackoffMs: new(int64(1))})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	runs := make(chan string, 10)
+	stop := p.work(client.WorkOptions{}, func(_ context.Context, e *client.Event) error {
+		runs <- fmt.Sprint(e.Attempt, e.Failures)
+		switch e.Attempt {
+		case 1:
+			return fmt.Errorf("wrapped: %w", client.Snooze(time.Millisecond))
+		case 2:
+			panic("broken")
+		case 3:
+			return errors.New("failed \xff")
+		}
+		return client.GiveUp(errors.New("hopeless"))
+	})
+	for _, want := range []string{"1 0", "2 0", "3 1", "4 2"} {
+		if got := <-runs; got != want {
+			t.Fatalf("the attempt and the failures are %s, want %s", got, want)
+		}
+	}
+	stop()
+	var errs []string
+	for j, err := range p.Jobs.List(p.ctx, &almanacv1.JobsListRequest{
+		Topic: "t", Group: "g", State: almanacv1.JobState_JOB_STATE_DEAD,
+	}) {
+		p.check(j, err)
+		errs = append(errs, j.GetError())
+	}
+	if fmt.Sprint(errs) != "[hopeless]" {
+		t.Errorf("the dead letters have the errors %q", errs)
+	}
+}
+
+func TestWorkCancelsTheHandlerOfACancelledEvent(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Groups.Alter(p.ctx, &almanacv1.GroupsAlterRequest{
+		Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{AckDeadlineMs: new(int64(3000))},
+	}))
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "job"}))
+	ended := make(chan error, 10)
+	p.work(client.WorkOptions{}, func(ctx context.Context, _ *client.Event) error {
+		_, err := p.Events.Cancel(p.ctx, "t", client.EventRef{MessageID: "job"})
+		<-ctx.Done()
+		ended <- errors.Join(err, context.Cause(ctx))
+		return ctx.Err()
+	})
+	if err := <-ended; err.Error() != client.ErrEventLost.Error() {
+		t.Error(err)
+	}
+}
+
+// A worker takes no more events than it can run. While it stops, it leaves new events to other
+// members, and a job that it interrupts does not count as failed.
+func TestWorkStopsGracefully(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}, client.NewEvent{}, client.NewEvent{}))
+	started := make(chan bool, 10)
+	stop := p.work(client.WorkOptions{Concurrency: 2, StopTimeout: time.Millisecond},
+		func(ctx context.Context, _ *client.Event) error {
+			started <- true
+			<-ctx.Done()
+			return ctx.Err()
+		})
+	<-started
+	<-started
+	if d := p.receive(60_000); d == nil || len(started) > 0 {
+		t.Fatalf("the third event is %v, and the worker has started %d more", d, len(started))
+	}
+	stop()
+	for range 2 {
+		if d := p.receive(60_000); d == nil || d.GetFailures() > 0 {
+			t.Errorf("an interrupted job returns as %v", d)
+		}
+	}
+}
