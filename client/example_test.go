@@ -27,7 +27,10 @@ func connectAndRun(ctx context.Context) error {
 	if err := publishReminder(ctx, c); err != nil {
 		return err
 	}
-	return receiveReminder(ctx, c)
+	if err := receiveReminder(ctx, c); err != nil {
+		return err
+	}
+	return workOnReminders(ctx, c)
 }
 
 func writeAndReadKeys(ctx context.Context, c *client.Client) error {
@@ -82,6 +85,18 @@ func receiveReminder(ctx context.Context, c *client.Client) error {
 		return err
 	}
 	return sub.Close(ctx) // waits until the ack is committed
+}
+
+func workOnReminders(ctx context.Context, c *client.Client) error {
+	o := client.WorkOptions{Concurrency: 20}
+	o.Topic, o.Group = "reminders", "callers"
+	return c.Events.Work(ctx, o, func(ctx context.Context, event *client.Event) error {
+		if time.Now().Hour() < 8 {
+			return client.Snooze(time.Hour) // runs again later, and does not count as a failure
+		}
+		_, err := fmt.Printf("%s\n", event.Payload)
+		return err // nil acks the event, and an error nacks it
+	})
 }
 
 func compareAndSwapWithEtcd(ctx context.Context) error {
