@@ -21,7 +21,8 @@ func jobsShell(t *testing.T, topicFlags ...string) (*shell, *client.Subscription
 	s.ok(append([]string{"topic", "create", "t", "--partitions", "1"}, topicFlags...)...)
 	s.ok("group", "create", "t", "--group", "g", "--retry-backoff", "1h", "--retry-backoff-max", "1h",
 		"--ack-deadline", "10m")
-	member, err := s.node().Client().Events.Subscribe(ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	member, err := s.node().Client().Events.Subscribe(ctx,
+		client.SubscribeOptions{Topic: "t", Group: "g", Member: "worker\x1b\n7"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -79,8 +80,11 @@ func TestEventListShowsJobsOfEachState(t *testing.T) {
 			!slices.Equal(slices.Sorted(maps.Keys(job)), slices.Sorted(strings.FieldsSeq(common+fields))) {
 			t.Errorf("%s: %v", state, job)
 		}
+		if state == "running" && job["member"] != "worker\x1b\n7" {
+			t.Errorf("the member is %q", job["member"])
+		}
 		text := s.jobs(state)
-		if strings.Count(text, "\n") != 1 ||
+		if strings.Count(text, "\n") != 1 || strings.Contains(text, "\x1b") ||
 			state != "running" && !strings.Contains(text, `error="no\x1b[31m\nroute"`) {
 			t.Errorf("%s: %q", state, text)
 		}
@@ -130,6 +134,12 @@ func TestEventReplayEndsBackoff(t *testing.T) {
 	s, member := jobsShell(t)
 	s.ok("event", "replay", "t", "--group", "g", "--id-prefix", "retrying")
 	wantDelivery(t, member, "retrying", 2)
+}
+
+func TestEventListCompletesStates(t *testing.T) {
+	s := newFakeShell(t)
+	s.want(s.ok("__complete", "event", "list", "t", "--state", ""), "pending\ndue\nall\n:4\n")
+	s.want(s.ok("__complete", "event", "list", "t", "--group", "g", "--state", ""), "dead\nretrying\nrunning\n:4\n")
 }
 
 func TestJobCommandsRejectInvalidFlags(t *testing.T) {

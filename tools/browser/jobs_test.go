@@ -42,7 +42,8 @@ func TestJobs(t *testing.T) {
 			AckDeadlineMs: new(int64(600_000)), BackoffMs: new(int64(3_600_000)), BackoffMaxMs: new(int64(3_600_000)),
 		},
 	}))
-	member, err := api.Events.Subscribe(ctx, client.SubscribeOptions{Topic: hostileName, Group: hostileGroup})
+	member, err := api.Events.Subscribe(ctx,
+		client.SubscribeOptions{Topic: hostileName, Group: hostileGroup, Member: "<b>worker"})
 	check(member, err)
 	next := func(id string) *client.Event {
 		t.Helper()
@@ -97,7 +98,7 @@ func TestJobs(t *testing.T) {
 	w.rows(2)
 	w.do("a reload", chromedp.Reload())
 	w.rows(2)
-	w.shows("#list", "Running for")
+	w.shows("#list", "<b>worker")
 	w.picture("jobs-running")
 	w.confirm("cancel", "Cancel <b>job-0?")
 	w.rows(1)

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -19,6 +20,14 @@ var jobStates = map[string]almanacv1.JobState{
 	"running":  almanacv1.JobState_JOB_STATE_RUNNING,
 	"retrying": almanacv1.JobState_JOB_STATE_RETRYING,
 	"dead":     almanacv1.JobState_JOB_STATE_DEAD,
+}
+
+// completeListState offers a shell the values of --state that fit the presence of --group.
+func completeListState(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
+	if cmd.Flags().Changed("group") {
+		return slices.Sorted(maps.Keys(jobStates)), cobra.ShellCompDirectiveNoFileComp
+	}
+	return []string{"pending", "due", "all"}, cobra.ShellCompDirectiveNoFileComp
 }
 
 // jobsPerPage is the size of the pages that `almanac event list --group` requests.
@@ -77,7 +86,7 @@ func describeJob(topic, state string, j *almanacv1.Job, zone *time.Location) (r 
 	case almanacv1.JobState_JOB_STATE_RETRYING:
 		r.Num("next_attempt_ms", j.GetNextAttemptMs())
 		next := "now"
-		if j.GetNextAttemptMs() > 0 {
+		if j.GetNextAttemptMs() > time.Now().UnixMilli() {
 			next = cli.ClockText(j.GetNextAttemptMs(), zone)
 		}
 		text += " next attempt " + next

@@ -192,6 +192,7 @@ almanac event list reminders --group mail --state retrying`,
 		"which events to list: \"pending\" (not due yet), \"due\" or \"all\"; with --group, \"running\", "+
 			"\"retrying\" or \"dead\"")
 	cmd.Flags().StringVar(&group, "group", "", "list the jobs of this consumer group. Requires --state")
+	cobra.CheckErr(cmd.RegisterFlagCompletionFunc("state", completeListState))
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
 	return cmd
 }
