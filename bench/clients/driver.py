@@ -131,6 +131,7 @@ class CeleryOnRedis:
         self.handler, ready = handler, threading.Event()
         worker = self.app.WorkController(
             pool="threads",
+            prefetch_multiplier=100,  # The default of 4 makes a pool of threads several times slower.
             concurrency=CONCURRENCY,
             hostname="bench@localhost",
             ready_callback=lambda _: ready.set(),
