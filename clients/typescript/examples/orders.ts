@@ -1,4 +1,5 @@
-// A workflow with timeouts: an unpaid order gets a reminder after a day, and is cancelled two days later.
+// A workflow with timeouts: an unpaid order gets a reminder after a day, and is cancelled two days
+// later.
 import type { Almanac, Duration, Transaction, Worker } from "@almanacdb/client";
 
 type State = "placed" | "reminded" | "paid" | "cancelled";

@@ -49,7 +49,9 @@ export type AlmanacOptions = Credentials &
     timeout: Duration;
   }>;
 
-/** Thrown by `publishMany` if any event failed. Its reason is "unknown_outcome" if any event's is. */
+/**
+ * Thrown by `publishMany` if any event failed. Its reason is "unknown_outcome" if any event's is.
+ */
 export class PublishManyError extends AlmanacError {
   override name = "PublishManyError";
 
@@ -84,7 +86,9 @@ export class Almanac implements AsyncDisposable {
     this.#keyspace = keyspace;
   }
 
-  /** Stops the workers gracefully, finishes the started publishes, and then aborts all other calls. */
+  /**
+   * Stops the workers gracefully, finishes the started publishes, and then aborts all other calls.
+   */
   async close(): Promise<void> {
     await Promise.allSettled([...this.#workers].map((worker) => worker.stop()));
     await this.#publisher.flush();
@@ -146,8 +150,8 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Runs a function in a serializable transaction, and returns its result. After a conflict, the
-   * function runs again, so it must have no effects other than through `tx`. The timeout limits each
-   * read, the commit and the time spent on conflicts, but not the function itself.
+   * function runs again, so it must have no effects other than through `tx`. The timeout limits
+   * each read, the commit and the time spent on conflicts, but not the function itself.
    */
   transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions & InKeyspace = {}): Promise<T> {
     return transact(this.#connection, this.#keyspaceOf(options), body, options);
@@ -172,7 +176,10 @@ export class Almanac implements AsyncDisposable {
     return this.#publisher.publish(topic, events.encodeEvent(payload, options, this.#keyspace), options);
   }
 
-  /** Publishes events, each of which succeeds or fails on its own. For all or none, use a transaction. */
+  /**
+   * Publishes events, each of which succeeds or fails on its own. For all or none, use a
+   * transaction.
+   */
   async publishMany(topic: string, list: Iterable<NewEvent>, options: CallOptions = {}): Promise<Published[]> {
     const encoded = Array.from(list, (event) => events.encodeEvent(event.payload, event, this.#keyspace));
     const publishes = encoded.map((event) => this.#publisher.publish(topic, event, options));
@@ -224,7 +231,9 @@ export class Almanac implements AsyncDisposable {
 
   // Workers
 
-  /** Starts a worker. It acks a job when the handler returns, and nacks it when the handler throws. */
+  /**
+   * Starts a worker. It acks a job when the handler returns, and nacks it when the handler throws.
+   */
   work<T = unknown>(
     topic: string,
     group: string,
@@ -247,7 +256,9 @@ export class Almanac implements AsyncDisposable {
 
   // Schedules
 
-  /** Creates a schedule or replaces its definition. It is safe to call each time a program starts. */
+  /**
+   * Creates a schedule or replaces its definition. It is safe to call each time a program starts.
+   */
   async putSchedule(topic: string, name: string, options: ScheduleDefinition & CallOptions): Promise<Schedule> {
     const request = { topic, name, definition: encodeDefinition(options) };
     return decodeSchedule((await this.#connection.call(Schedules.method.put, request, write(options))).schedule);
@@ -285,8 +296,8 @@ export class Almanac implements AsyncDisposable {
   // Any method of the API
 
   /**
-   * Calls a method from `@almanacdb/client/api/*`. If its request has no request ID, an attempt with
-   * an unknown outcome is retried only if you declare the call `idempotent`.
+   * Calls a method from `@almanacdb/client/api/*`. If its request has no request ID, an attempt
+   * with an unknown outcome is retried only if you declare the call `idempotent`.
    */
   call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,

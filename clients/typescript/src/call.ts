@@ -23,7 +23,9 @@ export interface Policy extends CallOptions {
   readonly wait?: number;
 }
 
-/** A client that has never reached a node gives up early, because its endpoints are probably wrong. */
+/**
+ * A client that has never reached a node gives up early, because its endpoints are probably wrong.
+ */
 const firstContactTimeout = 5000;
 /** The shortest time in which an attempt can be expected to finish. */
 const minAttemptTimeout = 1000;

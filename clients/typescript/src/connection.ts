@@ -51,7 +51,8 @@ export class Connection {
 
   /**
    * Makes a unary call, and gives a write its request ID. The function `check` can make a response
-   * count as a failure, by throwing one. It learns whether an earlier attempt may have taken effect.
+   * count as a failure, by throwing one. It learns whether an earlier attempt may have taken
+   * effect.
    */
   async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
@@ -80,9 +81,9 @@ export class Connection {
   }
 
   /**
-   * Makes a streaming call. The timeout limits each period without a message. Each attempt sends the
-   * request as it is then, so the caller of a repeatable stream must update it as messages arrive.
-   * An endless stream outlasts any outage once it has started.
+   * Makes a streaming call. The timeout limits each period without a message. Each attempt sends
+   * the request as it is then, so the caller of a repeatable stream must update it as messages
+   * arrive. An endless stream outlasts any outage once it has started.
    */
   async *stream<I extends DescMessage, O extends DescMessage>(
     method: DescMethodServerStreaming<I, O>,

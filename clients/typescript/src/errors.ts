@@ -27,7 +27,9 @@ export type Reason =
 
 /** The event operation for which the cluster rejected a transaction. */
 export interface Refusal {
-  /** The index of the operation among the transaction's event operations. A job's ack comes first. */
+  /**
+   * The index of the operation among the transaction's event operations. A job's ack comes first.
+   */
   readonly index: number;
   /** The result that the operation would have had on its own, such as "already_due". */
   readonly answer: string;

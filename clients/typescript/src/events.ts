@@ -33,7 +33,10 @@ export type EventOptions = Timing &
     headers: EventHeaders;
     /** Replaces the pending event with the same ID. */
     replace: boolean;
-    /** A guard, such as "orders/17 value = open". If it is false at the due time, the event is skipped. */
+    /**
+     * A guard, such as "orders/17 value = open". If it is false at the due time, the event is
+     * skipped.
+     */
     onlyIf: string;
   }>;
 

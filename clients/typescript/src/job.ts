@@ -21,7 +21,8 @@ export class Job<T = unknown> extends EventData<T> {
 
   /**
    * Aborts when the handler should stop. Its reason is an AlmanacError: "job_lost" if the event was
-   * cancelled or another worker may now run it, and "cancelled" if the timeout of `stop` has passed.
+   * cancelled or another worker may now run it, and "cancelled" if the timeout of `stop` has
+   * passed.
    */
   get signal(): AbortSignal {
     return this.#abort.signal;

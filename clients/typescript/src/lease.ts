@@ -70,7 +70,9 @@ export class Lease {
     this.#expiry = this.#startExpiry();
   }
 
-  /** Reports the result. It retries while the worker may still hold the job, or until it must stop. */
+  /**
+   * Reports the result. It retries while the worker may still hold the job, or until it must stop.
+   */
   async report(update: Update, stopping: AbortSignal): Promise<void> {
     this.#state = "reporting";
     const stopLimit = performance.now() + maxCallTimeout;
@@ -85,7 +87,9 @@ export class Lease {
     clearTimeout(this.#expiry);
   }
 
-  /** A lost job is still extended, because a cancelled job keeps its ordering key only that long. */
+  /**
+   * A lost job is still extended, because a cancelled job keeps its ordering key only that long.
+   */
   async #extend(): Promise<void> {
     const sentAt = performance.now();
     const update = { action: DeliveryAction.EXTEND, durationMs: this.#delivery.deadlineMs };
@@ -101,7 +105,9 @@ export class Lease {
     }
   }
 
-  /** Retries an update that has failed on its own, which the retries of its request do not cover. */
+  /**
+   * Retries an update that has failed on its own, which the retries of its request do not cover.
+   */
   async #deliver(update: Update, retryUntil: () => number): Promise<AckOutcome> {
     // A short deadline needs a short timeout, so that the client leaves a hung node in time.
     const timeout = Math.min(Math.max(this.#duration, 1000), maxCallTimeout);

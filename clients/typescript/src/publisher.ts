@@ -79,7 +79,9 @@ export class Publisher {
     this.#topics.delete(topic);
   }
 
-  /** A retry must repeat all events of the request, but only the undecided ones take its results. */
+  /**
+   * A retry must repeat all events of the request, but only the undecided ones take its results.
+   */
   async #send(topic: string, batch: Waiter[]): Promise<void> {
     const record = ({ results }: PublishResponse, uncertain: boolean): void => {
       const errors = new Map<Waiter, AlmanacError>();

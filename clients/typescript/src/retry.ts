@@ -44,7 +44,9 @@ export function mayRetry({ error, outcome }: Failure, repeatable: boolean): bool
   return retry === "always" || outcome === "not sent" || (retry === "if repeatable" && repeatable);
 }
 
-/** Reports whether an error is due to the cluster's state, so that the same call may succeed later. */
+/**
+ * Reports whether an error is due to the cluster's state, so that the same call may succeed later.
+ */
 export function isTransient(error: unknown): error is AlmanacError {
   if (!(error instanceof AlmanacError)) return false;
   const reason = error.refused?.reason || error.reason;

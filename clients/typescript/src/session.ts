@@ -65,7 +65,9 @@ export class Session {
     attempt.token = this.#token;
   }
 
-  /** Discards the login of an attempt that a node has rejected. Reports whether a new one may help. */
+  /**
+   * Discards the login of an attempt that a node has rejected. Reports whether a new one may help.
+   */
   discardLogin({ token }: Attempt): boolean {
     if (!this.#login || !token) return false;
     if (token === this.#token) this.#renewAt = 0;

@@ -7,7 +7,9 @@ import { type Duration, millis, type Optional, timeField, toDate } from "./value
 export type DevNodeOptions = Optional<{
   /** The cluster's first time. The default is now. */
   at: Date;
-  /** The path of the program `almanac`. The default is $ALMANAC_BIN, or else the one on the PATH. */
+  /**
+   * The path of the program `almanac`. The default is $ALMANAC_BIN, or else the one on the PATH.
+   */
   binary: string;
 }>;
 

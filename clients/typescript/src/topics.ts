@@ -23,7 +23,10 @@ export type GroupOptions = Optional<{
   maxAttempts: number;
   /** The number of deliveries after which a job becomes a dead letter. The default is 20. */
   maxDeliveries: number;
-  /** The delay after the first failure, which doubles up to `maxBackoff`. The defaults are 1 s and 5 m. */
+  /**
+   * The delay after the first failure, which doubles up to `maxBackoff`. The defaults are 1 s and 5
+   * m.
+   */
   backoff: Duration;
   maxBackoff: Duration;
   /** The group's first event. The default is "earliest". */

@@ -26,7 +26,9 @@ export interface Transaction {
   put(key: Key, value: Value, options?: InKeyspace): void;
   delete(key: Key, options?: InKeyspace): void;
   publish(topic: string, payload: Value, options?: EventOptions): PendingPublish;
-  /** Unless `ifPending` is set, the commit fails with "item_refused" if the event is not pending. */
+  /**
+   * Unless `ifPending` is set, the commit fails with "item_refused" if the event is not pending.
+   */
   cancel(topic: string, event: EventRef, options?: Optional<{ ifPending: boolean }>): void;
   /** The commit fails with "item_refused" if the event is not pending. */
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void;
@@ -166,7 +168,9 @@ export class TransactionRun implements Transaction {
     this.#add({ item: { case: "ack", value: { topic, group, deliveryIds: [deliveryId] } } });
   }
 
-  /** Reserves the keys that the previous run used. If that fails, this run proceeds optimistically. */
+  /**
+   * Reserves the keys that the previous run used. If that fails, this run proceeds optimistically.
+   */
   async reserve(previous: TransactionRun, first: RequestId): Promise<void> {
     const writes = [...previous.#writes].map(([id, { keyspace, key }]) => [id, { keyspace, key }] as const);
     const spans = [...new Map<string, Read>([...previous.#reads, ...writes]).values()];

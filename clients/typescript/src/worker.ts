@@ -13,7 +13,9 @@ import { type Duration, millis, type Optional } from "./values.js";
 export type WorkerOptions<T = unknown> = Optional<{
   /** How many handlers run at once. The default is 1. */
   concurrency: number;
-  /** The worker's name in lists of running jobs. The default is the host name and the process ID. */
+  /**
+   * The worker's name in lists of running jobs. The default is the host name and the process ID.
+   */
   name: string;
   /** Receives the errors of handlers, and those that the worker survives. The default logs them. */
   onError: (error: unknown, job?: Job<T>) => void;
@@ -96,7 +98,8 @@ export class PollingWorker<T> implements Worker {
     let idle = false;
     let failures = 0;
     while (!stopping.aborted) {
-      // A handler's slot is free while its ack is in flight, but the number of such acks is bounded.
+      // A handler's slot is free while its ack is in flight, but the number of such acks is
+      // bounded.
       const max = Math.min(this.#concurrency - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
       try {
         if (max === 0) await this.#change();

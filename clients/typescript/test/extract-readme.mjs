@@ -1,4 +1,5 @@
-// Joins the README's examples into the program readme.ts, for the type check and for readme.test.mjs.
+// Joins the README's examples into the program readme.ts, for the type check and for
+// readme.test.mjs.
 import { readFileSync, writeFileSync } from "node:fs";
 
 const examples = [...readFileSync("README.md", "utf8").matchAll(/^```ts\n(.*?)^```/gms)].map(([, code]) => code);

@@ -109,7 +109,7 @@ func TestDocumentsUseStandardTerms(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		if d.IsDir() && p != "." && (strings.HasPrefix(d.Name(), ".") || d.Name() == "node_modules") {
+		if d.IsDir() && p != "." && (strings.HasPrefix(d.Name(), ".") || d.Name() == "node_modules" || d.Name() == "dist") {
 			return fs.SkipDir
 		}
 		switch path.Ext(p) {
