@@ -108,7 +108,9 @@ export class Call {
     const next = performance.now() + delay;
     const unreachable = !session.established && outcome === "not sent" && next > this.#began + firstContactTimeout;
     const triedAll = this.#retries >= this.#connection.endpoints.length;
-    if (!this.#shouldRetry(attempt, failure) || next >= this.#deadline || (unreachable && triedAll)) {
+    // A retry at the last moment would only turn a definite failure into an unknown outcome.
+    const tooLate = next > this.#deadline - Math.min(this.#timeout / 10, minAttemptTimeout);
+    if (!this.#shouldRetry(attempt, failure) || tooLate || (unreachable && triedAll)) {
       throw this.#final(error);
     }
     await sleep(delay, this.#policy.signal);

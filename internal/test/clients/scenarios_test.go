@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -33,21 +34,21 @@ func TestScenarios(t *testing.T) {
 	}
 	c := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: 3})
 	c.Form()
-	for _, s := range []struct {
-		name string
-		run  func(*testing.T, *proctest.Cluster)
-	}{
-		{"WritesTakeEffectOnce", writesTakeEffectOnce},
-		{"JobsRunAtLeastOnce", jobsRunAtLeastOnce},
-		{"JobsCommitExactlyOnce", jobsCommitExactlyOnce},
-		{"SIGTERMLosesNothing", sigtermLosesNothing},
-		{"BytesAndRevisionsSurvive", bytesAndRevisionsSurvive},
-		{"TransfersKeepTheirSum", transfersKeepTheirSum},
-		{"LongJobsRunOnce", longJobsRunOnce},
+	// These scenarios do not disturb the nodes, so they run at the same time.
+	var running sync.WaitGroup
+	for name, scenario := range map[string]func(*testing.T, *proctest.Cluster){
+		"WritesTakeEffectOnce":     writesTakeEffectOnce,
+		"JobsRunAtLeastOnce":       jobsRunAtLeastOnce,
+		"JobsCommitExactlyOnce":    jobsCommitExactlyOnce,
+		"SIGTERMLosesNothing":      sigtermLosesNothing,
+		"BytesAndRevisionsSurvive": bytesAndRevisionsSurvive,
 	} {
-		t.Run(s.name, func(t *testing.T) { s.run(t, c) })
+		running.Go(func() { t.Run(name, func(t *testing.T) { scenario(t, c) }) })
 	}
 	t.Run("TLS", writesOverTLS)
+	running.Wait()
+	t.Run("TransfersKeepTheirSum", func(t *testing.T) { transfersKeepTheirSum(t, c) })
+	t.Run("LongJobsRunOnce", func(t *testing.T) { longJobsRunOnce(t, c) })
 }
 
 func writesTakeEffectOnce(t *testing.T, c *proctest.Cluster) {
