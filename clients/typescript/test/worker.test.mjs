@@ -44,7 +44,9 @@ test("a handler's result acks, retries, snoozes or dead-letters its job", async 
   await worker.stop();
   assert.deepEqual(runs.sort(), ["error 0", "error 1", "give up 0", "ok 0", ...Array(4).fill("snooze 0")]);
   assert.deepEqual(errors.sort(), ["error", "error", "give up"]);
-  const letters = await collect(node.client.stream(DeadLetters.method.list, { topic: "results", group: "g" }));
+  const letters = await collect(
+    node.client.stream(DeadLetters.method.list, { select: { topic: "results", group: "g" } }),
+  );
   const texts = JSON.stringify(letters, (_, value) => (typeof value === "bigint" ? undefined : value));
   assert.match(texts, /Error: disk on fire/);
   assert.match(texts, /GiveUp: hopeless/);
