@@ -56,8 +56,9 @@ test("a generic call is repeated after a lost response only if it is idempotent"
 
 test("a timeout leaves the outcome of a write unknown, but not that of a read", async (t) => {
   const client = await clientThrough(t, node, ({ method, forward }) =>
-    method === "Level" ? forward() : new Promise(lost),
+    ["Level", "Begin"].includes(method) ? forward() : new Promise(lost),
   );
+  await client.revision(); // connects
   await assert.rejects(client.put("k", "v", { signal: AbortSignal.abort() }), { reason: "cancelled" });
   await assert.rejects(client.get("k", { timeout: 100 }), {
     reason: "unavailable",

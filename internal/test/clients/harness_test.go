@@ -51,6 +51,7 @@ type run struct {
 	client  *client.Client
 	driver  string
 	process localcluster.Process
+	jobs    []string // the IDs of the published jobs, sorted
 }
 
 // newRuns returns a run for each language, which reaches the nodes through lossy proxies.
@@ -157,17 +158,17 @@ func (r *run) lines(word string) (rests []string) {
 	return rests
 }
 
-// publishJobs publishes jobs of a given duration, and returns their IDs.
-func (r *run) publishJobs(n int, duration time.Duration) (ids []string) {
+// publishJobs publishes further jobs of a given duration.
+func (r *run) publishJobs(n int, duration time.Duration) {
 	r.t.Helper()
 	var events []client.NewEvent
-	for i := range n {
-		ids = append(ids, fmt.Sprintf("job-%03d", i))
-		events = append(events, client.NewEvent{MessageID: ids[i], Payload: fmt.Append(nil, duration.Milliseconds())})
+	for range n {
+		id := fmt.Sprintf("job-%03d", len(r.jobs))
+		r.jobs = append(r.jobs, id)
+		events = append(events, client.NewEvent{MessageID: id, Payload: fmt.Append(nil, duration.Milliseconds())})
 	}
 	_, err := r.client.Events.Publish(r.context(), r.Name, events...)
 	r.must(err)
-	return ids
 }
 
 // unfinished returns the numbers of jobs that are not settled, and of dead letters.

@@ -89,12 +89,12 @@ func checkWrites(runs []*run) {
 // The first worker of each language is killed while it holds jobs.
 func jobsRunAtLeastOnce(t *testing.T, c *proctest.Cluster) {
 	runs := newRuns(t, c, time.Second)
-	var ids []string
 	for _, r := range runs {
-		ids = r.publishJobs(200, 20*time.Millisecond)
+		r.publishJobs(200, 20*time.Millisecond)
 		r.start("work")
 		r.awaitLines("start", 20)
 		r.process.Kill()
+		r.publishJobs(10, 0) // the second worker must have work, or SIGTERM could arrive while it starts
 		r.start("work")
 	}
 	for _, r := range runs {
@@ -102,24 +102,23 @@ func jobsRunAtLeastOnce(t *testing.T, c *proctest.Cluster) {
 		r.stop()
 		// A handler that has lost its job has still run, and its ack counts.
 		ran := slices.Compact(slices.Sorted(slices.Values(append(r.lines("done"), r.lines("lost")...))))
-		if !slices.Equal(ran, ids) {
-			r.errorf("all %d jobs are acked, but only these ran: %v", len(ids), ran)
+		if !slices.Equal(ran, r.jobs) {
+			r.errorf("all %d jobs are acked, but only these ran: %v", len(r.jobs), ran)
 		}
 	}
 }
 
 func jobsCommitExactlyOnce(t *testing.T, c *proctest.Cluster) {
 	runs := newRuns(t, c, time.Second)
-	var ids []string
 	for _, r := range runs {
-		ids = r.publishJobs(100, 0)
+		r.publishJobs(100, 0)
 		r.start("work-in-transaction")
 	}
 	for _, r := range runs {
 		r.awaitAcks()
 		r.stop()
 		keys := r.keys("")
-		for _, id := range ids {
+		for _, id := range r.jobs {
 			if got := string(keys[id].Value); got != "1" {
 				r.errorf("the counter of %s is %q, want 1", id, got)
 			}
@@ -130,31 +129,32 @@ func jobsCommitExactlyOnce(t *testing.T, c *proctest.Cluster) {
 // The deadline outlasts the test, so a job that a stopped worker left in flight would never finish.
 func sigtermLosesNothing(t *testing.T, c *proctest.Cluster) {
 	runs := newRuns(t, c, time.Hour)
-	var ids []string
 	for _, r := range runs {
 		r.bypassProxies(c) // a dropped delivery would also wait for its deadline
-		ids = r.publishJobs(100, 200*time.Millisecond)
+		r.publishJobs(100, 200*time.Millisecond)
 		r.start("work")
 		r.awaitLines("start", 15)
 		r.stop()
 		done := len(r.lines("done"))
-		if lag, _ := r.unfinished(); len(r.lines("start")) != done || int(lag) != len(ids)-done {
-			r.errorf("%d jobs started, %d finished, and %d of %d are unsettled", len(r.lines("start")), done, lag, len(ids))
+		if lag, _ := r.unfinished(); len(r.lines("start")) != done || int(lag) != len(r.jobs)-done {
+			r.errorf("%d jobs started, %d finished, and %d of %d are unsettled",
+				len(r.lines("start")), done, lag, len(r.jobs))
 		}
+		r.publishJobs(10, 0)
 		r.start("work")
 	}
 	for _, r := range runs {
 		r.awaitAcks()
 		r.stop()
-		checkEachRanOnce(r, ids)
+		checkEachRanOnce(r)
 	}
 }
 
-func checkEachRanOnce(r *run, ids []string) {
+func checkEachRanOnce(r *run) {
 	r.t.Helper()
 	for _, word := range []string{"start", "done"} {
-		if got := slices.Sorted(slices.Values(r.lines(word))); !slices.Equal(got, ids) {
-			r.errorf("want one line %q for each of %d jobs, got %v", word, len(ids), got)
+		if got := slices.Sorted(slices.Values(r.lines(word))); !slices.Equal(got, r.jobs) {
+			r.errorf("want one line %q for each of %d jobs, got %v", word, len(r.jobs), got)
 		}
 	}
 }
@@ -238,13 +238,12 @@ func transfersKeepTheirSum(t *testing.T, c *proctest.Cluster) {
 func longJobsRunOnce(t *testing.T, c *proctest.Cluster) {
 	const deadline = 5 * time.Second
 	runs := newRuns(t, c, deadline)
-	var ids []string
 	for _, r := range runs {
-		ids = r.publishJobs(5, 5*deadline) // the worker has free slots, so it would start a redelivery
+		r.publishJobs(5, 5*deadline) // the worker has free slots, so it would start a redelivery
 		r.start("work")
 	}
 	for _, r := range runs {
-		r.awaitLines("start", len(ids))
+		r.awaitLines("start", len(r.jobs))
 	}
 	for _, n := range c.Nodes {
 		c.Terminate(n)
@@ -254,7 +253,7 @@ func longJobsRunOnce(t *testing.T, c *proctest.Cluster) {
 	for _, r := range runs {
 		r.awaitAcks()
 		r.stop()
-		checkEachRanOnce(r, ids)
+		checkEachRanOnce(r)
 	}
 }
 
