@@ -58,6 +58,16 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 	if s.Record != nil {
 		return true
 	}
+	t.afterYields([]allocator.ChainStep{s}, func(now *term) {
+		if now == t.term {
+			t.fence(s)
+		}
+	})
+	return false
+}
+
+// fence tells the step's replica to stop serving.
+func (t *chains) fence(s allocator.ChainStep) {
 	t.opts.Logger.Info("fencing a chain replica", "range", s.Range, "node", s.Fence.Node,
 		"why", s.Reason)
 	body := t.encode(&wire.Fence{Epoch: s.Chain.Epoch})
@@ -70,11 +80,10 @@ func (t *chains) begin(s allocator.ChainStep) bool {
 			t.view.Leases.Deny(s.Fence, t.now.Add(2*fenceTimeout))
 			return
 		}
-		past.Fenced(s.Fence.Replica, s.Chain.Epoch)
+		t.view.Pasts.Of(s.Range).Fenced(s.Fence.Replica, s.Chain.Epoch)
 		// replan at once, because the stopped (fenced) replica blocks writes until it is removed
 		t.planner.scheduleAt(t.now)
 	})
-	return false
 }
 
 // endLogs starts switching ranges to another replication protocol. It asks each range's leader to

@@ -40,15 +40,16 @@ type ChainStep struct {
 	Decision
 }
 
-// ReplacedHead returns the node of the chain's head if the step's record replaces that head
-// although the chain works. Otherwise it returns 0.
+// ReplacedHead returns the node of the chain's head if the step may end that head's term although
+// the chain works. Otherwise it returns 0. Any fence counts, because the chain commits nothing
+// between the fence and the next record.
 func (s *ChainStep) ReplacedHead() base.NodeID {
-	if s.Record.Term == s.Chain.Term || s.Protocol != 0 {
+	if s.Record != nil && s.Record.Term == s.Chain.Term || s.Protocol != 0 {
 		return 0
 	}
 	var head base.NodeID
 	for _, m := range s.Chain.Members {
-		if m.Role.Writes() && (!m.Alive || m.Fails != "" && !m.Stops) {
+		if m.Role.Writes() && (!m.Alive || m.Fenced || m.Fails != "" && !m.Stops) {
 			return 0
 		} else if m.Role.Writes() && head == 0 {
 			head = m.Node
