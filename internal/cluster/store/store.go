@@ -33,6 +33,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
@@ -187,6 +188,7 @@ type Store struct {
 	begun    clock.Mono // approximately when the process started
 	started  atomic.Bool
 	features replica.Features
+	informed atomic.Bool // a heartbeat response has named the feature level
 	lease    nodeLease
 	reads    reads
 	scans    *semaphore.Weighted
@@ -286,7 +288,9 @@ type Cluster struct {
 // Learn applies the cluster settings from a heartbeat response. It is called once a second, so it
 // also serves as the trigger for periodic cleanup and garbage collection.
 func (s *Store) Learn(c Cluster) {
-	s.features.Raise(c.Level)
+	if s.features.Raise(c.Level); c.Level > 0 {
+		s.informed.Store(true)
+	}
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy()
 	s.backups.Tidy()
@@ -301,6 +305,9 @@ func (s *Store) Learn(c Cluster) {
 
 // Level returns the feature level that all nodes of the cluster support, as far as this node knows.
 func (s *Store) Level() uint32 { return s.features.Level() }
+
+// LevelKnown reports whether Level is the cluster's level. After a start, it may be lower.
+func (s *Store) LevelKnown() bool { return s.informed.Load() || s.Level() == command.Level }
 
 // Disk returns the monitor of the node's free disk space.
 func (s *Store) Disk() *Disk { return s.disk }

@@ -112,6 +112,7 @@ func (g *Gateway) Subscribe(
 func (g *Gateway) subscribeTo(
 	ctx context.Context, t catalogue.Topic, group string, as NewGroup, who Identity,
 ) (*Subscription, error) {
+	g.router.AwaitKnownLevel(ctx) // otherwise the member would lose its claims
 	joined, _, err := g.EnsureGroup(ctx, &t, group, as)
 	if err != nil {
 		return nil, err
@@ -147,6 +148,7 @@ func (g *Gateway) CheckWindows(ctx context.Context) error {
 // Join is like Subscribe, but never creates the group. It fails with fault.NotFound if the group
 // has been deleted, even if a new one has its name.
 func (g *Gateway) Join(ctx context.Context, t catalogue.Topic, group catalogue.Group, in Scope) (*Subscription, error) {
+	g.router.AwaitKnownLevel(ctx)
 	joined, err := g.group(ctx, &t, group.Name)
 	if err != nil {
 		return nil, err

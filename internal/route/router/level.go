@@ -13,10 +13,24 @@ import (
 // started learns the level from its first heartbeats.
 const levelTimeout = 2 * time.Second
 
+// levelInterval is how often a waiting request checks the level.
+const levelInterval = 20 * time.Millisecond
+
+// AwaitKnownLevel is for requests that work at any feature level, but guarantee more at a higher
+// one. It gives a node that has just started some time to learn the level.
+func (r *Router) AwaitKnownLevel(ctx context.Context) {
+	for waited := time.Duration(0); !r.store.LevelKnown() && waited < levelTimeout; waited += levelInterval {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(levelInterval):
+		}
+	}
+}
+
 // AwaitLevel returns an error unless the cluster has reached the given feature level.
 func (r *Router) AwaitLevel(ctx context.Context, level uint32, feature string) error {
-	const interval = 20 * time.Millisecond
-	for waited := time.Duration(0); r.store.Level() < level; waited += interval {
+	for waited := time.Duration(0); r.store.Level() < level; waited += levelInterval {
 		switch {
 		case waited < levelTimeout:
 		case r.store.Level() == 0:
@@ -28,7 +42,7 @@ func (r *Router) AwaitLevel(ctx context.Context, level uint32, feature string) e
 		select {
 		case <-ctx.Done():
 			return timeoutError(ctx, base.SystemRange, nil)
-		case <-time.After(interval):
+		case <-time.After(levelInterval):
 		}
 	}
 	return nil
