@@ -154,6 +154,9 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	for _, s := range slices.Clone(d.sessions) {
 		d.recordOld(now, s)
 		s.probeDue = s.unresponsive && now >= s.nextProbe
+		if s.emitted < s.sent { // the application cannot take deliveries that wait to be recorded
+			s.lastProgress = now
+		}
 		d.reassignStalled(now, s)
 		var cause *fault.Error
 		switch {
