@@ -546,5 +546,58 @@ const (
 	// An advance of a development node does not wait for the work that is due.
 	AdvanceDoesNotWait
 
+	// Assignments and claims.
+
+	// E13: a new leader ignores the assignments.
+	AssignmentsIgnored
+	// E13: a new leader fences the recorded deliveries of an ordered group.
+	HolderFenced
+	// E13: cancelling a running event frees its ordering key.
+	CancelFreesKey
+	// E13: a new leader ignores the holder of a cancelled event.
+	CancelledHolderForgotten
+	// E13: a new session does not take over the deliveries that it claims.
+	ClaimsNotAdopted
+	// E13: a member loses its events although it will open another session.
+	DetachedSessionClosed
+	// E13: the events of a dead stream wait for their deadlines.
+	DeadStreamKeepsEvents
+	// E13: polled events are freed when their gateway's session ends.
+	AbsentPollerLosesEvents
+	// E13: the leader does not record a new deadline.
+	ExtensionUnrecorded
+	// E13: the leader does not record a delivery because of its age.
+	LongDeliveryUnrecorded
+	// E13: the leader sends an ordered group's delivery without recording it.
+	OrderedDeliveryUnrecorded
+	// E13: a leader that has yielded sends deliveries without recording them.
+	DeliveryAfterYieldUnrecorded
+	// E13: a leader ignores a request to yield.
+	YieldRequestIgnored
+	// E13: a leader transfers its leadership without yielding.
+	TransferWithoutYield
+	// E13: a leader seals its log without yielding.
+	SealWithoutYield
+	// E13: a leader splits its range without yielding.
+	SplitWithoutYield
+	// E13: placement fences a replica before the chain's head has yielded.
+	FenceWithoutYield
+	// E13: placement replaces a chain's head before that has yielded.
+	NewHeadWithoutYield
+	// E13: a gateway claims nothing in a new session.
+	GatewayClaimsNothing
+	// E13: a gateway reports taken deliveries only with its periodic refresh.
+	TakenReportedLate
+	// E13: a gateway stops claiming a taken delivery before the leader has recorded it.
+	ClaimDroppedBeforeRecord
+	// E13: a gateway claims nothing from the new range of a split.
+	SplitDropsClaims
+	// E13: a gateway ignores the events that a reconnecting client holds.
+	HeldEventsIgnored
+	// E13: a gateway that shuts down releases its members' events.
+	GatewayStopReleases
+	// E13: a node opens sessions before it has learned the feature level.
+	SubscribesBeforeLevelIsKnown
+
 	bugCount // the number of bugs; must be last
 )

@@ -157,7 +157,8 @@ func (w *World) found() {
 		txn.Then = append(txn.Then, put(catalogue.SettingKey(name),
 			catalogue.SettingTable.Encode(&catalogue.Setting{Name: name, Value: value})))
 	}
-	if w.cfg.Damage || w.cfg.Seed%4 != 3 { // the other runs stay at the previous release's feature level
+	// The other runs stay at the previous release's feature level.
+	if w.cfg.Damage || w.cfg.Jobs != 0 || w.cfg.Seed%4 != 3 {
 		txn.Then = append(txn.Then, put(catalogue.ConvertedKey(command.Level), nil))
 	}
 	if w.cfg.Grow {

@@ -38,6 +38,7 @@ func (c *changer) next() {
 	c.busy = true
 	w.load.events.order.changes(e)
 	w.load.restless.changes(e.id)
+	w.load.jobs.changed[e.id] = true
 	if w.chance(0.5) {
 		w.cancelEvent(c.leader, e, ref, func(error) { c.over() })
 	} else {
@@ -47,7 +48,7 @@ func (c *changer) next() {
 
 func (c *changer) over() {
 	c.busy = false
-	c.w.after(c.w.between(5*time.Millisecond, 200*time.Millisecond), c.next)
+	c.w.after(c.w.eventPace()*c.w.between(5*time.Millisecond, 200*time.Millisecond), c.next)
 }
 
 // cancelEvent cancels an event, and records the outcome.

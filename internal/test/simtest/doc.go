@@ -37,6 +37,8 @@
 //     client cancels some of the dead-lettered events, and later redrives them. In every second
 //     run, a third group is reset occasionally, and then receives events that it has already
 //     settled.
+//   - With -working, workers replace the key clients and those members. They stream or poll, run
+//     short and long jobs, extend deadlines, and reconnect through other nodes.
 //
 // Meanwhile, the simulator injects faults:
 //
@@ -81,6 +83,9 @@
 //     lock counts of replicas are correct, and no lock remains at the end.
 //   - E9: A guard is decided exactly once, and not before its event is due. Groups receive the
 //     event if and only if the guard held at the revision of the decision.
+//   - E13: While a worker is alive and within its deadline, no other job with its event or its
+//     ordering key starts, and its extensions and its ack count. The events of a dead stream come
+//     back before their deadlines.
 //   - S7: A backup contains every operation that finished before the backup began, and none that
 //     began after the backup ended. If it contains an operation, it also contains all that finished
 //     before that one. Its keys equal those of the cluster at the backup timestamp. The same holds

@@ -3,12 +3,14 @@ package simtest
 import (
 	"fmt"
 	"hash/fnv"
+	"math"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/lincheck"
@@ -131,6 +133,9 @@ func (m *groupMaker) make() {
 		Group: groups[m.done], Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: groupPolicy(groups[m.done]),
 		Partitions: m.w.partitionsOf(m.r),
 	}
+	if m.w.cfg.Jobs != 0 {
+		body.Policy.AckDeadlineMS = jobDeadline.Milliseconds()
+	}
 	m.w.propose(m.leader, keys.Partition(body.Partitions[0]), command.Header{Kind: command.KindCreateGroup}, body,
 		time.Second, func(_ *command.Result, err error) {
 			if err == nil {
@@ -199,7 +204,7 @@ func (p *publisher) next() {
 			for i := range events {
 				p.answered(part, &events[i], i, asked, res, err)
 			}
-			w.after(w.between(5*time.Millisecond, 100*time.Millisecond), p.next)
+			w.after(w.eventPace()*w.between(5*time.Millisecond, 100*time.Millisecond), p.next)
 		})
 }
 
@@ -270,6 +275,13 @@ type member struct {
 	opened  bool          // the orderer has answered
 	got     uint64        // number of the next delivery
 	missed  []wire.Numbers
+
+	who     *identity  // open sets it if it is nil
+	worker  *jobWorker // nil unless the member runs jobs
+	retired bool       // it opens no further session
+	telling bool       // a refresh awaits its response
+	told    uint64     // the last refresh's value of Taken
+	refresh int        // counts the refreshes, so that only the timer of the latest one acts
 }
 
 // memberSink receives the deliveries of a session.
@@ -284,6 +296,15 @@ const credits = 25
 
 // open opens a session at the node that it believes to be the orderer.
 func (m *member) open() {
+	if m.retired {
+		return
+	}
+	if m.who == nil {
+		m.who = m.w.newIdentity(false)
+	}
+	if m.worker == nil {
+		m.who.Reconnects++ // each session may use another gateway
+	}
 	if m.gw = m.via; m.gw == nil {
 		m.gw = m.w.anyNode()
 	}
@@ -318,10 +339,19 @@ func (m *member) tell(session uint64) {
 		parts = append(parts, p.Partition)
 	}
 	body := wire.SessionOpen{
-		Session: session, Topic: topic, Partitions: parts, Group: m.group, Granted: m.got + credits,
-		Refresh: m.opened, Taken: m.got, Returned: m.missed,
+		Session: session, Topic: topic, Partitions: parts, Group: m.group, Refresh: m.opened, Returned: m.missed,
 	}
-	told := len(m.missed)
+	if m.identified() {
+		body.Member = m.who.Member
+	}
+	if !m.opened {
+		body.Claims = m.renumber()
+		m.got = uint64(len(body.Claims))
+	}
+	body.Granted, body.Taken = m.got+credits, m.taken()
+	m.telling, m.told = true, body.Taken
+	m.refresh++
+	told, refresh, sent := len(m.missed), m.refresh, m.w.mono()
 	m.w.ask(m.gw, m.at, wire.MethodSessionOpen, m.r, body.Append(nil), func(b []byte, err error) {
 		if m.session != session {
 			return
@@ -338,14 +368,21 @@ func (m *member) tell(session uint64) {
 			m.reset()
 			return
 		}
-		m.opened, m.missed = true, m.missed[told:]
+		m.opened, m.missed, m.telling = true, m.missed[told:], false
+		if body.Member.ID == 0 {
+			answer.Recorded = body.Taken
+		}
+		m.forget(answer.Recorded)
+		if m.worker != nil {
+			m.worker.refreshed(m, sent)
+		}
 		m.w.after(10*time.Microsecond, func() { // first handle what arrived before the answer
 			if m.session == session {
 				m.miss(answer.Next)
 			}
 		})
 		m.w.after(m.w.between(300*time.Millisecond, 900*time.Millisecond), func() {
-			if m.session == session {
+			if m.session == session && m.refresh == refresh {
 				m.tell(session)
 			}
 		})
@@ -354,16 +391,23 @@ func (m *member) tell(session uint64) {
 
 // reset gives up the session and opens another one.
 func (m *member) reset() {
-	gw, session, at := m.gw, m.session, m.at
-	m.session = 0
-	if gw.up && gw.life == m.life {
-		gw.deliver(func() {
-			gw.store.Sessions().Close(session)
-			gw.peers.Call(at, wire.MethodSessionClose, m.r,
-				(&wire.SessionClose{Session: session, Taken: m.got}).Append(nil), time.Second, func([]byte, error) {})
-		})
-	}
+	m.close(true)
 	m.w.after(m.w.backoff(), m.open)
+}
+
+// close ends the session, if there is one. With keep, the member asks to keep its events.
+func (m *member) close(keep bool) {
+	gw, at, body := m.gw, m.at, wire.SessionClose{Session: m.session, Taken: m.taken()}
+	if m.session = 0; body.Session == 0 || !gw.up || gw.life != m.life {
+		return
+	}
+	if m.identified() {
+		body.Keep, body.Returned = keep, append(m.missed, wire.Numbers{From: m.got, To: math.MaxUint64})
+	}
+	gw.deliver(func() {
+		gw.store.Sessions().Close(body.Session)
+		gw.peers.Call(at, wire.MethodSessionClose, m.r, body.Append(nil), time.Second, func([]byte, error) {})
+	})
 }
 
 // Deliver implements sessions.Sink.
@@ -375,7 +419,7 @@ func (s *memberSink) Deliver(first uint64, deliveries []wire.Delivery) {
 		m.miss(first)
 		m.got += uint64(len(deliveries))
 		for i := range deliveries {
-			m.delivered(&deliveries[i])
+			m.delivered(&deliveries[i], first+uint64(i))
 		}
 	})
 }
@@ -408,7 +452,7 @@ func (s *memberSink) later(f func(*member)) {
 	})
 }
 
-func (m *member) delivered(d *wire.Delivery) {
+func (m *member) delivered(d *wire.Delivery, number uint64) {
 	w := m.w
 	id, pos := d.Event.MessageID, d.Event.Position
 	w.count.Delivered++
@@ -436,20 +480,28 @@ func (m *member) delivered(d *wire.Delivery) {
 		EventID: eventID(id), Group: memberOf(m.group, d), Partition: d.Partition.Partition, Position: pos,
 		Attempt: int(d.Attempt), AtMS: w.trueMS(), At: w.rec.Now(), Joined: m.joined,
 	})
-	if !m.holds && (w.manual || w.load.stopping || w.chance(0.85)) {
-		w.after(w.between(time.Millisecond, 100*time.Millisecond), func() {
-			w.load.events.answered[eventFor{id, m.group}] = true
-			switch {
-			case w.manual:
-				m.ack(id, d, false)
-			case poisonous(id, m.group):
-				m.refuse(id, d, timeline.FailureGiveUp, false)
-			case w.chance(0.05):
-				m.refuse(id, d, timeline.FailureNack, false)
-			default:
-				m.ack(id, d, false)
-			}
-		})
+	p := &passed{Claim: events.ClaimOf(d), member: m, number: number, taken: m.worker == nil}
+	m.who.unrecorded = append(m.who.unrecorded, p)
+	if m.worker != nil {
+		m.worker.prefetch(m, d, p)
+	} else if !m.holds && (w.manual || w.load.stopping || w.chance(0.85)) {
+		w.after(w.between(time.Millisecond, 100*time.Millisecond), func() { m.answer(d) })
+	}
+}
+
+// answer acks a delivery, nacks it, or gives its event up.
+func (m *member) answer(d *wire.Delivery) {
+	w, id := m.w, d.Event.MessageID
+	w.load.events.answered[eventFor{id, m.group}] = true
+	switch {
+	case w.manual:
+		m.ack(id, d, false)
+	case poisonous(id, m.group):
+		m.refuse(id, d, timeline.FailureGiveUp, false)
+	case w.chance(0.05):
+		m.refuse(id, d, timeline.FailureNack, false)
+	default:
+		m.ack(id, d, false)
 	}
 }
 
@@ -477,6 +529,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 				return
 			}
 			w.tracef("group %d refuses %s: %d", m.group, id, res.Outcomes[0])
+			m.worker.answered(d, res.Outcomes[0])
 			switch o := res.Outcomes[0]; {
 			case o == timeline.Locked:
 				w.after(w.backoff(), func() { m.refuse(id, d, kind, again) })
@@ -490,7 +543,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 				w.load.events.settled(id, m.group)
 			case o == timeline.Retrying && kind == timeline.FailureNack, o == timeline.Already:
 			case o == timeline.Expired && m.group != groups[0]:
-				m.expired(id, again)
+				m.expired(d, again)
 			default:
 				w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
 			}
@@ -499,10 +552,11 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 
 // expired takes the answer that a delivery counts no more: the ordered group has another
 // generation, or a later delivery. Then the event comes again, unless an earlier try settled it.
-func (m *member) expired(id string, again bool) {
+func (m *member) expired(d *wire.Delivery, again bool) {
 	m.w.count.Expired++
+	m.w.load.jobs.rejected(m.group, d)
 	if again {
-		m.w.load.events.settled(id, m.group)
+		m.w.load.events.settled(d.Event.MessageID, m.group)
 	}
 }
 
@@ -525,6 +579,7 @@ func (m *member) ack(id string, d *wire.Delivery, again bool) {
 				w.after(w.backoff(), func() { m.ack(id, d, true) })
 				return
 			}
+			m.worker.answered(d, res.Outcomes[0])
 			switch res.Outcomes[0] {
 			case timeline.Locked:
 				w.after(w.backoff(), func() { m.ack(id, d, again) })
@@ -541,7 +596,7 @@ func (m *member) ack(id string, d *wire.Delivery, again bool) {
 				if m.group == groups[0] {
 					w.violated("an ack of %s for group %d is expired, and nobody reset the group", id, m.group)
 				}
-				m.expired(id, again)
+				m.expired(d, again)
 			default:
 				w.violated("an ack of %s for group %d, which was delivered, was answered %d",
 					id, m.group, res.Outcomes[0])

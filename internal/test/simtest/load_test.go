@@ -44,24 +44,26 @@ func rangeOf(p base.Partition) base.RangeID { return 10 + base.RangeID(p/partsPe
 
 // load contains all clients.
 type load struct {
-	w        *World
-	stopping bool
-	clients  []client
-	members  int // number of members that were started
-	events   eventBook
-	restless restlessBook
-	letters  letterBook
-	guards   guardBook
-	versions *versionLog // nil unless clients watch keys
-	shop     *shopClient // nil: there is none
-	acked    []ackedWrite
-	denied   map[string]bool // transfers that were not done, as their clients were told
-	shots    []*snapshot
-	deeds    []*deed        // for backups
-	latest   base.Timestamp // latest timestamp that clients know
-	requests uint64         // number of request ids that clients made
-	asked    base.Timestamp // highest requested horizon
-	horizon  base.Timestamp // highest acknowledged horizon
+	w          *World
+	stopping   bool
+	clients    []client
+	members    int    // number of members that were started
+	identities uint64 // number of member IDs in use
+	events     eventBook
+	restless   restlessBook
+	letters    letterBook
+	guards     guardBook
+	jobs       jobBook
+	versions   *versionLog // nil unless clients watch keys
+	shop       *shopClient // nil: there is none
+	acked      []ackedWrite
+	denied     map[string]bool // transfers that were not done, as their clients were told
+	shots      []*snapshot
+	deeds      []*deed        // for backups
+	latest     base.Timestamp // latest timestamp that clients know
+	requests   uint64         // number of request ids that clients made
+	asked      base.Timestamp // highest requested horizon
+	horizon    base.Timestamp // highest acknowledged horizon
 }
 
 // client is a client for which settled waits.
@@ -75,6 +77,7 @@ func (l *load) init(w *World) {
 	l.events.init(l)
 	l.restless.init()
 	l.letters.init()
+	l.jobs.init(w)
 	l.guards = guardBook{w: w, all: make(map[string]*guarded)}
 	l.clients = append(l.clients, &l.guards)
 	l.denied = make(map[string]bool)
@@ -89,7 +92,9 @@ func (l *load) start(w *World) {
 		w.after(500*time.Millisecond, w.found)
 		return
 	}
-	l.startKeys(w)
+	if w.cfg.Jobs == 0 {
+		l.startKeys(w)
+	}
 	w.after(500*time.Millisecond, w.found)
 	if w.cfg.Transfers {
 		l.startTransfers(w)
@@ -160,6 +165,10 @@ func (l *load) startEvents() {
 	c := &changer{w: w, leader: make(leaders)}
 	l.clients = append(l.clients, c)
 	w.after(w.between(0, 200*time.Millisecond), c.next)
+	if w.cfg.Jobs != 0 {
+		l.startWorkers()
+		return
+	}
 	for r := range 2 {
 		l.startMembers(rangeOf(base.Partition(r * partsPerRange)))
 	}

@@ -65,6 +65,8 @@ type Mutation struct {
 	forgets bool
 	// updates has clients write what rests on earlier reads.
 	updates bool
+	// jobs has workers run long jobs under these faults.
+	jobs jobFaults
 }
 
 func (p *Mutation) updating() bool { return p != nil && p.updates }
@@ -256,6 +258,35 @@ var mutations = []Mutation{
 		with(func(p *Mutation) { p.moves, p.watches = true, true }),
 	mergeBug("keeps the buffer of recent changes", `watch`, mutation.BufferSurvivesMerge).
 		with(func(p *Mutation) { p.watches = true }),
+
+	jobBug("assignments ignored", "dispatch/claim.go", plannedChanges, mutation.AssignmentsIgnored),
+	jobBug("holder fenced", "dispatch/claim.go", plannedChanges, mutation.HolderFenced),
+	jobBug("cancel frees key", "dispatch/order.go", plannedChanges, mutation.CancelFreesKey),
+	jobBug("cancelled holder forgotten", "dispatch/claim.go", plannedChanges, mutation.CancelledHolderForgotten),
+	jobBug("claims not adopted", "dispatch/claim.go", plannedChanges, mutation.ClaimsNotAdopted),
+	jobBug("detached session closed", "dispatch/claim.go", plannedChanges, mutation.DetachedSessionClosed),
+	jobBug("dead stream keeps events", "dispatch/claim.go", plannedChanges, mutation.DeadStreamKeepsEvents).
+		with(func(p *Mutation) { p.caught = `has not come back` }),
+	jobBug("absent poller loses events", "dispatch/claim.go", plannedChanges, mutation.AbsentPollerLosesEvents),
+	jobBug("extension unrecorded", "dispatch/record.go", plannedChanges, mutation.ExtensionUnrecorded),
+	jobBug("long delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.LongDeliveryUnrecorded),
+	jobBug("ordered delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.OrderedDeliveryUnrecorded),
+	jobBug("delivery after yield unrecorded", "dispatch/record.go", plannedChanges,
+		mutation.DeliveryAfterYieldUnrecorded),
+	jobBug("yield request ignored", "replica/assignments.go", plannedChanges, mutation.YieldRequestIgnored),
+	jobBug("transfer without yield", "replica/handover.go", plannedChanges, mutation.TransferWithoutYield),
+	jobBug("seal without yield", "replica/protocol_switch.go", plannedChanges, mutation.SealWithoutYield),
+	jobBug("split without yield", "replica/writes.go", plannedChanges, mutation.SplitWithoutYield),
+	jobBug("fence without yield", "allocator/chains.go", plannedChanges, mutation.FenceWithoutYield),
+	jobBug("new head without yield", "allocator/chains.go", plannedChanges, mutation.NewHeadWithoutYield),
+}
+
+// jobBug returns a mutation that takes an event from a live member.
+func jobBug(name, where string, faults jobFaults, bug mutation.Bug) Mutation {
+	return Mutation{
+		name: "jobs: " + name, rule: "E13", where: where, caught: `E13: (two members|the extension|the answer)`,
+		bugs: []mutation.Bug{bug}, placed: true, jobs: faults,
+	}
 }
 
 // mergeBug returns a mutation of the merge protocol.
@@ -359,7 +390,7 @@ func (p *Mutation) hunt(t *testing.T, first, last uint64) (found *Result, seed u
 			cfg := Config{
 				Seed: seed, Faults: *simtime, Nodes: p.nodes, Mutation: p, Grow: p.grow, Switch: p.switches,
 				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
-				Merges: p.merges, Watches: p.watches,
+				Merges: p.merges, Watches: p.watches, Jobs: p.jobs,
 			}
 			if p.long {
 				cfg.Faults, cfg.KeysOnly = cmp.Or(*simtime, 2*time.Minute), true

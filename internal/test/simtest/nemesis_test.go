@@ -26,7 +26,12 @@ type nemesis struct {
 // faults hide one another.
 func (m *nemesis) start() {
 	w := m.w
-	w.harm = true
+	w.harm = w.cfg.Jobs != plannedChanges
+	if w.cfg.Jobs != 0 {
+		if m.changeLater(); w.cfg.Jobs != anyFaults {
+			return
+		}
+	}
 	m.pace = w.between(150*time.Millisecond, 1500*time.Millisecond)
 	if w.chained() {
 		m.pace *= chainPace

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/almanacdb/almanac/internal/cluster/dispatch"
 	"github.com/almanacdb/almanac/internal/cluster/liveness"
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
 	"github.com/almanacdb/almanac/internal/cluster/placement"
@@ -52,6 +51,7 @@ type node struct {
 
 	up      bool
 	leaves  bool // a user wants it removed
+	closed  bool // it is shutting down, and accepts no more clients
 	left    bool // it is no member of the cluster any more, or dead for good
 	life    int  // number of starts
 	inside  bool
@@ -159,7 +159,7 @@ func (n *node) start() {
 	n.w.tracef("node %d starts, life %d", n.id, n.life)
 	n.clock.boot()
 	n.up, n.paused, n.slow, n.late, n.failed, n.dying = true, false, 0, 0, false, false
-	n.inbox, n.store, n.workers, n.commit = nil, nil, nil, 0
+	n.inbox, n.store, n.workers, n.commit, n.closed = nil, nil, nil, 0, false
 	n.seen = make(map[base.RangeID]*progress)
 	n.net = n.w.attach(n)
 	n.enter(func() {
@@ -199,7 +199,7 @@ func (n *node) open() error {
 		ElectionTicks: electionTicks,
 		Workers:       1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.net,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
-		Dispatch:    dispatch.Options{SessionTimeout: sessionSilent, Memory: admission.NewPool(handOutShare)},
+		Dispatch:    n.w.dispatchOptions(),
 		Unsaved:     admission.NewPool(int64(n.w.unsaved)),
 		Collect:     n.collect(),
 		KeepEntries: n.w.keepEntries, Limits: n.w.limits, Logger: n.w.logger(n.id),
@@ -480,6 +480,9 @@ func (n *node) crash(survive func(int) int) {
 	}
 	n.w.tracef("node %d is down", n.id)
 	n.w.count.Crashes++
+	if !n.closed {
+		n.w.load.jobs.crashes = append(n.w.load.jobs.crashes, n.w.mono())
+	}
 	n.up, n.armed, n.armedAt, n.failAt = false, 0, "", ""
 	n.w.detach(n)
 	for _, s := range n.works {

@@ -83,7 +83,8 @@ func (f *found) enough(t *testing.T) {
 		ownTest := []string{
 			"Alone", "Switches", "Transferred", "Conflicts", "Backups", "BackupsLost", "Restores", "Dropped", "Altered",
 			"Guards", "Skipped", "GuardsOfGone", "AmidDecisions", "Merges", "Watched", "Fragments", "Progress",
-			"WatchesCompacted", "Leases", "Attached", "AttachedApart",
+			"WatchesCompacted", "Leases", "Attached", "AttachedApart", "Jobs", "JobsKept", "Extensions",
+			"JobsCancelled", "Orphans", "Stops", "Drains",
 		}
 		rare := slices.Contains(ownTest, name) || name == "HungDisks" ||
 			name == "Moves" && *under == base.ProtocolChain.String()

@@ -45,7 +45,7 @@ func (w *World) learn(d *base.RangeDescriptor) bool {
 		if d.Range >= firstHalved {
 			w.count.Halved++
 		}
-		if d.Topic != 0 && !w.cfg.SchedulesOnly && !w.cfg.Leases {
+		if d.Topic != 0 && !w.cfg.SchedulesOnly && !w.cfg.Leases && w.cfg.Jobs == 0 {
 			w.load.startMembers(d.Range)
 		}
 	case d.SpanEpoch == w.ranges[i].SpanEpoch && d.ConfigEpoch > w.ranges[i].ConfigEpoch:

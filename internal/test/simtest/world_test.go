@@ -46,6 +46,9 @@ type Config struct {
 	Watches bool
 	// Leases replaces all clients with clients of key leases and of watches.
 	Leases bool
+	// Jobs replaces the clients of keys and the groups' members with workers that run long jobs, and
+	// selects the faults.
+	Jobs jobFaults
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
@@ -155,6 +158,10 @@ type Counts struct {
 	Watched, Fragments, Progress, WatchesCompacted int
 	// key leases; puts that attached a key; those whose lease was in another range
 	Leases, Attached, AttachedApart int
+	// jobs that workers started; those that ran through a change of leader or a split; confirmed
+	// extensions; jobs that were cancelled while they ran; events of dead workers that came back
+	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
+	Stops, Drains                                      int // of nodes, both planned
 }
 
 // replaced returns how many nodes were replaced: some lost their disks, others left the cluster.
@@ -192,7 +199,8 @@ func newWorld(cfg Config) *World {
 	if cfg.Faults == 0 {
 		cfg.Faults = 30 * time.Second
 	}
-	cfg.Grow = cfg.Grow || cfg.Seed%6 == 0 && cfg.Nodes == 0 && !cfg.Small && !cfg.LoseDisks && cfg.Mutation == nil
+	cfg.Grow = cfg.Grow ||
+		cfg.Seed%6 == 0 && cfg.Nodes == 0 && !cfg.Small && !cfg.LoseDisks && cfg.Mutation == nil && cfg.Jobs == 0
 	cfg.Protocol = protocolOf(&cfg)
 	cfg.KeysOnly = cfg.KeysOnly || cfg.Merges && !cfg.Transfers && !cfg.Backups
 	w := &World{
