@@ -45,7 +45,7 @@ func unmarshalJSON(b []byte, m proto.Message) error {
 func (x *exchange) connect() error {
 	method, h := x.r.URL.Path, x.r.Header
 	if s, ok := x.streams[method]; ok && !s.clientStreams {
-		x.streamType = acceptedStreamType(h.Get("Accept"))
+		x.streamType, x.marksEnd = acceptedStreamType(h.Get("Accept")), acceptsEndMarker(h.Get("Accept"))
 	}
 	if _, ok := x.calls[method]; !ok && x.streamType == "" {
 		return x.unknownMethodError(method)

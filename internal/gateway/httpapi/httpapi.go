@@ -185,6 +185,7 @@ type exchange struct {
 	control     *http.ResponseController
 	memory      *admission.Call
 	streamType  string // media type of a streaming response
+	marksEnd    bool   // whether a complete stream ends with endMarker
 	public      bool   // the path needs no credentials
 	bodyStarted bool   // part of the response body has been sent
 }

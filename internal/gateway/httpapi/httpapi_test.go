@@ -81,7 +81,7 @@ func (s *store) Scan(r *almanacv1.ScanRequest, to grpc.ServerStreamingServer[alm
 	if err := s.asked(to.Context(), r); err != nil {
 		return err
 	}
-	if err := to.Send(&almanacv1.ScanResponse{Revision: 7}); err != nil {
+	if err := to.Send(&almanacv1.ScanResponse{Revision: 7}); err != nil || r.Keyspace == "empty" {
 		return err
 	}
 	for c := byte('a'); c < 'z'; c += 2 {

@@ -30,6 +30,21 @@ func acceptedStreamType(accept string) string {
 	return ""
 }
 
+// endMarker is the last line of a complete stream, if the client has requested it. A proxy that
+// uses HTTP/1.0 hides the difference between a broken connection and the end of the body. No
+// protobuf field can have the marker's name.
+const endMarker = `{"@end":true}` + "\n"
+
+// acceptsEndMarker reports whether an Accept header has the parameter that requests endMarker.
+func acceptsEndMarker(accept string) bool {
+	for part := range strings.SplitSeq(accept, ",") {
+		if t, params, _ := mime.ParseMediaType(part); t == linesType || t == eventsType {
+			return params["end-marker"] == "true"
+		}
+	}
+	return false
+}
+
 // serveStream invokes a streaming method and flushes each message to the client as it arrives. The
 // callback `encode` converts a message to the bytes to send.
 func (x *exchange) serveStream(
@@ -120,6 +135,9 @@ func (x *exchange) stream(method string, fill, send func(proto.Message) error) e
 		line, _ := x.errorLine(err)
 		_, _ = x.Write(x.frame("error", line))
 		return nil
+	}
+	if err == nil && x.marksEnd {
+		_, _ = x.Write(x.frame("end", []byte(endMarker))) // fails only if the client has disconnected
 	}
 	return err
 }

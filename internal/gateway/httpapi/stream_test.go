@@ -41,6 +41,26 @@ func TestStreams(t *testing.T) {
 	}
 }
 
+// Only a complete stream ends with the marker, and only if the client has requested it.
+func TestStreamEndMarker(t *testing.T) {
+	s := newServer(&store{}, Options{Streams: 1})
+	const message, marker = `{"revision":"7"}` + "\n", `{"@end":true}` + "\n"
+	for accept, want := range map[string]string{
+		"application/x-ndjson":                  message,
+		"application/x-ndjson; end-marker=true": message + marker,
+		"text/event-stream;end-marker=true":     "data: " + message + "\nevent: end\ndata: " + marker + "\n",
+	} {
+		a := do(t, s, "POST", "/almanac.v1.KV/Scan", `{"keyspace":"empty"}`, isJSON, "Accept: "+accept)
+		if a.body != want {
+			t.Errorf("%s: the body is %q, want %q", accept, a.body, want)
+		}
+	}
+	failed := do(t, s, "POST", "/almanac.v1.KV/Scan", "{}", isJSON, "Accept: application/x-ndjson; end-marker=true")
+	if !strings.Contains(failed.body, "no quorum") || strings.Contains(failed.body, "@end") {
+		t.Errorf("a failed stream has the body %q", failed.body)
+	}
+}
+
 // An error before the first message sets the HTTP status, and a malformed request never reaches the
 // service.
 func TestStreamErrorBeforeFirstMessageSetsStatus(t *testing.T) {
