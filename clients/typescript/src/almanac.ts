@@ -7,6 +7,7 @@ import type {
 } from "@bufbuild/protobuf";
 import { create } from "@bufbuild/protobuf";
 import type { CallOptions, Policy } from "./call.js";
+import { checkResult } from "./callbacks.js";
 import { Connection } from "./connection.js";
 import { AlmanacError, invalid, UnknownOutcomeError } from "./errors.js";
 import type {
@@ -37,7 +38,7 @@ import type { Credentials } from "./session.js";
 import { encodeGroup, encodeTopic, type GroupOptions, type TopicOptions } from "./topics.js";
 import { currentRevision, type Transaction, transact } from "./transaction.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./values.js";
-import { PollingWorker, type Worker, type WorkerOptions } from "./worker.js";
+import { inHandler, PollingWorker, type Worker, type WorkerOptions } from "./worker.js";
 
 export type AlmanacOptions = Credentials &
   Optional<{
@@ -88,9 +89,15 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Stops the workers gracefully, finishes the started publishes, and then aborts all other calls.
+   * In a handler, the call does not wait for that.
    */
   async close(): Promise<void> {
-    await Promise.allSettled([...this.#workers].map((worker) => worker.stop()));
+    const closed = this.#close();
+    if (!inHandler() || this.#workers.size === 0) await closed;
+  }
+
+  async #close(): Promise<void> {
+    await Promise.allSettled([...this.#workers].flatMap((worker) => [worker.stop(), worker.done]));
     await this.#publisher.flush();
     await this.#connection.close();
   }
@@ -154,7 +161,7 @@ export class Almanac implements AsyncDisposable {
    * each read, the commit and the time spent on conflicts, but not the function itself.
    */
   transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions & InKeyspace = {}): Promise<T> {
-    return transact(this.#connection, this.#keyspaceOf(options), body, options);
+    return transact(this.#connection, this.#keyspaceOf(options), async (tx) => checkResult(await body(tx)), options);
   }
 
   // Events

@@ -21,6 +21,8 @@ export interface Policy extends CallOptions {
   readonly patient?: boolean;
   /** How long the node may wait on purpose before it responds, in milliseconds. */
   readonly wait?: number;
+  /** Replaces an attempt's usual share. It grows with each retry, in case the cluster is slow. */
+  readonly firstAttemptTimeout?: number;
 }
 
 /**
@@ -59,10 +61,11 @@ export class Call {
   /** Starts an attempt. A repeatable call gives it a third of its time, in case the node hangs. */
   begin(streaming: boolean): Attempt {
     const { endpoint, closed } = this.#connection;
-    const { signal, wait = 0 } = this.#policy;
+    const { signal, wait = 0, firstAttemptTimeout } = this.#policy;
     const interruption = this.#interruption();
     if (interruption) throw this.#final(interruption);
-    const share = this.#repeatable ? Math.max(this.#timeout / 3, minAttemptTimeout) + wait : this.#timeout;
+    const usual = this.#repeatable ? Math.max(this.#timeout / 3, minAttemptTimeout) + wait : this.#timeout;
+    const share = firstAttemptTimeout ? firstAttemptTimeout * (1 + this.#retries / 2) : usual;
     const limit = (): number => Math.min(share, this.#deadline - performance.now(), 3_600_000);
     const abort = new AbortController();
     const interrupt = (): void => abort.abort(this.#interruption());

@@ -16,6 +16,9 @@ export interface Attempt {
   token?: string | undefined;
 }
 
+/** Behind some proxies, only this line distinguishes a complete stream from a broken one. */
+const endMarker = '{"@end":true}';
+
 /** Sends single requests in the Connect protocol. It throws a Failure, and never retries. */
 export class Http {
   readonly #fetch: (url: string, init: RequestInit) => Promise<Response> = (url, init) => fetch(url, init);
@@ -36,7 +39,7 @@ export class Http {
   /** Makes a unary call, with messages in protobuf's binary format. */
   async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
     try {
-      const response = await this.#post(attempt, method, body, "application/proto", "application/proto");
+      const response = await this.#post(attempt, method, body, "application/proto");
       return new Uint8Array(await response.arrayBuffer());
     } catch (error) {
       throw networkFailure(attempt, error);
@@ -45,28 +48,31 @@ export class Http {
 
   /** Makes a streaming call, and yields each line of the response as parsed JSON. */
   async *lines(attempt: Attempt, method: DescMethod, body: Uint8Array): AsyncGenerator<object> {
+    let complete = false;
     try {
-      const response = await this.#post(attempt, method, body, "application/proto", "application/x-ndjson");
+      const response = await this.#post(attempt, method, body, "application/x-ndjson", "; end-marker=true");
       let partial = "";
       for await (const text of response.body?.pipeThrough(new TextDecoderStream()) ?? []) {
         const lines = text.split("\n");
         lines[0] = partial + lines[0];
         partial = lines.pop() ?? "";
         for (const line of lines.filter((line) => line.trim())) {
+          complete ||= line === endMarker;
+          if (complete) continue; // reading on to the end keeps the connection usable
           const message = JSON.parse(line);
           if (typeof message.error === "string") throw new Failure(bodyError(message));
           yield message;
         }
       }
-      if (partial.trim()) throw new Error("the stream ended in the middle of a line");
+      if (!complete) throw new Error("the stream ended before it was complete");
     } catch (error) {
-      throw networkFailure(attempt, error);
+      if (!complete) throw networkFailure(attempt, error);
     }
   }
 
-  async #post(attempt: Attempt, method: DescMethod, body: Uint8Array, type: string, accept: string): Promise<Response> {
+  async #post(attempt: Attempt, method: DescMethod, body: Uint8Array, accept: string, params = ""): Promise<Response> {
     const { endpoint, signal, deadline, token } = attempt;
-    const headers: Record<string, string> = { "content-type": type, accept };
+    const headers: Record<string, string> = { "content-type": "application/proto", accept: accept + params };
     const traceparent = activeTraceparent();
     if (traceparent) headers.traceparent = traceparent;
     if (token) headers.authorization = `Bearer ${token}`;

@@ -1,3 +1,4 @@
+import { invalid } from "./errors.js";
 import { EventData } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
 import { parseTraceparent, type SpanContext } from "./trace.js";
@@ -34,7 +35,9 @@ export class Job<T = unknown> extends EventData<T> {
   }
 }
 
-/** Throw this from a handler to run the job again after a delay, without counting a failure. */
+const maxSnooze = millis("365d");
+
+/** Throw this from a handler to run the job again after up to 365 days. It is not a failure. */
 export class Snooze extends Error {
   override name = "Snooze";
   /** The delay in milliseconds. */
@@ -43,6 +46,7 @@ export class Snooze extends Error {
   constructor(delay: Duration) {
     super(`the job was snoozed for ${millis(delay)} ms`);
     this.delay = millis(delay);
+    if (this.delay > maxSnooze) throw invalid("a snooze must not exceed 365 days", "publish a new event instead");
   }
 }
 

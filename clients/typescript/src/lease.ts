@@ -1,4 +1,5 @@
 import { sleep, startTimer } from "./abort.js";
+import { fitsBatch, splitRejected } from "./batch.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, itemError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction, Events, type Settled } from "./gen/almanac/v1/events_pb.js";
@@ -11,13 +12,15 @@ export interface Update {
   readonly error?: string;
 }
 
-const maxBatchUpdates = 1000;
+type BatchItem = Update & { readonly id: string };
+
+const minAttemptTimeout = 500;
 const maxCallTimeout = 30_000;
 const maxExtensionInterval = 10_000;
 
 /** Sends the updates of one turn of the event loop in one request. */
 export class Updater {
-  #batch: { updates: (Update & { id: string })[]; results: Promise<Settled[]> } | undefined;
+  #batch: { updates: BatchItem[]; bytes: number; results: Promise<(Settled | Error)[]> } | undefined;
 
   constructor(
     readonly connection: Connection,
@@ -25,13 +28,16 @@ export class Updater {
     readonly group: string,
   ) {}
 
-  async send(id: string, update: Update, timeout: number): Promise<AckOutcome> {
-    if (!this.#batch || this.#batch.updates.length === maxBatchUpdates) {
-      const updates: (Update & { id: string })[] = [];
-      this.#batch = { updates, results: this.#flush(updates, timeout) };
+  async send(id: string, update: Update, ackDeadline: number): Promise<AckOutcome> {
+    const bytes = Buffer.byteLength(update.error ?? "") + id.length + 32; // includes tags and numbers
+    if (!this.#batch || !fitsBatch(this.#batch.updates.length + 1, this.#batch.bytes + bytes)) {
+      const updates: BatchItem[] = [];
+      this.#batch = { updates, bytes: 0, results: this.#flush(updates, ackDeadline) };
     }
+    this.#batch.bytes += bytes;
     const index = this.#batch.updates.push({ id, ...update }) - 1;
     const result = (await this.#batch.results)[index];
+    if (result && !("outcome" in result)) throw result;
     if (result?.error) throw itemError(result.error);
     if (result?.outcome === AckOutcome.WINDOW_FULL) {
       throw new AlmanacError("busy", "the group has reached its limit of retries or of acks out of order");
@@ -39,12 +45,21 @@ export class Updater {
     return result?.outcome ?? AckOutcome.UNSPECIFIED;
   }
 
-  async #flush(updates: (Update & { id: string })[], timeout: number): Promise<Settled[]> {
+  async #flush(updates: BatchItem[], ackDeadline: number): Promise<(Settled | Error)[]> {
     await new Promise(setImmediate);
     if (this.#batch?.updates === updates) this.#batch = undefined;
     const request = { topic: this.topic, group: this.group, updates };
-    const policy = { kind: "idempotent", patient: true, timeout } as const;
-    return (await this.connection.call(Events.method.updateDeliveries, request, policy)).results;
+    // If a node hangs, an update must reach another one well before the job's deadline.
+    const timeout = Math.min(Math.max(ackDeadline, 1000), maxCallTimeout);
+    const firstAttemptTimeout = Math.max(timeout / 6, minAttemptTimeout);
+    const policy = { kind: "idempotent", patient: true, timeout, firstAttemptTimeout } as const;
+    try {
+      return (await this.connection.call(Events.method.updateDeliveries, request, policy)).results;
+    } catch (error) {
+      const halves = splitRejected(updates, error);
+      if (!halves) return updates.map(() => error as Error);
+      return (await Promise.all(halves.map((half) => this.#flush(half, ackDeadline)))).flat();
+    }
   }
 }
 
@@ -109,11 +124,9 @@ export class Lease {
    * Retries an update that has failed on its own, which the retries of its request do not cover.
    */
   async #deliver(update: Update, retryUntil: () => number): Promise<AckOutcome> {
-    // A short deadline needs a short timeout, so that the client leaves a hung node in time.
-    const timeout = Math.min(Math.max(this.#duration, 1000), maxCallTimeout);
     for (let retries = 0; ; retries++) {
       try {
-        return await this.#updater.send(this.#delivery.id, update, timeout);
+        return await this.#updater.send(this.#delivery.id, update, this.#duration);
       } catch (error) {
         if (!isTransient(error) || this.#state === "ended" || performance.now() > retryUntil()) throw error;
       }

@@ -1,4 +1,5 @@
 import { onAbort, startTimer } from "./abort.js";
+import { fitsBatch, splitRejected } from "./batch.js";
 import type { CallOptions } from "./call.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, cancelled, itemError, UnknownOutcomeError } from "./errors.js";
@@ -8,8 +9,6 @@ import { afterUnknownOutcome, Failure, mayRetry } from "./retry.js";
 import { activeTraceparent, withTraceparent } from "./trace.js";
 import { enumName, millis, toDate } from "./values.js";
 
-const maxBatchEvents = 1000;
-const maxBatchBytes = 1 << 20;
 /** A caller waits this much longer than its batch, whose error would be more precise. */
 const timeoutMargin = 100;
 
@@ -71,10 +70,7 @@ export class Publisher {
   async #drain(topic: string, queue: Waiter[]): Promise<void> {
     do {
       await new Promise(setImmediate); // lets the callers of the last batch publish again
-      const batch = takeBatch(queue);
-      // A request for several callers belongs to the trace of none of them.
-      const traceparent = batch.length === 1 ? batch[0]?.event.traceparent : "";
-      if (batch.length > 0) await withTraceparent(traceparent, () => this.#send(topic, batch));
+      await this.#send(topic, takeBatch(queue));
     } while (queue.length > 0);
     this.#topics.delete(topic);
   }
@@ -82,8 +78,13 @@ export class Publisher {
   /**
    * A retry must repeat all events of the request, but only the undecided ones take its results.
    */
-  async #send(topic: string, batch: Waiter[]): Promise<void> {
+  async #send(topic: string, waiters: Waiter[]): Promise<void> {
+    const batch = waiters.filter(({ state }) => state === "queued"); // the others have given up
+    if (batch.length === 0) return;
+    for (const waiter of batch) waiter.state = "sent";
+    let answered = false;
     const record = ({ results }: PublishResponse, uncertain: boolean): void => {
+      answered = true;
       const errors = new Map<Waiter, AlmanacError>();
       for (const [i, waiter] of batch.entries()) {
         const result = results[i];
@@ -103,23 +104,38 @@ export class Publisher {
     };
     const timeout = Math.max(...batch.map(({ deadline }) => deadline - performance.now()), 0);
     const request = { topic, events: batch.map(({ event }) => event) };
-    await this.#connection.call(Events.method.publish, request, { kind: "write", timeout }, record).catch((thrown) => {
+    // A request for several callers belongs to the trace of none of them.
+    const traceparent = batch.length === 1 ? batch[0]?.event.traceparent : "";
+    const policy = { kind: "write", timeout } as const;
+    try {
+      await withTraceparent(traceparent, () => this.#connection.call(Events.method.publish, request, policy, record));
+    } catch (thrown) {
       const error = thrown instanceof AlmanacError ? thrown : new UnknownOutcomeError(`${thrown}`, thrown);
-      for (const waiter of batch) waiter.finish(error);
-    });
+      const halves = answered ? undefined : splitRejected(batch, error);
+      for (const waiter of batch) {
+        if (!halves) waiter.finish(error);
+        else if (waiter.state === "sent") waiter.state = "queued";
+      }
+      for (const half of halves ?? []) await this.#send(topic, half);
+    }
   }
 }
 
-/** Removes the next batch from a queue, and omits the events whose callers have given up. */
+/** Removes the next batch from a queue. */
 function takeBatch(queue: Waiter[]): Waiter[] {
   let count = 0;
   let bytes = 0;
   for (const { event } of queue) {
-    bytes += event.headers.reduce((sum, { value }) => sum + value.length, event.payload.length);
-    if (count === maxBatchEvents || (count > 0 && bytes > maxBatchBytes)) break;
+    bytes += maxEncodedSize(event);
+    if (!fitsBatch(count + 1, bytes)) break;
     count++;
   }
-  const batch = queue.splice(0, count).filter(({ state }) => state === "queued");
-  for (const waiter of batch) waiter.state = "sent";
-  return batch;
+  return queue.splice(0, count);
+}
+
+/** Avoids encoding each event twice. The constants cover tags, numbers and the trace context. */
+function maxEncodedSize({ payload, orderingKey, messageId, onlyIf, headers }: NewEvent): number {
+  const text = `${messageId}${onlyIf?.text}${onlyIf?.keyspace}${headers.map(({ name }) => name)}`;
+  const bytes = headers.reduce((sum, { value }) => sum + value.length + 16, payload.length + orderingKey.length);
+  return Buffer.byteLength(text) + bytes + 160;
 }

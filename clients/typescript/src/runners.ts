@@ -1,5 +1,6 @@
+import { checkHandler, checkResult } from "./callbacks.js";
 import type { Connection } from "./connection.js";
-import { AlmanacError, invalid } from "./errors.js";
+import { AlmanacError } from "./errors.js";
 import { DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { type Job, Snooze } from "./job.js";
 import type { Update } from "./lease.js";
@@ -19,7 +20,7 @@ export type Runner<T> = (job: Job<T>, receipt: Receipt) => Promise<Update | unde
 export function ackOnReturn<T>(handler: (job: Job<T>) => unknown): Runner<T> {
   checkHandler(handler);
   return async (job) => {
-    await handler(job);
+    checkResult(await handler(job));
     return { action: DeliveryAction.ACK };
   };
 }
@@ -35,7 +36,7 @@ export function ackInTransaction<T>(
     const body = async (tx: TransactionRun): Promise<void> => {
       returned = false;
       tx.ack(topic, group, id);
-      await handler(job, tx);
+      checkResult(await handler(job, tx));
       returned = true;
     };
     try {
@@ -51,8 +52,4 @@ export function ackInTransaction<T>(
     }
     return undefined;
   };
-}
-
-function checkHandler(handler: unknown): void {
-  if (typeof handler !== "function") throw invalid("a worker needs a topic, a group and a handler function");
 }

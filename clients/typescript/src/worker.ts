@@ -1,3 +1,4 @@
+import { AsyncLocalStorage } from "node:async_hooks";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
 import { sleep, startTimer } from "./abort.js";
@@ -18,7 +19,7 @@ export type WorkerOptions<T = unknown> = Optional<{
    */
   name: string;
   /** Receives the errors of handlers, and those that the worker survives. The default logs them. */
-  onError: (error: unknown, job?: Job<T>) => void;
+  onError: (error: unknown, job?: Job<T>) => unknown;
 }>;
 
 /** Runs the jobs of a consumer group. */
@@ -31,6 +32,7 @@ export interface Worker extends AsyncDisposable {
   /**
    * Takes no further jobs, and waits for the running handlers and their acks. After the timeout, it
    * aborts their signals. A job whose handler then throws is released without counting a failure.
+   * In a handler, the call only requests the stop.
    */
   stop(options?: Optional<{ timeout: Duration }>): Promise<void>;
 }
@@ -45,13 +47,20 @@ const shortPollStopTimeout = 5000;
 const pollTimeout = 30_000; // in addition to the wait
 const maxPollEvents = 1000;
 
+const currentHandler = new AsyncLocalStorage<{ running: boolean }>();
+
+/** Reports whether a running handler, of any worker, has made the current call. */
+export function inHandler(): boolean {
+  return currentHandler.getStore()?.running ?? false;
+}
+
 export class PollingWorker<T> implements Worker {
   readonly done: Promise<void>;
   readonly #updater: Updater;
   readonly #runner: Runner<T>;
   readonly #concurrency: number;
   readonly #member: string;
-  readonly #onError: (error: unknown, job?: Job<T>) => void;
+  readonly #onError: (error: unknown, job?: Job<T>) => unknown;
   readonly #stopping = new AbortController();
   readonly #stopOverdue = new AbortController();
   /** The jobs whose handlers are running. */
@@ -78,7 +87,9 @@ export class PollingWorker<T> implements Worker {
     if (timeout !== undefined) timers.push(startTimer(millis(timeout), () => this.#interrupt()));
     this.#stopping.abort();
     this.#wake();
-    await this.done.finally(() => timers.forEach(clearTimeout));
+    const clearTimers = (): void => timers.forEach(clearTimeout);
+    this.done.then(clearTimers, clearTimers);
+    if (!inHandler()) await this.done;
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -139,10 +150,11 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #handle(job: Job<T>, { id }: Delivery, lease: Lease): Promise<Update | undefined> {
+    const handler = { running: true };
     this.#running.add(lease);
     try {
       const { topic, group } = this.#updater;
-      return await this.#runner(job, { topic, group, id });
+      return await currentHandler.run(handler, this.#runner, job, { topic, group, id });
     } catch (error) {
       if (error instanceof Snooze) {
         if (error.cause) this.#reportError(error.cause, job);
@@ -152,6 +164,7 @@ export class PollingWorker<T> implements Worker {
       this.#reportError(error, job);
       return { action: error instanceof GiveUp ? DeliveryAction.GIVE_UP : DeliveryAction.NACK, error: describe(error) };
     } finally {
+      handler.running = false;
       this.#running.delete(lease);
       this.#wake();
     }
@@ -170,11 +183,8 @@ export class PollingWorker<T> implements Worker {
   }
 
   #reportError(error: unknown, job?: Job<T>): void {
-    try {
-      this.#onError(error, job);
-    } catch (thrown) {
-      console.error("almanac: onError has thrown:", thrown);
-    }
+    const report = async (): Promise<unknown> => this.#onError(error, job);
+    report().catch((thrown) => console.error("almanac: onError has thrown:", thrown));
   }
 }
 

@@ -4,11 +4,12 @@ import { test } from "node:test";
 import { Almanac, UnknownOutcomeError } from "@almanacdb/client";
 import { Access } from "@almanacdb/client/api/access";
 import { Dev } from "@almanacdb/client/api/dev";
+import { Events, PublishRequestSchema } from "@almanacdb/client/api/events";
 import { Keyspaces } from "@almanacdb/client/api/keyspaces";
 import { PutRequestSchema } from "@almanacdb/client/api/kv";
 import { startDevNode } from "@almanacdb/client/testing";
 import { fromBinary } from "@bufbuild/protobuf";
-import { clientThrough, proxy, rejection, sharedNode, until } from "./support.mjs";
+import { clientThrough, collect, proxy, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
 const lost = () => undefined;
@@ -77,6 +78,60 @@ test("the client leaves a node that hangs", async (t) => {
     };
   const client = new Almanac({ endpoints: [await proxy(t, node, hangs("a")), await proxy(t, node, hangs("b"))] });
   await client.put("k", "v", { timeout: "9s" });
+});
+
+test("a stream that a proxy ends early resumes or fails", async (t) => {
+  await node.client.createTopic("cut");
+  for (const key of "abcd") {
+    await node.client.put(`cut/${key}`, new Uint8Array(500_000));
+    await node.client.publish("cut", new Uint8Array(500_000), { delay: "1h" });
+  }
+  const sizes = [() => 0, () => 5, (text) => text.indexOf("\n") + 1];
+  let cuts;
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    const size = ["Scan", "List"].includes(method) && cuts.shift();
+    if (!size) return forward();
+    const text = await (await forward()).text();
+    return new Response(text.slice(0, size(text)), { headers: { "content-type": "application/x-ndjson" } });
+  });
+  for (const read of [
+    () => collect(client.scan({ prefix: "cut/" })),
+    () => client.transaction((tx) => collect(tx.scan({ prefix: "cut/" }))),
+    () => collect(client.listEvents("cut")),
+  ]) {
+    cuts = [...sizes];
+    assert.equal((await read()).length, 4);
+  }
+  for (const size of sizes) {
+    cuts = [size];
+    await assert.rejects(collect(client.stream(Events.method.list, { topic: "cut" })), UnknownOutcomeError);
+  }
+});
+
+test("a truncated unary response is not accepted", async (t) => {
+  await node.client.put("truncated", "v");
+  const headers = { "content-type": "application/proto", "content-length": "9", connection: "close" };
+  const { client } = await faulty(t, [() => new Response("", { headers })]);
+  assert.equal((await client.get("truncated")).text(), "v");
+});
+
+test("a publish does not fail because of the others in its batch", async (t) => {
+  await node.client.createTopic("shared");
+  let largest = 0;
+  const client = await clientThrough(t, node, ({ method, body, forward }) => {
+    const events = method === "Publish" ? fromBinary(PublishRequestSchema, body).events : [];
+    if (events.length > 1) largest = Math.max(largest, body.length);
+    if (events.some(({ onlyIf }) => onlyIf?.text === "secret exists")) return rejection("permission_denied");
+    return events.length > 3 ? rejection("too_large") : forward();
+  });
+  const huge = "x".repeat(600_000);
+  const options = [{}, { onlyIf: "secret exists" }, {}, {}, {}, {}, {}, {}, { id: huge }, { onlyIf: huge }, {}];
+  const results = await Promise.allSettled(options.map((each, i) => client.publish("shared", i, each)));
+  assert.equal(results[1].reason.reason, "permission_denied");
+  const stored = await collect(client.listEvents("shared", { state: "all" }), (event) => event.json());
+  assert.deepEqual(new Set(stored), new Set([0, 2, 3, 4, 5, 6, 7, 10]));
+  assert.equal(stored.length, 8);
+  assert.ok(largest < 1 << 20);
 });
 
 test("a write that never reached a node has failed for certain", async () => {

@@ -2,6 +2,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { GiveUp, Snooze } from "@almanacdb/client";
 import { DeadLetters } from "@almanacdb/client/api/deadletters";
+import { UpdateDeliveriesRequestSchema } from "@almanacdb/client/api/events";
+import { fromBinary } from "@bufbuild/protobuf";
 import { aborted, clientThrough, collect, deferred, rejection, sharedNode, until } from "./support.mjs";
 
 const node = sharedNode();
@@ -149,4 +151,61 @@ test("a worker survives a failed poll, but not a missing topic", async (t) => {
   const worker = client.work("missing", "g", () => {}, { onError: (error) => errors.push(error.reason) });
   await assert.rejects(worker.done, { reason: "not_found" });
   assert.deepEqual(errors, ["disk_full"]);
+});
+
+test("a rejected batch of acks is split", async (t) => {
+  const ids = [..."abcde"];
+  await prepare("split", ids);
+  const client = await clientThrough(t, node, ({ method, body, forward }) =>
+    method === "UpdateDeliveries" && fromBinary(UpdateDeliveriesRequestSchema, body).updates.length > 1
+      ? rejection("too_large")
+      : forward(),
+  );
+  const all = deferred();
+  let started = 0;
+  const worker = client.work("split", "g", () => (++started === 5 ? all.resolve() : all.promise), { concurrency: 5 });
+  await all.promise;
+  await worker.stop();
+  for (const id of ids) assert.equal(await standing("split", id), "acked");
+});
+
+test("an update leaves time for another node", async (t) => {
+  await prepare("hurried", ["a"], { ackDeadline: "6s" });
+  const timeout = deferred();
+  const client = await clientThrough(t, node, ({ method, headers, forward }) => {
+    if (method === "UpdateDeliveries") timeout.resolve(Number(headers["connect-timeout-ms"]));
+    return forward();
+  });
+  const worker = client.work("hurried", "g", () => timeout.promise);
+  assert.ok((await timeout.promise) <= 1000);
+  await worker.stop();
+});
+
+test("a handler can stop its worker or close its client", async (t) => {
+  for (const topic of ["stop", "close"]) {
+    await prepare(topic, ["a"]);
+    const client = await clientThrough(t, node, ({ forward }) => forward());
+    const worker = client.work(topic, "g", async () => {
+      await client.revision();
+      await (topic === "stop" ? worker.stop() : client.close());
+    });
+    await worker.done;
+    assert.equal(await standing(topic, "a"), "acked");
+  }
+});
+
+test("a worker never acks a generator, and survives an onError that rejects", async (t) => {
+  await prepare("generator", ["a"], { maxAttempts: 1 });
+  const logged = t.mock.method(console, "error", () => {});
+  function* handler() {}
+  assert.throws(() => node.client.work("generator", "g", handler), /generator/);
+  const worker = node.client.work("generator", "g", () => handler(), { onError: (error) => Promise.reject(error) });
+  await awaitStanding("generator", "a", "dead");
+  await worker.stop();
+  assert.match(logged.mock.calls[0].arguments[0], /onError has thrown/);
+});
+
+test("a snooze has a limit", () => {
+  assert.equal(new Snooze("365d").delay, 31_536_000_000);
+  assert.throws(() => new Snooze("365d1ms"), /365 days/);
 });
