@@ -50,3 +50,19 @@ func (d *Dispatcher) Cancelled(r storage.Reader, p base.PartitionID, positions [
 	}
 	return nil
 }
+
+// withoutStaleAnswers returns the events that a change has settled. A cancelled event that a member
+// still holds is settled only by the ack or failure of that very delivery.
+func (l *partitionDispatcher) withoutStaleAnswers(c *command.GroupChange) []base.Position {
+	settled := c.Settled
+	for _, a := range c.Ignored {
+		switch it := l.items[a.Position]; {
+		case it == nil || !it.cancelled:
+		case a.Attempt == 0 || a.Attempt == it.deliveries:
+			l.drop(it)
+		default:
+			settled = slices.DeleteFunc(slices.Clone(settled), func(p base.Position) bool { return p == a.Position })
+		}
+	}
+	return settled
+}

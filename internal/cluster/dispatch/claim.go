@@ -103,7 +103,7 @@ func (l *partitionDispatcher) restore(it *item, s *session, attempt uint32, sinc
 	l.waiting.remove(it)
 	l.promote(it)
 	it.delivered, it.deliveries = true, attempt
-	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS}
+	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS, allowedMS: l.group.Policy.AckDeadlineMS}
 	l.inFlight++
 	s.unsettled++
 	return it.flight
@@ -169,6 +169,7 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 		if !old.is(m, s.partitions[0]) || !s.newerThan(old) {
 			continue
 		}
+		old.superseded = old.superseded || old.member.Reconnects < m.Reconnects
 		for _, del := range old.held() {
 			switch {
 			case !slices.Contains(s.partitions, del.item.owner):
@@ -196,14 +197,16 @@ func (del *delivery) moveTo(s *session, number uint64) {
 func (l *partitionDispatcher) claim(
 	now Times, r storage.Reader, m wire.Member, c *wire.Claim, to func() *session,
 ) (*delivery, timeline.Outcome, error) {
-	if c.Attempt != 0 && c.Generation != l.group.Generation || c.Position.DueMS > now.ClockMS {
+	if c.Attempt != 0 && timeline.GroupGeneration(c.Generation) != l.group.Generation ||
+		c.Position.DueMS > now.ClockMS {
 		return nil, timeline.Expired, nil
 	}
 	it := l.items[c.Position]
 	if it != nil && it.flight != nil {
 		// The ID of a delivery that was polled before the upgrade was finalized names no member.
 		holder := it.flight.session.member
-		if (holder.ID == m.ID || m.ID == 0 && holder.Polls) && (c.Attempt == 0 || c.Attempt == it.deliveries) {
+		if (holder.ID == m.ID || m.ID == 0 && holder.Polls) &&
+			(c.Attempt == 0 || c.Attempt == it.deliveries && c.Generation == it.generation()) {
 			return it.flight, timeline.Extended, nil
 		}
 		return nil, timeline.Expired, nil
@@ -221,8 +224,7 @@ func (l *partitionDispatcher) claim(
 	if it == nil {
 		return nil, timeline.Already, err
 	}
-	// After a replay, the attempt numbers start again, so the claim may be for a finished delivery.
-	if it.report != 0 || it.replayed || c.Attempt <= it.recorded || c.Attempt < it.deliveries {
+	if it.outstanding() || c.Generation != it.generation() || c.Attempt <= it.recorded || c.Attempt < it.deliveries {
 		return nil, timeline.Expired, nil
 	}
 	return l.restore(it, to(), c.Attempt, now.OracleMS), timeline.Extended, nil

@@ -80,7 +80,7 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wir
 const relayMS = 3000
 
 func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
-	s, ms := del.session, del.item.owner.group.Policy.AckDeadlineMS
+	s, ms := del.session, del.allowedMS
 	if s.ranges > 1 {
 		ms += relayMS
 	}

@@ -113,13 +113,16 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 			}
 			it.deliveries++
 			l.inFlight++
-			it.flight = &delivery{item: it, session: s, number: s.sent + uint64(i), sinceMS: nowMS}
+			it.flight = &delivery{
+				item: it, session: s, number: s.sent + uint64(i), sinceMS: nowMS,
+				allowedMS: l.group.Policy.AckDeadlineMS,
+			}
 			s.untaken = append(s.untaken, it.flight)
 			if recorded {
 				d.record(it)
 			}
 			out.Deliveries[i] = wire.Delivery{
-				Partition: l.partition, Generation: l.group.Generation, Attempt: it.deliveries, Failures: it.failures,
+				Partition: l.partition, Generation: it.generation(), Attempt: it.deliveries, Failures: it.failures,
 				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
 			}
 		}

@@ -193,12 +193,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 			return err
 		}
 	}
-	l.settled(c.Settled)
-	for _, pos := range c.Ignored {
-		if it := l.items[pos]; it != nil && it.cancelled {
-			l.drop(it)
-		}
-	}
+	l.settled(l.withoutStaleAnswers(c))
 	for _, pos := range c.Retrying {
 		e, ok, err := timeline.ReadRetry(r, c.Partition, c.Group, pos)
 		if err != nil {

@@ -27,16 +27,17 @@ type item struct {
 	untaken    uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
 	recorded   uint32 // how many of the deliveries are recorded in the log
 	failures   uint32
-	readyMS    int64 // earliest delivery time, by the timestamp oracle's clock
-	listed     bool  // the event is in the retry list, so the group's cursor may move past it
-	replayed   bool  // a redrive or replay queued the event again after the group had finished with it
-	delivered  bool  // a group member might already have received the event
-	assigned   bool  // the log has an assignment of the event, or will get one
-	cancelled  bool  // the event is tracked only because its holder still blocks its ordering key
+	readyMS    int64  // earliest delivery time, by the timestamp oracle's clock
+	listed     bool   // the event is in the retry list, so the group's cursor may move past it
+	replayed   bool   // a redrive or replay queued the event again after the group had finished with it
+	round      uint16 // see timeline.Retry
+	delivered  bool   // a group member might already have received the event
+	assigned   bool   // the log has an assignment of the event, or will get one
+	cancelled  bool   // the event is tracked only because its holder still blocks its ordering key
 	// blocksCursor is set if the item is counted in partitionDispatcher.unlisted.
 	blocksCursor bool
-	flight     *delivery
-	missedBy   *session // the last session with a window that missed the ack deadline of this event
+	flight       *delivery
+	missedBy     *session // the last session with a window that missed the ack deadline of this event
 	// report holds a delivery failure that still has to be recorded in the log. It is 0 if there is
 	// none.
 	report timeline.FailureKind
@@ -46,22 +47,26 @@ type item struct {
 // it is in flight. A failed delivery stays unfinished until the failure is recorded in the log.
 func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
 
+// generation returns the generation of the item's deliveries.
+func (it *item) generation() uint64 { return timeline.InRound(it.owner.group.Generation, it.round) }
+
 func (it *item) ref() eventRef {
 	return eventRef{timeline.GroupPartition{Partition: it.owner.partition, Group: it.owner.group.Group}, it.pos}
 }
 
 type delivery struct {
-	item     *item
-	session  *session
-	number   uint64     // sequence number of this delivery within its session
-	deadline clock.Mono // ack deadline; 0 until the application starts to process the event
-	progress uint64     // the session's answers plus its heartbeat when the ack deadline last started
-	caughtUp uint64     // session.caughtUp when the ack deadline first started
-	sinceMS  int64      // when the event was sent, by the timestamp oracle's clock
-	takenAt  clock.Mono // when the gateway reported that the application has the event
-	member   string     // name or address of the client; empty until then
-	state    recordState
-	counts   bool // the application has the event, whatever its session reports later
+	item      *item
+	session   *session
+	number    uint64     // sequence number of this delivery within its session
+	deadline  clock.Mono // ack deadline; 0 until the application starts to process the event
+	allowedMS int64      // the time to ack that the member was told
+	progress  uint64     // the session's answers plus its heartbeat when the ack deadline last started
+	caughtUp  uint64     // session.caughtUp when the ack deadline first started
+	sinceMS   int64      // when the event was sent, by the timestamp oracle's clock
+	takenAt   clock.Mono // when the gateway reported that the application has the event
+	member    string     // name or address of the client; empty until then
+	state     recordState
+	counts    bool // the application has the event, whatever its session reports later
 }
 
 // answered records that the client has acked or nacked the item's delivery, if there is one. A

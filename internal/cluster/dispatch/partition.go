@@ -303,7 +303,7 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 		it.delivered = true // an earlier leader might have delivered the event, so assume that it did
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
-	it.listed = true
+	it.listed, it.round = true, e.Round
 	l.setBlocksCursor(it, false)
 	l.waiting.remove(it)
 	it.recorded, it.untaken, it.failures, it.readyMS, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.NotBeforeMS,

@@ -49,7 +49,7 @@ func (d *Dispatcher) lost(it *item, taken bool) {
 // MaxDeliveries. If it is false, Reports uses timeline.FailureLost, which does count.
 func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 	s, n := &timeline.Settle{}, 0
-	var last *partitionDispatcher
+	var last *item
 	for ; n < len(d.reports) && n < maxReport; n++ {
 		it := d.reports[n]
 		if !it.reporting() {
@@ -58,10 +58,10 @@ func (d *Dispatcher) Reports(untakenSupported bool) *timeline.Settle {
 		if it.report == timeline.FailureUntaken && !untakenSupported {
 			it.report = timeline.FailureLost
 		}
-		if it.owner != last {
-			last = it.owner
+		if last == nil || it.owner != last.owner || it.round != last.round {
+			last = it
 			s.Batches = append(s.Batches, timeline.SettleBatch{
-				Partition: last.partition, Group: last.group.Group, Generation: last.group.Generation,
+				Partition: it.owner.partition, Group: it.owner.group.Group, Generation: it.generation(),
 			})
 		}
 		b := &s.Batches[len(s.Batches)-1]

@@ -49,6 +49,7 @@ type session struct {
 	lastProgress clock.Mono
 	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
+	superseded   bool // the client has left the session's stream for another
 	groupDeleted bool // the session's group was deleted
 	// unresponsive is set when a session with a window has settled nothing for a whole ack
 	// deadline. It is cleared when the client has worked through its buffer; see item.answered.
@@ -60,7 +61,7 @@ type session struct {
 }
 
 func (s *session) credit() int {
-	if s.stalled {
+	if s.stalled || s.superseded {
 		return 0
 	}
 	if s.window > 0 {

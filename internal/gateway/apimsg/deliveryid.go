@@ -54,7 +54,7 @@ func ParseDeliveryID(text string) (d DeliveryID, err error) {
 				r.Fail("the optional field must not be 0")
 			}
 		}
-		if r.End("a delivery ID") == nil {
+		if r.End("a delivery ID") == nil && d.Attempt != 0 {
 			return d, nil
 		}
 	}

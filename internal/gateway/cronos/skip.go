@@ -86,7 +86,7 @@ func (k *skip) covers(d *wire.Delivery) bool {
 		return false
 	}
 	if k.generation == nil {
-		k.generation = new(d.Generation)
+		k.generation = new(timeline.GroupGeneration(d.Generation))
 	}
-	return *k.generation == d.Generation
+	return *k.generation == timeline.GroupGeneration(d.Generation)
 }

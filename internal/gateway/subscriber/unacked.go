@@ -120,11 +120,15 @@ func (h *unackedSet) upTo(m *almanacv1.Ack) timeline.SettleBatch {
 			Generation: m.GetGeneration(), Acks: []base.Position{last}, Attempts: m.GetAttempts(),
 		}
 	}
-	batch := timeline.SettleBatch{Generation: list[end-1].generation}
+	generation := timeline.GroupGeneration(list[end-1].generation)
+	batch := timeline.SettleBatch{Generation: generation}
 	for _, e := range list[:end] {
 		// Skip deliveries from an earlier generation. The consumer group has been reset since they
 		// were sent, and will receive those events again.
-		if e.generation == batch.Generation {
+		if timeline.GroupGeneration(e.generation) == generation {
+			if e.generation != generation {
+				batch.Generation = timeline.InRound(generation, timeline.AnyRound)
+			}
 			batch.Acks, batch.Attempts = append(batch.Acks, e.position), append(batch.Attempts, e.attempt)
 		}
 	}

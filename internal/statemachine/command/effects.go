@@ -48,10 +48,16 @@ type GroupChange struct {
 	Group     base.GroupID
 	Settled   []base.Position // events that are now acked or dead-lettered, by this command or an earlier one
 	Retrying  []base.Position // events whose entry in the retry list was added or updated
-	Ignored   []base.Position // events whose failures came too late, for example after a cancel
+	Ignored   []Answer        // acks and failures that came too late, for example after a cancel
 	// Gone is set if retention has deleted events that the group had not processed yet. It is the
 	// position up to which events were deleted.
 	Gone base.Position
+}
+
+// Answer identifies the delivery that an ack or a failure refers to.
+type Answer struct {
+	Position base.Position
+	Attempt  uint32 // 0 if the member has not named one
 }
 
 // Cancelled holds the results of cancelling events in one partition. The state machine does not
@@ -164,6 +170,8 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 				change.Settled = append(change.Settled, pos)
 				if o == timeline.Done {
 					fx.Acked++
+				} else {
+					change.Ignored = append(change.Ignored, Answer{pos, b.Attempt(j)})
 				}
 			}
 		}
@@ -173,8 +181,8 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 				fx.Dead++
 				change.Settled = append(change.Settled, b.Failures[j].Position)
 			case timeline.Already:
-				if b.Failures[j].Kind != timeline.FailureAside {
-					change.Ignored = append(change.Ignored, b.Failures[j].Position)
+				if f := &b.Failures[j]; f.Kind != timeline.FailureAside {
+					change.Ignored = append(change.Ignored, Answer{f.Position, f.Attempt})
 				}
 			case timeline.Retrying:
 				if k := b.Failures[j].Kind; k == timeline.FailureNack || k == timeline.FailureGiveUp ||

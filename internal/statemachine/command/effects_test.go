@@ -67,6 +67,7 @@ func TestEffects(t *testing.T) {
 	want(nil, settled)
 	apply(Header{Kind: KindSettle, SpanEpoch: 3}, ack)
 	counted(0, 0, 0)
+	settled[0].Ignored = []Answer{{Position: due}}
 	want(nil, settled)
 
 	published = apply(Header{Kind: KindPublish, SpanEpoch: 3, Timestamp: base.TimestampAt(2000)}, publish).Published

@@ -24,6 +24,7 @@ const (
 
 	copiesFormat       = 1
 	retryFormatUntaken = 2 // adds the number of deliveries that were prefetched but never processed
+	retryFormatRound   = 3 // adds the round
 
 	checkpointFormat = 1
 

@@ -173,7 +173,7 @@ type DeadLetterOp struct {
 	Retry *base.Position
 
 	// These fields are not part of the encoded command.
-	KeepBackoff bool  // the range's feature level is too low for a replay or a redrive to end a backoff
+	KeepBackoff bool  // the range's feature level is too low for rounds, and for ending a backoff
 	ClockMS     int64 // the range's replicated current time
 }
 
@@ -339,6 +339,9 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 	}
 	s.g.Retrying++
 	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
+	if !s.keepBackoff {
+		entry.Round = newRound(s.clockMS)
+	}
 	if !here {
 		entry.Event = string(appendEvent(nil, e))
 	}

@@ -24,6 +24,7 @@ type Retry struct {
 	Error       string // error message of the last failure
 	Event       string // the encoded event, if retention has deleted it from the timeline
 	Replayed    bool   // the group had finished the event, and a redrive or replay queued it again
+	Round       uint16 // distinguishes that from earlier redrives and replays; 0 below feature level 5
 }
 
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
@@ -48,6 +49,9 @@ func RetriedEvent(
 // and false if it is new.
 func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	f := s.pending[0].failure
+	if f.Attempt == 0 && (f.Kind == FailureUntaken || f.Kind == FailureSnooze) {
+		return Full, nil // no delivery has this number, and the entry could not be decoded
+	}
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
 	if err != nil {
 		return 0, err
@@ -188,28 +192,33 @@ func ScanRetriesAfter(
 	return nil
 }
 
-// appendRetry appends the encoding of the retry entry e to b. There are two formats, and only the
-// newer one can store e.Untaken. It is used only if that field is non-zero. Older nodes never see
-// it, because the field stays 0 until the range's feature level supports it.
+// appendRetry appends the encoding of the retry entry e to b. It uses the oldest format that can
+// store the entry. Older nodes never see a later one, because its field stays 0 until the range's
+// feature level supports it.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
-	if e.Untaken > 0 {
+	if e.Round > 0 {
+		format = retryFormatRound
+	} else if e.Untaken > 0 {
 		format = retryFormatUntaken
 	}
 	b = codec.AppendNumbers(append(b, format), uint64(e.Deliveries), uint64(e.Failures), uint64(e.NotBeforeMS),
 		e.KeyHash)
 	b = codec.AppendBool(codec.AppendBytes(codec.AppendBytes(b, e.Error), e.Event), e.Replayed)
-	if e.Untaken > 0 {
+	if format >= retryFormatUntaken {
 		b = binary.AppendUvarint(b, uint64(e.Untaken))
+	}
+	if format == retryFormatRound {
+		b = binary.AppendUvarint(b, uint64(e.Round))
 	}
 	return b
 }
 
 func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, error) {
 	r := codec.NewReader(value)
-	untaken := len(value) > 0 && value[0] == retryFormatUntaken
-	if untaken {
-		r.Byte()
+	format := byte(retryFormat)
+	if len(value) > 0 && (value[0] == retryFormatUntaken || value[0] == retryFormatRound) {
+		format = r.Byte()
 	} else {
 		r.Format(retryFormat, "a retry entry")
 	}
@@ -223,10 +232,16 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 		Event:       r.Text(),
 		Replayed:    r.Bool(),
 	}
-	if untaken {
-		if e.Untaken = r.Uint32(); e.Untaken == 0 || e.Untaken > e.Deliveries {
+	if format >= retryFormatUntaken {
+		if e.Untaken = r.Uint32(); e.Untaken == 0 && format == retryFormatUntaken || e.Untaken > e.Deliveries {
 			r.Fail("the retry entry counts %d deliveries that no application received, but that count must be "+
 				"between 1 and the total number of deliveries (%d)", e.Untaken, e.Deliveries)
+		}
+	}
+	if format == retryFormatRound {
+		round := r.Uint32()
+		if e.Round = uint16(round); round == 0 || round >= AnyRound {
+			r.Fail("the round %d is out of range", round)
 		}
 	}
 	if e.NotBeforeMS < 0 {

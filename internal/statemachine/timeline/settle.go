@@ -38,8 +38,8 @@ type SettleBatch struct {
 // and the outcomes of the acks come first.
 func (b *SettleBatch) Len() int { return len(b.Acks) + len(b.Failures) }
 
-// attempt returns the attempt number of the i-th ack, or 0 if the batch has no attempt numbers.
-func (b *SettleBatch) attempt(i int) uint32 {
+// Attempt returns the attempt number of the i-th ack, or 0 if the batch has no attempt numbers.
+func (b *SettleBatch) Attempt(i int) uint32 {
 	if len(b.Attempts) == 0 {
 		return 0
 	}
@@ -52,13 +52,13 @@ func (b *SettleBatch) Join(o *SettleBatch) {
 		b.Acks, b.Attempts = slices.Clip(o.Acks), slices.Clip(o.Attempts)
 		return
 	}
-	if len(b.Attempts) > 1 || len(o.Attempts) > 1 || b.attempt(0) != o.attempt(0) {
+	if len(b.Attempts) > 1 || len(o.Attempts) > 1 || b.Attempt(0) != o.Attempt(0) {
 		attempts := make([]uint32, 0, len(b.Acks)+len(o.Acks))
 		for i := range b.Acks {
-			attempts = append(attempts, b.attempt(i))
+			attempts = append(attempts, b.Attempt(i))
 		}
 		for i := range o.Acks {
-			attempts = append(attempts, o.attempt(i))
+			attempts = append(attempts, o.Attempt(i))
 		}
 		b.Attempts = attempts
 	}
@@ -152,7 +152,7 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 		return err
 	}
 	known := ok && !g.Deleted()
-	if !known || b.Generation != g.Generation {
+	if !known || GroupGeneration(b.Generation) != g.Generation {
 		cause := Expired
 		if !known {
 			cause = NotFound
@@ -173,9 +173,10 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 // changed.
 func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	before := s.g
+	s.generation = b.Generation
 	s.pending = make([]settlement, 0, len(out))
 	for i, pos := range b.Acks {
-		if err := s.enqueue(settlement{pos: pos, attempt: b.attempt(i), out: &out[i]}); err != nil {
+		if err := s.enqueue(settlement{pos: pos, attempt: b.Attempt(i), out: &out[i]}); err != nil {
 			return err
 		}
 	}
@@ -214,9 +215,10 @@ type settler struct {
 	p            *partition
 	g            Group
 	clockMS      int64
-	old          bool // the range's feature level requires the older behaviour; see Settle.Old
-	mayHaveLocks bool // transactions may hold locks in the range; see Settle.Marked
-	prevalidated bool // a transaction's prewrite has already validated the acks
+	old          bool   // the range's feature level requires the older behaviour; see Settle.Old
+	mayHaveLocks bool   // transactions may hold locks in the range; see Settle.Marked
+	prevalidated bool   // a transaction's prewrite has already validated the acks
+	generation   uint64 // that of the deliveries
 	pending      []settlement
 	events       *positions
 	marks        *positions // the group's stored out-of-order acks; never nil
@@ -420,7 +422,7 @@ func (s *settler) settlePassed() error {
 	outcome := Already
 	switch {
 	case !listed:
-	case w.failure == nil && s.outdated(&w, entry.Deliveries):
+	case !inRoundOf(s.generation, &entry) && !s.prevalidated, w.failure == nil && s.outdated(&w, entry.Deliveries):
 		outcome = Expired
 	case w.failure == nil:
 		outcome = Done

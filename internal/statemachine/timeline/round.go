@@ -1,0 +1,27 @@
+package timeline
+
+// A redrive or a replay restarts an event's attempt numbers, so they cannot tell its deliveries
+// from earlier ones. Each therefore starts a new *round* of the event. A delivery carries its round
+// in the high bits of its generation, which every member repeats in its acks and nacks.
+
+const (
+	roundShift = 40
+	// AnyRound matches the current round of every event.
+	AnyRound = 1<<16 - 1
+)
+
+// newRound returns the round that starts at the given time. A member can lose a delivery only as
+// time passes, so two rounds that must differ have different times.
+func newRound(clockMS int64) uint16 { return uint16(clockMS%(AnyRound-1)) + 1 }
+
+// InRound returns the generation of a delivery in the given round of its event.
+func InRound(generation uint64, round uint16) uint64 { return generation | uint64(round)<<roundShift }
+
+// GroupGeneration returns the group's part of the generation of a delivery.
+func GroupGeneration(generation uint64) uint64 { return generation &^ (AnyRound << roundShift) }
+
+// inRoundOf reports whether the generation of a delivery belongs to the round of a retry entry.
+func inRoundOf(generation uint64, e *Retry) bool {
+	round := uint16(generation >> roundShift)
+	return round == e.Round || round == AnyRound
+}
