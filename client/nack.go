@@ -12,8 +12,8 @@ type NackOptions struct {
 	Delay  time.Duration // delay before the next delivery; 0 means the backoff of the group's policy
 	GiveUp bool          // the failure is permanent: dead-letter the events immediately
 	Error  string        // shown with the dead letter; the cluster keeps the first 1,024 bytes
-	// Snooze redelivers the events after Delay, and counts neither a failure nor a delivery. Until
-	// the cluster's upgrade from release 2026-12-29 is finalized, it has no effect.
+	// Snooze redelivers the events after Delay, and counts neither a failure nor a delivery. Nack
+	// rejects it while the cluster has an upgrade to finalize.
 	Snooze bool
 }
 
@@ -39,6 +39,13 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 	if err := s.endedErr(); err != nil {
 		return err
 	}
+	if o.Snooze && !s.keepsEvents {
+		return &Error{
+			Reason:  ReasonUnimplemented,
+			Message: "the cluster does not support snoozing until its upgrade is finalized",
+			Remedy:  "upgrade all nodes, and then run `almanac cluster finalize`",
+		}
+	}
 	for _, e := range events {
 		s.nack(e, &o)
 	}
@@ -48,7 +55,8 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 // nack queues the nack of one event. The caller must hold s.mu.
 func (s *Subscription) nack(e *Event, o *NackOptions) {
 	id := e.id()
-	if _, settled := s.unsettled[id]; settled {
+	// The event may be back before the server has confirmed the nack of its previous delivery.
+	if was, settled := s.unsettled[id]; settled && (!was.nack || was.attempt >= e.Attempt) {
 		return
 	}
 	attempt := max(s.inbox.ack(id), e.Attempt)

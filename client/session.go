@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"slices"
+	"sync"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -21,6 +23,7 @@ const stableStreamAge = 5 * time.Second
 // run keeps the subscription connected until the caller closes it or an error ends it.
 func (s *Subscription) run(ctx context.Context) {
 	defer close(s.done)
+	defer func() { s.closeAbandoned(0) }()
 	a := attempts{c: s.c}
 	for n := 0; ; n++ {
 		server, e := a.reach(ctx, a.server())
@@ -101,7 +104,12 @@ func (s *Subscription) fail(e *Error) {
 // an error.
 func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	silent := false
+	defer func() {
+		if !silent {
+			cancel()
+		}
+	}()
 	stream, err := almanacv1.NewEventsClient(server.conn).Subscribe(ctx)
 	if err != nil {
 		return fromStatus(err).with(notSent)
@@ -131,29 +139,52 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 			Remedy:  "subscribe again to join the new group that now has the same name",
 		}
 	}
-	s.streamErr, s.keepsEvents = nil, opened.GetKeepsEvents()
+	s.streamErr = nil
+	s.adopt(opened)
+	s.mu.Unlock()
+	if !s.joinedBefore() {
+		close(s.opened)
+	}
+	s.closeAbandoned(handoverDelay)
+
+	// The goroutines of a stream that is abandoned stay blocked until it is closed.
+	current, leave := context.WithCancel(ctx)
+	defer leave()
+	var running sync.WaitGroup
+	var e *Error
+	running.Go(func() { s.send(current, stream) })
+	running.Go(func() {
+		e = s.receive(current, stream)
+		leave()
+	})
+	s.wakeSender()
+	if silent = s.watch(current); !silent {
+		cancel()
+		running.Wait()
+		return e
+	}
+	s.abandoned = append(s.abandoned, func() { cancel(); running.Wait() })
+	return silentNode()
+}
+
+// closeAbandoned closes the streams that the subscription has left, after a delay.
+func (s *Subscription) closeAbandoned(delay time.Duration) {
+	for _, closeStream := range s.abandoned {
+		time.AfterFunc(delay, closeStream)
+	}
+	s.abandoned = nil
+}
+
+// adopt takes over the settings that the server has reported. The caller must hold s.mu.
+func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 	s.inbox.setTimeout(time.Duration(opened.GetAckTimeoutMs()) * time.Millisecond)
-	if s.keepsEvents {
+	if s.keepsEvents = opened.GetKeepsEvents(); s.keepsEvents {
 		// An extension may have been lost with the last stream, and so may the event.
 		s.extended = nil
 		for _, d := range s.inbox.held {
 			s.repeatExtension(d, time.Now(), 0)
 		}
 	}
-	s.mu.Unlock()
-	if !s.joinedBefore() {
-		close(s.opened)
-	}
-	sender := make(chan struct{})
-	go func() {
-		defer close(sender)
-		s.send(ctx, stream)
-	}()
-	s.wakeSender()
-	e := s.receive(stream)
-	cancel()
-	<-sender
-	return e
 }
 
 // restart resets the subscription's state for a new stream, and returns the first message to send
@@ -230,7 +261,7 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 			return
 		}
 		runtime.Gosched() // yield, so that other goroutines can add their acks to this batch
-		requests, last := s.outgoing(ticked)
+		requests, last := s.outgoing(ctx, ticked)
 		for _, request := range requests {
 			if stream.Send(request) != nil {
 				return // the goroutine that runs Subscription.receive reports the stream's error
@@ -250,9 +281,13 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 //
 // The caller sets `report` once per reportInterval. The messages then tell the server how many
 // deliveries the application has started to process.
-func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
+func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if ctx.Err() != nil { // the work belongs to the next stream
+		s.wakeSender()
+		return nil, false
+	}
 	if report {
 		s.inbox.expire(time.Now())
 	}
@@ -300,12 +335,12 @@ func (s *Subscription) outgoing(report bool) (requests []*almanacv1.SubscribeReq
 		// ack deadline only after it has learned that the application has received the event.
 		requests = append(requests, b.creditMessage())
 	}
-	return append(requests, s.outgoingExtensions()...), false
+	return slices.Concat(requests, s.outgoingExtensions(), s.outgoingPing()), false
 }
 
 // receive handles deliveries and ack results until the stream ends. It returns nil if the server
 // ended the stream without an error. It never blocks on the application.
-func (s *Subscription) receive(stream subscribeStream) *Error {
+func (s *Subscription) receive(ctx context.Context, stream subscribeStream) *Error {
 	for {
 		response, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -314,33 +349,43 @@ func (s *Subscription) receive(stream subscribeStream) *Error {
 		if err != nil {
 			return fromStatus(err)
 		}
-		switch r := response.GetResponse().(type) {
-		case *almanacv1.SubscribeResponse_Notice:
-			s.note(fromProto(r.Notice))
-		case *almanacv1.SubscribeResponse_Deliveries:
-			s.note(nil)
-			s.deliver(r.Deliveries.GetEvents())
-		case *almanacv1.SubscribeResponse_AckResults:
-			for _, result := range r.AckResults.GetResults() {
-				if e := s.settle(result); e != nil {
-					return e
-				}
-			}
+		if e := s.handleResponse(ctx, response); e != nil {
+			return e
 		}
 	}
 }
 
-func (s *Subscription) note(e *Error) {
+// handleResponse handles one message, unless ctx shows that the subscription has left its stream.
+func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.SubscribeResponse) *Error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.notice = e
+	if ctx.Err() != nil {
+		return nil
+	}
+	switch r := response.GetResponse().(type) {
+	case *almanacv1.SubscribeResponse_Opened:
+		s.adopt(r.Opened)
+	case *almanacv1.SubscribeResponse_Pong:
+		s.pingConfirmed = true
+	case *almanacv1.SubscribeResponse_Notice:
+		s.notice = fromProto(r.Notice)
+	case *almanacv1.SubscribeResponse_Deliveries:
+		s.notice = nil
+		s.deliver(r.Deliveries.GetEvents())
+	case *almanacv1.SubscribeResponse_AckResults:
+		for _, result := range r.AckResults.GetResults() {
+			if e := s.settle(result); e != nil {
+				return e
+			}
+		}
+	}
+	return nil
 }
 
 // deliver adds received events to the inbox, where they wait until the application calls Next.
+// The caller must hold s.mu.
 func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	now := time.Now()
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	for _, e := range events {
 		s.inbox.setTimeout(time.Duration(e.GetDeadlineMs()) * time.Millisecond)
 		d := &delivery{event: s.event(e, now)}
@@ -382,10 +427,8 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 }
 
 // settle handles the server's response to an ack or a nack. After a transient failure, it arranges
-// for a resend with backoff. It returns only permanent errors.
+// for a resend with backoff. It returns only permanent errors. The caller must hold s.mu.
 func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
 	if list, ok := s.extending[result.GetAckId()]; ok {
 		delete(s.extending, result.GetAckId())
 		s.confirmExtensions(list, result)

@@ -102,7 +102,10 @@ func (s *Subscription) handle(ctx context.Context, e *Event, handler func(contex
 			(errors.Is(err, context.Canceled) || errors.Is(err, errStopTimeout)):
 			_ = s.Nack(NackOptions{Snooze: true}, e)
 		default:
-			_ = s.Nack(nackFor(err), e)
+			o := nackFor(err)
+			if err := s.Nack(o, e); ReasonOf(err) == ReasonUnimplemented {
+				_ = s.Nack(NackOptions{Delay: o.Delay, Error: err.Error()}, e)
+			}
 		}
 	}()
 	err = handler(held, e)
@@ -117,7 +120,7 @@ type verdict struct {
 func (v *verdict) Unwrap() error { return v.error }
 
 // Snooze returns an error that makes [Events.Work] run the event again after the delay. That counts
-// neither as a failure nor as a delivery.
+// neither as a failure nor as a delivery, unless the cluster has an upgrade to finalize.
 func Snooze(delay time.Duration) error {
 	return &verdict{fmt.Errorf("snoozed for %v", delay), NackOptions{Snooze: true, Delay: max(delay, 0)}}
 }

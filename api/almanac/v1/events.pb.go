@@ -2125,6 +2125,7 @@ type SubscribeRequest struct {
 	//	*SubscribeRequest_Acks
 	//	*SubscribeRequest_Nacks
 	//	*SubscribeRequest_Extend
+	//	*SubscribeRequest_Ping
 	Request       isSubscribeRequest_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2212,6 +2213,15 @@ func (x *SubscribeRequest) GetExtend() *SubscribeExtend {
 	return nil
 }
 
+func (x *SubscribeRequest) GetPing() *SubscribePing {
+	if x != nil {
+		if x, ok := x.Request.(*SubscribeRequest_Ping); ok {
+			return x.Ping
+		}
+	}
+	return nil
+}
+
 type isSubscribeRequest_Request interface {
 	isSubscribeRequest_Request()
 }
@@ -2241,6 +2251,11 @@ type SubscribeRequest_Extend struct {
 	Extend *SubscribeExtend `protobuf:"bytes,5,opt,name=extend,proto3,oneof"`
 }
 
+type SubscribeRequest_Ping struct {
+	// Asks for a pong. Send it only if SubscribeOpened.keeps_events is set.
+	Ping *SubscribePing `protobuf:"bytes,6,opt,name=ping,proto3,oneof"`
+}
+
 func (*SubscribeRequest_Open) isSubscribeRequest_Request() {}
 
 func (*SubscribeRequest_Credit) isSubscribeRequest_Request() {}
@@ -2250,6 +2265,48 @@ func (*SubscribeRequest_Acks) isSubscribeRequest_Request() {}
 func (*SubscribeRequest_Nacks) isSubscribeRequest_Request() {}
 
 func (*SubscribeRequest_Extend) isSubscribeRequest_Request() {}
+
+func (*SubscribeRequest_Ping) isSubscribeRequest_Request() {}
+
+// SubscribePing checks that the member's claims to its events are in good hands. The node responds
+// only while it reaches the leaders of the topic. A client that has events should ping twice a
+// second, and reconnect through another node after 2 s without a response. It should keep the old
+// stream open for a few seconds more, because a node returns the events of a stream that breaks.
+type SubscribePing struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SubscribePing) Reset() {
+	*x = SubscribePing{}
+	mi := &file_almanac_v1_events_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SubscribePing) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SubscribePing) ProtoMessage() {}
+
+func (x *SubscribePing) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_events_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SubscribePing.ProtoReflect.Descriptor instead.
+func (*SubscribePing) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{18}
+}
 
 // SubscribeOpen joins a consumer group. The group is created if it does not exist.
 type SubscribeOpen struct {
@@ -2289,7 +2346,7 @@ type SubscribeOpen struct {
 
 func (x *SubscribeOpen) Reset() {
 	*x = SubscribeOpen{}
-	mi := &file_almanac_v1_events_proto_msgTypes[18]
+	mi := &file_almanac_v1_events_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2301,7 +2358,7 @@ func (x *SubscribeOpen) String() string {
 func (*SubscribeOpen) ProtoMessage() {}
 
 func (x *SubscribeOpen) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[18]
+	mi := &file_almanac_v1_events_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2314,7 +2371,7 @@ func (x *SubscribeOpen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeOpen.ProtoReflect.Descriptor instead.
 func (*SubscribeOpen) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{18}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SubscribeOpen) GetTopic() string {
@@ -2411,7 +2468,7 @@ type HeldEvent struct {
 
 func (x *HeldEvent) Reset() {
 	*x = HeldEvent{}
-	mi := &file_almanac_v1_events_proto_msgTypes[19]
+	mi := &file_almanac_v1_events_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2423,7 +2480,7 @@ func (x *HeldEvent) String() string {
 func (*HeldEvent) ProtoMessage() {}
 
 func (x *HeldEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[19]
+	mi := &file_almanac_v1_events_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2436,7 +2493,7 @@ func (x *HeldEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldEvent.ProtoReflect.Descriptor instead.
 func (*HeldEvent) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{19}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HeldEvent) GetPartition() uint32 {
@@ -2486,7 +2543,7 @@ type SubscribeCredit struct {
 
 func (x *SubscribeCredit) Reset() {
 	*x = SubscribeCredit{}
-	mi := &file_almanac_v1_events_proto_msgTypes[20]
+	mi := &file_almanac_v1_events_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2555,7 @@ func (x *SubscribeCredit) String() string {
 func (*SubscribeCredit) ProtoMessage() {}
 
 func (x *SubscribeCredit) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[20]
+	mi := &file_almanac_v1_events_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2568,7 @@ func (x *SubscribeCredit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeCredit.ProtoReflect.Descriptor instead.
 func (*SubscribeCredit) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{20}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SubscribeCredit) GetCredits() uint32 {
@@ -2539,7 +2596,7 @@ type SubscribeAcks struct {
 
 func (x *SubscribeAcks) Reset() {
 	*x = SubscribeAcks{}
-	mi := &file_almanac_v1_events_proto_msgTypes[21]
+	mi := &file_almanac_v1_events_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2551,7 +2608,7 @@ func (x *SubscribeAcks) String() string {
 func (*SubscribeAcks) ProtoMessage() {}
 
 func (x *SubscribeAcks) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[21]
+	mi := &file_almanac_v1_events_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2564,7 +2621,7 @@ func (x *SubscribeAcks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeAcks.ProtoReflect.Descriptor instead.
 func (*SubscribeAcks) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{21}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SubscribeAcks) GetAcks() []*Ack {
@@ -2603,7 +2660,7 @@ type Ack struct {
 
 func (x *Ack) Reset() {
 	*x = Ack{}
-	mi := &file_almanac_v1_events_proto_msgTypes[22]
+	mi := &file_almanac_v1_events_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2615,7 +2672,7 @@ func (x *Ack) String() string {
 func (*Ack) ProtoMessage() {}
 
 func (x *Ack) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[22]
+	mi := &file_almanac_v1_events_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2628,7 +2685,7 @@ func (x *Ack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ack.ProtoReflect.Descriptor instead.
 func (*Ack) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{22}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Ack) GetAckId() uint64 {
@@ -2685,7 +2742,7 @@ type SubscribeNacks struct {
 
 func (x *SubscribeNacks) Reset() {
 	*x = SubscribeNacks{}
-	mi := &file_almanac_v1_events_proto_msgTypes[23]
+	mi := &file_almanac_v1_events_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2697,7 +2754,7 @@ func (x *SubscribeNacks) String() string {
 func (*SubscribeNacks) ProtoMessage() {}
 
 func (x *SubscribeNacks) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[23]
+	mi := &file_almanac_v1_events_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2710,7 +2767,7 @@ func (x *SubscribeNacks) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeNacks.ProtoReflect.Descriptor instead.
 func (*SubscribeNacks) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{23}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SubscribeNacks) GetNacks() []*Nack {
@@ -2745,7 +2802,7 @@ type Nack struct {
 	// kept.
 	Error string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
 	// Redeliver the events after delay_ms, and count neither a failure nor a delivery. Unless
-	// SubscribeOpened.keeps_events is set, the server treats this as an ordinary nack.
+	// SubscribeOpened.keeps_events is set, the server rejects this, or treats it as a plain nack.
 	Snooze        bool `protobuf:"varint,9,opt,name=snooze,proto3" json:"snooze,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2753,7 +2810,7 @@ type Nack struct {
 
 func (x *Nack) Reset() {
 	*x = Nack{}
-	mi := &file_almanac_v1_events_proto_msgTypes[24]
+	mi := &file_almanac_v1_events_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2765,7 +2822,7 @@ func (x *Nack) String() string {
 func (*Nack) ProtoMessage() {}
 
 func (x *Nack) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[24]
+	mi := &file_almanac_v1_events_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2778,7 +2835,7 @@ func (x *Nack) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Nack.ProtoReflect.Descriptor instead.
 func (*Nack) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{24}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Nack) GetAckId() uint64 {
@@ -2869,7 +2926,7 @@ type SubscribeExtend struct {
 
 func (x *SubscribeExtend) Reset() {
 	*x = SubscribeExtend{}
-	mi := &file_almanac_v1_events_proto_msgTypes[25]
+	mi := &file_almanac_v1_events_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2881,7 +2938,7 @@ func (x *SubscribeExtend) String() string {
 func (*SubscribeExtend) ProtoMessage() {}
 
 func (x *SubscribeExtend) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[25]
+	mi := &file_almanac_v1_events_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2894,7 +2951,7 @@ func (x *SubscribeExtend) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeExtend.ProtoReflect.Descriptor instead.
 func (*SubscribeExtend) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{25}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SubscribeExtend) GetPartition() uint32 {
@@ -2957,7 +3014,7 @@ type AckResult struct {
 
 func (x *AckResult) Reset() {
 	*x = AckResult{}
-	mi := &file_almanac_v1_events_proto_msgTypes[26]
+	mi := &file_almanac_v1_events_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2969,7 +3026,7 @@ func (x *AckResult) String() string {
 func (*AckResult) ProtoMessage() {}
 
 func (x *AckResult) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[26]
+	mi := &file_almanac_v1_events_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2982,7 +3039,7 @@ func (x *AckResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResult.ProtoReflect.Descriptor instead.
 func (*AckResult) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{26}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AckResult) GetAckId() uint64 {
@@ -3017,6 +3074,7 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Deliveries
 	//	*SubscribeResponse_AckResults
 	//	*SubscribeResponse_Notice
+	//	*SubscribeResponse_Pong
 	Response      isSubscribeResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3024,7 +3082,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[27]
+	mi := &file_almanac_v1_events_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3036,7 +3094,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[27]
+	mi := &file_almanac_v1_events_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3049,7 +3107,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{27}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SubscribeResponse) GetResponse() isSubscribeResponse_Response {
@@ -3095,12 +3153,22 @@ func (x *SubscribeResponse) GetNotice() *Error {
 	return nil
 }
 
+func (x *SubscribeResponse) GetPong() *SubscribePing {
+	if x != nil {
+		if x, ok := x.Response.(*SubscribeResponse_Pong); ok {
+			return x.Pong
+		}
+	}
+	return nil
+}
+
 type isSubscribeResponse_Response interface {
 	isSubscribeResponse_Response()
 }
 
 type SubscribeResponse_Opened struct {
-	// The first response, which confirms that the member has joined the group.
+	// The first response, which confirms that the member has joined the group. A member with a
+	// member_id receives it again if keeps_events changes.
 	Opened *SubscribeOpened `protobuf:"bytes,1,opt,name=opened,proto3,oneof"`
 }
 
@@ -3120,6 +3188,11 @@ type SubscribeResponse_Notice struct {
 	Notice *Error `protobuf:"bytes,4,opt,name=notice,proto3,oneof"`
 }
 
+type SubscribeResponse_Pong struct {
+	// The response to a ping.
+	Pong *SubscribePing `protobuf:"bytes,5,opt,name=pong,proto3,oneof"`
+}
+
 func (*SubscribeResponse_Opened) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_Deliveries) isSubscribeResponse_Response() {}
@@ -3127,6 +3200,8 @@ func (*SubscribeResponse_Deliveries) isSubscribeResponse_Response() {}
 func (*SubscribeResponse_AckResults) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_Notice) isSubscribeResponse_Response() {}
+
+func (*SubscribeResponse_Pong) isSubscribeResponse_Response() {}
 
 // SubscribeOpened confirms that the member has joined the group.
 type SubscribeOpened struct {
@@ -3148,7 +3223,7 @@ type SubscribeOpened struct {
 
 func (x *SubscribeOpened) Reset() {
 	*x = SubscribeOpened{}
-	mi := &file_almanac_v1_events_proto_msgTypes[28]
+	mi := &file_almanac_v1_events_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3160,7 +3235,7 @@ func (x *SubscribeOpened) String() string {
 func (*SubscribeOpened) ProtoMessage() {}
 
 func (x *SubscribeOpened) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[28]
+	mi := &file_almanac_v1_events_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3173,7 +3248,7 @@ func (x *SubscribeOpened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeOpened.ProtoReflect.Descriptor instead.
 func (*SubscribeOpened) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{28}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SubscribeOpened) GetPartitions() uint32 {
@@ -3215,7 +3290,7 @@ type Deliveries struct {
 
 func (x *Deliveries) Reset() {
 	*x = Deliveries{}
-	mi := &file_almanac_v1_events_proto_msgTypes[29]
+	mi := &file_almanac_v1_events_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3227,7 +3302,7 @@ func (x *Deliveries) String() string {
 func (*Deliveries) ProtoMessage() {}
 
 func (x *Deliveries) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[29]
+	mi := &file_almanac_v1_events_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3240,7 +3315,7 @@ func (x *Deliveries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deliveries.ProtoReflect.Descriptor instead.
 func (*Deliveries) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{29}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Deliveries) GetEvents() []*Delivery {
@@ -3268,8 +3343,8 @@ type Delivery struct {
 	// The number of this delivery attempt, starting at 1. It counts the deliveries of the event to
 	// this group that the range's leader knows of. A nack must repeat this value in Nack.attempts.
 	Attempt uint32 `protobuf:"varint,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// A counter that increases when the consumer group is reset. Acks and nacks must repeat this
-	// value.
+	// A number that changes when the consumer group is reset, or the event is redriven or replayed.
+	// Acks and nacks must repeat this value.
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	// Number of earlier deliveries of the event that were nacked or missed their ack deadline.
 	Failures uint32 `protobuf:"varint,9,opt,name=failures,proto3" json:"failures,omitempty"`
@@ -3287,7 +3362,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_almanac_v1_events_proto_msgTypes[30]
+	mi := &file_almanac_v1_events_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3299,7 +3374,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[30]
+	mi := &file_almanac_v1_events_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3312,7 +3387,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{30}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Delivery) GetPartition() uint32 {
@@ -3419,7 +3494,7 @@ type ReceiveRequest struct {
 
 func (x *ReceiveRequest) Reset() {
 	*x = ReceiveRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[31]
+	mi := &file_almanac_v1_events_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3431,7 +3506,7 @@ func (x *ReceiveRequest) String() string {
 func (*ReceiveRequest) ProtoMessage() {}
 
 func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[31]
+	mi := &file_almanac_v1_events_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3444,7 +3519,7 @@ func (x *ReceiveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveRequest.ProtoReflect.Descriptor instead.
 func (*ReceiveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{31}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ReceiveRequest) GetTopic() string {
@@ -3493,7 +3568,7 @@ type ReceiveResponse struct {
 
 func (x *ReceiveResponse) Reset() {
 	*x = ReceiveResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[32]
+	mi := &file_almanac_v1_events_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3505,7 +3580,7 @@ func (x *ReceiveResponse) String() string {
 func (*ReceiveResponse) ProtoMessage() {}
 
 func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[32]
+	mi := &file_almanac_v1_events_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3518,7 +3593,7 @@ func (x *ReceiveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiveResponse.ProtoReflect.Descriptor instead.
 func (*ReceiveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{32}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ReceiveResponse) GetEvents() []*Delivery {
@@ -3543,7 +3618,7 @@ type UpdateDeliveriesRequest struct {
 
 func (x *UpdateDeliveriesRequest) Reset() {
 	*x = UpdateDeliveriesRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[33]
+	mi := &file_almanac_v1_events_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3555,7 +3630,7 @@ func (x *UpdateDeliveriesRequest) String() string {
 func (*UpdateDeliveriesRequest) ProtoMessage() {}
 
 func (x *UpdateDeliveriesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[33]
+	mi := &file_almanac_v1_events_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3568,7 +3643,7 @@ func (x *UpdateDeliveriesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateDeliveriesRequest.ProtoReflect.Descriptor instead.
 func (*UpdateDeliveriesRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{33}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *UpdateDeliveriesRequest) GetTopic() string {
@@ -3610,7 +3685,7 @@ type DeliveryUpdate struct {
 
 func (x *DeliveryUpdate) Reset() {
 	*x = DeliveryUpdate{}
-	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	mi := &file_almanac_v1_events_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3622,7 +3697,7 @@ func (x *DeliveryUpdate) String() string {
 func (*DeliveryUpdate) ProtoMessage() {}
 
 func (x *DeliveryUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[34]
+	mi := &file_almanac_v1_events_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3635,7 +3710,7 @@ func (x *DeliveryUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryUpdate.ProtoReflect.Descriptor instead.
 func (*DeliveryUpdate) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{34}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeliveryUpdate) GetId() string {
@@ -3677,7 +3752,7 @@ type UpdateDeliveriesResponse struct {
 
 func (x *UpdateDeliveriesResponse) Reset() {
 	*x = UpdateDeliveriesResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	mi := &file_almanac_v1_events_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3689,7 +3764,7 @@ func (x *UpdateDeliveriesResponse) String() string {
 func (*UpdateDeliveriesResponse) ProtoMessage() {}
 
 func (x *UpdateDeliveriesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[35]
+	mi := &file_almanac_v1_events_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3702,7 +3777,7 @@ func (x *UpdateDeliveriesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateDeliveriesResponse.ProtoReflect.Descriptor instead.
 func (*UpdateDeliveriesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{35}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *UpdateDeliveriesResponse) GetResults() []*Settled {
@@ -3727,7 +3802,7 @@ type SettleRequest struct {
 
 func (x *SettleRequest) Reset() {
 	*x = SettleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	mi := &file_almanac_v1_events_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3739,7 +3814,7 @@ func (x *SettleRequest) String() string {
 func (*SettleRequest) ProtoMessage() {}
 
 func (x *SettleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[36]
+	mi := &file_almanac_v1_events_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3752,7 +3827,7 @@ func (x *SettleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleRequest.ProtoReflect.Descriptor instead.
 func (*SettleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{36}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SettleRequest) GetTopic() string {
@@ -3793,7 +3868,7 @@ type Settlement struct {
 
 func (x *Settlement) Reset() {
 	*x = Settlement{}
-	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	mi := &file_almanac_v1_events_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3805,7 +3880,7 @@ func (x *Settlement) String() string {
 func (*Settlement) ProtoMessage() {}
 
 func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[37]
+	mi := &file_almanac_v1_events_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3818,7 +3893,7 @@ func (x *Settlement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
 func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{37}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Settlement) GetId() string {
@@ -3853,7 +3928,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[38]
+	mi := &file_almanac_v1_events_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3865,7 +3940,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[38]
+	mi := &file_almanac_v1_events_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3878,7 +3953,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{38}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *SettleResponse) GetResults() []*Settled {
@@ -3901,7 +3976,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_almanac_v1_events_proto_msgTypes[39]
+	mi := &file_almanac_v1_events_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3913,7 +3988,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[39]
+	mi := &file_almanac_v1_events_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3926,7 +4001,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{39}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Settled) GetOutcome() AckOutcome {
@@ -3954,7 +4029,7 @@ type AckResults struct {
 
 func (x *AckResults) Reset() {
 	*x = AckResults{}
-	mi := &file_almanac_v1_events_proto_msgTypes[40]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3966,7 +4041,7 @@ func (x *AckResults) String() string {
 func (*AckResults) ProtoMessage() {}
 
 func (x *AckResults) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[40]
+	mi := &file_almanac_v1_events_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3979,7 +4054,7 @@ func (x *AckResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResults.ProtoReflect.Descriptor instead.
 func (*AckResults) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{40}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AckResults) GetResults() []*AckResult {
@@ -4008,7 +4083,7 @@ type EventRef struct {
 
 func (x *EventRef) Reset() {
 	*x = EventRef{}
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4020,7 +4095,7 @@ func (x *EventRef) String() string {
 func (*EventRef) ProtoMessage() {}
 
 func (x *EventRef) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[41]
+	mi := &file_almanac_v1_events_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4033,7 +4108,7 @@ func (x *EventRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventRef.ProtoReflect.Descriptor instead.
 func (*EventRef) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{41}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *EventRef) GetPartition() uint32 {
@@ -4098,7 +4173,7 @@ type StoredEvent struct {
 
 func (x *StoredEvent) Reset() {
 	*x = StoredEvent{}
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4110,7 +4185,7 @@ func (x *StoredEvent) String() string {
 func (*StoredEvent) ProtoMessage() {}
 
 func (x *StoredEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[42]
+	mi := &file_almanac_v1_events_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4123,7 +4198,7 @@ func (x *StoredEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredEvent.ProtoReflect.Descriptor instead.
 func (*StoredEvent) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{42}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *StoredEvent) GetPartition() uint32 {
@@ -4216,7 +4291,7 @@ type EventsGetRequest struct {
 
 func (x *EventsGetRequest) Reset() {
 	*x = EventsGetRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4228,7 +4303,7 @@ func (x *EventsGetRequest) String() string {
 func (*EventsGetRequest) ProtoMessage() {}
 
 func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[43]
+	mi := &file_almanac_v1_events_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4241,7 +4316,7 @@ func (x *EventsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetRequest.ProtoReflect.Descriptor instead.
 func (*EventsGetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{43}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *EventsGetRequest) GetTopic() string {
@@ -4271,7 +4346,7 @@ type EventsGetResponse struct {
 
 func (x *EventsGetResponse) Reset() {
 	*x = EventsGetResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4283,7 +4358,7 @@ func (x *EventsGetResponse) String() string {
 func (*EventsGetResponse) ProtoMessage() {}
 
 func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[44]
+	mi := &file_almanac_v1_events_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4296,7 +4371,7 @@ func (x *EventsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsGetResponse.ProtoReflect.Descriptor instead.
 func (*EventsGetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *EventsGetResponse) GetEvent() *StoredEvent {
@@ -4337,7 +4412,7 @@ type EventGroup struct {
 
 func (x *EventGroup) Reset() {
 	*x = EventGroup{}
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4349,7 +4424,7 @@ func (x *EventGroup) String() string {
 func (*EventGroup) ProtoMessage() {}
 
 func (x *EventGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[45]
+	mi := &file_almanac_v1_events_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4362,7 +4437,7 @@ func (x *EventGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventGroup.ProtoReflect.Descriptor instead.
 func (*EventGroup) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *EventGroup) GetGroup() string {
@@ -4429,7 +4504,7 @@ type EventFilter struct {
 
 func (x *EventFilter) Reset() {
 	*x = EventFilter{}
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4441,7 +4516,7 @@ func (x *EventFilter) String() string {
 func (*EventFilter) ProtoMessage() {}
 
 func (x *EventFilter) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[46]
+	mi := &file_almanac_v1_events_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4454,7 +4529,7 @@ func (x *EventFilter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventFilter.ProtoReflect.Descriptor instead.
 func (*EventFilter) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *EventFilter) GetStates() EventStates {
@@ -4517,7 +4592,7 @@ type EventsListRequest struct {
 
 func (x *EventsListRequest) Reset() {
 	*x = EventsListRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4529,7 +4604,7 @@ func (x *EventsListRequest) String() string {
 func (*EventsListRequest) ProtoMessage() {}
 
 func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[47]
+	mi := &file_almanac_v1_events_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4542,7 +4617,7 @@ func (x *EventsListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListRequest.ProtoReflect.Descriptor instead.
 func (*EventsListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EventsListRequest) GetTopic() string {
@@ -4589,7 +4664,7 @@ type EventsListResponse struct {
 
 func (x *EventsListResponse) Reset() {
 	*x = EventsListResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4601,7 +4676,7 @@ func (x *EventsListResponse) String() string {
 func (*EventsListResponse) ProtoMessage() {}
 
 func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[48]
+	mi := &file_almanac_v1_events_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4614,7 +4689,7 @@ func (x *EventsListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsListResponse.ProtoReflect.Descriptor instead.
 func (*EventsListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *EventsListResponse) GetEvents() []*StoredEvent {
@@ -4655,7 +4730,7 @@ type EventsCancelRequest struct {
 
 func (x *EventsCancelRequest) Reset() {
 	*x = EventsCancelRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4667,7 +4742,7 @@ func (x *EventsCancelRequest) String() string {
 func (*EventsCancelRequest) ProtoMessage() {}
 
 func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[49]
+	mi := &file_almanac_v1_events_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4680,7 +4755,7 @@ func (x *EventsCancelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *EventsCancelRequest) GetTopic() string {
@@ -4715,7 +4790,7 @@ type EventsCancelResponse struct {
 
 func (x *EventsCancelResponse) Reset() {
 	*x = EventsCancelResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4727,7 +4802,7 @@ func (x *EventsCancelResponse) String() string {
 func (*EventsCancelResponse) ProtoMessage() {}
 
 func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[50]
+	mi := &file_almanac_v1_events_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4740,7 +4815,7 @@ func (x *EventsCancelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *EventsCancelResponse) GetResults() []*EventChange {
@@ -4766,7 +4841,7 @@ type EventChange struct {
 
 func (x *EventChange) Reset() {
 	*x = EventChange{}
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4778,7 +4853,7 @@ func (x *EventChange) String() string {
 func (*EventChange) ProtoMessage() {}
 
 func (x *EventChange) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[51]
+	mi := &file_almanac_v1_events_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4791,7 +4866,7 @@ func (x *EventChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventChange.ProtoReflect.Descriptor instead.
 func (*EventChange) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *EventChange) GetAnswer() EventAnswer {
@@ -4838,7 +4913,7 @@ type EventsRescheduleRequest struct {
 
 func (x *EventsRescheduleRequest) Reset() {
 	*x = EventsRescheduleRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4850,7 +4925,7 @@ func (x *EventsRescheduleRequest) String() string {
 func (*EventsRescheduleRequest) ProtoMessage() {}
 
 func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[52]
+	mi := &file_almanac_v1_events_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4863,7 +4938,7 @@ func (x *EventsRescheduleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleRequest.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *EventsRescheduleRequest) GetTopic() string {
@@ -4919,7 +4994,7 @@ type EventsRescheduleResponse struct {
 
 func (x *EventsRescheduleResponse) Reset() {
 	*x = EventsRescheduleResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4931,7 +5006,7 @@ func (x *EventsRescheduleResponse) String() string {
 func (*EventsRescheduleResponse) ProtoMessage() {}
 
 func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[53]
+	mi := &file_almanac_v1_events_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4944,7 +5019,7 @@ func (x *EventsRescheduleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsRescheduleResponse.ProtoReflect.Descriptor instead.
 func (*EventsRescheduleResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *EventsRescheduleResponse) GetResult() *EventChange {
@@ -4981,7 +5056,7 @@ type EventsCountRequest struct {
 
 func (x *EventsCountRequest) Reset() {
 	*x = EventsCountRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4993,7 +5068,7 @@ func (x *EventsCountRequest) String() string {
 func (*EventsCountRequest) ProtoMessage() {}
 
 func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[54]
+	mi := &file_almanac_v1_events_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5006,7 +5081,7 @@ func (x *EventsCountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountRequest.ProtoReflect.Descriptor instead.
 func (*EventsCountRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *EventsCountRequest) GetTopic() string {
@@ -5070,7 +5145,7 @@ type EventsCountResponse struct {
 
 func (x *EventsCountResponse) Reset() {
 	*x = EventsCountResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5082,7 +5157,7 @@ func (x *EventsCountResponse) String() string {
 func (*EventsCountResponse) ProtoMessage() {}
 
 func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[55]
+	mi := &file_almanac_v1_events_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5095,7 +5170,7 @@ func (x *EventsCountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCountResponse.ProtoReflect.Descriptor instead.
 func (*EventsCountResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *EventsCountResponse) GetCounts() []*EventCount {
@@ -5128,7 +5203,7 @@ type EventCount struct {
 
 func (x *EventCount) Reset() {
 	*x = EventCount{}
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5140,7 +5215,7 @@ func (x *EventCount) String() string {
 func (*EventCount) ProtoMessage() {}
 
 func (x *EventCount) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[56]
+	mi := &file_almanac_v1_events_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5153,7 +5228,7 @@ func (x *EventCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventCount.ProtoReflect.Descriptor instead.
 func (*EventCount) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{56}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *EventCount) GetStartMs() int64 {
@@ -5219,7 +5294,7 @@ type EventsCancelWhereRequest struct {
 
 func (x *EventsCancelWhereRequest) Reset() {
 	*x = EventsCancelWhereRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[57]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5231,7 +5306,7 @@ func (x *EventsCancelWhereRequest) String() string {
 func (*EventsCancelWhereRequest) ProtoMessage() {}
 
 func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[57]
+	mi := &file_almanac_v1_events_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5244,7 +5319,7 @@ func (x *EventsCancelWhereRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereRequest.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{57}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *EventsCancelWhereRequest) GetTopic() string {
@@ -5301,7 +5376,7 @@ type EventsCancelWhereResponse struct {
 
 func (x *EventsCancelWhereResponse) Reset() {
 	*x = EventsCancelWhereResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[58]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5313,7 +5388,7 @@ func (x *EventsCancelWhereResponse) String() string {
 func (*EventsCancelWhereResponse) ProtoMessage() {}
 
 func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[58]
+	mi := &file_almanac_v1_events_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5326,7 +5401,7 @@ func (x *EventsCancelWhereResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsCancelWhereResponse.ProtoReflect.Descriptor instead.
 func (*EventsCancelWhereResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{58}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *EventsCancelWhereResponse) GetCancelled() uint64 {
@@ -5397,7 +5472,7 @@ type EventsReplayRequest struct {
 
 func (x *EventsReplayRequest) Reset() {
 	*x = EventsReplayRequest{}
-	mi := &file_almanac_v1_events_proto_msgTypes[59]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5409,7 +5484,7 @@ func (x *EventsReplayRequest) String() string {
 func (*EventsReplayRequest) ProtoMessage() {}
 
 func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[59]
+	mi := &file_almanac_v1_events_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5422,7 +5497,7 @@ func (x *EventsReplayRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayRequest.ProtoReflect.Descriptor instead.
 func (*EventsReplayRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{59}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *EventsReplayRequest) GetTopic() string {
@@ -5514,7 +5589,7 @@ type EventsReplayResponse struct {
 
 func (x *EventsReplayResponse) Reset() {
 	*x = EventsReplayResponse{}
-	mi := &file_almanac_v1_events_proto_msgTypes[60]
+	mi := &file_almanac_v1_events_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5526,7 +5601,7 @@ func (x *EventsReplayResponse) String() string {
 func (*EventsReplayResponse) ProtoMessage() {}
 
 func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_events_proto_msgTypes[60]
+	mi := &file_almanac_v1_events_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5539,7 +5614,7 @@ func (x *EventsReplayResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventsReplayResponse.ProtoReflect.Descriptor instead.
 func (*EventsReplayResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_events_proto_rawDescGZIP(), []int{60}
+	return file_almanac_v1_events_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *EventsReplayResponse) GetEvents() []*StoredEvent {
@@ -5724,14 +5799,16 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05error\x18\x04 \x01(\v2\x11.almanac.v1.ErrorR\x05error\x124\n" +
 	"\aoutcome\x18\x05 \x01(\x0e2\x1a.almanac.v1.PublishOutcomeR\aoutcome\x12#\n" +
 	"\rlast_sequence\x18\x06 \x01(\x03R\flastSequence\x12,\n" +
-	"\x06handle\x18\a \x01(\v2\x14.almanac.v1.PositionR\x06handle\"\xa1\x02\n" +
+	"\x06handle\x18\a \x01(\v2\x14.almanac.v1.PositionR\x06handle\"\xda\x02\n" +
 	"\x10SubscribeRequest\x12/\n" +
 	"\x04open\x18\x01 \x01(\v2\x19.almanac.v1.SubscribeOpenH\x00R\x04open\x125\n" +
 	"\x06credit\x18\x02 \x01(\v2\x1b.almanac.v1.SubscribeCreditH\x00R\x06credit\x12/\n" +
 	"\x04acks\x18\x03 \x01(\v2\x19.almanac.v1.SubscribeAcksH\x00R\x04acks\x122\n" +
 	"\x05nacks\x18\x04 \x01(\v2\x1a.almanac.v1.SubscribeNacksH\x00R\x05nacks\x125\n" +
-	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extendB\t\n" +
-	"\arequest\"\x9f\x03\n" +
+	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extend\x127\n" +
+	"\x04ping\x18\x06 \x01(\v2\x19.almanac.v1.SubscribePingB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x04pingB\t\n" +
+	"\arequest\"\x0f\n" +
+	"\rSubscribePing\"\x9f\x03\n" +
 	"\rSubscribeOpen\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +
@@ -5795,7 +5872,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\tAckResult\x12\x15\n" +
 	"\x06ack_id\x18\x01 \x01(\x04R\x05ackId\x122\n" +
 	"\boutcomes\x18\x02 \x03(\x0e2\x16.almanac.v1.AckOutcomeR\boutcomes\x12'\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.almanac.v1.ErrorR\x05error\"\xf8\x01\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.almanac.v1.ErrorR\x05error\"\xa9\x02\n" +
 	"\x11SubscribeResponse\x125\n" +
 	"\x06opened\x18\x01 \x01(\v2\x1b.almanac.v1.SubscribeOpenedH\x00R\x06opened\x128\n" +
 	"\n" +
@@ -5803,7 +5880,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"deliveries\x129\n" +
 	"\vack_results\x18\x03 \x01(\v2\x16.almanac.v1.AckResultsH\x00R\n" +
 	"ackResults\x12+\n" +
-	"\x06notice\x18\x04 \x01(\v2\x11.almanac.v1.ErrorH\x00R\x06noticeB\n" +
+	"\x06notice\x18\x04 \x01(\v2\x11.almanac.v1.ErrorH\x00R\x06notice\x12/\n" +
+	"\x04pong\x18\x05 \x01(\v2\x19.almanac.v1.SubscribePingH\x00R\x04pongB\n" +
 	"\n" +
 	"\bresponse\"\x95\x01\n" +
 	"\x0fSubscribeOpened\x12\x1e\n" +
@@ -6096,7 +6174,7 @@ func file_almanac_v1_events_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 61)
+var file_almanac_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_almanac_v1_events_proto_goTypes = []any{
 	(PublishOutcome)(0),               // 0: almanac.v1.PublishOutcome
 	(StartRule)(0),                    // 1: almanac.v1.StartRule
@@ -6125,54 +6203,55 @@ var file_almanac_v1_events_proto_goTypes = []any{
 	(*PublishResponse)(nil),           // 24: almanac.v1.PublishResponse
 	(*Published)(nil),                 // 25: almanac.v1.Published
 	(*SubscribeRequest)(nil),          // 26: almanac.v1.SubscribeRequest
-	(*SubscribeOpen)(nil),             // 27: almanac.v1.SubscribeOpen
-	(*HeldEvent)(nil),                 // 28: almanac.v1.HeldEvent
-	(*SubscribeCredit)(nil),           // 29: almanac.v1.SubscribeCredit
-	(*SubscribeAcks)(nil),             // 30: almanac.v1.SubscribeAcks
-	(*Ack)(nil),                       // 31: almanac.v1.Ack
-	(*SubscribeNacks)(nil),            // 32: almanac.v1.SubscribeNacks
-	(*Nack)(nil),                      // 33: almanac.v1.Nack
-	(*SubscribeExtend)(nil),           // 34: almanac.v1.SubscribeExtend
-	(*AckResult)(nil),                 // 35: almanac.v1.AckResult
-	(*SubscribeResponse)(nil),         // 36: almanac.v1.SubscribeResponse
-	(*SubscribeOpened)(nil),           // 37: almanac.v1.SubscribeOpened
-	(*Deliveries)(nil),                // 38: almanac.v1.Deliveries
-	(*Delivery)(nil),                  // 39: almanac.v1.Delivery
-	(*ReceiveRequest)(nil),            // 40: almanac.v1.ReceiveRequest
-	(*ReceiveResponse)(nil),           // 41: almanac.v1.ReceiveResponse
-	(*UpdateDeliveriesRequest)(nil),   // 42: almanac.v1.UpdateDeliveriesRequest
-	(*DeliveryUpdate)(nil),            // 43: almanac.v1.DeliveryUpdate
-	(*UpdateDeliveriesResponse)(nil),  // 44: almanac.v1.UpdateDeliveriesResponse
-	(*SettleRequest)(nil),             // 45: almanac.v1.SettleRequest
-	(*Settlement)(nil),                // 46: almanac.v1.Settlement
-	(*SettleResponse)(nil),            // 47: almanac.v1.SettleResponse
-	(*Settled)(nil),                   // 48: almanac.v1.Settled
-	(*AckResults)(nil),                // 49: almanac.v1.AckResults
-	(*EventRef)(nil),                  // 50: almanac.v1.EventRef
-	(*StoredEvent)(nil),               // 51: almanac.v1.StoredEvent
-	(*EventsGetRequest)(nil),          // 52: almanac.v1.EventsGetRequest
-	(*EventsGetResponse)(nil),         // 53: almanac.v1.EventsGetResponse
-	(*EventGroup)(nil),                // 54: almanac.v1.EventGroup
-	(*EventFilter)(nil),               // 55: almanac.v1.EventFilter
-	(*EventsListRequest)(nil),         // 56: almanac.v1.EventsListRequest
-	(*EventsListResponse)(nil),        // 57: almanac.v1.EventsListResponse
-	(*EventsCancelRequest)(nil),       // 58: almanac.v1.EventsCancelRequest
-	(*EventsCancelResponse)(nil),      // 59: almanac.v1.EventsCancelResponse
-	(*EventChange)(nil),               // 60: almanac.v1.EventChange
-	(*EventsRescheduleRequest)(nil),   // 61: almanac.v1.EventsRescheduleRequest
-	(*EventsRescheduleResponse)(nil),  // 62: almanac.v1.EventsRescheduleResponse
-	(*EventsCountRequest)(nil),        // 63: almanac.v1.EventsCountRequest
-	(*EventsCountResponse)(nil),       // 64: almanac.v1.EventsCountResponse
-	(*EventCount)(nil),                // 65: almanac.v1.EventCount
-	(*EventsCancelWhereRequest)(nil),  // 66: almanac.v1.EventsCancelWhereRequest
-	(*EventsCancelWhereResponse)(nil), // 67: almanac.v1.EventsCancelWhereResponse
-	(*EventsReplayRequest)(nil),       // 68: almanac.v1.EventsReplayRequest
-	(*EventsReplayResponse)(nil),      // 69: almanac.v1.EventsReplayResponse
-	(*Guard)(nil),                     // 70: almanac.v1.Guard
-	(*RequestId)(nil),                 // 71: almanac.v1.RequestId
-	(*Error)(nil),                     // 72: almanac.v1.Error
-	(*GroupPolicy)(nil),               // 73: almanac.v1.GroupPolicy
-	(GroupMode)(0),                    // 74: almanac.v1.GroupMode
+	(*SubscribePing)(nil),             // 27: almanac.v1.SubscribePing
+	(*SubscribeOpen)(nil),             // 28: almanac.v1.SubscribeOpen
+	(*HeldEvent)(nil),                 // 29: almanac.v1.HeldEvent
+	(*SubscribeCredit)(nil),           // 30: almanac.v1.SubscribeCredit
+	(*SubscribeAcks)(nil),             // 31: almanac.v1.SubscribeAcks
+	(*Ack)(nil),                       // 32: almanac.v1.Ack
+	(*SubscribeNacks)(nil),            // 33: almanac.v1.SubscribeNacks
+	(*Nack)(nil),                      // 34: almanac.v1.Nack
+	(*SubscribeExtend)(nil),           // 35: almanac.v1.SubscribeExtend
+	(*AckResult)(nil),                 // 36: almanac.v1.AckResult
+	(*SubscribeResponse)(nil),         // 37: almanac.v1.SubscribeResponse
+	(*SubscribeOpened)(nil),           // 38: almanac.v1.SubscribeOpened
+	(*Deliveries)(nil),                // 39: almanac.v1.Deliveries
+	(*Delivery)(nil),                  // 40: almanac.v1.Delivery
+	(*ReceiveRequest)(nil),            // 41: almanac.v1.ReceiveRequest
+	(*ReceiveResponse)(nil),           // 42: almanac.v1.ReceiveResponse
+	(*UpdateDeliveriesRequest)(nil),   // 43: almanac.v1.UpdateDeliveriesRequest
+	(*DeliveryUpdate)(nil),            // 44: almanac.v1.DeliveryUpdate
+	(*UpdateDeliveriesResponse)(nil),  // 45: almanac.v1.UpdateDeliveriesResponse
+	(*SettleRequest)(nil),             // 46: almanac.v1.SettleRequest
+	(*Settlement)(nil),                // 47: almanac.v1.Settlement
+	(*SettleResponse)(nil),            // 48: almanac.v1.SettleResponse
+	(*Settled)(nil),                   // 49: almanac.v1.Settled
+	(*AckResults)(nil),                // 50: almanac.v1.AckResults
+	(*EventRef)(nil),                  // 51: almanac.v1.EventRef
+	(*StoredEvent)(nil),               // 52: almanac.v1.StoredEvent
+	(*EventsGetRequest)(nil),          // 53: almanac.v1.EventsGetRequest
+	(*EventsGetResponse)(nil),         // 54: almanac.v1.EventsGetResponse
+	(*EventGroup)(nil),                // 55: almanac.v1.EventGroup
+	(*EventFilter)(nil),               // 56: almanac.v1.EventFilter
+	(*EventsListRequest)(nil),         // 57: almanac.v1.EventsListRequest
+	(*EventsListResponse)(nil),        // 58: almanac.v1.EventsListResponse
+	(*EventsCancelRequest)(nil),       // 59: almanac.v1.EventsCancelRequest
+	(*EventsCancelResponse)(nil),      // 60: almanac.v1.EventsCancelResponse
+	(*EventChange)(nil),               // 61: almanac.v1.EventChange
+	(*EventsRescheduleRequest)(nil),   // 62: almanac.v1.EventsRescheduleRequest
+	(*EventsRescheduleResponse)(nil),  // 63: almanac.v1.EventsRescheduleResponse
+	(*EventsCountRequest)(nil),        // 64: almanac.v1.EventsCountRequest
+	(*EventsCountResponse)(nil),       // 65: almanac.v1.EventsCountResponse
+	(*EventCount)(nil),                // 66: almanac.v1.EventCount
+	(*EventsCancelWhereRequest)(nil),  // 67: almanac.v1.EventsCancelWhereRequest
+	(*EventsCancelWhereResponse)(nil), // 68: almanac.v1.EventsCancelWhereResponse
+	(*EventsReplayRequest)(nil),       // 69: almanac.v1.EventsReplayRequest
+	(*EventsReplayResponse)(nil),      // 70: almanac.v1.EventsReplayResponse
+	(*Guard)(nil),                     // 71: almanac.v1.Guard
+	(*RequestId)(nil),                 // 72: almanac.v1.RequestId
+	(*Error)(nil),                     // 73: almanac.v1.Error
+	(*GroupPolicy)(nil),               // 74: almanac.v1.GroupPolicy
+	(GroupMode)(0),                    // 75: almanac.v1.GroupMode
 }
 var file_almanac_v1_events_proto_depIdxs = []int32{
 	9,  // 0: almanac.v1.CreateTopicResponse.topic:type_name -> almanac.v1.Topic
@@ -6180,116 +6259,118 @@ var file_almanac_v1_events_proto_depIdxs = []int32{
 	9,  // 2: almanac.v1.DescribeTopicResponse.topic:type_name -> almanac.v1.Topic
 	9,  // 3: almanac.v1.AlterTopicResponse.topic:type_name -> almanac.v1.Topic
 	21, // 4: almanac.v1.NewEvent.headers:type_name -> almanac.v1.Header
-	70, // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
+	71, // 5: almanac.v1.NewEvent.only_if:type_name -> almanac.v1.Guard
 	22, // 6: almanac.v1.PublishRequest.events:type_name -> almanac.v1.NewEvent
-	71, // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
+	72, // 7: almanac.v1.PublishRequest.request_id:type_name -> almanac.v1.RequestId
 	25, // 8: almanac.v1.PublishResponse.results:type_name -> almanac.v1.Published
 	20, // 9: almanac.v1.Published.position:type_name -> almanac.v1.Position
-	72, // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
+	73, // 10: almanac.v1.Published.error:type_name -> almanac.v1.Error
 	0,  // 11: almanac.v1.Published.outcome:type_name -> almanac.v1.PublishOutcome
 	20, // 12: almanac.v1.Published.handle:type_name -> almanac.v1.Position
-	27, // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
-	29, // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
-	30, // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
-	32, // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
-	34, // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
-	1,  // 18: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
-	73, // 19: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
-	74, // 20: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
-	28, // 21: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
-	20, // 22: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
-	31, // 23: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
-	20, // 24: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
-	20, // 25: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
-	33, // 26: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
-	20, // 27: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
-	20, // 28: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
-	2,  // 29: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
-	72, // 30: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
-	37, // 31: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
-	38, // 32: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
-	49, // 33: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
-	72, // 34: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
-	39, // 35: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
-	20, // 36: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
-	21, // 37: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
-	39, // 38: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
-	43, // 39: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
-	3,  // 40: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
-	48, // 41: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
-	46, // 42: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
-	48, // 43: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
-	2,  // 44: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
-	72, // 45: almanac.v1.Settled.error:type_name -> almanac.v1.Error
-	35, // 46: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
-	20, // 47: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
-	20, // 48: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
-	20, // 49: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
-	4,  // 50: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
-	21, // 51: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
-	70, // 52: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
-	50, // 53: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
-	51, // 54: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
-	54, // 55: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
-	5,  // 56: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
-	6,  // 57: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
-	21, // 58: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
-	55, // 59: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
-	51, // 60: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
-	50, // 61: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
-	71, // 62: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
-	60, // 63: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
-	7,  // 64: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
-	20, // 65: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
-	50, // 66: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
-	71, // 67: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
-	60, // 68: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
-	55, // 69: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
-	8,  // 70: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
-	65, // 71: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
-	55, // 72: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
-	55, // 73: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
-	20, // 74: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
-	51, // 75: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
-	10, // 76: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
-	12, // 77: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
-	14, // 78: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
-	16, // 79: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
-	18, // 80: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
-	23, // 81: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
-	52, // 82: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
-	56, // 83: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
-	63, // 84: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
-	58, // 85: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
-	66, // 86: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
-	61, // 87: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
-	68, // 88: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
-	26, // 89: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
-	40, // 90: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
-	42, // 91: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
-	45, // 92: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
-	11, // 93: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
-	13, // 94: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
-	15, // 95: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
-	17, // 96: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
-	19, // 97: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
-	24, // 98: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
-	53, // 99: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
-	57, // 100: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
-	64, // 101: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
-	59, // 102: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
-	67, // 103: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
-	62, // 104: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
-	69, // 105: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
-	36, // 106: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
-	41, // 107: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
-	44, // 108: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
-	47, // 109: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
-	93, // [93:110] is the sub-list for method output_type
-	76, // [76:93] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	28, // 13: almanac.v1.SubscribeRequest.open:type_name -> almanac.v1.SubscribeOpen
+	30, // 14: almanac.v1.SubscribeRequest.credit:type_name -> almanac.v1.SubscribeCredit
+	31, // 15: almanac.v1.SubscribeRequest.acks:type_name -> almanac.v1.SubscribeAcks
+	33, // 16: almanac.v1.SubscribeRequest.nacks:type_name -> almanac.v1.SubscribeNacks
+	35, // 17: almanac.v1.SubscribeRequest.extend:type_name -> almanac.v1.SubscribeExtend
+	27, // 18: almanac.v1.SubscribeRequest.ping:type_name -> almanac.v1.SubscribePing
+	1,  // 19: almanac.v1.SubscribeOpen.start:type_name -> almanac.v1.StartRule
+	74, // 20: almanac.v1.SubscribeOpen.policy:type_name -> almanac.v1.GroupPolicy
+	75, // 21: almanac.v1.SubscribeOpen.mode:type_name -> almanac.v1.GroupMode
+	29, // 22: almanac.v1.SubscribeOpen.held:type_name -> almanac.v1.HeldEvent
+	20, // 23: almanac.v1.HeldEvent.position:type_name -> almanac.v1.Position
+	32, // 24: almanac.v1.SubscribeAcks.acks:type_name -> almanac.v1.Ack
+	20, // 25: almanac.v1.Ack.positions:type_name -> almanac.v1.Position
+	20, // 26: almanac.v1.Ack.up_to:type_name -> almanac.v1.Position
+	34, // 27: almanac.v1.SubscribeNacks.nacks:type_name -> almanac.v1.Nack
+	20, // 28: almanac.v1.Nack.positions:type_name -> almanac.v1.Position
+	20, // 29: almanac.v1.SubscribeExtend.positions:type_name -> almanac.v1.Position
+	2,  // 30: almanac.v1.AckResult.outcomes:type_name -> almanac.v1.AckOutcome
+	73, // 31: almanac.v1.AckResult.error:type_name -> almanac.v1.Error
+	38, // 32: almanac.v1.SubscribeResponse.opened:type_name -> almanac.v1.SubscribeOpened
+	39, // 33: almanac.v1.SubscribeResponse.deliveries:type_name -> almanac.v1.Deliveries
+	50, // 34: almanac.v1.SubscribeResponse.ack_results:type_name -> almanac.v1.AckResults
+	73, // 35: almanac.v1.SubscribeResponse.notice:type_name -> almanac.v1.Error
+	27, // 36: almanac.v1.SubscribeResponse.pong:type_name -> almanac.v1.SubscribePing
+	40, // 37: almanac.v1.Deliveries.events:type_name -> almanac.v1.Delivery
+	20, // 38: almanac.v1.Delivery.position:type_name -> almanac.v1.Position
+	21, // 39: almanac.v1.Delivery.headers:type_name -> almanac.v1.Header
+	40, // 40: almanac.v1.ReceiveResponse.events:type_name -> almanac.v1.Delivery
+	44, // 41: almanac.v1.UpdateDeliveriesRequest.updates:type_name -> almanac.v1.DeliveryUpdate
+	3,  // 42: almanac.v1.DeliveryUpdate.action:type_name -> almanac.v1.DeliveryAction
+	49, // 43: almanac.v1.UpdateDeliveriesResponse.results:type_name -> almanac.v1.Settled
+	47, // 44: almanac.v1.SettleRequest.settlements:type_name -> almanac.v1.Settlement
+	49, // 45: almanac.v1.SettleResponse.results:type_name -> almanac.v1.Settled
+	2,  // 46: almanac.v1.Settled.outcome:type_name -> almanac.v1.AckOutcome
+	73, // 47: almanac.v1.Settled.error:type_name -> almanac.v1.Error
+	36, // 48: almanac.v1.AckResults.results:type_name -> almanac.v1.AckResult
+	20, // 49: almanac.v1.EventRef.handle:type_name -> almanac.v1.Position
+	20, // 50: almanac.v1.StoredEvent.position:type_name -> almanac.v1.Position
+	20, // 51: almanac.v1.StoredEvent.handle:type_name -> almanac.v1.Position
+	4,  // 52: almanac.v1.StoredEvent.state:type_name -> almanac.v1.EventState
+	21, // 53: almanac.v1.StoredEvent.headers:type_name -> almanac.v1.Header
+	71, // 54: almanac.v1.StoredEvent.only_if:type_name -> almanac.v1.Guard
+	51, // 55: almanac.v1.EventsGetRequest.event:type_name -> almanac.v1.EventRef
+	52, // 56: almanac.v1.EventsGetResponse.event:type_name -> almanac.v1.StoredEvent
+	55, // 57: almanac.v1.EventsGetResponse.groups:type_name -> almanac.v1.EventGroup
+	5,  // 58: almanac.v1.EventGroup.standing:type_name -> almanac.v1.EventStanding
+	6,  // 59: almanac.v1.EventFilter.states:type_name -> almanac.v1.EventStates
+	21, // 60: almanac.v1.EventFilter.headers:type_name -> almanac.v1.Header
+	56, // 61: almanac.v1.EventsListRequest.filter:type_name -> almanac.v1.EventFilter
+	52, // 62: almanac.v1.EventsListResponse.events:type_name -> almanac.v1.StoredEvent
+	51, // 63: almanac.v1.EventsCancelRequest.events:type_name -> almanac.v1.EventRef
+	72, // 64: almanac.v1.EventsCancelRequest.request_id:type_name -> almanac.v1.RequestId
+	61, // 65: almanac.v1.EventsCancelResponse.results:type_name -> almanac.v1.EventChange
+	7,  // 66: almanac.v1.EventChange.answer:type_name -> almanac.v1.EventAnswer
+	20, // 67: almanac.v1.EventChange.position:type_name -> almanac.v1.Position
+	51, // 68: almanac.v1.EventsRescheduleRequest.event:type_name -> almanac.v1.EventRef
+	72, // 69: almanac.v1.EventsRescheduleRequest.request_id:type_name -> almanac.v1.RequestId
+	61, // 70: almanac.v1.EventsRescheduleResponse.result:type_name -> almanac.v1.EventChange
+	56, // 71: almanac.v1.EventsCountRequest.filter:type_name -> almanac.v1.EventFilter
+	8,  // 72: almanac.v1.EventsCountRequest.by:type_name -> almanac.v1.EventStep
+	66, // 73: almanac.v1.EventsCountResponse.counts:type_name -> almanac.v1.EventCount
+	56, // 74: almanac.v1.EventsCancelWhereRequest.filter:type_name -> almanac.v1.EventFilter
+	56, // 75: almanac.v1.EventsReplayRequest.filter:type_name -> almanac.v1.EventFilter
+	20, // 76: almanac.v1.EventsReplayRequest.position:type_name -> almanac.v1.Position
+	52, // 77: almanac.v1.EventsReplayResponse.events:type_name -> almanac.v1.StoredEvent
+	10, // 78: almanac.v1.Events.CreateTopic:input_type -> almanac.v1.CreateTopicRequest
+	12, // 79: almanac.v1.Events.ListTopics:input_type -> almanac.v1.ListTopicsRequest
+	14, // 80: almanac.v1.Events.DescribeTopic:input_type -> almanac.v1.DescribeTopicRequest
+	16, // 81: almanac.v1.Events.AlterTopic:input_type -> almanac.v1.AlterTopicRequest
+	18, // 82: almanac.v1.Events.DeleteTopic:input_type -> almanac.v1.DeleteTopicRequest
+	23, // 83: almanac.v1.Events.Publish:input_type -> almanac.v1.PublishRequest
+	53, // 84: almanac.v1.Events.Get:input_type -> almanac.v1.EventsGetRequest
+	57, // 85: almanac.v1.Events.List:input_type -> almanac.v1.EventsListRequest
+	64, // 86: almanac.v1.Events.Count:input_type -> almanac.v1.EventsCountRequest
+	59, // 87: almanac.v1.Events.Cancel:input_type -> almanac.v1.EventsCancelRequest
+	67, // 88: almanac.v1.Events.CancelWhere:input_type -> almanac.v1.EventsCancelWhereRequest
+	62, // 89: almanac.v1.Events.Reschedule:input_type -> almanac.v1.EventsRescheduleRequest
+	69, // 90: almanac.v1.Events.Replay:input_type -> almanac.v1.EventsReplayRequest
+	26, // 91: almanac.v1.Events.Subscribe:input_type -> almanac.v1.SubscribeRequest
+	41, // 92: almanac.v1.Events.Receive:input_type -> almanac.v1.ReceiveRequest
+	43, // 93: almanac.v1.Events.UpdateDeliveries:input_type -> almanac.v1.UpdateDeliveriesRequest
+	46, // 94: almanac.v1.Events.Settle:input_type -> almanac.v1.SettleRequest
+	11, // 95: almanac.v1.Events.CreateTopic:output_type -> almanac.v1.CreateTopicResponse
+	13, // 96: almanac.v1.Events.ListTopics:output_type -> almanac.v1.ListTopicsResponse
+	15, // 97: almanac.v1.Events.DescribeTopic:output_type -> almanac.v1.DescribeTopicResponse
+	17, // 98: almanac.v1.Events.AlterTopic:output_type -> almanac.v1.AlterTopicResponse
+	19, // 99: almanac.v1.Events.DeleteTopic:output_type -> almanac.v1.DeleteTopicResponse
+	24, // 100: almanac.v1.Events.Publish:output_type -> almanac.v1.PublishResponse
+	54, // 101: almanac.v1.Events.Get:output_type -> almanac.v1.EventsGetResponse
+	58, // 102: almanac.v1.Events.List:output_type -> almanac.v1.EventsListResponse
+	65, // 103: almanac.v1.Events.Count:output_type -> almanac.v1.EventsCountResponse
+	60, // 104: almanac.v1.Events.Cancel:output_type -> almanac.v1.EventsCancelResponse
+	68, // 105: almanac.v1.Events.CancelWhere:output_type -> almanac.v1.EventsCancelWhereResponse
+	63, // 106: almanac.v1.Events.Reschedule:output_type -> almanac.v1.EventsRescheduleResponse
+	70, // 107: almanac.v1.Events.Replay:output_type -> almanac.v1.EventsReplayResponse
+	37, // 108: almanac.v1.Events.Subscribe:output_type -> almanac.v1.SubscribeResponse
+	42, // 109: almanac.v1.Events.Receive:output_type -> almanac.v1.ReceiveResponse
+	45, // 110: almanac.v1.Events.UpdateDeliveries:output_type -> almanac.v1.UpdateDeliveriesResponse
+	48, // 111: almanac.v1.Events.Settle:output_type -> almanac.v1.SettleResponse
+	95, // [95:112] is the sub-list for method output_type
+	78, // [78:95] is the sub-list for method input_type
+	78, // [78:78] is the sub-list for extension type_name
+	78, // [78:78] is the sub-list for extension extendee
+	0,  // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_events_proto_init() }
@@ -6312,24 +6393,26 @@ func file_almanac_v1_events_proto_init() {
 		(*SubscribeRequest_Acks)(nil),
 		(*SubscribeRequest_Nacks)(nil),
 		(*SubscribeRequest_Extend)(nil),
+		(*SubscribeRequest_Ping)(nil),
 	}
-	file_almanac_v1_events_proto_msgTypes[27].OneofWrappers = []any{
+	file_almanac_v1_events_proto_msgTypes[28].OneofWrappers = []any{
 		(*SubscribeResponse_Opened)(nil),
 		(*SubscribeResponse_Deliveries)(nil),
 		(*SubscribeResponse_AckResults)(nil),
 		(*SubscribeResponse_Notice)(nil),
+		(*SubscribeResponse_Pong)(nil),
 	}
-	file_almanac_v1_events_proto_msgTypes[31].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[37].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[52].OneofWrappers = []any{}
-	file_almanac_v1_events_proto_msgTypes[59].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[32].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[38].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[53].OneofWrappers = []any{}
+	file_almanac_v1_events_proto_msgTypes[60].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_events_proto_rawDesc), len(file_almanac_v1_events_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   61,
+			NumMessages:   62,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -471,6 +471,8 @@ func (s *subscription) Pause() wire.Pause { return wire.NotPaused }
 
 func (s *subscription) Detach() { s.Close() }
 
+func (s *subscription) InContact() bool { return true }
+
 func (s *subscription) Member() wire.Member { return wire.Member{} }
 
 func (s *subscription) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {

@@ -59,7 +59,7 @@ func Serve(
 	sub Subscription,
 ) error {
 	c := &subscriber{Options: o, stream: stream, sub: sub, reportsTaken: open.GetTellsTaken(), sizeLimit: limit}
-	c.unacked.limit = o.MaxCredits
+	c.unacked.limit, c.awaitsLevel = o.MaxCredits, open.GetMemberId() != 0
 	if !c.reportsTaken {
 		sub.AssumeTaken()
 	}
@@ -91,6 +91,8 @@ type Subscription interface {
 	Extend(ctx context.Context, claims []wire.Claim) ([]timeline.Outcome, error)
 	// Member returns the member as leaders know it. Its ID is 0 unless the cluster keeps events.
 	Member() wire.Member
+	// InContact reports whether the leaders of all the topic's ranges have responded recently.
+	InContact() bool
 	// Poll is used instead of Grant, Next and Taken if the member polls.
 	Poll(ctx context.Context, p events.Poll) ([]wire.Delivery, error)
 	// Detach is like Close, but leaves the deliveries to a member that can continue without this
@@ -114,6 +116,8 @@ type subscriber struct {
 	acks      *acker
 	unacked   unackedSet
 	sizeLimit SizeLimit // used only by the handler's goroutine
+	// awaitsLevel is set if the client must be told once the cluster keeps events.
+	awaitsLevel bool
 
 	sending sync.Mutex
 	ended   bool // the handler is about to return; guarded by the mutex c.sending
@@ -136,15 +140,7 @@ func (c *subscriber) run(credits uint32) error {
 	ackCtx, stopAcks := context.WithCancel(c.stream.Context())
 	defer stopAcks()
 	c.acks = newAcker(ackCtx, c)
-	topic := c.sub.Topic()
-	err := c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
-		Opened: &almanacv1.SubscribeOpened{
-			Partitions:   topic.Partitions,
-			AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
-			GroupId:      uint64(c.sub.Group().ID),
-			KeepsEvents:  c.keepsEvents(),
-		},
-	}})
+	err := c.sendOpened()
 	var received error // why the receive loop ended; io.EOF if the client half-closed the stream
 	if err == nil {
 		c.grant(credits)
@@ -179,11 +175,25 @@ func (c *subscriber) run(credits uint32) error {
 	return err
 }
 
+func (c *subscriber) sendOpened() error {
+	opened := &almanacv1.SubscribeOpened{
+		Partitions:   c.sub.Topic().Partitions,
+		AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
+		GroupId:      uint64(c.sub.Group().ID),
+		KeepsEvents:  c.keepsEvents(),
+	}
+	c.awaitsLevel = c.awaitsLevel && !opened.KeepsEvents
+	return c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{Opened: opened}})
+}
+
 // receive reads the client's messages until the stream ends, and returns the reason why it ended.
 // The messages carry credits, acks, nacks and extensions of ack deadlines.
 func (c *subscriber) receive() error {
 	for {
 		m, err := c.stream.Recv()
+		if err == nil && c.awaitsLevel && c.keepsEvents() {
+			err = c.sendOpened()
+		}
 		if err != nil {
 			return err
 		}
@@ -207,9 +217,14 @@ func (c *subscriber) receive() error {
 			if err := c.acks.extend(r.Extend); err != nil {
 				return err
 			}
+		case *almanacv1.SubscribeRequest_Ping:
+			if c.sub.InContact() {
+				// If this fails, so does the next Recv.
+				_ = c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: r.Ping}})
+			}
 		default:
 			return fault.New(fault.Invalid,
-				"a message on an open Subscribe stream must set credit, acks, nacks or extend").
+				"a message on an open Subscribe stream must set credit, acks, nacks, extend or ping").
 				WithRemedy("set the field \"open\" only in the first message, and send only message types that this " +
 					"server version supports")
 		}

@@ -52,6 +52,17 @@ func (s *Subscription) Member() wire.Member {
 	return s.identity.Member
 }
 
+// InContact reports whether the leaders of all ranges have responded to their latest refreshes. If
+// they have not, the member may lose its events unless it claims them through another node.
+func (s *Subscription) InContact() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := s.gateway.store.Clock().Mono()
+	return !slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool {
+		return now.Sub(l.respondedAt) > sessionRefresh*3/2
+	})
+}
+
 // pass notes that the client has a delivery of this range. The caller must hold sub.mu.
 func (l *rangeSubscription) pass(c wire.Claim, number uint64, name string) {
 	l.unrecorded = append(l.unrecorded, passedDelivery{c, l.sub.passed, number, name})

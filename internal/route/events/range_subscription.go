@@ -29,10 +29,11 @@ type rangeSubscription struct {
 	leader base.NodeID
 
 	// sub.mu guards the following fields.
-	unusedCredit int         // credits granted to the range and not used yet
-	held         int         // number of deliveries in sub.queue that came from this range
-	memory       memoryState // whether there is memory to buffer deliveries
+	unusedCredit int              // credits granted to the range and not used yet
+	held         int              // number of deliveries in sub.queue that came from this range
+	memory       memoryState      // whether there is memory to buffer deliveries
 	unrecorded   []passedDelivery // the deliveries that a new session must claim, oldest first
+	respondedAt  clock.Mono       // when a leader last responded, or the subscription began
 	lastTurn     uint64           // sub.passed after this range's latest delivery
 	sessionState
 }
@@ -459,8 +460,8 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 	defer l.sub.mu.Unlock()
 	if l.id == request.Session {
 		l.confirmed, l.returnsInFlight, l.confirmedTaken = true, nil, request.Taken
-		if request.Granted > l.confirmedCredit {
-			l.confirmedCredit, l.grantedAt = request.Granted, l.sub.gateway.store.Clock().Mono()
+		if l.respondedAt = l.sub.gateway.store.Clock().Mono(); request.Granted > l.confirmedCredit {
+			l.confirmedCredit, l.grantedAt = request.Granted, l.respondedAt
 		}
 		if request.Member.ID == 0 {
 			l.forgetRecorded(request.Taken)

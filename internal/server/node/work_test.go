@@ -10,6 +10,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 )
 
 const (
@@ -81,10 +82,13 @@ func TestCancelledEventBlocksItsKeyWhileItRuns(t *testing.T) {
 		key := []byte("k")
 		p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "first", OrderingKey: key},
 			client.NewEvent{MessageID: "second", OrderingKey: key}))
+		stale := p.receive(60_000)
+		p.want(stale, "RELEASE", 0, retrying)
 		first := p.receive(60_000)
 		p.check(p.Events.Cancel(p.ctx, "t", client.EventRef{MessageID: "first", OrderingKey: key}))
 		p.want(first, "EXTEND", 60_000, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
 		p.check(p.cluster.Split(p.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: first.GetPartition() | 1}))
+		p.want(stale, action, 0, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
 		if d := p.receive(500); d != nil {
 			t.Fatalf("%v overlaps the cancelled event", d)
 		}
@@ -92,6 +96,56 @@ func TestCancelledEventBlocksItsKeyWhileItRuns(t *testing.T) {
 		if d := p.receive(20_000); d.GetMessageId() != "second" {
 			t.Fatalf("after %s: %v", action, d)
 		}
+	}
+}
+
+// A redrive and a replay restart the attempt numbers.
+func TestEarlierDeliveriesCannotActOnARedrivenEvent(t *testing.T) {
+	p := startPolled(t, 1, 0, &almanacv1.GroupPolicy{})
+	old := p.deliveries[0]
+	for range 2 {
+		p.want(old, "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_DEAD)
+		p.check(nil, p.Jobs.Retry(p.ctx, "t", "g", client.EventRef{MessageID: "0"}))
+		current := p.receive(60_000)
+		for action, ms := range map[string]int64{"EXTEND": 60_000, "NACK": 0, "RELEASE": 0, "ACK": 0} {
+			p.want(old, action, ms, almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
+		}
+		p.want(current, "EXTEND", 60_000, extended)
+		old = current
+	}
+	p.want(old, "ACK", 0, almanacv1.AckOutcome_ACK_OUTCOME_DONE)
+}
+
+// The release of attempt 0 would store a retry entry that no leader can read.
+func TestDeliveryIDWithoutAttemptIsRejected(t *testing.T) {
+	p := startPolled(t, 1, 0, &almanacv1.GroupPolicy{})
+	id, err := apimsg.ParseDeliveryID(p.deliveries[0].GetId())
+	p.check(id, err)
+	id.Attempt = 0
+	if got := p.update(&almanacv1.Delivery{Id: id.String()}, "RELEASE", 0); got.GetError() == nil {
+		t.Error(got)
+	}
+}
+
+// The event can return before the previous snooze is confirmed.
+func TestWorkSendsEverySnooze(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	done := make(chan uint32, 1)
+	p.work(client.WorkOptions{Concurrency: 4}, func(_ context.Context, e *client.Event) error {
+		if e.Attempt < 300 {
+			return client.Snooze(0)
+		}
+		done <- e.Failures
+		return nil
+	})
+	select {
+	case failures := <-done:
+		if failures > 0 {
+			t.Errorf("%d snoozes counted as failures", failures)
+		}
+	case <-p.ctx.Done():
+		t.Error("a snooze was lost")
 	}
 }
 

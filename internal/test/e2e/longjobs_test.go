@@ -175,3 +175,34 @@ func TestLongJobsRunOnce(t *testing.T) {
 		}
 	}
 }
+
+// A node that freezes or loses power does not close its connections. Its members must notice the
+// silence, and claim their events elsewhere before the leader gives up on them.
+func TestLongJobsSurviveAFrozenGateway(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	ctx, stop := context.WithCancel(t.Context())
+	finish, finishJobs := context.WithCancel(ctx)
+	l := &longJobs{c: c, finish: finish, runs: map[string]int{}}
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	defer stop()
+	defer finishJobs()
+	if _, err := c.Client.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1, Replicas: 3}); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := c.Client.Events.Publish(ctx, "t", client.NewEvent{MessageID: "job"}); err != nil {
+		t.Fatal(err)
+	}
+	frozen := c.Nodes[0]
+	through := c.NewClient(client.Options{Endpoints: []string{frozen.Address}}) // it discovers the others
+	workers.Go(func() { l.work(ctx, through, "t", "g") })
+	l.await(1)
+	rival := c.NewClient(client.Options{Endpoints: []string{c.Nodes[1].Address}})
+	workers.Go(func() { l.work(ctx, rival, "t", "g") })
+	proctest.Pause(ctx, 4*time.Second) // the guarantee starts here
+	frozen.Pause()
+	proctest.Pause(ctx, 11*time.Second) // an election, and the time after which a leader gives up
+	frozen.Resume()
+	c.Healthy(3)
+}

@@ -594,7 +594,11 @@ class SubscribeRequest(Message):
     acks: SubscribeAcks
     nacks: SubscribeNacks
     extend: SubscribeExtend
-    def __init__(self, *, open: SubscribeOpen | None = ..., credit: SubscribeCredit | None = ..., acks: SubscribeAcks | None = ..., nacks: SubscribeNacks | None = ..., extend: SubscribeExtend | None = ...) -> None: ...
+    ping: SubscribePing
+    def __init__(self, *, open: SubscribeOpen | None = ..., credit: SubscribeCredit | None = ..., acks: SubscribeAcks | None = ..., nacks: SubscribeNacks | None = ..., extend: SubscribeExtend | None = ..., ping: SubscribePing | None = ...) -> None: ...
+
+class SubscribePing(Message):
+    def __init__(self) -> None: ...
 
 class SubscribeOpen(Message):
     topic: b.str
@@ -671,7 +675,8 @@ class SubscribeResponse(Message):
     deliveries: Deliveries
     ack_results: AckResults
     notice: Error
-    def __init__(self, *, opened: SubscribeOpened | None = ..., deliveries: Deliveries | None = ..., ack_results: AckResults | None = ..., notice: Error | None = ...) -> None: ...
+    pong: SubscribePing
+    def __init__(self, *, opened: SubscribeOpened | None = ..., deliveries: Deliveries | None = ..., ack_results: AckResults | None = ..., notice: Error | None = ..., pong: SubscribePing | None = ...) -> None: ...
 
 class SubscribeOpened(Message):
     partitions: b.int
