@@ -32,7 +32,10 @@ func (w *World) newIdentity(polls bool) *identity {
 }
 
 // identified reports whether the member's gateway, which must be up, names its members.
-func (m *member) identified() bool { return m.gw.store.Level() >= command.AssignLevel }
+func (m *member) identified() bool {
+	p := m.w.cfg.Mutation
+	return m.gw.store.Level() >= command.AssignLevel && (p == nil || !p.anonymous)
+}
 
 // renumber makes the range's unrecorded deliveries the first ones of a new session, and returns the
 // claims for them.

@@ -67,6 +67,9 @@ type Mutation struct {
 	updates bool
 	// jobs has workers run long jobs under these faults.
 	jobs jobFaults
+	// anonymous keeps members from identifying themselves, as below command.AssignLevel. Only then
+	// does a new leader fence deliveries that are still running.
+	anonymous bool
 }
 
 func (p *Mutation) updating() bool { return p != nil && p.updates }
@@ -156,7 +159,7 @@ var mutations = []Mutation{
 	{name: "next of a key while the earlier is to be tried again", rule: "invariant 6", where: "dispatch/order.go",
 		caught: `invariant 6`, bugs: []mutation.Bug{mutation.KeysOvertake}},
 	{name: "ack of an earlier generation counts", rule: "invariant 6", where: "timeline/settle.go",
-		caught: `invariant 6`, bugs: []mutation.Bug{mutation.GenerationIgnored}},
+		caught: `invariant 6`, bugs: []mutation.Bug{mutation.GenerationIgnored}, anonymous: true},
 	{name: "acks forgotten at a change of leader", rule: "invariant 5", where: "dispatch/partition.go",
 		caught: `invariant 5: .*delivered after ack`, bugs: []mutation.Bug{mutation.AcksForgotten}},
 
