@@ -32,6 +32,7 @@ func silentNode() *Error {
 // watch pings the node of the current stream. It returns true when the node has failed, and false
 // when ctx ends.
 func (s *Subscription) watch(ctx context.Context) (silent bool) {
+	s.c.followSoon() // discovers the other nodes
 	ticker := time.NewTicker(pingInterval)
 	defer ticker.Stop()
 	// Ticks are counted instead of time, so that a pause of this process does not condemn the node.
