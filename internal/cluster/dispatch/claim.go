@@ -59,8 +59,9 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Polls: a.Polled}), a.Attempt, a.SinceMS)
 	it.assigned, del.member, del.state = true, a.Name, recordingUntaken
 	if a.LeftMS > 0 {
+		elapsed := max(nowMS-cmp.Or(a.AtMS, nowMS), 0)
 		// The member could not extend its deadline while the range had no leader.
-		left := max(a.LeftMS-max(nowMS-a.AtMS, 0), d.opts.SessionTimeout.Milliseconds())
+		left := max(a.LeftMS-elapsed, d.opts.SessionTimeout.Milliseconds())
 		d.expiry.add(d.opts.deadline(now, left), del)
 		del.state, del.counts = recordedTaken, true
 	}

@@ -58,8 +58,9 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 		l.oracle.pendingTransfer = &t
 		return
 	}
-	if r.leader != nil {
-		r.leader.yield(now) // the successor takes over only once it has these entries
+	// The successor takes over only once it has the entries that this appends.
+	if r.leader != nil && !r.leader.yield(now) {
+		return
 	}
 	r.machine.Notice(now, replication.HandOver{To: t.To})
 	// Update Successor right away. While it is nonzero, this replica queues new writes instead of

@@ -23,7 +23,7 @@ type Assignment struct {
 	Polled     bool   // the member polls, so it keeps the event without claiming it
 	Name       string // name or address of the member
 	SinceMS    int64  // when the event was sent
-	AtMS       int64  // when the leader made this record
+	AtMS       int64  // when the leader made this record; 0 if it did not know the time
 	// LeftMS is the time from AtMS to the ack deadline, or 0 if the application had not taken the
 	// event.
 	LeftMS int64

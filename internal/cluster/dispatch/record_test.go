@@ -1,0 +1,78 @@
+package dispatch
+
+import (
+	"math"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+func (f *fixture) times() Times { return Times{Mono: f.now, OracleMS: f.nowMS, ClockMS: 1000} }
+
+// openAs opens a session of an identified member in partition 0.
+func (f *fixture) openAs(id uint64, m wire.Member, granted uint64) {
+	f.t.Helper()
+	must(f.t, f.d.Open(f.now, f.e, SessionID{1, id}, modelParts[:1], 1))
+	must(f.t, f.d.Adopt(f.times(), f.e, SessionID{1, id}, m, nil))
+	f.tell(id, SessionUpdate{Granted: granted})
+}
+
+// commitAssignments applies the pending assignments, as a leader with the given oracle time does.
+func (f *fixture) commitAssignments(nowMS int64) {
+	f.t.Helper()
+	for c := f.d.Recording(f.now, nowMS); c != nil; c = f.d.Recording(f.now, nowMS) {
+		b := f.e.NewBatch(true)
+		must(f.t, timeline.ApplyAssign(b, &c.Assign))
+		must(f.t, b.Commit(false))
+		f.d.RecordingDone(c, true)
+	}
+}
+
+func (f *fixture) inFlight() uint32 { return f.d.DeliveryStatus(modelParts[0], 1).InFlight }
+
+// A leader that has just restarted does not know the time yet.
+func TestDeadlineSurvivesALeaderWithoutTime(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5, Polls: true}, 1)
+	f.pump()
+	f.d.Yield(f.now)
+	f.commitAssignments(0)
+	f.d, f.nowMS = New(Options{}), 1_800_000_000_000
+	must(t, f.d.Resume(f.times(), f.e, modelParts))
+	if f.expire(59 * time.Second); f.inFlight() != 1 {
+		t.Fatal("the delivery has ended before its deadline")
+	}
+	if f.expire(time.Second); f.inFlight() != 0 {
+		t.Error("the delivery has outlived its deadline")
+	}
+}
+
+// While a range cannot commit, the deliveries of an ordered group stay unsent.
+func TestSessionWithUnsentDeliveriesIsNotStalled(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{Mode: timeline.Ordered, AckDeadlineMS: 1000})
+	f.keyed("a")
+	f.openAs(1, wire.Member{ID: 5}, 1)
+	f.openGroup()
+	f.send()
+	f.openAs(2, wire.Member{ID: 6}, 1)
+	if f.expire(5 * time.Second); f.inFlight() != 1 {
+		t.Error("the delivery has failed, but will still be sent")
+	}
+}
+
+func TestDeliveryKeepsTheDeadlineThatItWasSentWith(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	f.open(1, 1, modelParts[0])
+	f.send()
+	createGroup(t, f.e, 1, timeline.Policy{Version: 1, AckDeadlineMS: 1000}, modelParts...)
+	must(t, f.d.Changed(f.e, &command.GroupChange{Partition: modelParts[0], Group: 1}))
+	f.tell(1, SessionUpdate{Taken: math.MaxUint64})
+	if f.expire(2 * time.Second); f.inFlight() != 1 {
+		t.Error("the new policy has shortened the deadline")
+	}
+}
