@@ -52,7 +52,8 @@ class Proxy(ThreadingHTTPServer):
     """Forwards unary calls and finite streams to a node.
 
     `faults` maps a method's name to a function that takes the request's body and a function that
-    forwards it. It returns a status and a body, or None to close the connection.
+    forwards it. It returns a status, a body and optionally a false Content-Length, or None to close
+    the connection.
     """
 
     def __init__(self, target):
@@ -90,7 +91,8 @@ class ProxyHandler(BaseHTTPRequestHandler):
 
         if response := self.server.faults.get(method, lambda _, forward: forward())(body, forward):
             self.send_response(response[0])
-            for name, value in {**headers, "Content-Length": len(response[1]), "Connection": "close"}.items():
+            length = response[2] if len(response) > 2 else len(response[1])
+            for name, value in {**headers, "Content-Length": length, "Connection": "close"}.items():
                 self.send_header(name, value)
             self.end_headers()
             self.wfile.write(response[1])

@@ -1,6 +1,7 @@
 import json
 import pickle
 import socket
+import threading
 from datetime import timedelta
 
 import pytest
@@ -77,6 +78,44 @@ def test_client_fails_over(node, closed_port, proxy, name):
     for _ in range(5):  # The first endpoint is chosen at random.
         with Almanac([closed_port, proxy.endpoint, node.endpoint]) as almanac:
             almanac.put(name, "x")
+
+
+def cut(size):
+    """End a stream early but cleanly, as a proxy does that uses HTTP/1.0."""
+    return lambda _, forward: (200, (body := forward()[1])[: size(body)])
+
+
+CUTS = [cut(lambda _: 0), cut(lambda _: 5), cut(lambda body: body.index(b"\n") + 1)]
+
+
+def test_truncated_stream_resumes(proxy, proxied, topic):
+    for n in range(4):
+        proxied.put(f"{topic}/{n}", bytes(500_000))
+        proxied.publish(topic, bytes(500_000), delay=3600)
+    proxy.script("Scan", *CUTS)
+    assert len(list(proxied.scan(prefix=f"{topic}/"))) == 4
+    proxy.script("Scan", *CUTS)
+    assert proxied.transaction(lambda tx: len(list(tx.scan(prefix=f"{topic}/")))) == 4
+    proxy.script("List", *CUTS)
+    assert len(list(proxied.list_events(topic))) == 4
+    for fault in CUTS:
+        proxy.script("List", fault)
+        with pytest.raises(UnknownOutcomeError):
+            list(proxied.stream(api.Events.List, api.EventsListRequest(topic=topic)))
+
+
+def test_truncated_response_is_repeated(proxy, proxied, name):
+    proxied.put(name, "x")
+    proxy.script("Get", lambda _, forward: (200, b"", len(forward()[1])))
+    assert proxied.get(name).text() == "x"
+
+
+def test_scan_leaves_a_hung_node(proxy, name):
+    finished = threading.Event()
+    proxy.script("Scan", lambda *_: finished.wait(60) and None)
+    with Almanac(proxy.endpoint, timeout=9) as almanac:
+        assert not list(almanac.scan(prefix=name))
+    finished.set()
 
 
 def test_unreachable_node_is_a_definite_failure(closed_port):

@@ -1,4 +1,5 @@
 import asyncio
+import logging
 import multiprocessing
 import os
 import signal
@@ -7,8 +8,10 @@ import threading
 from queue import Queue
 
 import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
 
-from almanac import AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, api
+from almanac import AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, _bridge, api
 
 TIMEOUT = 60
 
@@ -187,3 +190,116 @@ def test_blocking_worker_never_acks_a_coroutine(almanac, topic, until):
     almanac.publish(topic)
     with almanac.start_worker(topic, "g", lambda job: handle(job)):
         until(lambda: states(almanac, topic) == ["dead"])
+
+
+def test_rejected_batch_of_acks_is_split(node, proxy, topic):
+    def one_at_a_time(body, forward):
+        return (413, b"") if len(api.UpdateDeliveriesRequest.FromString(body).updates) > 1 else forward()
+
+    async def main():
+        barrier, jobs = asyncio.Event(), []
+
+        async def handle(job):
+            jobs.append(job)
+            if len(jobs) == 5:
+                barrier.set()
+            await barrier.wait()
+
+        async with AsyncAlmanac(proxy.endpoint) as almanac:
+            await almanac.publish_many(topic, [NewEvent()] * 5)
+            async with almanac.start_worker(topic, "g", handle, concurrency=5):
+                await barrier.wait()
+
+    proxy.faults["UpdateDeliveries"] = one_at_a_time
+    asyncio.run(main())
+    assert states(node.client, topic) == ["acked"] * 5
+
+
+def test_update_leaves_time_for_another_node(proxy, proxied, topic, until):
+    proxied.create_group(topic, "g", ack_deadline=6)
+    proxied.publish(topic)
+    with proxied.start_worker(topic, "g", lambda _: until(lambda: updates(proxy))):
+        headers = until(lambda: [headers for method, headers, _ in proxy.requests if method == "UpdateDeliveries"])
+    assert int(headers[0]["Connect-Timeout-Ms"]) <= 1000
+
+
+def test_logging_handler_can_use_the_client(proxy, proxied, almanac, topic, until):
+    class Store(logging.Handler):
+        def emit(self, record):
+            almanac.put(f"{topic}/{record.levelname}", record.getMessage())
+
+    proxy.script("Receive", lambda *_: (500, b'{"reason": "internal"}'))
+    proxied.publish(topic)
+    root, handler = logging.getLogger(), Store()
+    root.addHandler(handler)
+    logging.getLogger("httpcore").setLevel(logging.DEBUG)
+    try:
+        with proxied.start_worker(topic, "g", lambda _: 1 / 0):
+            until(lambda: almanac.get(f"{topic}/WARNING") and almanac.get(f"{topic}/ERROR"))
+    finally:
+        logging.getLogger("httpcore").setLevel(logging.NOTSET)
+        root.removeHandler(handler)
+
+
+def test_only_the_io_thread_rejects_blocking_calls(almanac, topic):
+    async def misplaced():
+        almanac.get(topic)
+
+    with pytest.raises(RuntimeError, match="I/O thread"):
+        _bridge.run(misplaced())
+    assert almanac.publish_many(topic, (NewEvent(almanac.revision()) for _ in range(2)))
+
+
+@pytest.mark.parametrize("closes", [False])
+def test_handler_can_stop_its_worker(proxied, almanac, topic, closes):
+    def handle(_):
+        with pytest.raises(RuntimeError, match="its own worker"):
+            worker.wait()
+        proxied.close() if closes else worker.stop(timeout=3600)
+
+    worker = proxied.start_worker(topic, "g", handle)
+    almanac.publish(topic)
+    worker.wait()
+    assert states(almanac, topic) == ["acked"]
+
+
+def test_coroutine_can_stop_its_worker(node, topic):
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            await almanac.publish(topic)
+            worker = almanac.start_worker(topic, "g", lambda _: worker.stop())
+            await worker.wait()
+
+    asyncio.run(main())
+    assert states(node.client, topic) == ["acked"]
+
+
+def test_worker_never_acks_a_generator(almanac, topic, until):
+    def handle(job):
+        yield
+
+    with pytest.raises(TypeError, match="generator"):
+        almanac.start_worker(topic, "g", handle)
+    almanac.create_group(topic, "g", max_attempts=1)
+    almanac.publish(topic)
+    with almanac.start_worker(topic, "g", lambda job: handle(job)):
+        until(lambda: states(almanac, topic) == ["dead"])
+
+
+def test_async_worker_acks_a_plain_function_and_runs_it_outside_any_span(node, topic):
+    async def main():
+        spans = asyncio.Queue()
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            with TracerProvider().get_tracer("test").start_as_current_span("startup"):
+                await almanac.publish(topic)
+                almanac.start_worker(topic, "g", lambda _: spans.put_nowait(trace.get_current_span()))
+            assert not (await spans.get()).get_span_context().is_valid
+
+    asyncio.run(main())
+    assert states(node.client, topic) == ["acked"]
+
+
+def test_snooze_has_a_limit():
+    Snooze(365 * 86400)
+    with pytest.raises(ValueError, match="365 days"):
+        Snooze(365 * 86400 + 1)

@@ -1,6 +1,7 @@
 """Combines concurrent calls into one request."""
 
 import asyncio
+import copy
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
@@ -15,9 +16,11 @@ Item = TypeVar("Item", bound=Message)
 Result = TypeVar("Result")
 
 _MAX_ITEMS = 1000
-_MAX_BYTES = 512 * 1024
+_MAX_BYTES = 512 * 1024  # By default, nginx rejects a request of more than 1 MiB.
 # A batch waits this long for the previous one, so that a stalled request does not stall the next.
 _MAX_DELAY = 0.05
+# One item, or the size of the batch, can cause the rejection of a whole request with these reasons.
+_SPLIT = {"invalid_argument", "too_large", "permission_denied", "not_found"}
 
 
 @dataclass(slots=True)
@@ -28,7 +31,10 @@ class _Call(Generic[Item, Result]):
 
 
 class Batcher(Generic[Item, Result]):
-    """Sends an item at once if no request is in flight, and otherwise with the next batch."""
+    """Sends an item at once if no request is in flight, and otherwise with the next batch.
+
+    No caller fails because of another: a rejected batch is sent again in halves.
+    """
 
     def __init__(self, send: Callable[[Sequence[Item]], Awaitable[Sequence[Result | AlmanacError]]]) -> None:
         self._send = send
@@ -74,6 +80,13 @@ class Batcher(Generic[Item, Result]):
         results: Sequence[Result | Exception]
         try:
             results = await self._send([call.item for call in batch])
+        except AlmanacError as error:
+            if len(batch) > 1 and error.reason in _SPLIT:
+                for half in batch[: len(batch) // 2], batch[len(batch) // 2 :]:
+                    if waiting := [call for call in half if not call.future.cancelled()]:
+                        await self._complete(waiting)
+                return
+            results = [error, *(copy.copy(error) for _ in batch[1:])]
         except Exception as error:
             results = [error] * len(batch)
         for call, result in zip(batch, results, strict=True):

@@ -2,30 +2,22 @@
 
 import asyncio
 import contextvars
-import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from almanac import _signals
-from almanac._bridge import (
-    NEEDS_ASYNC_CLIENT,
-    Wrapper,
-    blocking,
-    call_blocking,
-    direct,
-    iterating,
-    run,
-    run_with_callback,
-)
+from almanac._bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
+from almanac._callbacks import call_blocking, check_handler
 from almanac._client import AsyncAlmanac
 from almanac._encoding import Duration
+from almanac._events import NewEvent, Published
 from almanac._http import TLS
-from almanac._job import Job, JobLost
+from almanac._job import Job, JobLost, Snooze
 from almanac._transaction import AsyncTransaction
-from almanac._worker import AsyncWorker
+from almanac._worker import AsyncWorker, HandlerFailure
 
 T = TypeVar("T")
 
@@ -109,7 +101,6 @@ class Almanac(Wrapper[AsyncAlmanac]):
     create_group = blocking(AsyncAlmanac.create_group)
 
     publish = blocking(AsyncAlmanac.publish)
-    publish_many = blocking(AsyncAlmanac.publish_many)
     cancel = blocking(AsyncAlmanac.cancel)
     reschedule = blocking(AsyncAlmanac.reschedule)
     get_event = blocking(AsyncAlmanac.get_event)
@@ -125,6 +116,13 @@ class Almanac(Wrapper[AsyncAlmanac]):
     call = blocking(AsyncAlmanac.call)
     stream = iterating(AsyncAlmanac.stream)
 
+    def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
+        """Publish up to 10,000 events in one request.
+
+        Each event succeeds or fails by itself. If any fails, the error's `results` has all results.
+        """
+        return run(self._async.publish_many(topic, list(events)))  # A generator runs on this thread.
+
     def transaction(self, function: Callable[[Transaction], T]) -> T:
         """Run a function in a serializable transaction, on this thread, and return its result.
 
@@ -136,7 +134,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
 
     def transactional(self, handler: Callable[[Job, Transaction], object]) -> Callable[[Job], None]:
         """Turn `handler(job, tx)` into a handler whose writes commit with the job's ack."""
-        _require_blocking(handler)
+        check_handler(handler, blocking=True)
 
         def handle(job: Job) -> None:
             run_with_callback(partial(self._async._run_job, job=job), lambda tx: handler(job, Transaction(tx)))
@@ -155,7 +153,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
         self, topic: str, group: str, handler: Callable[[Job], object], *, concurrency: int = 1, name: str | None = None
     ) -> Worker:
         """Start a worker in the background, with up to `concurrency` threads for its handler."""
-        _require_blocking(handler)
+        check_handler(handler, blocking=True)
 
         async def start() -> AsyncWorker:
             async def handle(job: Job) -> None:
@@ -178,13 +176,10 @@ class Almanac(Wrapper[AsyncAlmanac]):
         return Worker(run(start()))
 
 
-def _require_blocking(handler: object) -> None:
-    if inspect.iscoroutinefunction(handler):
-        raise TypeError(NEEDS_ASYNC_CLIENT)
-
-
 def _call_handler(handler: Callable[[Job], object], job: Job) -> None:
     try:
         call_blocking(handler, job)
-    except (SystemExit, KeyboardInterrupt) as error:  # These would end the event loop of all clients.
-        raise RuntimeError(f"the handler raised {error!r}") from error
+    except (Snooze, JobLost):
+        raise
+    except BaseException as error:  # SystemExit would otherwise end the event loop of all clients.
+        raise HandlerFailure(job, error) from None

@@ -1,23 +1,50 @@
-"""Lets blocking code call coroutines, which run on one background thread per process."""
+"""Lets blocking code call coroutines, which run on one background thread per process.
+
+All blocking clients and their workers' extensions depend on that thread, so it must never run an
+application's code.
+"""
 
 import asyncio
+import contextvars
 import functools
-import inspect
+import logging
 import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+from almanac._callbacks import call_blocking
 
 A = TypeVar("A")
 T = TypeVar("T")
 P = ParamSpec("P")
 
-NEEDS_ASYNC_CLIENT = "an `async def` function needs AsyncAlmanac, not Almanac"
-
 # The key is the process ID, because C code can fork without running Python's hooks.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+class _IOThread(threading.Thread):
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(target=loop.run_forever, name="almanac", daemon=True)
+        self.log_thread = ThreadPoolExecutor(1, thread_name_prefix="almanac-log")
+
+
+def _divert_record(record: logging.LogRecord) -> bool:
+    """Keep logging handlers off the I/O thread. They may be slow, or use a blocking client."""
+    if not isinstance(thread := threading.current_thread(), _IOThread):
+        return True
+    # Debug records are dropped, because a handler that makes a call would cause further ones.
+    if record.levelno > logging.DEBUG:
+        with suppress(RuntimeError):  # The interpreter is exiting.
+            thread.log_thread.submit(contextvars.copy_context().run, logging.getLogger(record.name).handle, record)
+    return False
+
+
+for _name in "almanac", "asyncio", "concurrent.futures", "httpcore.connection", "httpcore.http11":
+    logging.getLogger(_name).filters.insert(0, _divert_record)
 
 
 def _loop() -> asyncio.AbstractEventLoop:
@@ -25,7 +52,7 @@ def _loop() -> asyncio.AbstractEventLoop:
     if (loop := _loops.get(os.getpid())) is None:
         new = asyncio.new_event_loop()
         if (loop := _loops.setdefault(os.getpid(), new)) is new:
-            threading.Thread(target=loop.run_forever, name="almanac", daemon=True).start()
+            _IOThread(loop).start()
         else:
             new.close()
     return loop
@@ -35,9 +62,16 @@ if hasattr(os, "register_at_fork"):  # A child can have the ID of an ancestor th
     os.register_at_fork(after_in_child=lambda: _loops.pop(os.getpid(), None))
 
 
+def _submit(coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    if isinstance(threading.current_thread(), _IOThread):  # For example, a finalizer is running.
+        coroutine.close()
+        raise RuntimeError("a blocking call on Almanac's own I/O thread would never return")
+    return asyncio.run_coroutine_threadsafe(coroutine, _loop())
+
+
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     """Wait for a coroutine's result. An interruption, such as Ctrl-C, cancels the coroutine."""
-    future = asyncio.run_coroutine_threadsafe(coroutine, _loop())
+    future = _submit(coroutine)
     try:
         return future.result()
     finally:
@@ -55,7 +89,7 @@ def run_with_callback(
         calls.put((argument, result))
         return asyncio.wrap_future(result)
 
-    future = asyncio.run_coroutine_threadsafe(start(call_back), _loop())
+    future = _submit(start(call_back))
     future.add_done_callback(lambda _: calls.put(None))
     try:
         while call := calls.get():
@@ -67,18 +101,6 @@ def run_with_callback(
         return future.result()
     finally:
         future.cancel()
-
-
-def call_blocking(function: Callable[[A], T], argument: A) -> T:
-    """Call an application's function, and make sure that it has really run."""
-    try:
-        result = function(argument)
-    except StopIteration as error:  # An asyncio future cannot hold it, and would never complete.
-        raise RuntimeError("the function raised StopIteration") from error
-    if inspect.iscoroutine(result):
-        result.close()
-        raise TypeError(NEEDS_ASYNC_CLIENT)
-    return result
 
 
 class Wrapper(Generic[A]):

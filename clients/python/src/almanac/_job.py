@@ -1,20 +1,24 @@
 """What a handler receives, and the exceptions with which it decides a job's fate."""
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from almanac import _tracing, api
 from almanac._encoding import Duration, decode_headers, decode_time, duration_ms
 from almanac._events import EventRef, HasPayload
 
+_MAX_SNOOZE = timedelta(days=365)
+
 
 class Snooze(Exception):
-    """Raise it in a handler to run the job again after a delay, without counting a failure."""
+    """Raise it in a handler to run the job again after up to 365 days. It is not a failure."""
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(delay)
         self.delay_ms = duration_ms(delay)
+        if self.delay_ms > duration_ms(_MAX_SNOOZE):
+            raise ValueError(f"a snooze must not exceed {_MAX_SNOOZE.days} days; publish a new event instead")
 
 
 class GiveUp(Exception):

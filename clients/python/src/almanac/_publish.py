@@ -1,6 +1,5 @@
 """Publishes a batch of events, each of which has its own outcome."""
 
-import copy
 from collections.abc import Sequence
 
 from almanac import _errors, api
@@ -8,9 +7,6 @@ from almanac._errors import AlmanacError, UnknownOutcomeError
 from almanac._events import Published, decode_published
 from almanac._retry import TRANSIENT, Effect, final_error
 from almanac._session import Session
-
-# One event can make a node reject a whole request with these reasons, for example by its guard.
-_CONTAGIOUS = {"invalid_argument", "too_large", "permission_denied", "not_found"}
 
 
 class _Outcomes:
@@ -64,17 +60,4 @@ async def publish(session: Session, topic: str, events: Sequence[api.NewEvent]) 
     return [outcomes.latest[index] for index in range(len(events))]
 
 
-async def publish_unrelated(
-    session: Session, topic: str, events: Sequence[api.NewEvent]
-) -> list[Published | AlmanacError]:
-    """Publish the events of different callers, so that no caller fails because of another."""
-    try:
-        return await publish(session, topic, events)
-    except AlmanacError as error:
-        if len(events) == 1:
-            return [error]
-        if error.reason not in _CONTAGIOUS:
-            return [copy.copy(error) for _ in events]
-    half = len(events) // 2
-    first = await publish_unrelated(session, topic, events[:half])
-    return first + await publish_unrelated(session, topic, events[half:])
+publish_unrelated = publish

@@ -9,7 +9,7 @@ from almanac._errors import AlmanacError, NotSentError, UnknownOutcomeError, unk
 
 _ALWAYS = {"not_leader", "busy", "uninitialized"}
 _IF_REPEATABLE = {"unavailable", "stopped", "unknown_outcome", "range_not_found", "wrong_range", "restamp", "locked"}
-FAIL_OVER = {"uninitialized", "unavailable", "stopped", "unknown_outcome", "range_not_found", "deadline_exceeded"}
+FAIL_OVER = {"uninitialized", "unavailable", "stopped", "unknown_outcome", "range_not_found"}
 TRANSIENT = _ALWAYS | _IF_REPEATABLE | {"deadline_exceeded"}
 # These reasons prove that no earlier attempt of a write took effect either.
 CONCLUSIVE = {"invalid_argument", "compare_failed", "conflict", "item_refused", "compacted", "future_revision"}

@@ -26,9 +26,14 @@ _FEATURE_LEVEL = 5
 _MAX_CONCURRENT_CALLS = 128
 # These calls wait for long, or must not wait behind others, so the limit does not apply to them.
 _UNLIMITED = {api.Events.Receive.path, api.Events.UpdateDeliveries.path, api.Transactions.Turn.path}
-_MIN_ATTEMPT_TIMEOUT = 5.0
+_MIN_ATTEMPT_TIMEOUT = 1.0
+_MAX_SETUP_TIMEOUT = 5.0
+# A node reports the progress of an idle watch at this interval.
+_PROGRESS_INTERVAL = 5.0
 _MAX_SILENCE = 15.0
-# The client waits this much longer than it allows the node, so that it learns a definite outcome.
+# Behind some proxies, only the marker distinguishes a complete stream from a broken one.
+_STREAM_TYPE, _END_MARKER = "application/x-ndjson; end-marker=true", b'{"@end":true}'
+# The client waits up to this much longer than it allows the node, to learn a definite outcome.
 _RESPONSE_DELAY = 0.5
 # A client that has never reached a node is probably misconfigured, and gives up after about 3 s.
 _MAX_INITIAL_FAILURES = 8
@@ -96,6 +101,7 @@ class Session:
         effect: Effect = Effect.READ,
         *,
         timeout: float | None = None,
+        first_attempt_timeout: float | None = None,
         wait: float = 0,
         patient: bool = False,
         on_response: Callable[[Response], AlmanacError | None] = lambda _: None,
@@ -103,22 +109,24 @@ class Session:
     ) -> Response:
         """Make a call, with retries. A write receives its request ID in `request`.
 
-        `wait` is how long the node may hold a long poll. The callbacks see the result of each
-        attempt. If `on_response` returns an error, the attempt counts as failed.
+        `wait` is how long the node may hold a long poll. `first_attempt_timeout` grows with each
+        retry, in case the cluster is merely slow. The callbacks see the result of each attempt. If
+        `on_response` returns an error, the attempt counts as failed.
         """
         timeout = timeout or self.timeout
         retry = Retry(effect, timeout + wait, patient=patient)
-        # A call that can be repeated leaves time to try other nodes, in case the first one hangs.
-        attempt_timeout = timeout if effect is Effect.WRITE else max(timeout / 3, _MIN_ATTEMPT_TIMEOUT) + wait
         request_id = None if effect is Effect.READ else getattr(request, "request_id", None)
         while True:
+            share = (
+                first_attempt_timeout * (1 + retry.failures / 2) if first_attempt_timeout else _share(timeout, effect)
+            )
             try:
                 async with nullcontext() if method.path in _UNLIMITED else self._slots:
-                    await self._prepare(retry, needs_time=request_id is not None and not request_id.number)
+                    await self._prepare(retry, share, needs_time=request_id is not None and not request_id.number)
                     if request_id is not None:
                         self._ids.assign(request_id)
                         request_id.again |= retry.ambiguous is not None
-                    response = await self._attempt(method, request, min(retry.remaining, attempt_timeout))
+                    response = await self._attempt(method, request, min(retry.remaining, share + wait))
             except AlmanacError as error:
                 on_failure(error)
                 await self._recover(retry, error)
@@ -140,20 +148,26 @@ class Session:
         A read resumes after a failure, so the caller must update `request` after each response. An
         endless stream sends a response every few seconds, and outlasts outages once it has started.
         """
-        retry, started = Retry(effect, self.timeout), False
+        share, wait = _share(self.timeout, effect), _PROGRESS_INTERVAL if endless else 0
+        retry, started, complete = Retry(effect, self.timeout + wait), False, False
         while True:
             try:
-                await self._prepare(retry)
-                silence = _MAX_SILENCE if endless else self.timeout
-                async with self._post(method.path, request, {"Accept": "application/x-ndjson"}, silence) as response:
+                await self._prepare(retry, share)
+                silence = min(share + wait, _MAX_SILENCE) if endless else share
+                async with self._post(method.path, request, {"Accept": _STREAM_TYPE}, silence) as response:
                     async for line in read_lines(response):
                         self._check_open()
+                        if line == _END_MARKER:  # Reading on to the end keeps the connection usable.
+                            complete = not endless
+                            continue
                         yield _parse_line(line, method.response)
                         retry, started = Retry(effect, math.inf if endless else self.timeout, patient=True), True
-                if not endless:
-                    return
-                raise AlmanacError("unavailable", "the stream ended unexpectedly")
+                    if not complete:
+                        raise _errors.unknown_outcome("the stream ended before it was complete")
+                return
             except AlmanacError as error:
+                if complete:
+                    return
                 if started and effect is not Effect.READ:
                     raise
                 await self._recover(retry, error)
@@ -175,20 +189,22 @@ class Session:
         else:
             await retry.after(error)
 
-    async def _prepare(self, retry: Retry, *, needs_time: bool = False) -> None:
+    async def _prepare(self, retry: Retry, share: float, *, needs_time: bool = False) -> None:
         """Obtain what a request needs: a login, the cluster's feature level and its time."""
         self._check_open()
 
         def must_ask() -> bool:
             return not self._level_checked or (needs_time and not self._ids.ready)
 
-        if must_ask() or time.monotonic() >= self._renew_at:
+        # While one call renews a login that is still valid, the others do not wait for it.
+        renewing = self._preparing.locked() and self._renew_at > -math.inf
+        if must_ask() or (time.monotonic() >= self._renew_at and not renewing):
             async with self._preparing:
                 try:
                     if time.monotonic() >= self._renew_at:
-                        await self._log_in(min(retry.remaining, _MIN_ATTEMPT_TIMEOUT))
+                        await self._log_in(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
                     if must_ask():
-                        await self._check_level(min(retry.remaining, _MIN_ATTEMPT_TIMEOUT))
+                        await self._check_level(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
                 except AlmanacError as error:
                     if error.reason not in TRANSIENT:
                         raise
@@ -224,7 +240,7 @@ class Session:
         if timeout <= 0:
             raise NotSentError("deadline_exceeded", "the call timed out before it was sent")
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
-        async with self._post(method.path, request, headers, timeout + _RESPONSE_DELAY) as response:
+        async with self._post(method.path, request, headers, timeout + min(timeout / 5, _RESPONSE_DELAY)) as response:
             body = await response.aread()
             if response.headers.get("Content-Type") != "application/proto":
                 raise _errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
@@ -260,6 +276,11 @@ class Session:
         if self._node is failed:  # Of the calls that fail together, only the first moves on.
             nodes = self._settings.endpoints
             self._node = nodes[(nodes.index(failed) + 1) % len(nodes)]
+
+
+def _share(timeout: float, effect: Effect) -> float:
+    """Return an attempt's timeout. If its node hangs, a repeatable call has time to try others."""
+    return timeout if effect is Effect.WRITE else min(timeout, max(timeout / 3, _MIN_ATTEMPT_TIMEOUT))
 
 
 def _parse_line(line: bytes, kind: type[Response]) -> Response:

@@ -3,7 +3,7 @@
 from typing import Any
 
 try:
-    from opentelemetry import trace
+    from opentelemetry import context, trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:
     _propagator = None
@@ -17,6 +17,12 @@ def traceparent() -> str:
     if _propagator:
         _propagator.inject(carrier)
     return carrier.get("traceparent", "")
+
+
+def leave_span() -> None:
+    """Run the rest of the current task outside any span."""
+    if _propagator:
+        context.attach(trace.set_span_in_context(trace.INVALID_SPAN))
 
 
 def links(traceparent: str) -> list[Any]:

@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
 from almanac import _keys, api
+from almanac._callbacks import call_async
 from almanac._encoding import Duration, Key, encode_key, encode_value
 from almanac._errors import AlmanacError
 from almanac._events import (
@@ -255,7 +256,7 @@ async def run(
         try:
             async with tx._reserving(touched, first) if conflicts >= _CONFLICTS_BEFORE_RESERVING else nullcontext():
                 try:
-                    result = await function(tx)
+                    result = await call_async(function, tx)
                 finally:
                     tx._ended = True
                 if tx._outdated:

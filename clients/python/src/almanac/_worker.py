@@ -7,10 +7,12 @@ import socket
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 
-from almanac import _errors, _signals, api
+from almanac import _errors, _signals, _tracing, api
 from almanac._batch import Batcher
+from almanac._callbacks import call_async
 from almanac._encoding import Duration, optional_ms
 from almanac._errors import AlmanacError
 from almanac._job import GiveUp, Job, JobLost, Snooze
@@ -27,11 +29,21 @@ _IDLE_POLL_WAIT, _IDLE_POLL_STOP_TIMEOUT = 20, 0.25
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
 _MAX_EXTENSION_INTERVAL = 10
-# If a node hangs, the worker must reach another one before the deadlines of its jobs.
 _UPDATE_TIMEOUT = 5
+# If a node hangs, an update must reach another one well before the job's deadline. Its first
+# attempt therefore gets a sixth of the deadline, but at least this long.
+_MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 _MAX_ERROR_BYTES = 1024
 # Polling again cannot succeed until the application or an operator has changed something.
 _FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
+
+_current_handler: ContextVar[asyncio.Task[object] | None] = ContextVar("almanac_handler", default=None)
+
+
+def in_handler() -> bool:
+    """Report whether a running handler, of any worker, has made the current call."""
+    handler = _current_handler.get()
+    return handler is not None and not handler.done()
 
 
 class AsyncWorker:
@@ -57,6 +69,7 @@ class AsyncWorker:
         self._name = name or f"{socket.gethostname()[:100]}:{self._pid}"
         self._running: dict[Job, asyncio.Task[object]] = {}
         self._held: dict[Job, asyncio.Task[None]] = {}
+        self._ack_deadline = 0.0
         self._has_room = asyncio.Event()
         self._stopping = asyncio.get_running_loop().create_future()
         # Extensions have requests of their own, so that they never wait behind results.
@@ -70,20 +83,23 @@ class AsyncWorker:
     async def stop(self, timeout: Duration | None = None) -> None:
         """Take no more jobs, and wait until the running ones have finished and are reported.
 
-        Jobs that are still running after `timeout` become lost, and return to the group when their
-        handlers have ended.
+        Jobs that are still running after `timeout` become lost. The call still waits until their
+        handlers have ended, and the jobs then return to the group. In a handler, it does not wait.
         """
         if os.getpid() != self._pid:  # The worker runs only in the parent of this process.
             return
         timeout_ms = optional_ms(timeout)
         self._request_stop()
-        await asyncio.wait([self._task], timeout=None if timeout_ms is None else timeout_ms / 1000)
-        for job in self._running:
-            self._lose(job)
-        await self.wait()
+        if timeout_ms is not None:
+            timer = asyncio.get_running_loop().call_later(timeout_ms / 1000, self._lose_all)
+            self._task.add_done_callback(lambda _: timer.cancel())
+        if not in_handler():
+            await self.wait()
 
     async def wait(self) -> None:
         """Wait until the worker has stopped. If an error has stopped it, raise that error."""
+        if _current_handler.get() in self._running.values():
+            raise RuntimeError("a handler must not wait for its own worker, which waits for the handler")
         await asyncio.shield(self._task)
 
     async def __aenter__(self) -> "AsyncWorker":
@@ -98,6 +114,7 @@ class AsyncWorker:
         self._has_room.set()
 
     async def _run(self) -> None:
+        _tracing.leave_span()  # The worker outlives the span that starts it.
         idle, max_held = False, _MAX_HELD_FACTOR * self._concurrency
         try:
             while not self._stopping.done():
@@ -139,13 +156,19 @@ class AsyncWorker:
                 await asyncio.wait([poll])
 
     def _start(self, job: Job) -> None:
+        self._ack_deadline = job._delivery.deadline_ms / 1000
         self._running[job] = asyncio.create_task(self._handle(job))
         self._held[job] = asyncio.create_task(self._supervise(job, self._running[job], received=time.monotonic()))
 
     async def _handle(self, job: Job) -> None:
         if self._stopping.done():
             raise JobLost
-        await self._handler(job)
+        _current_handler.set(asyncio.current_task())
+        await call_async(self._handler, job)
+
+    def _lose_all(self) -> None:
+        for job in self._running:
+            self._lose(job)
 
     def _lose(self, job: Job) -> None:
         if not job.lost and not job._acked:
@@ -213,7 +236,12 @@ class AsyncWorker:
     async def _send(self, updates: Sequence[api.DeliveryUpdate]) -> list[int | AlmanacError]:
         request = api.UpdateDeliveriesRequest(topic=self._topic, group=self._group, updates=updates)
         response = await self._session.call(
-            api.Events.UpdateDeliveries, request, Effect.IDEMPOTENT_WRITE, timeout=_UPDATE_TIMEOUT, patient=True
+            api.Events.UpdateDeliveries,
+            request,
+            Effect.IDEMPOTENT_WRITE,
+            timeout=_UPDATE_TIMEOUT,
+            first_attempt_timeout=max(self._ack_deadline / 6, _MIN_UPDATE_ATTEMPT_TIMEOUT),
+            patient=True,
         )
         return [_outcome(result) for result in response.results]
 
@@ -238,11 +266,17 @@ def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:
         if job.lost and not job._acked:
             logger.warning("%r was lost before its handler finished", job)
         return update(action=api.DELIVERY_ACTION_RELEASE)
-    logger.error("%r failed", job, exc_info=error)
-    summary = "".join(traceback.format_exception_only(error)).strip()
-    if isinstance(error, GiveUp):
-        action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
-    else:
-        action = api.DELIVERY_ACTION_NACK
-    # The text may contain lone surrogates, which protobuf rejects.
-    return update(action=action, error=summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore"))
+    failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
+    return update(action=failure.action, error=failure.summary)
+
+
+class HandlerFailure(Exception):
+    """Logs and describes a handler's error. That runs application code on the calling thread."""
+
+    def __init__(self, job: Job, error: BaseException) -> None:
+        logger.error("%r failed", job, exc_info=error)
+        self.action, summary = api.DELIVERY_ACTION_NACK, "".join(traceback.format_exception_only(error)).strip()
+        if isinstance(error, GiveUp):
+            self.action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
+        # The text may contain lone surrogates, which protobuf rejects.
+        self.summary = summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")

@@ -1,0 +1,44 @@
+"""Calls an application's handlers and transactions, and makes sure that they have really run."""
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+_NEEDS_ASYNC_CLIENT = "an `async def` function needs AsyncAlmanac, not Almanac"
+_IS_GENERATOR = "the function must not use `yield` or return a generator, because its code would not run"
+
+
+def check_handler(handler: object, *, blocking: bool) -> None:
+    """Reject an unusable handler before it has failed any job."""
+    if not callable(handler):
+        raise TypeError(f"the handler must be a function, but is {handler!r}")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError(_IS_GENERATOR)
+    if blocking and inspect.iscoroutinefunction(handler):
+        raise TypeError(_NEEDS_ASYNC_CLIENT)
+
+
+def call_blocking(function: Callable[[A], T], argument: A) -> T:
+    try:
+        result = function(argument)
+    except StopIteration as error:  # An asyncio future cannot hold it, and would never complete.
+        raise RuntimeError("the function raised StopIteration") from error
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(_NEEDS_ASYNC_CLIENT)
+    return _reject_generator(result)
+
+
+async def call_async(function: Callable[[A], Awaitable[T]], argument: A) -> T:
+    """Await the function's result. A plain function has already run, so it counts as finished."""
+    result = function(argument)
+    return _reject_generator(await result if inspect.isawaitable(result) else result)
+
+
+def _reject_generator(result: T) -> T:
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(_IS_GENERATOR)
+    return result
