@@ -250,7 +250,7 @@ def test_only_the_io_thread_rejects_blocking_calls(almanac, topic):
     assert almanac.publish_many(topic, (NewEvent(almanac.revision()) for _ in range(2)))
 
 
-@pytest.mark.parametrize("closes", [False])
+@pytest.mark.parametrize("closes", [False, True])
 def test_handler_can_stop_its_worker(proxied, almanac, topic, closes):
     def handle(_):
         with pytest.raises(RuntimeError, match="its own worker"):

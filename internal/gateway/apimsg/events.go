@@ -72,8 +72,8 @@ func Failures(m *almanacv1.Nack) ([]timeline.Failure, error) {
 			WithRemedy("send the attempt number that came with each delivery")
 	}
 	if d := m.GetDelayMs(); d < 0 || d > MaxNackDelayMS {
-		return nil, fault.New(fault.Invalid, "the delay of a nack is %d ms, but must be between 0 and %d",
-			d, MaxNackDelayMS)
+		return nil, fault.New(fault.Invalid,
+			"the delay of a nack or snooze is %d ms, but must be between 0 and %d (365 days)", d, MaxNackDelayMS)
 	}
 	kind := timeline.FailureNack
 	switch {

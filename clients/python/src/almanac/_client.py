@@ -4,6 +4,7 @@ import asyncio
 import copy
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from almanac import _events, _http, _keys, _publish, _signals, _transaction, api
 from almanac._batch import Batcher
+from almanac._callbacks import check_handler
 from almanac._encoding import (
     Duration,
     Headers,
@@ -39,7 +41,7 @@ from almanac._method import Method, Request, Response, StreamMethod
 from almanac._retry import Effect
 from almanac._session import Session, Settings
 from almanac._transaction import AsyncTransaction
-from almanac._worker import AsyncWorker
+from almanac._worker import AsyncWorker, in_handler
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -55,6 +57,7 @@ class _LoopState:
     session: Session
     publishers: dict[str, Batcher[api.NewEvent, Published]] = field(default_factory=dict)
     workers: set[AsyncWorker] = field(default_factory=set)
+    closing: asyncio.Task[None] | None = None
 
 
 class AsyncAlmanac:
@@ -103,8 +106,14 @@ class AsyncAlmanac:
         self._closed = False
 
     async def close(self) -> None:
-        """Stop the client's workers gracefully, and close its connections."""
+        """Stop the client's workers gracefully, and close its connections.
+
+        In a handler, the call does not wait for that.
+        """
         if state := self._states.get(asyncio.get_running_loop()):
+            if state.workers and in_handler():
+                state.closing = state.closing or Context().run(asyncio.create_task, self.close())
+                return
             await asyncio.gather(*(worker.stop() for worker in state.workers), return_exceptions=True)
             await state.session.close()
         self._closed = True
@@ -222,6 +231,7 @@ class AsyncAlmanac:
         self, handler: Callable[[Job, AsyncTransaction], Awaitable[object]]
     ) -> Callable[[Job], Coroutine[Any, Any, None]]:
         """Turn `handler(job, tx)` into a handler whose writes commit with the job's ack."""
+        check_handler(handler, blocking=False)
         return lambda job: self._run_job(partial(handler, job), job)
 
     # Topics and groups
@@ -277,7 +287,7 @@ class AsyncAlmanac:
         """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
         event, state = _events.encode_event(NewEvent(payload, **options), self._keyspace), self._state
         if topic not in state.publishers:
-            state.publishers[topic] = Batcher(partial(_publish.publish_unrelated, state.session, topic))
+            state.publishers[topic] = Batcher(partial(_publish.publish, state.session, topic))
         return await state.publishers[topic].submit(event)
 
     async def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
@@ -432,6 +442,7 @@ class AsyncAlmanac:
         name: str | None = None,
     ) -> AsyncWorker:
         """Start a worker in the background. `name` identifies it in lists of running jobs."""
+        check_handler(handler, blocking=False)
         state = self._state
         worker = AsyncWorker(state.session, topic, group, handler, concurrency, name)
         state.workers.add(worker)

@@ -58,6 +58,3 @@ async def publish(session: Session, topic: str, events: Sequence[api.NewEvent]) 
         if not outcomes.answered:
             raise
     return [outcomes.latest[index] for index in range(len(events))]
-
-
-publish_unrelated = publish
