@@ -244,7 +244,9 @@ func (k *consumer) dropSettled(ctx context.Context, events []*Event, rejected in
 			break
 		}
 		settled[e] = true
-		k.s.release(false, e)
+		if k.s.release(false, e); i > 0 {
+			_ = k.s.Ack(e) // the event may have been cancelled, and would otherwise block its key
+		}
 	}
 	return slices.DeleteFunc(slices.Clone(events), func(e *Event) bool { return settled[e] })
 }

@@ -47,12 +47,12 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		return err
 	}
 	var it *item
-	if err == nil && !l.group.Deleted() && l.group.Generation == a.Generation {
+	if err == nil && !l.group.Deleted() && l.group.Generation == timeline.GroupGeneration(a.Generation) {
 		if it, err = l.unfinished(r, a.Position, a.KeyHash); err != nil {
 			return err
 		}
 	}
-	if it == nil || it.recorded >= a.Attempt {
+	if it == nil || it.recorded >= a.Attempt || it.generation() != a.Generation && !it.cancelled {
 		d.changed = append(d.changed, eventRef{a.GroupPartition, a.Position})
 		return nil
 	}
@@ -289,6 +289,7 @@ func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Number
 // that poll may have received any delivery, and keep it until its deadline.
 func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 	if !s.member.Polls {
+		s.vanished = s.member.ID != 0
 		d.drop(s, s.taken)
 		return
 	}

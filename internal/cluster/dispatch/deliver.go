@@ -105,6 +105,10 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		}
 		// In an ordered group, the next leader must know of every delivery.
 		recorded := s.member.ID != 0 && (l.ordered() || now < d.yieldingUntil)
+		// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
+		// that.
+		recorded = recorded || s.member.ID != 0 &&
+			slices.ContainsFunc(picked[:share], func(p pick) bool { return p.item.deliveries > p.item.recorded })
 		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
 		for i, p := range picked[:share] {
 			it := p.item

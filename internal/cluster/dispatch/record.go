@@ -147,7 +147,7 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 			continue
 		}
 		it := l.items[ref.pos]
-		a.Generation, a.Attempt, a.KeyHash, a.AtMS = l.group.Generation, it.deliveries, it.key, nowMS
+		a.Generation, a.Attempt, a.KeyHash, a.AtMS = it.generation(), it.deliveries, it.key, nowMS
 		del := it.flight
 		if del == nil {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number

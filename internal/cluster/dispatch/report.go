@@ -23,14 +23,16 @@ func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
 // had received the event. Only then does the delivery count as an attempt.
 //
 // If the consumer group is unordered, the loss is recorded in the log only once the event has
-// reached MaxDeliveries. If the group is ordered, the loss is always recorded. The next delivery
-// then gets a new attempt number, and a late ack of the lost delivery is rejected.
+// reached MaxDeliveries, or if the member has vanished. If the group is ordered, the loss is always
+// recorded. The next delivery then gets a new attempt number, which outdates the lost one.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	cause := timeline.FailureLost
 	if !taken {
 		cause = timeline.FailureUntaken
 	}
 	switch {
+	case it.flight.session.vanished:
+		fallthrough
 	case it.owner.ordered() || taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries:
 		it.owner.end(it)
 		d.report(it, cause)

@@ -49,6 +49,7 @@ type session struct {
 	lastProgress clock.Mono
 	stalled      bool // the application makes no progress, so its deliveries were reassigned
 	lastSeen     clock.Mono
+	vanished     bool // the member has not come back, but may still be processing any of its deliveries
 	superseded   bool // the client has left the session's stream for another
 	groupDeleted bool // the session's group was deleted
 	// unresponsive is set when a session with a window has settled nothing for a whole ack

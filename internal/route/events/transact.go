@@ -72,6 +72,7 @@ func (g *Gateway) WithTxnItems(
 		if err == nil {
 			copyOutcomes(ops, items)
 		}
+		g.ackIfFinished(ctx, items, err)
 		if err == nil || !perhapsGone(err) {
 			return err
 		}
@@ -85,6 +86,27 @@ func (g *Gateway) WithTxnItems(
 		}
 		if !renewed {
 			return err
+		}
+	}
+}
+
+// ackIfFinished sends a plain ack for an event whose ack has failed a transaction because the group
+// has finished with it. That changes nothing in the log. But if the event was cancelled, it tells
+// the leader that the member no longer blocks the event's ordering key.
+func (g *Gateway) ackIfFinished(ctx context.Context, items []timeline.Item, err error) {
+	if fault.KindOf(err) != fault.ItemRefused || !g.KeepsEvents() {
+		return
+	}
+	refused := fault.As(err).Item
+	for i := range items {
+		it := &items[i]
+		if a := it.Ack; a != nil && refused != nil && it.Index == refused.Index &&
+			refused.Result == uint8(timeline.Already) {
+			// If this fails, the ack deadline frees the key.
+			_, _ = g.Settle(ctx, []timeline.SettleBatch{{
+				Partition: it.Partition, Group: a.Group, Generation: a.Generation, Acks: []base.Position{a.Position},
+				Attempts: []uint32{a.Attempt},
+			}})
 		}
 	}
 }

@@ -149,6 +149,44 @@ func TestWorkSendsEverySnooze(t *testing.T) {
 	}
 }
 
+// The loss of a connection is not in the log of a shared group.
+func TestLateNackDoesNotEndALaterDelivery(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	s, err := p.Events.Subscribe(p.ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	p.check(s, err)
+	p.check(s.Next(p.ctx))
+	p.check(nil, s.Close(p.ctx))
+	current := p.receive(60_000)
+	id, err := apimsg.ParseDeliveryID(current.GetId())
+	p.check(id, err)
+	id.Attempt--
+	p.want(&almanacv1.Delivery{Id: id.String()}, "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED)
+	p.want(current, "ACK", 0, almanacv1.AckOutcome_ACK_OUTCOME_DONE)
+}
+
+func TestRefusedAckOfACancelledEventFreesItsKey(t *testing.T) {
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED})
+	key := []byte("k")
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "first", OrderingKey: key},
+		client.NewEvent{MessageID: "second", OrderingKey: key}))
+	s, err := p.Events.Subscribe(p.ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	p.check(s, err)
+	defer func() { _ = s.Close(p.ctx) }()
+	ctx, stop := context.WithCancel(p.ctx)
+	defer stop()
+	p.check(nil, p.Events.Consume(ctx, s, 1, func(_ *client.Tx, events []*client.Event) error {
+		if events[0].MessageID == "second" {
+			stop()
+		}
+		_, err := p.Events.Cancel(p.ctx, "t", client.EventRef{MessageID: "first", OrderingKey: key})
+		return err
+	}))
+	if p.ctx.Err() != nil {
+		t.Error("the key has stayed blocked")
+	}
+}
+
 // A node that stops alone has no successor to hand its deliveries to.
 func TestPolledEventSurvivesRestartOfOnlyNode(t *testing.T) {
 	o := testOptions(t.TempDir())

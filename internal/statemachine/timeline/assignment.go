@@ -11,8 +11,8 @@ import (
 )
 
 // Assignment records that a member of a group may hold an event, so that the next leader does not
-// deliver the event to another member (E13). Only leaders interpret assignments. No other command
-// reads or deletes them, so an assignment can outlive its delivery.
+// deliver the event to another member (E13). Only leaders write and delete assignments, so one can
+// outlive its delivery.
 type Assignment struct {
 	GroupPartition
 	Position   base.Position
@@ -34,6 +34,22 @@ type Assign struct{ List []Assignment }
 
 const assignmentFormat = 1
 
+func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
+	p.buf = keys.AppendPosition(keys.AppendOrdered(p.intentPrefix(kindAssignment), uint64(g)), pos)
+	return p.buf
+}
+
+// replaced reports whether a later delivery than the one that has failed is assigned to a member.
+// The retry list does not show that if the earlier one ended with its session.
+func (s *settler) replaced(f *Failure) (bool, error) {
+	value, ok, err := s.v.Get(s.p.assignmentKey(s.g.Group, f.Position))
+	if !ok || err != nil {
+		return false, err
+	}
+	a, err := decodeAssignment(s.p.id, keys.AppendPosition([]byte{0}, f.Position), value)
+	return a.Generation == s.generation && a.Attempt > f.Attempt, err
+}
+
 // ApplyAssign applies an Assign command. Every error is fatal.
 func ApplyAssign(v storage.View, c *Assign) (err error) {
 	var p *partition
@@ -43,12 +59,11 @@ func ApplyAssign(v storage.View, c *Assign) (err error) {
 		if p == nil || p.id != a.Partition {
 			p = newPartition(a.Partition)
 		}
-		p.buf = keys.AppendPosition(keys.AppendOrdered(p.intentPrefix(kindAssignment), uint64(a.Group)), a.Position)
-		if a.Attempt == 0 {
-			err = v.Delete(p.buf)
+		if key := p.assignmentKey(a.Group, a.Position); a.Attempt == 0 {
+			err = v.Delete(key)
 		} else {
 			value = AppendAssignment(append(value[:0], assignmentFormat), a)
-			err = v.Set(p.buf, value)
+			err = v.Set(key, value)
 		}
 	}
 	return fatal(err)

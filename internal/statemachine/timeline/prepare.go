@@ -307,7 +307,7 @@ func (t *Preparation) validateAcks(v storage.View, id base.PartitionID, items []
 }
 
 var ackRejections = map[Outcome]string{
-	Already:  "the event was already acked or nacked",
+	Already:  "the event was already acked, nacked or cancelled",
 	Dead:     "the event is in the group's dead-letter queue",
 	NotFound: "the event does not exist or is not due, or the group does not exist",
 	Full:     "the group's window of out-of-order acks is full",

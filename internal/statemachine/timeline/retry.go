@@ -52,6 +52,11 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	if f.Attempt == 0 && (f.Kind == FailureUntaken || f.Kind == FailureSnooze) {
 		return Full, nil // no delivery has this number, and the entry could not be decoded
 	}
+	if f.Kind != FailureAside {
+		if replaced, err := s.replaced(f); replaced || err != nil {
+			return Expired, err
+		}
+	}
 	value, ok, err := s.v.Get(s.p.eventKey(entry.Position))
 	if err != nil {
 		return 0, err

@@ -400,7 +400,7 @@ func (s *settler) settleAt(pos base.Position, settled bool) (bool, error) {
 			if err != nil {
 				return false, err
 			}
-			settled = o != Full
+			settled = o != Full && o != Expired
 			s.finishFirst(o)
 		}
 	}
