@@ -30,8 +30,10 @@ type WorkOptions struct {
 //   - Any other error, or a panic, nacks it with the error's text.
 //
 // The handler's context ends with the cause [ErrEventLost] if the event is cancelled or lost. It
-// does not end with ctx. When ctx ends, Work takes no further events, waits for the running
-// handlers and for their acks, and returns nil. It returns an error if the subscription fails.
+// does not end with ctx. An error that the handler returns after that counts as no failure.
+//
+// When ctx ends, Work takes no further events, waits for the running handlers and for their acks,
+// and returns nil. It returns an error if the subscription fails.
 func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {
 	if o.Concurrency < 0 || o.StopTimeout < 0 {
 		return &Error{Reason: ReasonInvalid, Message: "the concurrency and the stop timeout must not be negative"}
@@ -89,6 +91,7 @@ func (s *Subscription) handle(ctx context.Context, e *Event, handler func(contex
 		if p := recover(); p != nil {
 			err = fmt.Errorf("the handler panicked: %v", p)
 		}
+		interrupted := held.Err() != nil
 		stop()
 		s.mu.Lock()
 		d := s.inbox.held[e.id()]
@@ -98,8 +101,7 @@ func (s *Subscription) handle(ctx context.Context, e *Event, handler func(contex
 		case err == nil && (mine || d == nil):
 			_ = s.Ack(e)
 		case !mine: // a nack could end the delivery that another handler has now
-		case context.Cause(ctx) == errStopTimeout &&
-			(errors.Is(err, context.Canceled) || errors.Is(err, errStopTimeout)):
+		case interrupted && !errors.As(err, new(*verdict)): // the job itself has not failed
 			_ = s.Nack(NackOptions{Snooze: true}, e)
 		default:
 			o := nackFor(err)

@@ -160,7 +160,7 @@ export class PollingWorker<T> implements Worker {
         if (error.cause) this.#reportError(error.cause, job);
         return { action: DeliveryAction.SNOOZE, durationMs: BigInt(error.delay) };
       }
-      if (job.signal.reason?.reason === "cancelled") return release;
+      if (job.signal.aborted && !(error instanceof GiveUp)) return release; // The job itself has not failed.
       this.#reportError(error, job);
       return { action: error instanceof GiveUp ? DeliveryAction.GIVE_UP : DeliveryAction.NACK, error: describe(error) };
     } finally {

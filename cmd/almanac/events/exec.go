@@ -45,13 +45,15 @@ func (f *subscribeFlags) execute(
 				e.Topic, e.Partition, e.Position))
 		})
 		status, failure, err := f.runCommand(a, e)
-		warn()
+		lost := !warn()
 		stop()
 		switch {
 		case err != nil:
 			return received, err
 		case status == 0:
 			succeeded, err = true, s.Ack(e)
+		case lost: // another member may have the event, so this failure must not count
+			_ = s.Nack(client.NackOptions{Snooze: true}, e)
 		case status == statusSnooze && f.snooze > 0:
 			succeeded, err = true, s.Nack(client.NackOptions{Snooze: true, Delay: f.snooze}, e)
 		case cannotRun(status) && !succeeded: // probably a typo in the command, so do not nack the event
