@@ -71,6 +71,12 @@ const (
 // list has up to maxGroups groups, with the largest lag first. It ends with an unnamed entry that
 // sums up all other groups, including any whose names could not be looked up.
 func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, groups []Backlog) {
+	return s.BacklogsWithDead(ctx, maxGroups, 0)
+}
+
+// BacklogsWithDead is like Backlogs, but reserves up to `reserved` of the maxGroups places for the
+// groups with the newest dead letters, which may have no lag.
+func (s *Surveys) BacklogsWithDead(ctx context.Context, maxGroups, reserved int) (pending uint64, groups []Backlog) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.survey()
@@ -98,7 +104,12 @@ func (s *Surveys) Backlogs(ctx context.Context, maxGroups int) (pending uint64, 
 			cmp.Compare(x.id.group, y.id.group), cmp.Compare(x.id.topic, y.id.topic))
 	})
 	wanted := map[groupKey]bool{}
-	for _, t := range list[:min(maxGroups, len(list))] {
+	dead := slices.DeleteFunc(slices.Clone(list), func(t *total) bool { return t.Dead == 0 })
+	slices.SortStableFunc(dead, func(x, y *total) int { return cmp.Compare(y.LastDeadMS, x.LastDeadMS) })
+	for _, t := range slices.Concat(dead[:min(reserved, len(dead))], list) {
+		if len(wanted) >= maxGroups {
+			break
+		}
 		wanted[t.id] = true
 	}
 	s.name(ctx, wanted)

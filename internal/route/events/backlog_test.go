@@ -2,6 +2,7 @@ package events_test
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -72,5 +73,37 @@ func TestBacklogs(t *testing.T) {
 			t.Fatal(err)
 		}
 		progress(10, "5 pending map[/:0 t/busy:0]")
+	})
+}
+
+func TestBacklogsReservePlacesForNewestDeadLetters(t *testing.T) {
+	inWorld(t, 1, 11, func(t *testing.T, w *world) {
+		w.well()
+		m := w.at(1)
+		m.create(t, wire.CreateTopic{Name: "t", Partitions: 1})
+		w.well()
+		if err := failed(m.events.Publish(t.Context(), events.Batch{Topic: "t", Events: many("e")})); err != nil {
+			t.Fatal(err)
+		}
+		giveUp := func(b *timeline.SettleBatch, d *wire.Delivery) {
+			b.Failures = append(b.Failures,
+				timeline.Failure{Position: d.Event.Position, Kind: timeline.FailureGiveUp, Attempt: d.Attempt})
+		}
+		for _, name := range []string{"idle", "idle2", "dead-old", "dead-new"} {
+			sub, err := m.events.Subscribe(t.Context(), "t", name, earliest, anyone)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if strings.HasPrefix(name, "dead") {
+				<-time.After(time.Second)
+				settle(t, m, sub.Group().ID, take(t, sub, 20), giveUp, timeline.Dead)
+			}
+			sub.Close()
+		}
+		<-time.After(time.Second)
+		_, groups := events.NewSurveys(m.events).BacklogsWithDead(t.Context(), 2, 1)
+		if len(groups) != 3 || groups[0].Lag != 20 || groups[1].Group != "dead-new" || groups[2].Dead != 20 {
+			t.Errorf("the backlogs are %+v", groups)
+		}
 	})
 }

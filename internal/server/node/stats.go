@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -102,7 +103,7 @@ func (f *statsServer) encodedStats() []byte {
 	defer cancel()
 	x := &wire.Stats{}
 	x.Step, x.Series = f.node.admin.Series()
-	_, groups := f.surveys.Backlogs(ctx, maxStatsGroups)
+	_, groups := f.surveys.BacklogsWithDead(ctx, maxStatsGroups, diagnosis.MaxOverviewGroups)
 	for _, g := range groups {
 		x.Groups = append(x.Groups, wire.GroupLag{
 			Topic: g.Topic, Group: g.Group, Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS,
