@@ -224,6 +224,8 @@ func (s *DeliveryStatuses) deliver(r *Replica, now clock.Mono) {
 			"cannot report delivery statuses: range %d does not hold the requested partitions", r.id).OnRange(r.id))
 	case l.splitting():
 		r.hold(s)
+	case !l.resumeDeliveries(now):
+		s.Reject(r.notLeader())
 	default:
 		var m wire.DeliveryStatuses
 		if s.Request.Find != nil {

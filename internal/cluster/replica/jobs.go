@@ -28,6 +28,8 @@ func (j *Jobs) deliver(r *Replica, now clock.Mono) {
 			r.id).OnRange(r.id))
 	case l.splitting():
 		r.hold(j)
+	case !l.resumeDeliveries(now):
+		j.Reject(r.notLeader())
 	default:
 		nowMS, _ := l.oracleTime(now)
 		j.Done(l.events.Jobs(now, nowMS, r.opts.Engine, &j.Request))
