@@ -11,9 +11,10 @@ export const pageSize = 200;
 export function pager(container, onChange) {
   const starts = [];
   let next;
-  const navigate = update => () => { update(); onChange(); };
+  // The cursor of the next page is unknown until the new page has loaded, so Next does nothing until then.
+  const navigate = update => () => { update(); next = undefined; onChange(); };
   const button = (label, update) => { const b = el('button', { type: 'button' }, label); b.addEventListener('click', navigate(update)); return b; };
-  const back = button('Back', () => starts.pop()), forward = button('Next', () => starts.push(next));
+  const back = button('Back', () => starts.pop()), forward = button('Next', () => { if (next) starts.push(next); });
   render(container); // clear the container; the two buttons are created once and reused
   container.append(back, forward);
   return {
