@@ -30,6 +30,9 @@ type ReplayOptions struct {
 	// has already deleted the oldest of the requested events. The call happens before the first
 	// event is returned. Its argument is the due time of the last deleted event.
 	Gone func(time.Time)
+	// Running is an optional callback of [Groups.Replay]. It receives the number of events so far
+	// that were not replayed, because a member of the group is still processing them.
+	Running func(events uint64)
 }
 
 // notifyGone reports deleted events to the callback o.Gone, if goneMS is positive. It never calls
@@ -122,13 +125,18 @@ func (g *Groups) Replay(
 	if e := checkText(r); e != nil {
 		return e
 	}
+	running := uint64(0)
 	return g.c.resumeWithProgress(ctx, progress, func(s *server, report func(uint64)) *Error {
+		before := running
 		_, e := streamed(ctx, almanacv1.NewEventsClient(s.conn).Replay, r,
 			func(piece *almanacv1.EventsReplayResponse) bool {
 				o.notifyGone(piece.GetGoneMs())
 				r.Token = piece.GetToken()
 				if o.Token != nil {
 					*o.Token = bytes.Clone(r.Token)
+				}
+				if running = before + piece.GetRunning(); running > 0 && o.Running != nil {
+					o.Running(running)
 				}
 				report(piece.GetDone())
 				return len(r.Token) > 0

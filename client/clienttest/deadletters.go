@@ -96,11 +96,14 @@ func (x deadLettersServer) take(r *almanacv1.DeadLetterSelection, dry, redrive b
 		return uint64(len(letters)), err
 	}
 	g.letters = slices.DeleteFunc(g.letters, func(l *almanacv1.DeadLetter) bool { return slices.Contains(letters, l) })
+	done = uint64(len(letters))
 	for _, l := range letters {
 		if i, ok := g.t.search(l.GetEvent().GetPosition()); ok && redrive {
-			g.redeliver(g.t.events[i])
+			if g.redeliver(g.t.events[i]); g.t.events[i].cancelled {
+				done--
+			}
 		}
 	}
 	g.t.wake()
-	return uint64(len(letters)), nil
+	return done, nil
 }

@@ -168,10 +168,11 @@ func (s eventsServer) Replay(r *almanacv1.EventsReplayRequest, stream almanacv1.
 		return err
 	}
 	if r.GetGroup() != "" {
-		if err := s.replay(r, list); err != nil {
+		running, err := s.replay(r, list)
+		if err != nil {
 			return err
 		}
-		return stream.Send(&almanacv1.EventsReplayResponse{Done: uint64(len(list))})
+		return stream.Send(&almanacv1.EventsReplayResponse{Done: uint64(len(list)) - running, Running: running})
 	}
 	for i, e := range list {
 		if err := s.sendListed(e, i+1 == len(list), func(token []byte) error {
@@ -238,21 +239,25 @@ func (s *Server) follow(r *almanacv1.EventsReplayRequest, stream almanacv1.Event
 	}
 }
 
-// replay redelivers events to a group.
-func (s *Server) replay(r *almanacv1.EventsReplayRequest, list []*almanacv1.StoredEvent) error {
+// replay redelivers events to a group, except for the running ones, which it counts.
+func (s *Server) replay(r *almanacv1.EventsReplayRequest, list []*almanacv1.StoredEvent) (running uint64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g, err := s.group(r.GetTopic(), r.GetGroup())
 	if err != nil {
-		return err
+		return 0, err
 	}
 	for _, e := range list {
-		if i, ok := g.t.search(e.GetPosition()); ok {
+		switch i, ok := g.t.search(e.GetPosition()); {
+		case !ok:
+		case g.at(g.t.events[i]).holder != nil && g.at(g.t.events[i]).untilMS != 0:
+			running++
+		default:
 			g.redeliver(g.t.events[i])
 		}
 	}
 	g.t.wake()
-	return nil
+	return running, nil
 }
 
 func selects(f *almanacv1.EventFilter, e *almanacv1.StoredEvent) bool {

@@ -39,13 +39,18 @@ func jobsShell(t *testing.T, topicFlags ...string) (*shell, *client.Subscription
 			t.Fatal(err)
 		}
 	}
-	poll.Until(t, 30*time.Second, "a running job", func(context.Context) string {
+	s.awaitRunning()
+	return s, member
+}
+
+// awaitRunning waits until the job with the message ID "running" is listed as running.
+func (s *shell) awaitRunning() {
+	poll.Until(s.t, 30*time.Second, "a running job", func(context.Context) string {
 		if list := s.jobs("running"); !strings.Contains(list, "id=running") {
 			return "the running jobs are " + list
 		}
 		return ""
 	})
-	return s, member
 }
 
 func (s *shell) jobs(state string, args ...string) string {
@@ -68,7 +73,7 @@ func wantDelivery(t *testing.T, member *client.Subscription, id string, attempt 
 func TestEventListShowsJobsOfEachState(t *testing.T) {
 	t.Parallel()
 	s, _ := jobsShell(t)
-	const common = "topic partition position id key state attempt failures error payload "
+	const common = "topic partition position id key state attempt failures error cancelled payload "
 	for state, fields := range map[string]string{
 		"running": "since_ms deadline_ms member", "retrying": "next_attempt_ms", "dead": "number died_ms",
 	} {
@@ -134,6 +139,46 @@ func TestEventReplayEndsBackoff(t *testing.T) {
 	s, member := jobsShell(t)
 	s.ok("event", "replay", "t", "--group", "g", "--id-prefix", "retrying")
 	wantDelivery(t, member, "retrying", 2)
+}
+
+func TestEventReplayReportsRunningJobsSeparately(t *testing.T) {
+	t.Parallel()
+	s, _ := jobsShell(t)
+	r := s.run("event", "replay", "t", "--group", "g", "--id-prefix", "running")
+	if r.code != cli.ExitDone || r.out != "0 replayed\n" || !strings.Contains(r.err, "1 still running") {
+		t.Errorf("%+v", r)
+	}
+	s.want(s.ok("event", "replay", "t", "--group", "g", "-o", "json"),
+		`{"topic":"t","group":"g","running":1,"replayed":3}`+"\n")
+}
+
+func TestEventRetryDoesNotCountCancelledDeadLetter(t *testing.T) {
+	t.Parallel()
+	s, _ := jobsShell(t)
+	s.ok("event", "cancel", "t", "--id", "dead")
+	if list := s.jobs("dead"); !strings.Contains(list, " cancelled ") {
+		t.Errorf("the dead jobs are %q", list)
+	}
+	s.want(s.retry("--partition", "0").out, "0 retried\n")
+}
+
+func TestEventListKeepsCancelledJobThatBlocksItsKey(t *testing.T) {
+	t.Parallel()
+	s, ctx := newShell(t), poll.Context(t, time.Minute)
+	s.ok("topic", "create", "t", "--partitions", "1")
+	s.ok("group", "create", "t", "--group", "g", "--ordered", "--ack-deadline", "10m")
+	member, err := s.node().Client().Events.Subscribe(ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = member.Close(ctx) })
+	s.ok("event", "publish", "t", "x", "--id", "running", "--key", "k")
+	wantDelivery(t, member, "running", 1)
+	s.awaitRunning()
+	s.ok("event", "cancel", "t", "--id", "running", "--key", "k")
+	if list := s.jobs("running", "-o", "json"); !strings.Contains(list, `"cancelled":true`) {
+		t.Errorf("the running jobs are %q", list)
+	}
 }
 
 func TestEventListCompletesStates(t *testing.T) {

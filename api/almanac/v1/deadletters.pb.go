@@ -94,7 +94,7 @@ type DeadLetter struct {
 	Failures uint32 `protobuf:"varint,5,opt,name=failures,proto3" json:"failures,omitempty"`
 	// Why the event was dead-lettered.
 	Reason DeadReason `protobuf:"varint,6,opt,name=reason,proto3,enum=almanac.v1.DeadReason" json:"reason,omitempty"`
-	// The error text of the last failure; may be empty.
+	// The most recent error text; may be empty. A failure without a text keeps the earlier one.
 	Error string `protobuf:"bytes,7,opt,name=error,proto3" json:"error,omitempty"`
 	// When the event was dead-lettered, in milliseconds since 1970.
 	DiedMs        int64 `protobuf:"varint,8,opt,name=died_ms,json=diedMs,proto3" json:"died_ms,omitempty"`
@@ -551,7 +551,8 @@ func (x *DeadLettersRedriveRequest) GetDryRun() bool {
 // DeadLettersRedriveResponse reports the progress of a redrive.
 type DeadLettersRedriveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Number of events redriven so far.
+	// Number of events redriven so far. The dead letter of a cancelled event is deleted instead, and
+	// is not counted.
 	Done          uint64 `protobuf:"varint,1,opt,name=done,proto3" json:"done,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

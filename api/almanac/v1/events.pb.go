@@ -5582,7 +5582,11 @@ type EventsReplayResponse struct {
 	Done uint64 `protobuf:"varint,3,opt,name=done,proto3" json:"done,omitempty"`
 	// Nonzero if retention has already deleted some of the requested events. The value is then the
 	// due time of the last deleted event, in milliseconds since 1970.
-	GoneMs        int64 `protobuf:"varint,4,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
+	GoneMs int64 `protobuf:"varint,4,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
+	// The number of events so far that were not scheduled for redelivery, because they are running
+	// jobs of the group (see JOB_STATE_RUNNING). Replay them after the group has acked them. Until an
+	// upgrade from a release without this field is finalized, `done` counts these events instead.
+	Running       uint64 `protobuf:"varint,5,opt,name=running,proto3" json:"running,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5641,6 +5645,13 @@ func (x *EventsReplayResponse) GetDone() uint64 {
 func (x *EventsReplayResponse) GetGoneMs() int64 {
 	if x != nil {
 		return x.GoneMs
+	}
+	return 0
+}
+
+func (x *EventsReplayResponse) GetRunning() uint64 {
+	if x != nil {
+		return x.Running
 	}
 	return 0
 }
@@ -6069,12 +6080,13 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x06follow\x18\n" +
 	" \x01(\bR\x06followB\f\n" +
 	"\n" +
-	"_partition\"\x8a\x01\n" +
+	"_partition\"\xa4\x01\n" +
 	"\x14EventsReplayResponse\x12/\n" +
 	"\x06events\x18\x01 \x03(\v2\x17.almanac.v1.StoredEventR\x06events\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x12\n" +
 	"\x04done\x18\x03 \x01(\x04R\x04done\x12\x17\n" +
-	"\agone_ms\x18\x04 \x01(\x03R\x06goneMs*\xc8\x01\n" +
+	"\agone_ms\x18\x04 \x01(\x03R\x06goneMs\x12\x18\n" +
+	"\arunning\x18\x05 \x01(\x04R\arunning*\xc8\x01\n" +
 	"\x0ePublishOutcome\x12\x1f\n" +
 	"\x1bPUBLISH_OUTCOME_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19PUBLISH_OUTCOME_PUBLISHED\x10\x01\x12\x1d\n" +

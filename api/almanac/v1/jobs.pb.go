@@ -28,6 +28,7 @@ const (
 	// Not used.
 	JobState_JOB_STATE_UNSPECIFIED JobState = 0
 	// A member is processing the event. An event in a member's prefetch buffer is not running yet.
+	// In an ordered group, a cancelled event keeps running while it blocks its ordering key.
 	JobState_JOB_STATE_RUNNING JobState = 1
 	// The event waits for another attempt, after a failure, a snooze, a redrive or a replay.
 	JobState_JOB_STATE_RETRYING JobState = 2
@@ -81,7 +82,7 @@ func (JobState) EnumDescriptor() ([]byte, []int) {
 // Job is an event together with its attempts in one group. All times are milliseconds since 1970.
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The event, without its guard.
+	// The event, without its guard. Its state shows whether a running or dead job was cancelled.
 	Event *StoredEvent `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
 	// The job's state.
 	State JobState `protobuf:"varint,2,opt,name=state,proto3,enum=almanac.v1.JobState" json:"state,omitempty"`
@@ -90,7 +91,7 @@ type Job struct {
 	Attempt uint32 `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Number of times that the event was nacked or missed its ack deadline.
 	Failures uint32 `protobuf:"varint,4,opt,name=failures,proto3" json:"failures,omitempty"`
-	// The error text of the last failure; may be empty.
+	// The most recent error text; may be empty. A failure without a text keeps the earlier one.
 	Error string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	// For a running job: when the event was sent to the member.
 	SinceMs int64 `protobuf:"varint,6,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`

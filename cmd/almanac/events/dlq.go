@@ -252,6 +252,9 @@ func letterText(topic string, d *almanacv1.DeadLetter) string {
 	e := d.GetEvent()
 	text := fmt.Sprintf("%s/%d #%d died %s, %d attempts, %s", topic, d.GetPartition(), d.GetNumber(),
 		cli.ClockText(d.GetDiedMs(), time.Local), d.GetDeliveries(), reasonText(d.GetReason()))
+	if e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED {
+		text += ", cancelled"
+	}
 	if d.GetError() != "" {
 		text += ": " + cli.Printable([]byte(d.GetError()))
 	}

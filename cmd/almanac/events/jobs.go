@@ -94,6 +94,10 @@ func describeJob(topic, state string, j *almanacv1.Job, zone *time.Location) (r 
 		r.Num("number", int64(j.GetNumber())).Num("died_ms", j.GetDiedMs())
 		text += fmt.Sprintf(" number=%d died %s", j.GetNumber(), cli.ClockText(j.GetDiedMs(), zone))
 	}
+	cancelled := e.GetState() == almanacv1.EventState_EVENT_STATE_CANCELLED
+	if r.Flag("cancelled", cancelled); cancelled {
+		text += " cancelled"
+	}
 	if j.GetError() != "" {
 		text += fmt.Sprintf(" error=%q", j.GetError())
 	}
@@ -115,7 +119,7 @@ Select the jobs in one of three ways:
   - By message ID: pass --id. If the event has an ordering key, also pass --key.
   - By position: pass --partition and --at-position, as printed by "almanac event list --group".
   - By the filters of "almanac dlq redrive": --partition, --number and --older-than. They select
-    only dead letters.`,
+    only dead letters. The dead letter of a cancelled event is deleted, and is not counted.`,
 		Example: `almanac event retry reminders --group mail --id order-17/call
 almanac event retry reminders --group mail --older-than 1h --rate 100`,
 		Args: cli.CheckArgs,

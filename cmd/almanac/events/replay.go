@@ -77,7 +77,8 @@ replays an hour in one minute.
 
 With --group, the events are delivered to that consumer group instead of being printed. The
 group receives them as fast as it can process them, even if it has processed them before. Other
-groups are not affected.
+groups are not affected. An event that a member is still processing is not replayed; the command
+reports such events separately.
 
 If the replay is interrupted, it prints a resume token. To continue, run the same command again
 and pass the token with --token.`,
@@ -99,11 +100,7 @@ almanac event replay reminders --id-prefix order-17/ --group mail`,
 				if f.group == "" {
 					return replay(cmd, a, c, args[0], &f.o, zone)
 				}
-				err := a.RunWithCount("replayed", (&cli.Record{}).Str("topic", args[0]).Str("group", f.group),
-					func(progress func(uint64)) error {
-						return c.Groups.Replay(cmd.Context(), args[0], f.group, f.o, f.rate, progress)
-					})
-				return printResumeToken(a, err, &f.o)
+				return f.replayToGroup(cmd, a, c, args[0])
 			})
 		},
 	}
@@ -120,6 +117,24 @@ almanac event replay reminders --id-prefix order-17/ --group mail`,
 	flags.StringVar(&f.token, "token", "",
 		"resume token that an interrupted replay printed. Pass the same other flags as in that replay")
 	return cmd
+}
+
+// replayToGroup redelivers the events to f.group, and prints how many were replayed and left out.
+func (f *replayFlags) replayToGroup(cmd *cobra.Command, a *cli.App, c *client.Client, topic string) error {
+	record, running := (&cli.Record{}).Str("topic", topic).Str("group", f.group), uint64(0)
+	f.o.Running = func(events uint64) { running = events }
+	err := a.RunWithCount("replayed", record, func(progress func(uint64)) error {
+		err := c.Groups.Replay(cmd.Context(), topic, f.group, f.o, f.rate, progress)
+		if running > 0 {
+			record.Num("running", int64(running))
+		}
+		return err
+	})
+	if running > 0 && !a.JSON() {
+		fmt.Fprintf(a.Err, "%d still running, and not replayed; a job can be replayed after the group has acked it\n",
+			running)
+	}
+	return printResumeToken(a, err, &f.o)
 }
 
 // replay prints the replayed events. If o.Speed or o.Follow is set, it flushes the output after

@@ -59,10 +59,11 @@ func (p *jobPage) advance(pos base.Position) bool {
 	return !p.cut
 }
 
-// add completes a job with the event at p.After, and appends it unless that event was cancelled.
+// add completes a job with the event at p.After, and appends it. A cancelled event is listed only
+// while it is running, because it then still blocks its ordering key.
 func (p *jobPage) add(j wire.Job) error {
 	e, ok, err := timeline.RetriedEvent(p.reader, p.partition(), p.req.Group, p.After)
-	if p.bytesLeft -= e.Weight() + len(j.Error); ok && !e.Flags.Withdrawn() {
+	if p.bytesLeft -= e.Weight() + len(j.Error); ok && (p.req.Running || !e.Flags.Withdrawn()) {
 		j.Partition, j.Event = p.Next, e
 		p.List = append(p.List, j)
 	}
@@ -112,7 +113,7 @@ func (p *jobPage) addRunning(l *partitionDispatcher) error {
 			return err
 		}
 	}
-	p.cut = len(first) == wanted // some were cancelled, and more may follow
+	p.cut = len(first) == wanted // some events no longer exist, and more may follow
 	return nil
 }
 

@@ -103,7 +103,7 @@ type Groups interface {
 
 	Replay(
 		ctx context.Context, topic, name string, from events.Mark, r events.Replay, rate int,
-		progress func(done uint64, next events.Mark) error,
+		progress func(done, running uint64, next events.Mark) error,
 	) error
 	DeadLetters(
 		ctx context.Context, s *events.DeadLetterSelection, limit int,

@@ -37,8 +37,10 @@ func (s *eventsServer) replay(
 	}
 	if r.Group != "" {
 		return s.groups.Replay(ctx, r.Topic, r.Group, from, what, int(r.Rate),
-			func(done uint64, next events.Mark) error {
-				return send(&almanacv1.EventsReplayResponse{Done: done, Token: resumeToken(next), GoneMs: next.GoneMS})
+			func(done, running uint64, next events.Mark) error {
+				return send(&almanacv1.EventsReplayResponse{
+					Done: done, Running: running, Token: resumeToken(next), GoneMs: next.GoneMS,
+				})
 			})
 	}
 	return s.timeline.Replay(ctx, r.Topic, from, what, func(found []timeline.Listed, next events.Mark) error {

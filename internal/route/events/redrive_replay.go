@@ -26,7 +26,8 @@ type deadLetterProposer struct {
 	Groups
 	rate     int        // maximum events per second; 0 means no limit
 	began    clock.Mono // when the first batch started; 0 before that
-	done     uint64     // number of events processed so far
+	done     uint64     // number of events purged or queued for delivery so far
+	running  uint64     // number of events that a replay has left out, because they are running
 	progress func(done uint64) error
 }
 
@@ -37,6 +38,10 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 	now := o.store.Clock().Mono
 	if o.began == 0 {
 		o.began = now()
+	}
+	success := timeline.Done
+	if l.Redrive || len(l.Replay) > 0 {
+		success = timeline.Retrying // here, Done means that the event was cancelled
 	}
 	for pause, lastProgress := time.Duration(0), now(); l.Len() > 0; {
 		n := maxRedriveBatch
@@ -56,7 +61,7 @@ func (o *deadLetterProposer) propose(ctx context.Context, l timeline.DeadLetterO
 		}
 		l.Numbers, l.Replay = left(l.Numbers, res.Outcomes), left(l.Replay, res.Outcomes)
 		for _, outcome := range res.Outcomes {
-			if outcome == timeline.Done || outcome == timeline.Retrying {
+			if outcome == success {
 				o.done++
 			}
 		}

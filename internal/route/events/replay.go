@@ -9,7 +9,9 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -43,10 +45,12 @@ func (g *Gateway) Replay(
 // Replay redelivers the selected events to a consumer group, even if the group has already finished
 // with them. If `rate` is positive, it limits the events per second.
 //
-// The callback `progress` receives the number of events replayed so far, and a continuation token.
+// The callback `progress` receives the number of events replayed so far, the number that were left
+// out because a member is processing them, and a continuation token.
 // If Replay fails, it may already have replayed some events beyond the last token.
 func (g Groups) Replay(
-	ctx context.Context, topic, name string, from Mark, r Replay, rate int, progress func(done uint64, next Mark) error,
+	ctx context.Context, topic, name string, from Mark, r Replay, rate int,
+	progress func(done, running uint64, next Mark) error,
 ) error {
 	r.bare = true
 	o := deadLetterProposer{Groups: g, rate: rate, progress: func(uint64) error { return nil }}
@@ -64,7 +68,7 @@ func (g Groups) Replay(
 				if err := o.replay(ctx, next.Topic, group.ID, found[:rate]); err != nil {
 					return err
 				}
-				if err := progress(o.done, behind); err != nil {
+				if err := progress(o.done, o.running, behind); err != nil {
 					return err
 				}
 				found = found[rate:]
@@ -72,7 +76,7 @@ func (g Groups) Replay(
 			if err := o.replay(ctx, next.Topic, group.ID, found); err != nil {
 				return err
 			}
-			return progress(o.done, next)
+			return progress(o.done, o.running, next)
 		})
 	})
 }
@@ -88,13 +92,48 @@ func (o *deadLetterProposer) replay(
 		byPartition[p] = append(byPartition[p], events[i].Position)
 	}
 	for _, p := range slices.Sorted(maps.Keys(byPartition)) {
-		if err := o.propose(ctx, timeline.DeadLetterOp{
-			Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group, Replay: byPartition[p],
-		}); err != nil {
+		l := timeline.DeadLetterOp{Partition: base.PartitionID{Topic: topic, Partition: p}, Group: group}
+		var err error
+		if l.Replay, err = o.withoutRunning(ctx, l.Partition, group, byPartition[p]); err != nil {
+			return err
+		}
+		o.running += uint64(len(byPartition[p]) - len(l.Replay))
+		if err := o.propose(ctx, l); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// withoutRunning returns the positions that are not running jobs of a group. A replay cannot queue
+// a running job, because its ack would settle the replay too. The positions must be sorted, and
+// there must be at least one.
+func (g Groups) withoutRunning(
+	ctx context.Context, p base.PartitionID, group base.GroupID, positions []base.Position,
+) ([]base.Position, error) {
+	if g.store.Level() < command.JobsLevel {
+		return positions, nil
+	}
+	first, last := positions[0], positions[len(positions)-1]
+	req := &wire.JobsRequest{
+		Topic: p.Topic, Group: group, From: p.Partition, To: p.Partition + 1, Running: true,
+		After: base.Position{DueMS: max(first.DueMS-1, 0)}, Limit: timeline.MaxPageEvents,
+	}
+	if first.Seq > 0 {
+		req.After = base.Position{DueMS: first.DueMS, Seq: first.Seq - 1}
+	}
+	running := map[base.Position]bool{}
+	for req.From < req.To && req.After.Compare(last) < 0 {
+		page, err := g.router.Jobs(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		for i := range page.List {
+			running[page.List[i].Event.Position] = true
+		}
+		req.From, req.After = page.Next, page.After
+	}
+	return slices.DeleteFunc(slices.Clone(positions), func(pos base.Position) bool { return running[pos] }), nil
 }
 
 // pace throttles a replay. The delay between two events is the difference of their due times,

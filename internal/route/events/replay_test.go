@@ -138,7 +138,7 @@ func TestReplayIntoAGroup(t *testing.T) {
 
 		ended := make(chan error, 1)
 		replay := func(r events.Replay) (done uint64) {
-			ended <- groups.Replay(t.Context(), "t", "g", events.Mark{}, r, 0, func(so uint64, _ events.Mark) error {
+			ended <- groups.Replay(t.Context(), "t", "g", events.Mark{}, r, 0, func(so, _ uint64, _ events.Mark) error {
 				done = so
 				return nil
 			})

@@ -905,7 +905,8 @@ class EventsReplayResponse(Message):
     token: b.bytes
     done: b.int
     gone_ms: b.int
-    def __init__(self, *, events: Iterable[StoredEvent] | None = ..., token: b.bytes | None = ..., done: b.int | None = ..., gone_ms: b.int | None = ...) -> None: ...
+    running: b.int
+    def __init__(self, *, events: Iterable[StoredEvent] | None = ..., token: b.bytes | None = ..., done: b.int | None = ..., gone_ms: b.int | None = ..., running: b.int | None = ...) -> None: ...
 
 class Events:
     CreateTopic: _Method[CreateTopicRequest, CreateTopicResponse]

@@ -34,6 +34,8 @@ const selection = () => ({ topic, group, ...(error === null ? {} : { error }) })
 const letterOf = j => ({ topic, group, partition: j.event.partition ?? 0, number: j.number ?? 0 });
 const refOf = ({ event }) => ({ partition: event.partition ?? 0, handle: event.position });
 const idOf = ({ event: e, number }) => [e.partition, e.position.dueMs, e.position.sequence, number].join('/');
+const isCancelled = j => j.event.state === 'EVENT_STATE_CANCELLED';
+const actionsOf = j => tabs[tab].actions.filter(name => name === 'purge' || !isCancelled(j));
 const pages = pager($('#job-pages'), () => load());
 
 const load = poll(async () => {
@@ -93,10 +95,11 @@ function showList() {
   const colspan = $$('#list th').filter(th => th.checkVisibility()).length;
   render($('#list tbody'), ...[...listed].flatMap(([id, j]) => [
     el('tr', { class: 'pick', 'data-id': id, 'aria-current': id === opened?.id && 'true' },
-      el('td', {}, el('button', { class: 'plain mono', type: 'button', 'aria-expanded': String(id === opened?.id) }, el('bdi', {}, eventName(j.event)))),
+      el('td', {}, el('button', { class: 'plain mono', type: 'button', 'aria-expanded': String(id === opened?.id) }, el('bdi', {}, eventName(j.event))),
+        ...(isCancelled(j) ? [el('span', { class: 'late' }, ' cancelled')] : [])),
       el('td', { class: j.error ? 'mono' : 'quiet' }, el('bdi', {}, printable(j.error ?? '') || '–')),
       el('td', { class: 'n wide' }, int(j.attempt ?? 0)), el('td', { class: 'n wide' }, int(j.failures ?? 0)), ...columns.map(([, cell]) => el('td', { class: 'n wide' }, cell(j))),
-      el('td', { class: 'actions' }, ...tabs[tab].actions.map(name => el('button', { type: 'button', 'data-action': name, class: actions[name].danger && 'danger' }, actions[name].verb + '…')))),
+      el('td', { class: 'actions' }, ...actionsOf(j).map(name => el('button', { type: 'button', 'data-action': name, class: actions[name].danger && 'danger' }, actions[name].verb + '…')))),
     ...(id === opened?.id ? [el('tr', { id: 'job', 'data-id': 'details' }, el('td', { colspan }, opened.content.cloneNode(true)))] : []),
   ]));
 }
@@ -143,7 +146,7 @@ const refresh = () => { reloadCounts(); load(); };
 
 // changeLetter redrives or purges one dead letter.
 async function changeLetter(method, j) {
-  if (!totalDone(await callStream(method, { select: letterOf(j) }, null))) throw new Failure('the dead letter no longer exists');
+  if (!totalDone(await callStream(method, { select: letterOf(j) }, null))) throw new Failure('the dead letter no longer exists, or its event was cancelled');
 }
 
 // actions describes the buttons of a job. work makes the change, and returns a message about it.
@@ -155,7 +158,6 @@ const actions = {
   redrive: {
     verb: 'Retry', text: `${printable(group)} will receive the event again, as if it had never failed.`,
     async work(j) {
-      if (j.event.state === 'EVENT_STATE_CANCELLED') throw new Failure('the event was cancelled, so it can only be purged');
       await changeLetter('DeadLetters/Redrive', j);
       return `${printable(group)} will receive the event again.`;
     },

@@ -190,7 +190,9 @@ $('#again').addEventListener('click', () => {
     title: `Deliver ${name} again?`, text: 'The selected group will receive the event again, marked as replayed. Other groups are not affected.', verb: 'Deliver again', fields: { Group: groups },
     async work({ Group: group }) {
       const only = { partition, position, count: 1, filter: { fromMs: due, toMs: due + 1, idPrefix: messageId } };
-      if (!+(await callStream('Events/Replay', { topic, group, ...only })).at(-1)?.done) throw new Failure('the event no longer exists', 'it was cancelled or deleted by retention');
+      const { done, running } = (await callStream('Events/Replay', { topic, group, ...only })).at(-1) ?? {};
+      if (+running) throw new Failure(`a member of ${printable(group)} is still processing the event`, 'try again after the group has acked it');
+      if (!+done) throw new Failure('the event no longer exists', 'it was cancelled or deleted by retention');
       refresh();
       return `${printable(group)} will receive the event again.`;
     },

@@ -64,7 +64,7 @@ export type DeadLetter = Message<"almanac.v1.DeadLetter"> & {
   reason: DeadReason;
 
   /**
-   * The error text of the last failure; may be empty.
+   * The most recent error text; may be empty. A failure without a text keeps the earlier one.
    *
    * @generated from field: string error = 7;
    */
@@ -284,7 +284,8 @@ export const DeadLettersRedriveRequestSchema: GenMessage<DeadLettersRedriveReque
  */
 export type DeadLettersRedriveResponse = Message<"almanac.v1.DeadLettersRedriveResponse"> & {
   /**
-   * Number of events redriven so far.
+   * Number of events redriven so far. The dead letter of a cancelled event is deleted instead, and
+   * is not counted.
    *
    * @generated from field: uint64 done = 1;
    */

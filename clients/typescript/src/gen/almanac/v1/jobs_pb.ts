@@ -21,7 +21,7 @@ export const file_almanac_v1_jobs: GenFile = /*@__PURE__*/
  */
 export type Job = Message<"almanac.v1.Job"> & {
   /**
-   * The event, without its guard.
+   * The event, without its guard. Its state shows whether a running or dead job was cancelled.
    *
    * @generated from field: almanac.v1.StoredEvent event = 1;
    */
@@ -50,7 +50,7 @@ export type Job = Message<"almanac.v1.Job"> & {
   failures: number;
 
   /**
-   * The error text of the last failure; may be empty.
+   * The most recent error text; may be empty. A failure without a text keeps the earlier one.
    *
    * @generated from field: string error = 5;
    */
@@ -264,6 +264,7 @@ export enum JobState {
 
   /**
    * A member is processing the event. An event in a member's prefetch buffer is not running yet.
+   * In an ordered group, a cancelled event keeps running while it blocks its ordering key.
    *
    * @generated from enum value: JOB_STATE_RUNNING = 1;
    */
