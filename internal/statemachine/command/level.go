@@ -139,6 +139,10 @@ const PublishOutcomesLevel = 5
 // ProtobufLevel is the feature level from which nodes encode control messages in protobuf.
 const ProtobufLevel = 5
 
+// FlowLevel is the feature level that introduced the flow limits of consumer groups, and
+// timeline.Policy.RetryLimitSet.
+const FlowLevel = 5
+
 // RepairLevel is the feature level from which nodes verify their files and repair single replicas.
 const RepairLevel = 5
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -46,6 +47,13 @@ type Policy struct {
 	Paused        bool   // no events are delivered while this is set
 
 	DeadRetentionMS int64 // how long dead letters are kept; 0 keeps them until they are purged
+
+	// The remaining fields need feature level 5. A limit of 0 is off.
+	KeyInFlight uint32  // maximum number of events in flight with the same ordering key
+	MaxInFlight uint32  // maximum number of events in flight in all partitions together
+	RateEvents  float64 // maximum number of deliveries per second in all partitions together
+	// RetryLimitSet distinguishes a RetryLimit that a user has set from the same value as a default.
+	RetryLimitSet bool
 }
 
 // These constants define the valid values for the fields of a Policy.
@@ -85,7 +93,7 @@ func (p Policy) Check() error {
 			return fault.New(fault.Invalid, "%s is %d, but must be between %d and %d", f.name, f.value, f.low, f.up)
 		}
 	}
-	return nil
+	return p.checkFlow()
 }
 
 // limits returns the numeric fields of the policy, each with its name for error messages and its
@@ -100,6 +108,8 @@ func (p *Policy) limits() []limit {
 		{"the window", int64(p.Window), 1, maxWindow},
 		{"the retry limit", int64(p.RetryLimit), 1, maxWindow},
 		{"the retention of dead letters in ms", p.DeadRetentionMS, 0, maxDeadRetention},
+		{"the limit of events in flight per key", int64(p.KeyInFlight), 0, maxInFlightLimit},
+		{"the limit of events in flight", int64(p.MaxInFlight), 0, maxInFlightLimit},
 	}
 }
 
@@ -115,6 +125,11 @@ func (p Policy) CheckMatches(has *Policy) error {
 		return fault.New(fault.Invalid, "the existing group has the mode %v, but the request specifies %v",
 			has.Mode, p.Mode).
 			WithRemedy("omit the mode, or change the group with `almanac group alter`")
+	}
+	if p.RateEvents != 0 && p.RateEvents != has.RateEvents {
+		return fault.New(fault.Invalid, "the rate of the existing group is %s, but the request specifies %s",
+			rateText(has.RateEvents), rateText(p.RateEvents)).
+			WithRemedy("omit the rate, or change the group with `almanac group alter`")
 	}
 	theirs := has.limits()
 	for i, f := range p.limits() {
@@ -144,28 +159,49 @@ func (p *Policy) backoff(pos base.Position, n uint32) int64 {
 	return max(1, pause*(800+int64(h%401))/1000)
 }
 
+// These are the flags of an encoded policy. Before feature level 5, this byte was a boolean.
+const (
+	policyPaused = 1 << iota
+	policyRetryLimitSet
+	policyLimitsFlow // the three flow limits follow the other fields
+)
+
 // AppendPolicy appends a policy. Stored records and network messages both use this encoding.
 func AppendPolicy(b []byte, p *Policy) []byte {
 	b = binary.AppendVarint(append(binary.AppendUvarint(b, p.Version), byte(p.Mode)), p.AckDeadlineMS)
 	b = codec.AppendNumbers(b, uint64(p.MaxAttempts), uint64(p.MaxDeliveries))
 	b = binary.AppendVarint(binary.AppendVarint(b, p.BackoffMS), p.BackoffMaxMS)
-	b = codec.AppendBool(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), p.Paused)
-	return binary.AppendVarint(b, p.DeadRetentionMS)
+	b = append(codec.AppendNumbers(b, uint64(p.Window), uint64(p.RetryLimit)), codec.Flag(policyPaused, p.Paused)|
+		codec.Flag(policyRetryLimitSet, p.RetryLimitSet)|codec.Flag(policyLimitsFlow, p.LimitsFlow()))
+	if b = binary.AppendVarint(b, p.DeadRetentionMS); !p.LimitsFlow() {
+		return b
+	}
+	return codec.AppendNumbers(b, uint64(p.KeyInFlight), uint64(p.MaxInFlight), math.Float64bits(p.RateEvents))
 }
 
 // ReadPolicy decodes a policy that AppendPolicy has encoded.
 func ReadPolicy(r *codec.Reader) Policy {
-	return Policy{
-		Version:         r.Uvarint(),
-		Mode:            Mode(r.Byte()),
-		AckDeadlineMS:   r.Varint(),
-		MaxAttempts:     r.Uint32(),
-		MaxDeliveries:   r.Uint32(),
-		BackoffMS:       r.Varint(),
-		BackoffMaxMS:    r.Varint(),
-		Window:          r.Uint32(),
-		RetryLimit:      r.Uint32(),
-		Paused:          r.Bool(),
-		DeadRetentionMS: r.Varint(),
+	p := Policy{
+		Version:       r.Uvarint(),
+		Mode:          Mode(r.Byte()),
+		AckDeadlineMS: r.Varint(),
+		MaxAttempts:   r.Uint32(),
+		MaxDeliveries: r.Uint32(),
+		BackoffMS:     r.Varint(),
+		BackoffMaxMS:  r.Varint(),
+		Window:        r.Uint32(),
+		RetryLimit:    r.Uint32(),
 	}
+	flags := r.Byte()
+	if flags > policyPaused|policyRetryLimitSet|policyLimitsFlow {
+		r.Fail("a group's policy has the unknown flags %#x", flags)
+	}
+	p.Paused, p.RetryLimitSet, p.DeadRetentionMS = flags&policyPaused != 0, flags&policyRetryLimitSet != 0, r.Varint()
+	if flags&policyLimitsFlow != 0 {
+		p.KeyInFlight, p.MaxInFlight, p.RateEvents = r.Uint32(), r.Uint32(), math.Float64frombits(r.Uvarint())
+		if !p.LimitsFlow() || math.IsNaN(p.RateEvents) {
+			r.Fail("a group's policy has invalid flow limits")
+		}
+	}
+	return p
 }
