@@ -191,10 +191,17 @@ func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 		{"backoff_max_ms", p.GetBackoffMaxMs(), p.GetBackoffMs(), 365 * day},
 		{"window", int64(p.GetWindow()), 1, 1e6}, {"retry_limit", int64(p.GetRetryLimit()), 1, 1e6},
 		{"dead_retention_ms", p.GetDeadRetentionMs(), 0, 100 * 365 * day},
+		{"key_in_flight", int64(p.GetKeyInFlight()), 0, 1e6}, {"max_in_flight", int64(p.GetMaxInFlight()), 0, 1e6},
 	} {
 		if f.value < f.low || f.value > f.up {
 			return nil, invalid(fmt.Sprintf("%s is %d, but must be between %d and %d", f.name, f.value, f.low, f.up))
 		}
+	}
+	if r := p.GetRateEvents(); r != 0 && !(r >= 1000.0/day && r <= 1e9) {
+		return nil, invalid(fmt.Sprintf("rate_events is %v, but must be between 1 per day and 1e9 per second", r))
+	}
+	if p.GetMode() == almanacv1.GroupMode_GROUP_MODE_ORDERED && p.GetKeyInFlight() > 1 {
+		return nil, invalid("key_in_flight must not be above 1 for an ordered group")
 	}
 	return p, nil
 }

@@ -2536,7 +2536,12 @@ type SubscribeCredit struct {
 	//
 	// Send this total in every SubscribeCredit message. While the total keeps growing, also send it
 	// once a second.
-	Taken         uint64 `protobuf:"varint,2,opt,name=taken,proto3" json:"taken,omitempty"`
+	Taken uint64 `protobuf:"varint,2,opt,name=taken,proto3" json:"taken,omitempty"`
+	// If this field is set, the server sends no further deliveries once it has sent this many on the
+	// stream, whatever the credits. Unlike credits, the number may fall. While the group is limited
+	// (Deliveries.limited), a client should set it in every SubscribeCredit message, to the number
+	// of deliveries that its application has taken or is about to take.
+	Wanted        *uint64 `protobuf:"varint,3,opt,name=wanted,proto3,oneof" json:"wanted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2581,6 +2586,13 @@ func (x *SubscribeCredit) GetCredits() uint32 {
 func (x *SubscribeCredit) GetTaken() uint64 {
 	if x != nil {
 		return x.Taken
+	}
+	return 0
+}
+
+func (x *SubscribeCredit) GetWanted() uint64 {
+	if x != nil && x.Wanted != nil {
+		return *x.Wanted
 	}
 	return 0
 }
@@ -3216,7 +3228,9 @@ type SubscribeOpened struct {
 	GroupId uint64 `protobuf:"varint,3,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	// The cluster supports snoozing, SubscribeOpen.held and responses to SubscribeExtend. That is the
 	// case unless it has an upgrade to finalize.
-	KeepsEvents   bool `protobuf:"varint,4,opt,name=keeps_events,json=keepsEvents,proto3" json:"keeps_events,omitempty"`
+	KeepsEvents bool `protobuf:"varint,4,opt,name=keeps_events,json=keepsEvents,proto3" json:"keeps_events,omitempty"`
+	// See Deliveries.limited.
+	Limited       bool `protobuf:"varint,5,opt,name=limited,proto3" json:"limited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3279,11 +3293,21 @@ func (x *SubscribeOpened) GetKeepsEvents() bool {
 	return false
 }
 
+func (x *SubscribeOpened) GetLimited() bool {
+	if x != nil {
+		return x.Limited
+	}
+	return false
+}
+
 // Deliveries is a batch of events that the server sends to a subscriber.
 type Deliveries struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The events. Events of the same partition are listed in delivery order.
-	Events        []*Delivery `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*Delivery `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	// The group has a limit on its rate or on its events in flight. A client should then not
+	// prefetch events that another member could process; see SubscribeCredit.wanted.
+	Limited       bool `protobuf:"varint,2,opt,name=limited,proto3" json:"limited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3323,6 +3347,13 @@ func (x *Deliveries) GetEvents() []*Delivery {
 		return x.Events
 	}
 	return nil
+}
+
+func (x *Deliveries) GetLimited() bool {
+	if x != nil {
+		return x.Limited
+	}
+	return false
 }
 
 // Delivery is one event that is being delivered to a member of a consumer group.
@@ -5842,10 +5873,12 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
-	"\aattempt\x18\x04 \x01(\rR\aattempt\"A\n" +
+	"\aattempt\x18\x04 \x01(\rR\aattempt\"q\n" +
 	"\x0fSubscribeCredit\x12\x18\n" +
 	"\acredits\x18\x01 \x01(\rR\acredits\x12\x14\n" +
-	"\x05taken\x18\x02 \x01(\x04R\x05taken\"4\n" +
+	"\x05taken\x18\x02 \x01(\x04R\x05taken\x12#\n" +
+	"\x06wanted\x18\x03 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x06wanted\x88\x01\x01B\t\n" +
+	"\a_wanted\"4\n" +
 	"\rSubscribeAcks\x12#\n" +
 	"\x04acks\x18\x01 \x03(\v2\x0f.almanac.v1.AckR\x04acks\"\xd5\x01\n" +
 	"\x03Ack\x12\x15\n" +
@@ -5894,17 +5927,19 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x06notice\x18\x04 \x01(\v2\x11.almanac.v1.ErrorH\x00R\x06notice\x12/\n" +
 	"\x04pong\x18\x05 \x01(\v2\x19.almanac.v1.SubscribePingH\x00R\x04pongB\n" +
 	"\n" +
-	"\bresponse\"\x95\x01\n" +
+	"\bresponse\"\xaf\x01\n" +
 	"\x0fSubscribeOpened\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
 	"partitions\x12$\n" +
 	"\x0eack_timeout_ms\x18\x02 \x01(\rR\fackTimeoutMs\x12\x19\n" +
 	"\bgroup_id\x18\x03 \x01(\x04R\agroupId\x12!\n" +
-	"\fkeeps_events\x18\x04 \x01(\bR\vkeepsEvents\":\n" +
+	"\fkeeps_events\x18\x04 \x01(\bR\vkeepsEvents\x12\x18\n" +
+	"\alimited\x18\x05 \x01(\bR\alimited\"T\n" +
 	"\n" +
 	"Deliveries\x12,\n" +
-	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\"\x87\x03\n" +
+	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\x12\x18\n" +
+	"\alimited\x18\x02 \x01(\bR\alimited\"\x87\x03\n" +
 	"\bDelivery\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12\x1d\n" +
@@ -6407,6 +6442,7 @@ func file_almanac_v1_events_proto_init() {
 		(*SubscribeRequest_Extend)(nil),
 		(*SubscribeRequest_Ping)(nil),
 	}
+	file_almanac_v1_events_proto_msgTypes[21].OneofWrappers = []any{}
 	file_almanac_v1_events_proto_msgTypes[28].OneofWrappers = []any{
 		(*SubscribeResponse_Opened)(nil),
 		(*SubscribeResponse_Deliveries)(nil),

@@ -40,6 +40,13 @@ const (
 	GroupState_GROUP_STATE_NO_MEMBERS GroupState = 5
 	// The node that delivers the events has reached its memory limit for tracking unacked events.
 	GroupState_GROUP_STATE_MEMORY GroupState = 6
+	// Events are waiting because of GroupPolicy.rate_events. This state and the next two are not
+	// problems: the group is making progress.
+	GroupState_GROUP_STATE_RATE_LIMITED GroupState = 7
+	// Events are waiting because of GroupPolicy.max_in_flight.
+	GroupState_GROUP_STATE_IN_FLIGHT_LIMITED GroupState = 8
+	// Events are waiting because of GroupPolicy.key_in_flight.
+	GroupState_GROUP_STATE_KEY_LIMITED GroupState = 9
 )
 
 // Enum value maps for GroupState.
@@ -52,15 +59,21 @@ var (
 		4: "GROUP_STATE_RETRY_FULL",
 		5: "GROUP_STATE_NO_MEMBERS",
 		6: "GROUP_STATE_MEMORY",
+		7: "GROUP_STATE_RATE_LIMITED",
+		8: "GROUP_STATE_IN_FLIGHT_LIMITED",
+		9: "GROUP_STATE_KEY_LIMITED",
 	}
 	GroupState_value = map[string]int32{
-		"GROUP_STATE_UNSPECIFIED": 0,
-		"GROUP_STATE_RUNNING":     1,
-		"GROUP_STATE_PAUSED":      2,
-		"GROUP_STATE_WINDOW_FULL": 3,
-		"GROUP_STATE_RETRY_FULL":  4,
-		"GROUP_STATE_NO_MEMBERS":  5,
-		"GROUP_STATE_MEMORY":      6,
+		"GROUP_STATE_UNSPECIFIED":       0,
+		"GROUP_STATE_RUNNING":           1,
+		"GROUP_STATE_PAUSED":            2,
+		"GROUP_STATE_WINDOW_FULL":       3,
+		"GROUP_STATE_RETRY_FULL":        4,
+		"GROUP_STATE_NO_MEMBERS":        5,
+		"GROUP_STATE_MEMORY":            6,
+		"GROUP_STATE_RATE_LIMITED":      7,
+		"GROUP_STATE_IN_FLIGHT_LIMITED": 8,
+		"GROUP_STATE_KEY_LIMITED":       9,
 	}
 )
 
@@ -1552,7 +1565,7 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x13GroupsDeleteRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"\x16\n" +
-	"\x14GroupsDeleteResponse*\xc7\x01\n" +
+	"\x14GroupsDeleteResponse*\xa5\x02\n" +
 	"\n" +
 	"GroupState\x12\x1b\n" +
 	"\x17GROUP_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -1561,7 +1574,10 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x17GROUP_STATE_WINDOW_FULL\x10\x03\x12\x1a\n" +
 	"\x16GROUP_STATE_RETRY_FULL\x10\x04\x12\x1a\n" +
 	"\x16GROUP_STATE_NO_MEMBERS\x10\x05\x12\x16\n" +
-	"\x12GROUP_STATE_MEMORY\x10\x062\xa3\x04\n" +
+	"\x12GROUP_STATE_MEMORY\x10\x06\x12\x1c\n" +
+	"\x18GROUP_STATE_RATE_LIMITED\x10\a\x12!\n" +
+	"\x1dGROUP_STATE_IN_FLIGHT_LIMITED\x10\b\x12\x1b\n" +
+	"\x17GROUP_STATE_KEY_LIMITED\x10\t2\xa3\x04\n" +
 	"\x06Groups\x12K\n" +
 	"\x06Create\x12\x1f.almanac.v1.GroupsCreateRequest\x1a .almanac.v1.GroupsCreateResponse\x12H\n" +
 	"\x05Alter\x12\x1e.almanac.v1.GroupsAlterRequest\x1a\x1f.almanac.v1.GroupsAlterResponse\x12E\n" +

@@ -110,8 +110,17 @@ type GroupPolicy struct {
 	Paused *bool `protobuf:"varint,9,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
 	// How long dead letters are kept, in milliseconds; 0, the default, means until they are purged.
 	DeadRetentionMs *int64 `protobuf:"varint,10,opt,name=dead_retention_ms,json=deadRetentionMs,proto3,oneof" json:"dead_retention_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Maximum number of events with the same ordering key that may be in flight. The keys of a
+	// partition then take turns. An ordered group allows at most 1. The value 0 turns this limit and
+	// the next two off, which is the default. A response omits a limit that is off.
+	KeyInFlight *uint32 `protobuf:"varint,11,opt,name=key_in_flight,json=keyInFlight,proto3,oneof" json:"key_in_flight,omitempty"`
+	// Maximum number of events that may be in flight, over all partitions and members.
+	MaxInFlight *uint32 `protobuf:"varint,12,opt,name=max_in_flight,json=maxInFlight,proto3,oneof" json:"max_in_flight,omitempty"`
+	// Maximum number of deliveries per second, over all partitions and members. Retries count. The
+	// lowest rate is one per day.
+	RateEvents    *float64 `protobuf:"fixed64,13,opt,name=rate_events,json=rateEvents,proto3,oneof" json:"rate_events,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GroupPolicy) Reset() {
@@ -214,12 +223,33 @@ func (x *GroupPolicy) GetDeadRetentionMs() int64 {
 	return 0
 }
 
+func (x *GroupPolicy) GetKeyInFlight() uint32 {
+	if x != nil && x.KeyInFlight != nil {
+		return *x.KeyInFlight
+	}
+	return 0
+}
+
+func (x *GroupPolicy) GetMaxInFlight() uint32 {
+	if x != nil && x.MaxInFlight != nil {
+		return *x.MaxInFlight
+	}
+	return 0
+}
+
+func (x *GroupPolicy) GetRateEvents() float64 {
+	if x != nil && x.RateEvents != nil {
+		return *x.RateEvents
+	}
+	return 0
+}
+
 var File_almanac_v1_policy_proto protoreflect.FileDescriptor
 
 const file_almanac_v1_policy_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/policy.proto\x12\n" +
-	"almanac.v1\"\xaf\x04\n" +
+	"almanac.v1\x1a\x16almanac/v1/level.proto\"\xf3\x05\n" +
 	"\vGroupPolicy\x12)\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x15.almanac.v1.GroupModeR\x04mode\x12+\n" +
 	"\x0fack_deadline_ms\x18\x02 \x01(\x03H\x00R\rackDeadlineMs\x88\x01\x01\x12&\n" +
@@ -233,7 +263,12 @@ const file_almanac_v1_policy_proto_rawDesc = "" +
 	"retryLimit\x88\x01\x01\x12\x1b\n" +
 	"\x06paused\x18\t \x01(\bH\aR\x06paused\x88\x01\x01\x12/\n" +
 	"\x11dead_retention_ms\x18\n" +
-	" \x01(\x03H\bR\x0fdeadRetentionMs\x88\x01\x01B\x12\n" +
+	" \x01(\x03H\bR\x0fdeadRetentionMs\x88\x01\x01\x12/\n" +
+	"\rkey_in_flight\x18\v \x01(\rB\x06\xc0\xb6\xa8\x9a\x02\x05H\tR\vkeyInFlight\x88\x01\x01\x12/\n" +
+	"\rmax_in_flight\x18\f \x01(\rB\x06\xc0\xb6\xa8\x9a\x02\x05H\n" +
+	"R\vmaxInFlight\x88\x01\x01\x12,\n" +
+	"\vrate_events\x18\r \x01(\x01B\x06\xc0\xb6\xa8\x9a\x02\x05H\vR\n" +
+	"rateEvents\x88\x01\x01B\x12\n" +
 	"\x10_ack_deadline_msB\x0f\n" +
 	"\r_max_attemptsB\x11\n" +
 	"\x0f_max_deliveriesB\r\n" +
@@ -242,7 +277,10 @@ const file_almanac_v1_policy_proto_rawDesc = "" +
 	"\a_windowB\x0e\n" +
 	"\f_retry_limitB\t\n" +
 	"\a_pausedB\x14\n" +
-	"\x12_dead_retention_ms*V\n" +
+	"\x12_dead_retention_msB\x10\n" +
+	"\x0e_key_in_flightB\x10\n" +
+	"\x0e_max_in_flightB\x0e\n" +
+	"\f_rate_events*V\n" +
 	"\tGroupMode\x12\x1a\n" +
 	"\x16GROUP_MODE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11GROUP_MODE_SHARED\x10\x01\x12\x16\n" +
@@ -280,6 +318,7 @@ func file_almanac_v1_policy_proto_init() {
 	if File_almanac_v1_policy_proto != nil {
 		return
 	}
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_policy_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

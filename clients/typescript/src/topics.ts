@@ -29,6 +29,12 @@ export type GroupOptions = Optional<{
    */
   backoff: Duration;
   maxBackoff: Duration;
+  /** The number of jobs that all workers together may hold. By default, there is no limit. */
+  maxInFlight: number;
+  /** The number of jobs per second that all workers together are sent; `30 / 60` is 30 a minute. */
+  rateEvents: number;
+  /** The number of jobs with the same ordering key that may run at a time. */
+  keyInFlight: number;
   /** The group's first event. The default is "earliest". */
   start: "earliest" | "latest" | Date;
 }>;
@@ -58,6 +64,14 @@ export function encodeGroup(
       maxDeliveries: options.maxDeliveries,
       backoffMs: durationField(options.backoff),
       backoffMaxMs: durationField(options.maxBackoff),
+      maxInFlight: countField("maxInFlight", options.maxInFlight),
+      rateEvents: options.rateEvents,
+      keyInFlight: countField("keyInFlight", options.keyInFlight),
     },
   };
+}
+
+function countField(name: string, count: number | undefined): number | undefined {
+  if (count === undefined || count === count >>> 0) return count;
+  throw invalid(`${name} is ${count}`, "use a whole number such as 20, or 0 for no limit");
 }

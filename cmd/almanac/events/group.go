@@ -56,6 +56,8 @@ type policyFlags struct {
 	attempts, deliveries                   uint32
 	window, retryLimit                     uint32
 	ordered, shared                        bool
+	keyInFlight, maxInFlight               countFlag
+	rate                                   rateFlag
 }
 
 func (f *policyFlags) add(flags *pflag.FlagSet) {
@@ -84,6 +86,13 @@ func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 		"maximum number of events per partition that may be waiting for a retry")
 	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
 		"how long to keep events in the dead-letter queue; 0 means until you purge them")
+	flags.Var(&f.maxInFlight, "max-in-flight",
+		"maximum number of events that the whole group holds at a time; 0 means no limit")
+	flags.Var(&f.rate, "rate-events",
+		"maximum rate of deliveries to the whole group, including retries: 100 per second, or 30/m, 10/h or 1/d; "+
+			"0 means no limit")
+	flags.Var(&f.keyInFlight, "key-in-flight",
+		"maximum number of events with the same ordering key that are in flight; 0 means no limit")
 }
 
 // mode returns the delivery mode that --ordered or --shared selects.
@@ -113,6 +122,9 @@ func (f *policyFlags) policy(cmd *cobra.Command) (*almanacv1.GroupPolicy, error)
 		Window:          cli.Given(cmd, "window", &f.window),
 		RetryLimit:      cli.Given(cmd, "retry-limit", &f.retryLimit),
 		DeadRetentionMs: ms("dead-retention", f.letters),
+		KeyInFlight:     cli.Given(cmd, "key-in-flight", (*uint32)(&f.keyInFlight)),
+		MaxInFlight:     cli.Given(cmd, "max-in-flight", (*uint32)(&f.maxInFlight)),
+		RateEvents:      cli.Given(cmd, "rate-events", (*float64)(&f.rate)),
 	}
 	if proto.Equal(p, &almanacv1.GroupPolicy{}) {
 		return nil, nil
@@ -244,8 +256,9 @@ retried and moved to the dead-letter queue. The command changes only the setting
 as flags.
 
 ` + pushHelp,
-		Example: "almanac group alter reminders --group mail --retry-backoff 10s",
-		Args:    cli.CheckArgs,
+		Example: `almanac group alter reminders --group mail --retry-backoff 10s
+almanac group alter reminders --group mail --rate-events 100 --max-in-flight 20`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			p, err := f.policy(cmd)
 			if err != nil {
@@ -342,6 +355,7 @@ func groupRecord(topic string, g *almanacv1.Group) *cli.Record {
 	if p.GetDeadRetentionMs() > 0 {
 		r.Shown(span(p.GetDeadRetentionMs()))
 	}
+	addFlowLimits(r, p)
 	target := cli.Printable([]byte(cmp.Or(g.GetPushUrl(), "-")))
 	if g.GetPushSigned() {
 		target += " (signed)"
@@ -362,6 +376,8 @@ func newGroupDescribeCommand(a *cli.App) *cobra.Command {
   RETRYING   number of events that failed and are waiting for a retry
   DEAD       number of events in the dead-letter queue
   DROPPED    number of events that retention deleted before the group finished them
+  STATE      running, or the reason why events wait, such as rate_limited
+  LIMITS     only for a group with flow limits: those limits
   PUSH       only for a group that pushes its events: whether the target is unavailable
 
 An event is finished when it is acked or moved to the dead-letter queue. The cursor advances
@@ -378,6 +394,9 @@ are tracked separately.`,
 				records := make([]*cli.Record, len(d.GetPartitions()))
 				for i, p := range d.GetPartitions() {
 					records[i] = progressRecord(args[0], name, p)
+					if policy := d.GetGroup().GetPolicy(); flowLimitsText(policy) != "" {
+						addFlowLimits(records[i], policy)
+					}
 					if d.GetGroup().GetPushUrl() != "" {
 						addPushState(records[i], d)
 					}

@@ -97,7 +97,7 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 	}
 	for i := range o.Groups {
 		record := catalogue.GroupTable.Encode(&o.Groups[i])
-		if o.Groups[i].Push.Prefixes != "" {
+		if o.NeedsLevel5(&o.Groups[i]) {
 			record = append([]byte{catalogue.Extended}, record...)
 		}
 		m.Groups = append(m.Groups, record)

@@ -178,6 +178,12 @@ func GroupState(p *events.Progress) almanacv1.GroupState {
 		return almanacv1.GroupState_GROUP_STATE_RETRY_FULL
 	case wire.MemoryFull:
 		return almanacv1.GroupState_GROUP_STATE_MEMORY
+	case wire.RateLimited:
+		return almanacv1.GroupState_GROUP_STATE_RATE_LIMITED
+	case wire.InFlightLimited:
+		return almanacv1.GroupState_GROUP_STATE_IN_FLIGHT_LIMITED
+	case wire.KeyLimited:
+		return almanacv1.GroupState_GROUP_STATE_KEY_LIMITED
 	}
 	return almanacv1.GroupState_GROUP_STATE_RUNNING
 }

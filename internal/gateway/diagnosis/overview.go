@@ -321,7 +321,8 @@ var stallReasons = map[almanacv1.GroupState]string{
 func worse(a, b almanacv1.GroupState) almanacv1.GroupState {
 	order := []almanacv1.GroupState{
 		almanacv1.GroupState_GROUP_STATE_UNSPECIFIED, almanacv1.GroupState_GROUP_STATE_RUNNING,
-		almanacv1.GroupState_GROUP_STATE_NO_MEMBERS,
+		almanacv1.GroupState_GROUP_STATE_KEY_LIMITED, almanacv1.GroupState_GROUP_STATE_IN_FLIGHT_LIMITED,
+		almanacv1.GroupState_GROUP_STATE_RATE_LIMITED, almanacv1.GroupState_GROUP_STATE_NO_MEMBERS,
 		almanacv1.GroupState_GROUP_STATE_MEMORY, almanacv1.GroupState_GROUP_STATE_WINDOW_FULL,
 		almanacv1.GroupState_GROUP_STATE_RETRY_FULL,
 		almanacv1.GroupState_GROUP_STATE_PAUSED,

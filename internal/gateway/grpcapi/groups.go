@@ -230,9 +230,22 @@ func setPolicy(p *timeline.Policy, m *almanacv1.GroupPolicy) {
 	wire.Change(&p.RetryLimit, m.RetryLimit)
 	wire.Change(&p.Paused, m.Paused)
 	wire.Change(&p.DeadRetentionMS, m.DeadRetentionMs)
+	wire.Change(&p.KeyInFlight, m.KeyInFlight)
+	wire.Change(&p.MaxInFlight, m.MaxInFlight)
+	wire.Change(&p.RateEvents, m.RateEvents)
+	p.RetryLimitSet = p.RetryLimitSet || m.RetryLimit != nil
 }
 
 func modeOf(m almanacv1.GroupMode) timeline.Mode { return timeline.Mode(min(uint32(m), math.MaxUint8)) }
+
+// unlessZero omits a limit that is off, so that a client can send the policy back to a cluster
+// that does not support limits yet.
+func unlessZero[T uint32 | float64](limit T) *T {
+	if limit == 0 {
+		return nil
+	}
+	return &limit
+}
 
 func groupMessage(g *catalogue.Group) *almanacv1.Group {
 	p := g.Policy
@@ -247,6 +260,9 @@ func groupMessage(g *catalogue.Group) *almanacv1.Group {
 		RetryLimit:      &p.RetryLimit,
 		Paused:          &p.Paused,
 		DeadRetentionMs: &p.DeadRetentionMS,
+		KeyInFlight:     unlessZero(p.KeyInFlight),
+		MaxInFlight:     unlessZero(p.MaxInFlight),
+		RateEvents:      unlessZero(p.RateEvents),
 	}
 	return &almanacv1.Group{
 		Name: g.Name, GroupId: uint64(g.ID), Policy: policy, PushUrl: g.Push.URL, PushSigned: g.Push.Secret != "",

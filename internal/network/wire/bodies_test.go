@@ -76,6 +76,7 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"LocksRequest":      bodies[LocksRequest](),
 		"Locks":             bodies[Locks](),
 		"JobsRequest":       bodies[JobsRequest](),
+		"Permits":           bodies[Permits](),
 		"Jobs":              bodies[Jobs](),
 		"PartsRequest":      bodies[PartsRequest](),
 		"Parts":             bodies[Parts](),

@@ -36,6 +36,7 @@ func (*Heartbeat) control()         {}
 func (*HeartbeatReply) control()    {}
 func (*Jobs) control()              {}
 func (*JobsRequest) control()       {}
+func (*Permits) control()           {}
 func (*Locks) control()             {}
 func (*LocksRequest) control()      {}
 func (*Parts) control()             {}

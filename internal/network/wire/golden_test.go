@@ -30,6 +30,11 @@ var level5 = []string{
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep",
 }
 
+// flow are the fields that feature level 5 added for flow limits.
+var flow = []string{
+	"Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents", "Policy.RetryLimitSet", "SessionOpened.Limited",
+}
+
 // The encoding of messages is the same in all releases that use the same version of the peer
 // protocol.
 func TestBodyEncodingsAreStable(t *testing.T) {
@@ -37,12 +42,12 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	for name, gen := range bodyGens() {
 		b := fresh(gen.Example(0))
 		if name != "PlacementRequest" {
-			fuzztest.Fill(b, slices.Concat(level4, level5)...)
+			fuzztest.Fill(b, slices.Concat(level4, level5, flow)...)
 			encodings[name] = encode(levels[0], b)
 			continue
 		}
 		all := new(PlacementRequest)
-		fuzztest.Fill(all, level4...)
+		fuzztest.Fill(all, slices.Concat(level4, flow)...)
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
 			if one := new(PlacementRequest); field.Name != "Of" && !slices.Contains(level4, name+"."+field.Name) {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
@@ -55,7 +60,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	for name, b := range map[string]payload{
 		"EventRead.Schedules": new(EventRead), "EventReadReply.Schedules": new(EventReadReply),
 	} {
-		fuzztest.Fill(b, level5...)
+		fuzztest.Fill(b, slices.Concat(level5, flow)...)
 		encodings[name] = encode(levels[0], b)
 	}
 	open := new(SessionOpen)
@@ -80,6 +85,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"EventRead.NextSeqs":         &EventRead{NextSeqs: true},
 		"EventReadReply.NextSeqs":    &EventReadReply{NextSeqs: []uint64{0, 300}},
 		"SessionOpened.Recorded":     &SessionOpened{Next: 2, Recorded: 1},
+		"SessionOpened.Limited":      &SessionOpened{Next: 2, Limited: true},
 		"SessionClose.Keep":          &SessionClose{Session: 2, Keep: true},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {

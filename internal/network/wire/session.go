@@ -142,6 +142,7 @@ type SessionOpened struct {
 	// Recorded is set if the session has a Member.ID. The deliveries numbered below it need no
 	// claim.
 	Recorded uint64
+	Limited  bool // the group has a limit for all partitions together; needs command.FlowLevel
 }
 
 // Pause is the reason why a consumer group receives no new events. The values are sent on the wire;
@@ -158,6 +159,14 @@ const (
 	Pauses     Pause = 5 // the number of Pause values; not itself a reason
 )
 
+// These values name the flow limit that holds events back. They appear only in a DeliveryStatus,
+// and Pauses does not count them, because such a group is making progress.
+const (
+	RateLimited     Pause = 16
+	InFlightLimited Pause = 17
+	KeyLimited      Pause = 18
+)
+
 // String returns the reason's label value in metrics.
 func (p Pause) String() string {
 	if p >= Pauses {
@@ -169,11 +178,14 @@ func (p Pause) String() string {
 // Append implements Body.
 func (x *SessionOpened) Append(b []byte) []byte {
 	b = append(binary.AppendUvarint(b, x.Next), byte(x.Pause))
-	if x.Answers > 0 || x.Recorded > 0 {
+	if x.Answers > 0 || x.Recorded > 0 || x.Limited {
 		b = binary.AppendUvarint(b, x.Answers)
 	}
-	if x.Recorded > 0 {
+	if x.Recorded > 0 || x.Limited {
 		b = binary.AppendUvarint(b, x.Recorded)
+	}
+	if x.Limited {
+		b = codec.AppendBool(b, true)
 	}
 	return b
 }
@@ -188,7 +200,10 @@ func (x *SessionOpened) Decode(b []byte) error {
 			last = d.Uvarint()
 			x.Recorded = last
 		}
-		if last == 0 {
+		if d.Len() > 0 {
+			x.Limited, last = d.Bool(), 0
+		}
+		if last == 0 && !x.Limited {
 			d.Fail("the last of the optional fields must not be 0")
 		}
 	}

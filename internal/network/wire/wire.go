@@ -115,6 +115,8 @@ const (
 	// MethodYield has no body, and is sent to the head of a chain that is about to be replaced. The
 	// empty reply comes once the head has recorded all deliveries.
 	MethodYield Method = 55
+
+	MethodPermits Method = 56 // body: Permits, sent to the leader; reply: empty
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

@@ -49,8 +49,14 @@ func (o *Owner) Span() base.Span {
 	return keys.KeyspaceSpan(o.Keyspace.ID)
 }
 
-func (o *Owner) hasWebhookPrefixes() bool {
-	return slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.Prefixes != "" })
+// NeedsLevel5 reports whether only a cluster at feature level 5 can restore one of the topic's
+// groups. The backup then has format 3.
+func (o *Owner) NeedsLevel5(g *catalogue.Group) bool {
+	return g.Push.Prefixes != "" || g.Policy.Extended()
+}
+
+func (o *Owner) hasLevel5Group() bool {
+	return slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return o.NeedsLevel5(&g) })
 }
 
 // Reader reads spans of the catalogue at one timestamp, and returns a result for each.
@@ -296,11 +302,11 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return fault.New(fault.Unimplemented,
 			"%s %q has schedules, push groups or key leases, but not all nodes have reported that they support them",
 			t.Owner.kind(), t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
-	case t.Owner.hasWebhookPrefixes() && b.opts.Store.Level() < command.WebhookPrefixLevel:
+	case t.Owner.hasLevel5Group() && b.opts.Store.Level() < command.FlowLevel:
 		return fault.New(fault.Unimplemented,
-			"topic %q has a push group that requires feature level %d, but the cluster has level %d",
-			t.Owner.Name(), command.WebhookPrefixLevel, b.opts.Store.Level()).
-			WithRemedy("%s", command.LevelRemedy(command.WebhookPrefixLevel))
+			"topic %q has a group that requires feature level %d, but the cluster has level %d",
+			t.Owner.Name(), command.FlowLevel, b.opts.Store.Level()).
+			WithRemedy("%s", command.LevelRemedy(command.FlowLevel))
 	case now.Millis() <= from.Millis()+maxClockLeadMS:
 		early := time.Duration(from.Millis()+maxClockLeadMS-now.Millis()) * time.Millisecond
 		return fault.New(fault.FutureRevision,

@@ -47,14 +47,16 @@ func (g *Gateway) EnsureGroup(
 	if fault.KindOf(err) != fault.NotFound {
 		return group, false, err
 	}
-	if err := cmp.Or(checkStart(ctx, g.router, t, &as.Start), g.checkPush(ctx, as.Push)); err != nil {
+	as.Policy = as.Policy.WithDefaults()
+	err = cmp.Or(checkStart(ctx, g.router, t, &as.Start), g.checkPush(ctx, as.Push), g.fitToLevel(ctx, &as.Policy))
+	if err != nil {
 		return group, false, err
 	}
 	if g.LacksWebhookPrefix(as.Push) {
 		as.Push.Prefixes = as.Push.Prefixes.With(0, NewWebhookPrefix())
 	}
 	reply, err := g.router.CallPlacement(ctx, &wire.PlacementRequest{CreateGroup: &wire.CreateGroup{
-		Topic: t.ID, TopicName: t.Name, Name: name, Start: as.Start, Policy: as.Policy.WithDefaults(), Push: as.Push,
+		Topic: t.ID, TopicName: t.Name, Name: name, Start: as.Start, Policy: as.Policy, Push: as.Push,
 	}})
 	if err != nil {
 		return group, false, err
@@ -75,6 +77,25 @@ func (g *Gateway) checkPush(ctx context.Context, p catalogue.Push) error {
 		return nil
 	}
 	return g.router.AwaitLevel(ctx, command.PushLevel, "push delivery")
+}
+
+// fitToLevel returns an error if a policy has a flow limit that the cluster does not support yet.
+// It clears RetryLimitSet where that flag is redundant or cannot be stored yet.
+func (g *Gateway) fitToLevel(ctx context.Context, p *timeline.Policy) error {
+	const feature = "limits on the flow of a consumer group"
+	set := p.RetryLimitSet
+	if p.RetryLimitSet = false; set && !p.LimitsRetries() {
+		if g.store.Level() == 0 {
+			if err := g.router.AwaitLevel(ctx, 1, feature); err != nil {
+				return err
+			}
+		}
+		p.RetryLimitSet = g.store.Level() >= command.FlowLevel
+	}
+	if !p.LimitsFlow() {
+		return nil
+	}
+	return g.router.AwaitLevel(ctx, command.FlowLevel, feature)
 }
 
 // NewWebhookPrefix returns a random prefix for webhook IDs. See catalogue.WebhookPrefixes.
@@ -250,7 +271,8 @@ func (g Groups) Alter(
 		if err := alter(&group); err != nil {
 			return err
 		}
-		if err := cmp.Or(group.Policy.Check(), g.checkPush(ctx, group.Push)); err != nil {
+		err := cmp.Or(group.Policy.Check(), g.checkPush(ctx, group.Push), g.fitToLevel(ctx, &group.Policy))
+		if err != nil {
 			return err
 		}
 		if err := g.addWebhookPrefix(ctx, &group, before); err != nil {

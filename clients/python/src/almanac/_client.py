@@ -264,15 +264,28 @@ class AsyncAlmanac:
         max_attempts: int | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
+        max_in_flight: int | None = None,
+        rate_events: float | None = None,
+        key_in_flight: int | None = None,
         start: Literal["earliest", "latest"] | datetime = "earliest",
     ) -> None:
-        """Create a consumer group. If it already exists, it keeps its settings."""
+        """Create a consumer group. If it already exists, it keeps its settings.
+
+        `max_in_flight` and `rate_events` (per second) limit all workers together, and `key_in_flight`
+        limits the jobs of each ordering key.
+        """
+        for name, count in ("max_in_flight", max_in_flight), ("key_in_flight", key_in_flight):
+            if count is not None and (not isinstance(count, int) or count < 0):
+                raise ValueError(f"{name} is {count!r}; use a whole number such as 20, or 0 for no limit")
         policy = api.GroupPolicy(
             mode=api.GROUP_MODE_ORDERED if ordered else api.GROUP_MODE_SHARED,
             ack_deadline_ms=optional_ms(ack_deadline),
             max_attempts=max_attempts,
             backoff_ms=optional_ms(backoff),
             backoff_max_ms=optional_ms(max_backoff),
+            max_in_flight=max_in_flight,
+            rate_events=rate_events,
+            key_in_flight=key_in_flight,
         )
         if isinstance(start, datetime):
             position = api.GroupStart(at_ms=time_ms(start))

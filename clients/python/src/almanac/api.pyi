@@ -386,7 +386,10 @@ class GroupPolicy(Message):
     retry_limit: b.int
     paused: b.bool
     dead_retention_ms: b.int
-    def __init__(self, *, mode: b.int | None = ..., ack_deadline_ms: b.int | None = ..., max_attempts: b.int | None = ..., max_deliveries: b.int | None = ..., backoff_ms: b.int | None = ..., backoff_max_ms: b.int | None = ..., window: b.int | None = ..., retry_limit: b.int | None = ..., paused: b.bool | None = ..., dead_retention_ms: b.int | None = ...) -> None: ...
+    key_in_flight: b.int
+    max_in_flight: b.int
+    rate_events: b.float
+    def __init__(self, *, mode: b.int | None = ..., ack_deadline_ms: b.int | None = ..., max_attempts: b.int | None = ..., max_deliveries: b.int | None = ..., backoff_ms: b.int | None = ..., backoff_max_ms: b.int | None = ..., window: b.int | None = ..., retry_limit: b.int | None = ..., paused: b.bool | None = ..., dead_retention_ms: b.int | None = ..., key_in_flight: b.int | None = ..., max_in_flight: b.int | None = ..., rate_events: b.float | None = ...) -> None: ...
 
 # almanac/v1/request.proto
 
@@ -624,7 +627,8 @@ class HeldEvent(Message):
 class SubscribeCredit(Message):
     credits: b.int
     taken: b.int
-    def __init__(self, *, credits: b.int | None = ..., taken: b.int | None = ...) -> None: ...
+    wanted: b.int
+    def __init__(self, *, credits: b.int | None = ..., taken: b.int | None = ..., wanted: b.int | None = ...) -> None: ...
 
 class SubscribeAcks(Message):
     acks: MutableSequence[Ack]
@@ -683,11 +687,13 @@ class SubscribeOpened(Message):
     ack_timeout_ms: b.int
     group_id: b.int
     keeps_events: b.bool
-    def __init__(self, *, partitions: b.int | None = ..., ack_timeout_ms: b.int | None = ..., group_id: b.int | None = ..., keeps_events: b.bool | None = ...) -> None: ...
+    limited: b.bool
+    def __init__(self, *, partitions: b.int | None = ..., ack_timeout_ms: b.int | None = ..., group_id: b.int | None = ..., keeps_events: b.bool | None = ..., limited: b.bool | None = ...) -> None: ...
 
 class Deliveries(Message):
     events: MutableSequence[Delivery]
-    def __init__(self, *, events: Iterable[Delivery] | None = ...) -> None: ...
+    limited: b.bool
+    def __init__(self, *, events: Iterable[Delivery] | None = ..., limited: b.bool | None = ...) -> None: ...
 
 class Delivery(Message):
     partition: b.int
@@ -934,6 +940,9 @@ GROUP_STATE_WINDOW_FULL: Final = 3
 GROUP_STATE_RETRY_FULL: Final = 4
 GROUP_STATE_NO_MEMBERS: Final = 5
 GROUP_STATE_MEMORY: Final = 6
+GROUP_STATE_RATE_LIMITED: Final = 7
+GROUP_STATE_IN_FLIGHT_LIMITED: Final = 8
+GROUP_STATE_KEY_LIMITED: Final = 9
 
 class Group(Message):
     name: b.str

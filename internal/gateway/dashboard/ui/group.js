@@ -28,7 +28,7 @@ const loadPartitions = poll(requireFound(async () => {
   paused = !!policy.paused;
   backlog = sum('lag');
   updateJobs({ running: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, loadPartitions);
-  render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. An event is dead-lettered after ${plural(policy.maxAttempts, 'failure')}.`);
+  render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. An event is dead-lettered after ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)}`);
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);
 
@@ -118,3 +118,13 @@ $('#reset').addEventListener('click', () => confirmAction({
     });
   },
 }));
+
+// flowLimits returns a sentence that lists a group's flow limits, or '' if it has none.
+function flowLimits({ rateEvents, maxInFlight, keyInFlight }) {
+  const per = seconds => +(rateEvents * seconds).toPrecision(9), units = [[1, 'second'], [60, 'minute'], [3600, 'hour'], [86400, 'day']];
+  const [seconds, unit] = units.find(([s]) => per(s) >= 1) ?? units[0];
+  const limits = [
+    rateEvents && `${per(seconds)} per ${unit}`, maxInFlight && `${int(maxInFlight)} in flight`, keyInFlight && `${int(keyInFlight)} in flight per key`,
+  ].filter(Boolean);
+  return limits.length ? ` Limits: ${limits.join(', ')}.` : '';
+}

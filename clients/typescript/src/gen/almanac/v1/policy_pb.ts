@@ -4,13 +4,14 @@
 
 import type { GenEnum, GenFile, GenMessage } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc } from "@bufbuild/protobuf/codegenv2";
+import { file_almanac_v1_level } from "./level_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file almanac/v1/policy.proto.
  */
 export const file_almanac_v1_policy: GenFile = /*@__PURE__*/
-  fileDesc("ChdhbG1hbmFjL3YxL3BvbGljeS5wcm90bxIKYWxtYW5hYy52MSK4AwoLR3JvdXBQb2xpY3kSIwoEbW9kZRgBIAEoDjIVLmFsbWFuYWMudjEuR3JvdXBNb2RlEhwKD2Fja19kZWFkbGluZV9tcxgCIAEoA0gAiAEBEhkKDG1heF9hdHRlbXB0cxgDIAEoDUgBiAEBEhsKDm1heF9kZWxpdmVyaWVzGAQgASgNSAKIAQESFwoKYmFja29mZl9tcxgFIAEoA0gDiAEBEhsKDmJhY2tvZmZfbWF4X21zGAYgASgDSASIAQESEwoGd2luZG93GAcgASgNSAWIAQESGAoLcmV0cnlfbGltaXQYCCABKA1IBogBARITCgZwYXVzZWQYCSABKAhIB4gBARIeChFkZWFkX3JldGVudGlvbl9tcxgKIAEoA0gIiAEBQhIKEF9hY2tfZGVhZGxpbmVfbXNCDwoNX21heF9hdHRlbXB0c0IRCg9fbWF4X2RlbGl2ZXJpZXNCDQoLX2JhY2tvZmZfbXNCEQoPX2JhY2tvZmZfbWF4X21zQgkKB193aW5kb3dCDgoMX3JldHJ5X2xpbWl0QgkKB19wYXVzZWRCFAoSX2RlYWRfcmV0ZW50aW9uX21zKlYKCUdyb3VwTW9kZRIaChZHUk9VUF9NT0RFX1VOU1BFQ0lGSUVEEAASFQoRR1JPVVBfTU9ERV9TSEFSRUQQARIWChJHUk9VUF9NT0RFX09SREVSRUQQAkI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z");
+  fileDesc("ChdhbG1hbmFjL3YxL3BvbGljeS5wcm90bxIKYWxtYW5hYy52MSLWBAoLR3JvdXBQb2xpY3kSIwoEbW9kZRgBIAEoDjIVLmFsbWFuYWMudjEuR3JvdXBNb2RlEhwKD2Fja19kZWFkbGluZV9tcxgCIAEoA0gAiAEBEhkKDG1heF9hdHRlbXB0cxgDIAEoDUgBiAEBEhsKDm1heF9kZWxpdmVyaWVzGAQgASgNSAKIAQESFwoKYmFja29mZl9tcxgFIAEoA0gDiAEBEhsKDmJhY2tvZmZfbWF4X21zGAYgASgDSASIAQESEwoGd2luZG93GAcgASgNSAWIAQESGAoLcmV0cnlfbGltaXQYCCABKA1IBogBARITCgZwYXVzZWQYCSABKAhIB4gBARIeChFkZWFkX3JldGVudGlvbl9tcxgKIAEoA0gIiAEBEiIKDWtleV9pbl9mbGlnaHQYCyABKA1CBsC2qJoCBUgJiAEBEiIKDW1heF9pbl9mbGlnaHQYDCABKA1CBsC2qJoCBUgKiAEBEiAKC3JhdGVfZXZlbnRzGA0gASgBQgbAtqiaAgVIC4gBAUISChBfYWNrX2RlYWRsaW5lX21zQg8KDV9tYXhfYXR0ZW1wdHNCEQoPX21heF9kZWxpdmVyaWVzQg0KC19iYWNrb2ZmX21zQhEKD19iYWNrb2ZmX21heF9tc0IJCgdfd2luZG93Qg4KDF9yZXRyeV9saW1pdEIJCgdfcGF1c2VkQhQKEl9kZWFkX3JldGVudGlvbl9tc0IQCg5fa2V5X2luX2ZsaWdodEIQCg5fbWF4X2luX2ZsaWdodEIOCgxfcmF0ZV9ldmVudHMqVgoJR3JvdXBNb2RlEhoKFkdST1VQX01PREVfVU5TUEVDSUZJRUQQABIVChFHUk9VUF9NT0RFX1NIQVJFRBABEhYKEkdST1VQX01PREVfT1JERVJFRBACQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_level]);
 
 /**
  * GroupPolicy controls how a consumer group receives events, and how unacked events are retried.
@@ -97,6 +98,30 @@ export type GroupPolicy = Message<"almanac.v1.GroupPolicy"> & {
    * @generated from field: optional int64 dead_retention_ms = 10;
    */
   deadRetentionMs?: bigint | undefined;
+
+  /**
+   * Maximum number of events with the same ordering key that may be in flight. The keys of a
+   * partition then take turns. An ordered group allows at most 1. The value 0 turns this limit and
+   * the next two off, which is the default. A response omits a limit that is off.
+   *
+   * @generated from field: optional uint32 key_in_flight = 11;
+   */
+  keyInFlight?: number | undefined;
+
+  /**
+   * Maximum number of events that may be in flight, over all partitions and members.
+   *
+   * @generated from field: optional uint32 max_in_flight = 12;
+   */
+  maxInFlight?: number | undefined;
+
+  /**
+   * Maximum number of deliveries per second, over all partitions and members. Retries count. The
+   * lowest rate is one per day.
+   *
+   * @generated from field: optional double rate_events = 13;
+   */
+  rateEvents?: number | undefined;
 };
 
 /**
