@@ -44,6 +44,7 @@ type inbox struct {
 	taken    uint64        // number of deliveries removed from the queue on this stream, including dropped duplicates
 	reported uint64        // value of b.taken in the last report to the server
 	timeout  time.Duration // the group's ack deadline
+	demand   demand
 }
 
 // restart prepares the inbox for a new stream. It drops the queued deliveries, because the server
@@ -61,6 +62,7 @@ func (b *inbox) restart(now time.Time, kept bool) (credits int) {
 		}
 	}
 	b.credit, b.taken, b.reported = 0, 0, 0
+	b.demand.wanted, b.demand.reported = 0, nil
 	return credits
 }
 
@@ -83,6 +85,7 @@ func (b *inbox) setTimeout(timeout time.Duration) {
 func (b *inbox) creditMessage() *almanacv1.SubscribeRequest {
 	m := &almanacv1.SubscribeCredit{Credits: b.credit, Taken: b.taken}
 	b.credit, b.reported = 0, b.taken
+	b.demand.addTo(m)
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}
 }
 
@@ -190,7 +193,9 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 		b.skip()
 		return d.attempt
 	}
-	b.free(d)
+	if b.free(d); b.demand.limited {
+		b.demand.acked(d.takenAt)
+	}
 	return d.attempt
 }
 

@@ -177,6 +177,7 @@ func (s *Subscription) closeAbandoned(delay time.Duration) {
 
 // adopt takes over the settings that the server has reported. The caller must hold s.mu.
 func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
+	s.setLimited(opened.GetLimited())
 	s.inbox.setTimeout(time.Duration(opened.GetAckTimeoutMs()) * time.Millisecond)
 	if s.keepsEvents = opened.GetKeepsEvents(); s.keepsEvents {
 		// An extension may have been lost with the last stream, and so may the event.
@@ -215,6 +216,9 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 		// Request no deliveries. Either the application has not called Next yet, or the stream is
 		// needed only to send the remaining acks.
 		open.Credits = 0
+	}
+	if s.inbox.demand.limited { // only a credit message can say how many deliveries are wanted
+		s.inbox.credit, open.Credits = open.Credits, 0
 	}
 	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
 }
@@ -330,7 +334,8 @@ func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*a
 	if b := &s.inbox; s.closing {
 		b.credit = 0
 		return append(requests, b.creditMessage()), true
-	} else if b.credit > 0 || (report || len(s.extended) > 0) && b.taken > b.reported {
+	} else if b.demand.update(b.taken) || b.credit > 0 ||
+		(report || len(s.extended) > 0 || b.demand.limited) && b.taken > b.reported {
 		// Send the progress report before the deadline extensions. The server extends an event's
 		// ack deadline only after it has learned that the application has received the event.
 		requests = append(requests, b.creditMessage())
@@ -372,6 +377,7 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 	case *almanacv1.SubscribeResponse_Deliveries:
 		s.notice = nil
 		s.deliver(r.Deliveries.GetEvents())
+		s.setLimited(r.Deliveries.GetLimited())
 	case *almanacv1.SubscribeResponse_AckResults:
 		for _, result := range r.AckResults.GetResults() {
 			if e := s.settle(result); e != nil {

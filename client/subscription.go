@@ -35,7 +35,9 @@ type SubscribeOptions struct {
 	// Policy is the policy to use if the group does not exist yet. If the group exists, its policy
 	// must match every field that is set here. A nil Policy matches any group.
 	Policy *almanacv1.GroupPolicy
-	// Prefetch limits how many events can be delivered but not yet acked. 0 means 1,000.
+	// Prefetch limits how many events can be delivered but not yet acked. 0 means 1,000. In a
+	// group with a limit on its rate or its events in flight, the subscription prefetches only the
+	// events that the application will take within a few milliseconds.
 	Prefetch int
 	// Member is this member's name in lists of running events. By default, they show its address.
 	Member string
@@ -195,9 +197,14 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 //
 // Prefetching starts with the first call of Next. Prefetched events stay with this member as long
 // as its connection is open.
-func (s *Subscription) Next(ctx context.Context) (*Event, error) {
+func (s *Subscription) Next(ctx context.Context) (*Event, error) { return s.next(ctx, 1) }
+
+// next is like Next, for a caller that will take up to `accepted` events.
+func (s *Subscription) next(ctx context.Context, accepted int) (*Event, error) {
+	counted := 0
+	defer s.stopWaiting(&counted)
 	for {
-		e, err := s.tryNext()
+		e, err := s.tryNext(&counted, accepted)
 		if e != nil || err != nil {
 			return e, err
 		}
@@ -205,7 +212,7 @@ func (s *Subscription) Next(ctx context.Context) (*Event, error) {
 		case <-s.arrived:
 		case <-s.closed:
 		case <-s.done:
-			if e, err := s.tryNext(); e != nil || err != nil {
+			if e, err := s.tryNext(&counted, 0); e != nil || err != nil {
 				return e, err
 			}
 			return nil, s.failure()
@@ -231,8 +238,9 @@ func (s *Subscription) Notice() error {
 	return s.notice
 }
 
-// tryNext returns the next queued event without blocking, or nil if there is none.
-func (s *Subscription) tryNext() (*Event, error) {
+// tryNext returns the next queued event without blocking, or nil if there is none. In that case,
+// the caller waits for `accepted` events; see demand.await.
+func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closing {
@@ -243,6 +251,10 @@ func (s *Subscription) tryNext() (*Event, error) {
 		s.inbox.credit += uint32(s.options.Prefetch)
 	}
 	e := s.inbox.next(time.Now())
+	if e != nil {
+		accepted = 0
+	}
+	s.inbox.demand.await(counted, accepted)
 	if e != nil && !s.reporting {
 		s.reporting = true
 		time.AfterFunc(takenReportDelay, s.reportTaken)
@@ -271,7 +283,7 @@ func (s *Subscription) signal() {
 		default:
 		}
 	}
-	if s.inbox.credit > 0 {
+	if s.inbox.credit > 0 || s.inbox.demand.limited {
 		s.wakeSender()
 	}
 }
@@ -279,7 +291,7 @@ func (s *Subscription) signal() {
 // NextBatch waits for one event, and returns it together with any further events that have already
 // arrived. It returns at most limit events.
 func (s *Subscription) NextBatch(ctx context.Context, limit int) ([]*Event, error) {
-	first, err := s.Next(ctx)
+	first, err := s.next(ctx, min(max(limit, 1), s.options.Prefetch))
 	if err != nil {
 		return nil, err
 	}

@@ -27,7 +27,7 @@ type Batch struct {
 func (d *Dispatcher) NextReady() int64 {
 	next := int64(math.MaxInt64)
 	for _, l := range d.busy {
-		if !l.canDeliver() {
+		if !l.canDeliver() || l.heldBackBy() != wire.NotPaused {
 			continue
 		}
 		if len(l.waiting) > 0 {
@@ -67,7 +67,14 @@ func (d *Dispatcher) Pump(
 		if !l.ready(nowMS) {
 			continue
 		}
-		picked, err := l.pick(r, clockMS, nowMS, d.opts)
+		opts := d.opts
+		if l.limited() {
+			permits := d.openHolder(now, l.group.Group).permitsFor(now, nowMS, l)
+			if opts.BatchEvents = min(opts.BatchEvents, permits); permits == 0 {
+				continue
+			}
+		}
+		picked, err := l.pick(r, clockMS, nowMS, opts)
 		if err != nil {
 			return false, err
 		}
@@ -85,7 +92,9 @@ func (d *Dispatcher) Pump(
 			}
 			confirmed = true
 		}
-		d.deliver(now, nowMS, l, picked, emit)
+		if d.deliver(now, nowMS, l, picked, emit); l.limited() {
+			d.limits.holderOf(l.group.Group).use(l, picked)
+		}
 		more = more || l.ready(nowMS)
 	}
 	d.busy = slices.DeleteFunc(d.busy, (*partitionDispatcher).clearBusyIfIdle)
@@ -103,8 +112,8 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		if len(s.untaken) == 0 {
 			s.lastProgress = now
 		}
-		// In an ordered group, the next leader must know of every delivery.
-		recorded := s.member.ID != 0 && (l.ordered() || now < d.yieldingUntil)
+		// The next leader must know of every delivery that occupies a key or counts against a limit.
+		recorded := s.member.ID != 0 && (l.ordered() || l.group.Policy.MaxInFlight != 0 || now < d.yieldingUntil)
 		// The log must know of a delivery that replaces an unrecorded one, to reject a late nack of
 		// that.
 		recorded = recorded || s.member.ID != 0 &&

@@ -82,6 +82,8 @@ type Dispatcher struct {
 	waiting       []func()   // called when that Recording is committed
 	lastRecording *Recording // the latest Recording, while it is in flight
 	yieldingUntil clock.Mono // until then, all deliveries are recorded before they are sent
+
+	limits limits
 }
 
 // New returns a Dispatcher that has no sessions yet.
@@ -97,11 +99,11 @@ func New(o Options) *Dispatcher {
 
 // Idle reports whether the Dispatcher has no state to keep. That is the case if it has no sessions,
 // and no longer tracks any unacked events of closed sessions.
-func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 }
+func (d *Dispatcher) Idle() bool { return len(d.partitions) == 0 && d.limits.idle() }
 
 // NeedsTicks reports whether the Dispatcher has timeouts to watch, or commands to propose.
 func (d *Dispatcher) NeedsTicks() bool {
-	return len(d.sessions)+len(d.absent)+len(d.changed)+len(d.reports)+d.load.InFlight > 0
+	return len(d.sessions)+len(d.absent)+len(d.changed)+len(d.reports)+d.load.InFlight > 0 || d.limits.needsTicks()
 }
 
 // dropIfIdle discards a partitionDispatcher that has no sessions and no state that must be kept.
@@ -256,4 +258,5 @@ func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 	d.absent, d.resumed, d.changed, d.waiting, d.lastRecording = nil, false, nil, nil, nil
 	clear(d.partitions)
 	clear(d.opened)
+	d.limits = limits{lastStamp: d.limits.lastStamp}
 }

@@ -185,6 +185,7 @@ func (s *session) giveBack(numbers []wire.Numbers) {
 		for _, del := range s.untaken[from:to] {
 			if del.heldBy(s) {
 				del.item.deliveries--
+				del.item.owner.parent.limits.refund(del)
 				del.item.owner.giveBack(del.item)
 			}
 		}

@@ -1,6 +1,8 @@
 package dispatch
 
 import (
+	"cmp"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
@@ -25,7 +27,7 @@ func (d *Dispatcher) DeliveryStatus(p base.PartitionID, g base.GroupID) wire.Del
 	if l == nil {
 		return h
 	}
-	h.Members, h.InFlight, h.Pause = uint32(len(l.sessions)), uint32(l.inFlight), l.pause()
+	h.Members, h.InFlight, h.Pause = uint32(len(l.sessions)), uint32(l.inFlight), cmp.Or(l.pause(), l.heldBackBy())
 	return h
 }
 

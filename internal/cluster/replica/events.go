@@ -59,7 +59,7 @@ func (l *leaderState) nextDispatchAt(now clock.Mono) clock.Mono {
 	if l.events == nil || l.splitting() {
 		return 0
 	}
-	return l.wakeAt(now, l.events.NextReady())
+	return earliest(l.wakeAt(now, l.events.NextReady()), l.nextGrantAt(now))
 }
 
 // wakeAt returns the local monotonic time at which the timestamp oracle's clock will reach `ms`,
@@ -117,14 +117,11 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	if l.events.Idle() {
 		return false
 	}
-	confirming := false
-	nowMS, _ := l.oracleTime(now)
+	l.describeRange(now)
 	l.events.Marked = l.r.state.Locks > 0
-	more, err := l.events.Pump(now, l.r.opts.Engine, l.r.state.Clock.Millis(), nowMS, func() bool {
-		confirming = true
-		return l.confirmDispatch(now)
-	}, l.r.emit)
-	if !confirming {
+	l.round = dispatchRound{l: l, now: now}
+	more, err := l.round.run()
+	if !l.round.asked {
 		l.dispatchConfirmSince = 0 // the next batch of deliveries must confirm leadership again
 	}
 	if err != nil {
@@ -197,6 +194,7 @@ func (l *leaderState) refreshSession(now clock.Mono, s *SessionOpen) (wire.Sessi
 	}
 	return wire.SessionOpened{
 		Next: next, Pause: l.events.Pause(id), Answers: l.events.Answers(id), Recorded: l.events.Recorded(id),
+		Limited: l.events.Limited(id),
 	}, nil
 }
 

@@ -237,6 +237,7 @@ func (e *fakeEnv) OracleAnchor() (int64, clock.Mono, bool) {
 func (e *fakeEnv) Samples(base.RangeID, []base.NodeID)          { e.samples++ }
 func (e *fakeEnv) SendSession(_ base.RangeID, o dispatch.Batch) { e.outs = append(e.outs, o) }
 func (e *fakeEnv) Recover(*base.Holder)                         {}
+func (e *fakeEnv) SendPermits(*wire.Permits)                    {}
 func (e *fakeEnv) Decide(base.RangeID)                          {}
 func (e *fakeEnv) ReleaseKeys(leaseKey []byte)                  { e.released = append(e.released, leaseKey) }
 func (e *fakeEnv) Changed(_ base.RangeID, serving bool) {

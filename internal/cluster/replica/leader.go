@@ -66,6 +66,7 @@ type leaderState struct {
 	// no batch is waiting. A batch waits until this replica has confirmed that it is still the
 	// leader.
 	dispatchConfirmSince clock.Mono
+	round                dispatchRound // the current round of deliveries; a field, so that it needs no allocation
 }
 
 // startLeading creates the leader state, after the first entry of the term has been applied.

@@ -26,6 +26,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
@@ -91,6 +92,9 @@ type Env interface {
 	Samples(r base.RangeID, nodes []base.NodeID)
 	// SendSession sends deliveries to a gateway.
 	SendSession(r base.RangeID, out dispatch.Batch)
+	// SendPermits sends a message about a limited group to the leader of another range. It may lose
+	// the message.
+	SendPermits(*wire.Permits)
 	// SendSnapshot streams a snapshot of the range's current state to another replica, and then
 	// sends the message `out`. The result arrives later in the mailbox, as a SnapshotSent item. If
 	// the node has no memory for another snapshot, SendSnapshot returns false and no such item

@@ -53,6 +53,7 @@ func (h handlers) register() {
 	p.Handle(wire.MethodSessionClose, h.closeSession)
 	p.Handle(wire.MethodExtend, h.extend)
 	p.Handle(wire.MethodYield, h.yield)
+	p.Handle(wire.MethodPermits, h.permits)
 }
 
 // replicated routes a replication message to the local replica. It may drop the message, because

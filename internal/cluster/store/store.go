@@ -185,6 +185,8 @@ type Store struct {
 	disk        *Disk
 	backlog     *admission.Pool // see replica.Options
 
+	sendPermits atomic.Pointer[func(*wire.Permits)] // see RoutePermits
+
 	begun    clock.Mono // approximately when the process started
 	started  atomic.Bool
 	features replica.Features

@@ -473,6 +473,10 @@ func (s *subscription) Detach() { s.Close() }
 
 func (s *subscription) InContact() bool { return true }
 
+func (s *subscription) Limited() bool { return false }
+
+func (s *subscription) Withdraw(int) int { return 0 }
+
 func (s *subscription) Member() wire.Member { return wire.Member{} }
 
 func (s *subscription) Extend(_ context.Context, claims []wire.Claim) ([]timeline.Outcome, error) {

@@ -98,15 +98,9 @@ func (s *sender) push(waits, requests context.Context, j *job) verdict {
 	return verdict{result: noRequest}
 }
 
-// attempt sends one request, as soon as the sender's limit and the node's memory budget allow.
+// attempt sends one request, as soon as the group's rate and the node's memory budget allow.
 func (s *sender) attempt(waits, requests context.Context, j *job) verdict {
 	none := verdict{result: noRequest}
-	select {
-	case s.slots <- struct{}{}:
-		defer func() { <-s.slots }()
-	case <-waits.Done():
-		return none
-	}
 	memory := s.laneOf(j).chargeFor(j.weight)
 	if !s.budget.tryAcquire(memory) {
 		if s.unload(waits, j); s.budget.acquire(waits, memory) != nil {
@@ -114,7 +108,7 @@ func (s *sender) attempt(waits, requests context.Context, j *job) verdict {
 		}
 	}
 	defer s.budget.release(memory)
-	if s.throttleDelay() > 0 {
+	if !s.pace(waits) || s.throttleDelay() > 0 {
 		return none
 	}
 	if j.unloaded {

@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// maxInFlight limits the events that a sender holds, and so its requests.
+	// maxInFlight limits the events that a sender holds, and so its requests, unless the group
+	// has a limit of its own.
 	maxInFlight = 16
 
 	// Every extendInterval, a sender moves the ack deadline of an event to `extension` from now.
@@ -47,7 +48,6 @@ type sender struct {
 	observe   func(observe.PushResult)
 	confirm   func(context.Context) error // returns an error unless the sender's tenure continues
 	canSnooze func() bool
-	slots     chan struct{} // holds one element for each request in flight
 
 	mu      sync.Mutex
 	group   catalogue.Group
@@ -59,6 +59,8 @@ type sender struct {
 	bytes   int // sum of job.counted over the active jobs
 	largest int // weight of the largest recent event; 0 before the first
 	health  health
+	tokens  float64 // with pacedAt, a token bucket for the group's rate
+	pacedAt time.Time
 }
 
 type eventKey struct {
@@ -69,10 +71,17 @@ type eventKey struct {
 // update passes the group's record to the sender, which ignores an outdated one. If the target has
 // changed, the sender stops waiting for the former one.
 func (s *sender) update(g catalogue.Group) {
+	if s.setGroup(g) {
+		s.requestMore()
+	}
+}
+
+// setGroup reports whether a running sender may now hold more events than before.
+func (s *sender) setGroup(g catalogue.Group) (raised bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if g.Policy.Version < s.group.Policy.Version {
-		return
+		return false
 	}
 	if s.changed != nil && g.Push != s.group.Push {
 		close(s.changed)
@@ -81,7 +90,9 @@ func (s *sender) update(g catalogue.Group) {
 	if s.changed == nil {
 		s.changed = make(chan struct{})
 	}
+	before := s.inFlightLimit()
 	s.group = g
+	return s.active > 0 && s.inFlightLimit() > before
 }
 
 // run pushes events until the subscription fails or `running` is done. It then lets the requests in
@@ -89,7 +100,6 @@ func (s *sender) update(g catalogue.Group) {
 func (s *sender) run(running, requests context.Context) error {
 	holding, abandonAll := context.WithCancel(requests)
 	var jobs sync.WaitGroup
-	s.slots = make(chan struct{}, maxInFlight)
 	defer func() {
 		s.markStopped()
 		s.sub.Refuse()
@@ -132,7 +142,7 @@ func (s *sender) requestMore() {
 	if s.bytes == 0 {
 		room = max(room, 1)
 	}
-	if n := min(room, maxInFlight-s.active) - s.credit; n > 0 && !s.stopped {
+	if n := min(room, s.inFlightLimit()-s.active) - s.credit; n > 0 && !s.stopped {
 		s.credit += n
 		s.sub.Grant(n)
 	}

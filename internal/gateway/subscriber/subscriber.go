@@ -73,6 +73,10 @@ type Subscription interface {
 	Group() catalogue.Group
 	// Grant allows Next to return n more deliveries.
 	Grant(n int)
+	// Withdraw takes back up to n unused credits, and returns their number.
+	Withdraw(n int) int
+	// Limited reports whether the group has a limit on its rate or on its events in flight.
+	Limited() bool
 	// Next waits for at least one delivery, and returns as many deliveries as the credits allow. It
 	// returns an empty batch to signal that the result of the Pause method has changed.
 	Next(ctx context.Context) ([]wire.Delivery, error)
@@ -123,11 +127,12 @@ type subscriber struct {
 	ended   bool // the handler is about to return; guarded by the mutex c.sending
 
 	mu           sync.Mutex
-	surplus      uint64 // credits beyond MaxCredits that the client has granted; kept for later
-	granted      int    // credits that the subscription has received but not yet used
-	reportsTaken bool   // the client reports when it passes deliveries to the application
-	sent         uint64 // number of deliveries sent
-	taken        uint64 // number of deliveries that the client has passed to the application
+	surplus      uint64  // credits beyond MaxCredits that the client has granted; kept for later
+	granted      int     // credits that the subscription has received but not yet used
+	wanted       *uint64 // see almanacv1.SubscribeCredit
+	reportsTaken bool    // the client reports when it passes deliveries to the application
+	sent         uint64  // number of deliveries sent
+	taken        uint64  // number of deliveries that the client has passed to the application
 	// skips has one entry for each delivery that was skipped because it was too large for the
 	// client. The entry is the value that c.sent had at that moment. advanceTaken removes the entry
 	// once it has reported the delivery to Subscription.Taken.
@@ -143,7 +148,7 @@ func (c *subscriber) run(credits uint32) error {
 	err := c.sendOpened()
 	var received error // why the receive loop ended; io.EOF if the client half-closed the stream
 	if err == nil {
-		c.grant(credits)
+		c.grant(credits, nil)
 		ctx, stop := context.WithCancelCause(c.stream.Context())
 		unwatch := context.AfterFunc(c.Stopping, func() { stop(context.Cause(c.Stopping)) })
 		go func() { stop(c.receive()) }()
@@ -181,6 +186,7 @@ func (c *subscriber) sendOpened() error {
 		AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
 		GroupId:      uint64(c.sub.Group().ID),
 		KeepsEvents:  c.keepsEvents(),
+		Limited:      c.sub.Limited(),
 	}
 	c.awaitsLevel = c.awaitsLevel && !opened.KeepsEvents
 	return c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{Opened: opened}})
@@ -200,7 +206,7 @@ func (c *subscriber) receive() error {
 		switch r := m.GetRequest().(type) {
 		case *almanacv1.SubscribeRequest_Credit:
 			c.reportTaken(r.Credit.GetTaken())
-			c.grant(r.Credit.GetCredits())
+			c.grant(r.Credit.GetCredits(), r.Credit.Wanted)
 		case *almanacv1.SubscribeRequest_Acks:
 			for _, a := range r.Acks.GetAcks() {
 				if err := c.acks.ack(a); err != nil {
@@ -235,9 +241,10 @@ func (c *subscriber) keepsEvents() bool { return c.sub.Member().ID != 0 }
 
 // grant records that the client has granted n more credits. The subscription holds at most
 // MaxCredits at a time, so grant keeps any excess for later.
-func (c *subscriber) grant(n uint32) {
+func (c *subscriber) grant(n uint32, wanted *uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.wanted = wanted
 	c.surplus += min(uint64(n), math.MaxUint64-c.surplus)
 	c.forwardCredits()
 }
@@ -311,10 +318,17 @@ func (c *subscriber) markFirstUnackedTaken() {
 	}
 }
 
-// forwardCredits passes surplus credits to the subscription, until the subscription has MaxCredits.
-// The caller must hold c.mu.
+// forwardCredits passes surplus credits to the subscription, until the subscription has MaxCredits
+// or as many as the client wants. The caller must hold c.mu.
 func (c *subscriber) forwardCredits() {
-	room := max(0, c.MaxCredits-c.granted)
+	limit := c.MaxCredits
+	if c.wanted != nil {
+		if limit = int(min(*c.wanted-min(*c.wanted, c.sent), uint64(limit))); c.granted > limit {
+			n := c.sub.Withdraw(c.granted - limit)
+			c.granted, c.surplus = c.granted-n, c.surplus+min(uint64(n), math.MaxUint64-c.surplus)
+		}
+	}
+	room := max(0, limit-c.granted)
 	n := int(min(c.surplus, uint64(room)))
 	if n > 0 {
 		c.surplus -= uint64(n)
@@ -396,6 +410,9 @@ func (c *subscriber) send(m *almanacv1.SubscribeResponse) error {
 	defer c.sending.Unlock()
 	if c.ended {
 		return fault.New(fault.Cancelled, "the stream has ended")
+	}
+	if batch := m.GetDeliveries(); batch != nil {
+		batch.Limited = c.sub.Limited()
 	}
 	return c.stream.Send(m)
 }

@@ -96,7 +96,11 @@ func (s *Subscription) reportTakenSoon() {
 		return
 	}
 	s.reportDue = true
-	time.AfterFunc(takenReportDelay, func() {
+	delay := takenReportDelay
+	if s.limited { // the rate waits for this report
+		delay /= 20
+	}
+	time.AfterFunc(delay, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.reportDue = false

@@ -192,7 +192,9 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 	}
 	if s.credit == 0 {
 		hold := prefetchHold
-		if s.identity.Polls { // once the polls have stopped, other nodes' clients must not wait
+		if s.limited { // the delivery occupies a part of the limit
+			hold = 0
+		} else if s.identity.Polls { // once the polls have stopped, other nodes' clients must not wait
 			hold -= min(now.Sub(s.idleSince), hold)
 		}
 		time.AfterFunc(hold, s.giveBack)
@@ -469,6 +471,7 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 			l.forgetRecorded(m.Recorded)
 		}
 		l.missed(m.Next)
+		l.sub.limited = m.Limited
 		if m.Answers > l.answers && len(l.sub.ranges) > 1 { // the other ranges learn of the progress
 			l.sub.heartbeat, l.answers = l.sub.heartbeat+m.Answers-l.answers, m.Answers
 		}

@@ -47,6 +47,7 @@ type Subscription struct {
 	taken       uint64        // how many of those its application has started to process
 	reportDue   bool          // a timer will make the ranges report what has been taken
 	released    bool          // the member has left, so its events return to the group
+	limited     bool          // see Limited
 	sending     int           // bytes reserved for the deliveries that Next last returned
 	average     int           // moving average of the size of a delivery, in bytes
 	err         error         // set once the subscription has ended
@@ -178,6 +179,7 @@ func (g *Gateway) subscribe(
 	if s.identity.Held = nil; !s.returns {
 		s.identity.ID = g.newMemberID()
 	}
+	s.limited = group.Policy.LimitsGroup()
 	s.running, s.cancel = context.WithCancel(context.Background())
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -323,6 +325,9 @@ func (s *Subscription) take() ([]wire.Delivery, error) {
 	if s.credit -= n; s.assumeTaken {
 		s.reportTakenSoon()
 	}
+	if s.limited && n < len(s.queue) {
+		time.AfterFunc(0, s.giveBack)
+	}
 	return s.dequeue(n, s.identity.Name), nil
 }
 
@@ -391,7 +396,7 @@ func (s *Subscription) giveBack() {
 		return
 	}
 	now, n := s.gateway.store.Clock().Mono(), 0
-	unwanted := s.identity.Polls && now.Sub(s.idleSince) >= prefetchHold
+	unwanted := s.limited || s.identity.Polls && now.Sub(s.idleSince) >= prefetchHold
 	for n < len(s.queue) && (unwanted || now.Sub(s.queue[n].at) >= prefetchHold) {
 		q := &s.queue[n]
 		n++

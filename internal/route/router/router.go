@@ -105,6 +105,7 @@ func New(o Options) *Router {
 	}
 	r.keyspaceNames.router, r.shutdown.clock = r, o.Store.Clock()
 	r.invalidate(0)
+	o.Store.RoutePermits(r.sendPermits)
 	return r
 }
 

@@ -105,7 +105,9 @@ func Assignments(r storage.Reader, id base.PartitionID) (list []Assignment, err 
 		if err != nil {
 			return nil, corruptRecord(err, "cannot decode the assignment with the key %x", it.Key())
 		}
-		list = append(list, a)
+		if a.Position != (base.Position{}) { // see RateMark
+			list = append(list, a)
+		}
 	}
 	return list, it.Error()
 }

@@ -4,7 +4,10 @@ import (
 	"math"
 	"strconv"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
 // These constants bound the flow limits of a Policy.
@@ -41,4 +44,25 @@ func (p *Policy) checkFlow() error {
 
 func rateText(perSecond float64) string {
 	return strconv.FormatFloat(perSecond, 'g', -1, 64) + " per second"
+}
+
+// Burst returns how many events the rate allows at once after an idle time. It is about half of a
+// second's worth, which leaves the other half for deliveries that the network delays.
+func (p *Policy) Burst() float64 { return max(1, min(p.RateEvents, p.RateEvents/2+1)) }
+
+// RateMark returns the command that records until when a leader grants permits for a group's rate.
+// The mark is stored as an assignment of the zero position, which no event has.
+func RateMark(first base.PartitionID, g base.GroupID, untilMS int64) *Assign {
+	return &Assign{List: []Assignment{{GroupPartition: GroupPartition{first, g}, Attempt: 1, AtMS: untilMS}}}
+}
+
+// ReadRateMark returns the time of a group's latest RateMark, or 0 if there is none.
+func ReadRateMark(r storage.Reader, first base.PartitionID, g base.GroupID) (untilMS int64, err error) {
+	suffix := keys.AppendPosition(keys.AppendOrdered(nil, uint64(g)), base.Position{})
+	value, ok, err := r.Get(append(newPartition(first).intentPrefix(kindAssignment), suffix...))
+	if !ok || err != nil {
+		return 0, err
+	}
+	a, err := decodeAssignment(first, suffix, value)
+	return a.AtMS, err
 }

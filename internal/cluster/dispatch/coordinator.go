@@ -1,0 +1,330 @@
+package dispatch
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+const (
+	// grantInterval is the pause after a rate has been used up, so that a high rate is granted in
+	// batches.
+	grantInterval = 10 * time.Millisecond
+	// markPeriod is how long a coordinator may grant permits after it has proposed a rate mark.
+	markPeriod = 2 * time.Second
+	// unlimited is the number of permits that a limit allows if it is off.
+	unlimited = math.MaxInt32
+)
+
+// coordinator grants the permits of one limited group.
+type coordinator struct {
+	limits   *limits
+	group    base.GroupID
+	tenure   wire.Tenure
+	policy   timeline.Policy
+	accounts []*account // in order of their partitions, which do not overlap
+	turn     int        // index of the account that gets the next permit
+
+	// tokens and filledAt are a token bucket. A permit keeps its token until the holder reports the
+	// delivery, so a permit that is used late cannot add to a burst.
+	tokens   float64
+	filledAt clock.Mono // may lie in the future
+	// markedUntil is the time up to which the log tells the next coordinator to expect grants.
+	markedUntil clock.Mono
+	marking     bool
+
+	strangers        []base.Partition // their holders have reported to another coordinator
+	askAt, notBefore clock.Mono       // the earliest times of the next roll call and the next grant
+	wakeAt           clock.Mono       // see Dispatcher.NextGrant
+}
+
+// account is what a coordinator knows of one holder.
+type account struct {
+	holder     wire.Tenure
+	report     wire.PermitReport
+	reportedAt clock.Mono
+	grant      wire.PermitGrant // the current state, which `sent` may not have yet
+	sent       wire.PermitGrant
+	sentAt     clock.Mono
+	writtenOff bool // the holder is silent, and its permits have been taken from the token bucket
+}
+
+// permits returns the number of permits that the holder may still use.
+func (a *account) permits() int { return int(a.grant.Total-a.report.Received) + int(a.report.Unused) }
+
+// tokens returns the number of tokens that are reserved for the holder.
+func (a *account) tokens() int {
+	if a.writtenOff {
+		return 0
+	}
+	return a.permits() + int(a.report.Untaken)
+}
+
+// fresh reports whether a permit would still be valid for a while when it arrives.
+func (a *account) fresh(now clock.Mono) bool { return now.Sub(a.reportedAt) < permitLifetime/2 }
+
+// need returns the number of permits that the holder waits for.
+func (a *account) need(now clock.Mono) int {
+	if !a.fresh(now) {
+		return 0
+	}
+	return max(int(a.report.Wanted)-a.permits(), 0)
+}
+
+// newCoordinator returns a coordinator whose token bucket is empty when the permits of earlier
+// coordinators expire. Below one event per second, refilling it takes so long that the log has the
+// time of the last grant.
+func (d *Dispatcher) newCoordinator(now Times, r storage.Reader, g *timeline.Group) (*coordinator, error) {
+	f := &d.limits
+	c := &coordinator{
+		limits: f, group: g.Group, tenure: f.newTenure(now.Mono), policy: g.Policy,
+		filledAt: f.began.Add(permitLifetime),
+	}
+	if !c.slow() {
+		return c, nil
+	}
+	markMS, err := timeline.ReadRateMark(r, base.PartitionID{Topic: f.in.Topic}, g.Group)
+	if untilMS := markMS + permitLifetime.Milliseconds(); untilMS < now.OracleMS {
+		c.tokens, c.filledAt = float64(now.OracleMS-untilMS)/1000*c.policy.RateEvents, now.Mono
+	} else {
+		c.filledAt = now.Mono.Add(time.Duration(untilMS-now.OracleMS) * time.Millisecond)
+	}
+	return c, err
+}
+
+func (c *coordinator) slow() bool { return c.policy.RateEvents > 0 && c.policy.RateEvents < 1 }
+
+func (c *coordinator) refill(now clock.Mono) {
+	if rate := c.policy.RateEvents; now > c.filledAt && rate != 0 {
+		c.tokens, c.filledAt = c.tokens+rate*now.Sub(c.filledAt).Seconds(), now
+	}
+	c.tokens = min(c.tokens, c.policy.Burst())
+}
+
+// charge removes tokens from the bucket.
+func (c *coordinator) charge(now clock.Mono, n int) {
+	if c.refill(now); c.policy.RateEvents != 0 {
+		c.tokens -= float64(n)
+	}
+}
+
+// receive handles the report of a holder.
+func (c *coordinator) receive(now clock.Mono, m *wire.Permits) {
+	report := m.Report
+	if m.Coordinator != c.tenure { // the holder may have permits of which this coordinator does not know
+		c.strangers = append(c.strangers, report.From)
+		return
+	}
+	overlaps := func(a *account) bool { return a.report.From < report.To && report.From < a.report.To }
+	if slices.ContainsFunc(c.accounts, func(a *account) bool {
+		return overlaps(a) && cmp.Or(a.holder.Compare(m.Holder), cmp.Compare(a.report.At, report.At)) >= 0
+	}) {
+		return
+	}
+	i := slices.IndexFunc(c.accounts, func(a *account) bool { return overlaps(a) && a.holder == m.Holder })
+	if i < 0 {
+		for _, a := range c.accounts {
+			if overlaps(a) {
+				c.charge(now, a.tokens())
+				c.askAt = 0 // after a split, the other partitions have no account
+			}
+		}
+		c.accounts = slices.DeleteFunc(c.accounts, overlaps)
+		i, _ = slices.BinarySearchFunc(c.accounts, report.From, func(a *account, p base.Partition) int {
+			return cmp.Compare(a.report.From, p)
+		})
+		c.accounts = slices.Insert(c.accounts, i, &account{holder: m.Holder})
+	}
+	a := c.accounts[i]
+	c.charge(now, int(report.Used-a.report.Used))
+	a.report, a.reportedAt, a.writtenOff = *report, now, false
+}
+
+// complete reports whether every partition has a holder that follows this coordinator and has the
+// current policy. Only then does the coordinator know all permits and events in flight.
+func (c *coordinator) complete() bool {
+	n := uint32(0)
+	for _, a := range c.accounts {
+		if a.report.Version >= c.policy.Version {
+			n += uint32(a.report.To - a.report.From)
+		}
+	}
+	return n > 0 && n == c.limits.in.Partitions
+}
+
+// available returns how many further permits each of the two limits allows.
+func (c *coordinator) available(now clock.Mono) (byRate, byCount, reserved int) {
+	complete, occupied := c.complete(), 0
+	if complete {
+		c.filledAt = min(c.filledAt, now)
+	}
+	for _, a := range c.accounts {
+		// Only the rate can write off a silent holder. Its jobs may keep running for any time.
+		if now.Sub(a.reportedAt) > permitLifetime+untakenTimeout {
+			c.charge(now, a.tokens())
+			a.writtenOff = true
+		}
+		reserved += a.tokens()
+		occupied += a.permits() + int(a.report.InFlight)
+	}
+	c.refill(now)
+	byRate, byCount = int(math.Floor(c.tokens))-reserved, int(c.policy.MaxInFlight)-occupied
+	if c.policy.RateEvents == 0 {
+		byRate = unlimited
+	}
+	if c.policy.MaxInFlight == 0 {
+		byCount = unlimited
+	} else if !complete {
+		byCount = 0
+	}
+	return byRate, byCount, reserved
+}
+
+// update grants permits, and returns the messages to send.
+func (c *coordinator) update(times Times, policy *timeline.Policy, leader Leader) (out []*wire.Permits) {
+	now := times.Mono
+	c.refill(now)
+	c.policy = *policy
+	byRate, byCount, reserved := c.available(now)
+	waiting := func() bool { return slices.ContainsFunc(c.accounts, func(a *account) bool { return a.need(now) > 0 }) }
+	if free := min(byRate, byCount); free > 0 && now >= c.notBefore && waiting() && c.marked(times, leader) {
+		n := c.distribute(now, free)
+		if byRate, byCount, reserved = byRate-n, byCount-n, reserved+n; byRate == 0 {
+			c.notBefore = now.Add(grantInterval)
+		}
+	}
+	if c.wakeAt = 0; waiting() {
+		for _, a := range c.accounts {
+			a.grant.Spare = false
+			if a.need(now) > 0 {
+				a.grant.RateLimited = c.policy.MaxInFlight != 0 && byCount > 0
+			}
+		}
+		if byCount > 0 {
+			c.scheduleGrant(now, byRate, reserved)
+		}
+		out = c.rollCall(now)
+	} else {
+		c.grantSpares(now, byRate, byCount)
+	}
+	for _, p := range c.strangers {
+		out = append(out, c.message(p))
+	}
+	c.strangers = nil
+	return c.appendGrants(now, out)
+}
+
+// distribute divides up to `free` permits among the holders that wait, and returns how many it has
+// granted. The holders take turns.
+func (c *coordinator) distribute(now clock.Mono, free int) (granted int) {
+	waiting := 0
+	for _, a := range c.accounts {
+		waiting += min(a.need(now), 1)
+	}
+	for granted < free && waiting > 0 {
+		c.turn = (c.turn + 1) % len(c.accounts)
+		a := c.accounts[c.turn]
+		if need := a.need(now); need > 0 {
+			n := min(need, (free-granted+waiting-1)/waiting)
+			a.grant.Total += uint64(n)
+			if granted += n; n == need {
+				waiting--
+			}
+		}
+	}
+	return granted
+}
+
+// grantSpares gives the active holders a stock of permits while both limits are far away, so that
+// their deliveries need not wait for the coordinator.
+func (c *coordinator) grantSpares(now clock.Mono, byRate, byCount int) {
+	capacity := cmp.Or(int(c.policy.MaxInFlight), unlimited)
+	if c.policy.RateEvents != 0 {
+		capacity = min(capacity, int(c.policy.Burst()))
+	}
+	free, stock := min(byRate, byCount), capacity/4/max(len(c.accounts), 1)
+	for _, a := range c.accounts {
+		if stock > 0 && free > capacity/2 && a.fresh(now) && a.report.Active && a.permits() <= stock/2 {
+			n := stock - a.permits()
+			a.grant.Total, a.grant.Spare, a.report.Active, free = a.grant.Total+uint64(n), true, false, free-n
+		}
+	}
+}
+
+// scheduleGrant sets the timer for the next permit. If the bucket cannot hold another token, the
+// next permit waits for a report instead.
+func (c *coordinator) scheduleGrant(now clock.Mono, byRate, reserved int) {
+	switch need := float64(reserved + 1); {
+	case byRate > 0 && now < c.notBefore:
+		c.wakeAt = c.notBefore
+	case byRate <= 0 && need <= c.policy.Burst():
+		wait := time.Duration((need - c.tokens) / c.policy.RateEvents * float64(time.Second))
+		c.wakeAt = max(c.filledAt.Add(wait+time.Microsecond), c.notBefore)
+	}
+}
+
+// marked reports whether the log allows a grant now. If it does not, marked proposes a rate mark.
+func (c *coordinator) marked(now Times, leader Leader) bool {
+	if c.slow() && now.Mono >= c.markedUntil && !c.marking {
+		c.marking = true
+		first := base.PartitionID{Topic: c.limits.in.Topic}
+		leader.Record(timeline.RateMark(first, c.group, now.OracleMS+markPeriod.Milliseconds()), func(committed bool) {
+			if c.marking = false; committed {
+				c.markedUntil = now.Mono.Add(markPeriod)
+			}
+		})
+	}
+	return !c.slow() || now.Mono < c.markedUntil
+}
+
+// rollCall asks for the reports that might allow further permits: those of unknown holders, and
+// those of silent ones, whose last report may have been lost or whose range may have a new leader.
+func (c *coordinator) rollCall(now clock.Mono) (out []*wire.Permits) {
+	if now < c.askAt || c.policy.MaxInFlight == 0 && now >= c.filledAt {
+		return nil
+	}
+	next := base.Partition(0)
+	askUpTo := func(end base.Partition) {
+		for ; next < end; next++ {
+			out = append(out, c.message(next))
+		}
+	}
+	for _, a := range c.accounts {
+		askUpTo(a.report.From)
+		if a.report.Version < c.policy.Version || !a.fresh(now) && a.permits()+int(a.report.InFlight) > 0 {
+			out = append(out, c.message(a.report.From))
+		}
+		next = a.report.To
+	}
+	if askUpTo(base.Partition(c.limits.in.Partitions)); len(out) > 0 {
+		c.askAt = now.Add(repeatInterval)
+	}
+	return out
+}
+
+// appendGrants appends a message for each grant that has changed or seems to be lost.
+func (c *coordinator) appendGrants(now clock.Mono, out []*wire.Permits) []*wire.Permits {
+	for _, a := range c.accounts {
+		lost := a.report.Received < a.grant.Total && a.reportedAt.Sub(a.sentAt) >= repeatInterval/2
+		if a.grant == a.sent && !lost {
+			continue
+		}
+		a.sent, a.sentAt = a.grant, now
+		m := c.message(a.report.From)
+		m.Holder, m.Grant = a.holder, new(a.grant)
+		m.Grant.ReportAt = a.report.At
+		out = append(out, m)
+	}
+	return out
+}
+
+func (c *coordinator) message(to base.Partition) *wire.Permits {
+	return &wire.Permits{Group: c.group, Partition: to, Coordinator: c.tenure}
+}
