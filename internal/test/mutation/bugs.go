@@ -599,5 +599,18 @@ const (
 	// E13: a node opens sessions before it has learned the feature level.
 	SubscribesBeforeLevelIsKnown
 
+	// Flow limits: a new coordinator grants permits before it has heard from every range.
+	PermitsWithoutRollCall
+	// Flow limits: a coordinator forgets the events in flight of a silent range.
+	SilentHolderHasNoJobs
+	// Flow limits: a new coordinator of a slow rate does not know of the last grant.
+	NewCoordinatorIgnoresMark
+	// Flow limits: a coordinator grants the tokens of unused permits again.
+	PermitsReserveNoTokens
+	// Flow limits: a holder keeps its totals when the coordinator changes.
+	PermitsOutliveCoordinator
+	// Flow limits: a leader sends a delivery that counts against a limit before it records it.
+	LimitedDeliveryUnrecorded
+
 	bugCount // the number of bugs; must be last
 )
