@@ -75,7 +75,11 @@ func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 	if err := catalogue.CheckLimits(&limits); err != nil {
 		return err
 	}
-	topic.Limit(limits)
+	// The ranges of a topic with default limits store no policy, and so not its number of
+	// partitions. A request that changes nothing asks for them to get one.
+	if topic.Limit(limits); topic.Limits.Version == 0 && *req == (wire.AlterTopic{Name: req.Name}) {
+		topic.Limits.Version, topic.Known = 1, catalogue.LimitsOutdated
+	}
 	if req.Protocol != 0 && req.Protocol != topic.Protocol {
 		if ready, err := t.mayChangeProtocol(r, topic.Span(), topic.Protocol, req.Protocol); !ready {
 			return err

@@ -174,6 +174,12 @@ func (g *Gateway) complete(ctx context.Context, t *catalogue.Topic, group catalo
 	if group.Ready {
 		return group, nil
 	}
+	// To limit a whole group, a range needs the number of partitions from the topic's policy.
+	if !group.Deleted && group.Policy.LimitsGroup() && (t.Limits.Version == 0 || t.Known != catalogue.LimitsKnown) {
+		if _, err := g.AlterTopic(ctx, wire.AlterTopic{Name: t.Name}); err != nil {
+			return group, err
+		}
+	}
 	err := g.eachRange(ctx, t, wholeTopic(t), func(partitions []base.PartitionID) (command.Header, any) {
 		if group.Deleted {
 			return command.Header{Kind: command.KindChangeGroup}, &timeline.ChangeGroup{
