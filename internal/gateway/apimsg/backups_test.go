@@ -22,3 +22,13 @@ func TestBackupOwnerMarksOnlyGroupsWithWebhookPrefixes(t *testing.T) {
 		t.Errorf("the record of a group with prefixes is not of an unknown format: %v", err)
 	}
 }
+
+func TestBackupOwnerMarksGroupsWithFlowLimits(t *testing.T) {
+	var limited catalogue.Group
+	limited.Policy.RateEvents = 0.5
+	m := BackupOwner(&backups.Owner{Topic: &catalogue.Topic{}, Groups: []catalogue.Group{limited}})
+	record, marked := bytes.CutPrefix(m.Groups[0], []byte{catalogue.Extended})
+	if got, err := catalogue.GroupTable.Decode(record); !marked || err != nil || got.Policy != limited.Policy {
+		t.Errorf("the record %x has the policy %+v: %v", m.Groups[0], got.Policy, err)
+	}
+}

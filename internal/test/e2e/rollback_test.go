@@ -52,7 +52,10 @@ func newFeatures(t *testing.T) [][]string {
 	source.pushEverySecond(newRunReceiver(t))
 	source.mustRun("backup", "create", withWebhookPrefixes, "--no-throttle")
 	source.Terminate(source.Nodes[0])
-	return [][]string{{"restore", withWebhookPrefixes, "--topic", "t=from-a-new-cluster", "--no-throttle"}}
+	return [][]string{
+		{"restore", withWebhookPrefixes, "--topic", "t=from-a-new-cluster", "--no-throttle"},
+		{"group", "create", "other", "--group", "limited", "--rate-events", "30/m"},
+	}
 }
 
 // useChangedFeatures makes the calls that write or send something else after the finalization.
