@@ -205,6 +205,6 @@ func (h *permitHolder) reportIfDue(now clock.Mono, report wire.PermitReport) *wi
 		return nil
 	}
 	h.reported, h.reportedAt, h.reportDue = report, now, false
-	report.At, report.Active, h.active = h.parent.limits.stamp(now), h.active, false
+	report.At, report.Active, h.active = h.parent.limits.timestamp(now), h.active, false
 	return &wire.Permits{Group: h.group, Coordinator: h.coordinator, Holder: h.tenure, Report: &report}
 }

@@ -64,14 +64,14 @@ func (d *Dispatcher) SetRange(now clock.Mono, in Range) {
 	d.limits.in = in
 }
 
-// stamp returns a reading of the clock that is greater than all earlier ones.
-func (f *limits) stamp(now clock.Mono) uint64 {
+// timestamp returns a reading of the clock that is greater than all earlier ones.
+func (f *limits) timestamp(now clock.Mono) uint64 {
 	f.lastStamp = max(f.lastStamp+1, uint64(now))
 	return f.lastStamp
 }
 
 func (f *limits) newTenure(now clock.Mono) wire.Tenure {
-	return wire.Tenure{SpanEpoch: f.in.SpanEpoch, Term: f.in.Term, Began: f.stamp(now)}
+	return wire.Tenure{SpanEpoch: f.in.SpanEpoch, Term: f.in.Term, Began: f.timestamp(now)}
 }
 
 func (f *limits) idle() bool { return len(f.holders)+len(f.coordinators) == 0 }
@@ -116,6 +116,12 @@ func (d *Dispatcher) limitedGroup(r storage.Reader, g base.GroupID) (*timeline.G
 }
 
 func (l *partitionDispatcher) limited() bool { return l.group.Policy.LimitsGroup() }
+
+// slotsScarce reports whether the group may be near its limit of events in flight. Otherwise its
+// deliveries are recorded as late as those of any group, which costs short jobs no write.
+func (l *partitionDispatcher) slotsScarce() bool {
+	return l.group.Policy.MaxInFlight != 0 && !l.parent.limits.holderOf(l.group.Group).spare
+}
 
 // Limited reports whether the group of a session has a limit for all partitions together.
 func (d *Dispatcher) Limited(id SessionID) bool {

@@ -50,6 +50,7 @@ type limitJob struct {
 	wire.Delivery
 	member uint64
 	ends   clock.Mono
+	spare  bool // it had a spare permit, so a crash may leave it unrecorded
 }
 
 func newLimitSim(t *testing.T, seed uint64, p timeline.Policy, ranges, perRange int) *limitSim {
@@ -84,6 +85,9 @@ func (l *limitLeader) partitionIDs() (parts []base.PartitionID) {
 // elect gives a range a new leader. The earlier members claim nothing, so it knows only
 // the recorded deliveries.
 func (s *limitSim) elect(in Range) {
+	s.running = slices.DeleteFunc(s.running, func(j *limitJob) bool {
+		return j.spare && in.From <= j.Partition.Partition && j.Partition.Partition < in.To
+	})
 	in.Term, in.Partitions = in.Term+1, s.parts
 	l := &limitLeader{Dispatcher: New(Options{SessionTimeout: time.Hour}), sim: s, in: in, woken: true}
 	s.leaders = append(slices.DeleteFunc(s.leaders, func(o *limitLeader) bool { return o.in.From == in.From }), l)
@@ -155,7 +159,8 @@ func (l *limitLeader) work() {
 func (l *limitLeader) start(b Batch) {
 	s := l.sim
 	for _, d := range b.Deliveries {
-		s.running = append(s.running, &limitJob{d, b.Session.ID, s.now.Add(s.length)})
+		h := l.limits.holderOf(1)
+		s.running = append(s.running, &limitJob{d, b.Session.ID, s.now.Add(s.length), h != nil && h.spare})
 		s.starts = append(s.starts, s.now)
 	}
 	if limit := int(s.policy.MaxInFlight); limit != 0 && len(s.running) > limit {

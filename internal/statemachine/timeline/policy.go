@@ -52,7 +52,7 @@ type Policy struct {
 	KeyInFlight uint32  // maximum number of events in flight with the same ordering key
 	MaxInFlight uint32  // maximum number of events in flight in all partitions together
 	RateEvents  float64 // maximum number of deliveries per second in all partitions together
-	// RetryLimitSet distinguishes a RetryLimit that a user has set from the same value as a default.
+	// RetryLimitSet distinguishes a RetryLimit that a user has set from an equal default.
 	RetryLimitSet bool
 }
 
