@@ -38,7 +38,7 @@ func (l *limitedJobs) started() int {
 }
 
 // Three workers share a rate of 100 in one group, and one job at a time in another. The events are
-// in eight partitions of four ranges, and every node is restarted.
+// in eight partitions of three ranges. The first range is split, and every node is restarted.
 func TestGroupLimitsHoldThroughRollingRestart(t *testing.T) {
 	t.Parallel()
 	c := start(t, 3)
@@ -54,9 +54,6 @@ func TestGroupLimitsHoldThroughRollingRestart(t *testing.T) {
 	run("topic", "create", "t", "--partitions", "8", "--replicas", "3")
 	run("group", "create", "t", "--group", "rate", "--rate-events", "100")
 	run("group", "create", "t", "--group", "single", "--max-in-flight", "1")
-	for _, p := range []string{"2", "4", "6"} {
-		run("cluster", "split", "--topic", "t", "--partition", p)
-	}
 	events := make([]client.NewEvent, tier.Size(t, 10_000, 20_000))
 	for i := range events {
 		events[i].OrderingKey = fmt.Append(nil, i)
@@ -101,6 +98,7 @@ func TestGroupLimitsHoldThroughRollingRestart(t *testing.T) {
 	if checkRate(); seconds == 60 && (n < 5400 || n > 6100) {
 		t.Errorf("%d jobs have started in a minute", n)
 	}
+	run("cluster", "split", "--topic", "t", "--partition", "1")
 	for _, node := range c.Nodes {
 		c.Terminate(node)
 		c.Healthy(2)
