@@ -75,8 +75,12 @@ func (d *demand) addTo(m *almanacv1.SubscribeCredit) {
 	m.Wanted = d.reported
 }
 
-// await replaces a call's part of d.waiting, which is *counted, by n.
+// await replaces a call's part of d.waiting, which is *counted, by n. A large batch counts only as
+// far as the application has recently handled as many events.
 func (d *demand) await(counted *int, n int) {
+	if d.limited {
+		n = min(n, 1+d.recent[0]+d.recent[1])
+	}
 	d.waiting, *counted = d.waiting-*counted+n, n
 	if n > 0 {
 		d.batch = n

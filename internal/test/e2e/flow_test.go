@@ -54,12 +54,14 @@ func TestGroupLimitsHoldThroughRollingRestart(t *testing.T) {
 	run("topic", "create", "t", "--partitions", "8", "--replicas", "3")
 	run("group", "create", "t", "--group", "rate", "--rate-events", "100")
 	run("group", "create", "t", "--group", "single", "--max-in-flight", "1")
-	events := make([]client.NewEvent, tier.Size(t, 10_000, 20_000))
+	events := make([]client.NewEvent, 5000)
 	for i := range events {
 		events[i].OrderingKey = fmt.Append(nil, i)
 	}
-	if _, err := c.Client.Events.Publish(ctx, "t", events...); err != nil {
-		t.Fatal(err)
+	for range tier.Size(t, 2, 4) {
+		if _, err := c.Client.Events.Publish(ctx, "t", events...); err != nil {
+			t.Fatal(err)
+		}
 	}
 	var rate, single limitedJobs
 	began := time.Now()
