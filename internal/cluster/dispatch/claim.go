@@ -78,7 +78,9 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 	entry, listed, err := timeline.ReadRetry(r, l.partition, l.group.Group, pos)
 	if listed || err != nil {
 		if listed {
+			l.pinned = pos
 			l.retry(&entry)
+			l.pinned = base.Position{}
 		}
 		return l.items[pos], err
 	}
@@ -91,18 +93,20 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 	if err != nil || cancelled && key == 0 || !cancelled && (passed || ev.Undecided()) {
 		return nil, err
 	}
-	it := l.track(pos, key)
+	it := l.track(pos, cmp.Or(key, timeline.KeyHash(ev.OrderingKey)))
 	if it.cancelled = cancelled; pos.Compare(l.scan) > 0 {
 		// The event must not use up the capacity that the unread events before it need.
 		l.setBlocksCursor(it, false)
+	}
+	if !cancelled {
+		l.place(it)
 	}
 	return it, nil
 }
 
 // restore marks an item as in flight to a member that has received it earlier.
 func (l *partitionDispatcher) restore(it *item, s *session, attempt uint32, sinceMS int64) *delivery {
-	l.waiting.remove(it)
-	l.promote(it)
+	l.occupy(it)
 	it.delivered, it.deliveries = true, attempt
 	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS, allowedMS: l.group.Policy.AckDeadlineMS}
 	l.inFlight++
@@ -214,7 +218,7 @@ func (l *partitionDispatcher) claim(
 	}
 	if it == nil {
 		passed, err := timeline.Passed(r, l.partition, &l.group, c.Position)
-		if passed && !l.retriesUnread || err != nil {
+		if passed && !l.retriesUnread && !l.group.Indexed || err != nil {
 			return nil, timeline.Already, err
 		}
 	}

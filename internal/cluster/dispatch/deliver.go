@@ -33,6 +33,7 @@ func (d *Dispatcher) NextReady() int64 {
 		if len(l.waiting) > 0 {
 			next = min(next, max(1, l.waiting[0].readyMS))
 		}
+		next = min(next, max(1, l.nextLoad()))
 		if l.more && l.nextMS != 0 && l.hasCapacity() {
 			next = min(next, l.nextMS)
 		}
@@ -55,10 +56,16 @@ func (d *Dispatcher) NextReady() int64 {
 func (d *Dispatcher) Pump(
 	now clock.Mono, r storage.Reader, clockMS, nowMS int64, confirm func() bool, emit func(Batch),
 ) (bool, error) {
-	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
-		return false, nil
-	}
 	more, confirmed := false, false
+	for _, l := range d.busy {
+		unprepared, err := l.prepare(r, clockMS, nowMS)
+		if more = more || unprepared; err != nil {
+			return false, err
+		}
+	}
+	if !slices.ContainsFunc(d.sessions, func(s *session) bool { return s.credit() > 0 }) {
+		return more, nil
+	}
 	// Rotate the starting point. The partitions of a session share its credits, and a partition
 	// with a large backlog must not starve the others.
 	d.first++

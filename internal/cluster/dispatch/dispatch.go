@@ -52,6 +52,9 @@ type Dispatcher struct {
 	// and skips the locked ones. The replica that owns this Dispatcher must update Marked before it
 	// calls Pump.
 	Marked bool
+	// LongLists is set if the range's feature level lets retry lists grow without bound. The
+	// replica updates it like Marked.
+	LongLists bool
 
 	opts     Options
 	sessions []*session // in the order in which they were opened
@@ -189,7 +192,14 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if rec.Policy != l.group.Policy {
 		l.markDue()
 	}
-	l.group = rec
+	slots := l.slotsPerKey()
+	if l.group = rec; l.slotsPerKey() != slots || rec.Indexed && l.retriesUnread {
+		l.retriesUnread = l.retriesUnread && !rec.Indexed
+		l.reslot()
+	}
+	if err := l.wakeKeysOf(r, c.Settled); err != nil {
+		return err
+	}
 	if c.Gone != (base.Position{}) {
 		if err := l.dropExpired(r, c.Gone); err != nil {
 			return err
@@ -197,12 +207,8 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	}
 	l.settled(l.withoutStaleAnswers(c))
 	for _, pos := range c.Retrying {
-		e, ok, err := timeline.ReadRetry(r, c.Partition, c.Group, pos)
-		if err != nil {
+		if err := l.loadRetry(r, pos); err != nil {
 			return err
-		}
-		if ok { // if the retry entry is missing, a later command in the same batch has settled the event
-			l.retry(&e)
 		}
 	}
 	held, err := l.cursorBlockers(r)
@@ -227,8 +233,8 @@ func (d *Dispatcher) Released(r storage.Reader, p base.PartitionID) error {
 		kept := l.blocked
 		l.blocked = nil
 		for _, it := range kept {
-			if l.items[it.pos] == it && it.flight == nil {
-				l.wait(it)
+			if l.items[it.pos] == it && !it.outstanding() {
+				l.giveBack(it)
 			}
 		}
 	}

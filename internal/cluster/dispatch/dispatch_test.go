@@ -685,8 +685,9 @@ func TestAcksInOtherRangesRestartTheDeadlineForALimitedTime(t *testing.T) {
 	}
 }
 
-// newHungFixture returns a fixture whose session 1 has a window, and has missed the ack deadlines of
-// n events in each of two partitions. Session 2 is a member without credits in the first partition.
+// newHungFixture returns a fixture whose session 1 has a window, and has missed the ack deadlines
+// of n events in each of two partitions. Session 2 is a member without credits in the first
+// partition.
 func newHungFixture(t *testing.T, n int) *fixture {
 	f := newFixture(t, Options{SessionTimeout: time.Hour},
 		timeline.Policy{AckDeadlineMS: 10000, BackoffMS: 1, MaxAttempts: 3})

@@ -20,20 +20,23 @@ const itemBytes = 256
 //   - in flight to a consumer's session;
 //   - failed, and waiting for the failure to be recorded in the log.
 type item struct {
-	owner      *partitionDispatcher
-	pos        base.Position
-	key        uint64 // hash of the ordering key; 0 if the event is not ordered
-	deliveries uint32 // number of deliveries so far, which is also the attempt number of the last one
-	untaken    uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
-	recorded   uint32 // how many of the deliveries are recorded in the log
-	failures   uint32
-	readyMS    int64  // earliest delivery time, by the timestamp oracle's clock
-	listed     bool   // the event is in the retry list, so the group's cursor may move past it
-	replayed   bool   // a redrive or replay queued the event again after the group had finished with it
-	round      uint16 // see timeline.Retry
-	delivered  bool   // a group member might already have received the event
-	assigned   bool   // the log has an assignment of the event, or will get one
-	cancelled  bool   // the event is tracked only because its holder still blocks its ordering key
+	owner       *partitionDispatcher
+	pos         base.Position
+	key         uint64 // hash of the ordering key; 0 if the event has none
+	deliveries  uint32 // number of deliveries so far, which is also the attempt number of the last one
+	untaken     uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
+	recorded    uint32 // how many of the deliveries are recorded in the log
+	failures    uint32
+	notBeforeMS int64  // earliest delivery time, by the timestamp oracle's clock
+	readyMS     int64  // the item's place in the queue of waiting items; at least notBeforeMS
+	turn        uint32 // orders the items with the same readyMS
+	hasSlot     bool   // the event has one of its key's slots
+	listed      bool   // the event is in the retry list, so the group's cursor may move past it
+	replayed    bool   // a redrive or replay queued the event again after the group had finished with it
+	delivered   bool   // a group member might already have received the event
+	assigned    bool   // the log has an assignment of the event, or will get one
+	cancelled   bool   // the event is tracked only because its holder still blocks its ordering key
+	round       uint16 // see timeline.Retry
 	// blocksCursor is set if the item is counted in partitionDispatcher.unlisted.
 	blocksCursor bool
 	flight       *delivery
@@ -45,7 +48,9 @@ type item struct {
 
 // outstanding reports whether the event has an unfinished delivery. A delivery is unfinished while
 // it is in flight. A failed delivery stays unfinished until the failure is recorded in the log.
-func (it *item) outstanding() bool { return it.flight != nil || it.report != 0 }
+func (it *item) outstanding() bool {
+	return it.flight != nil || it.report != 0 && it.report != timeline.FailureAside
+}
 
 // generation returns the generation of the item's deliveries.
 func (it *item) generation() uint64 { return timeline.InRound(it.owner.group.Generation, it.round) }
@@ -87,12 +92,12 @@ func (d *delivery) inFlight() bool { return d.item.flight == d }
 // heldBy reports whether d is in flight, and has not moved on to a later session than s.
 func (d *delivery) heldBy(s *session) bool { return d.inFlight() && d.session == s }
 
-// queue holds the items that are waiting for delivery, sorted by readyMS and then by position.
+// queue holds the items that are waiting for delivery, sorted by readyMS, turn and position.
 type queue []*item
 
 func (q queue) find(it *item) (int, bool) {
 	return slices.BinarySearchFunc(q, it, func(a, b *item) int {
-		return cmp.Or(cmp.Compare(a.readyMS, b.readyMS), a.pos.Compare(b.pos))
+		return cmp.Or(cmp.Compare(a.readyMS, b.readyMS), cmp.Compare(a.turn, b.turn), a.pos.Compare(b.pos))
 	})
 }
 
@@ -111,6 +116,12 @@ func (q *queue) remove(it *item) {
 // ready reports whether the first item in the queue can be delivered at the time nowMS. That time
 // comes from the timestamp oracle.
 func (q queue) ready(nowMS int64) bool { return len(q) > 0 && q[0].readyMS <= nowMS }
+
+// readyBy returns the number of items that can be delivered at the time nowMS.
+func (q queue) readyBy(nowMS int64) int {
+	n, _ := slices.BinarySearchFunc(q, nowMS+1, func(it *item, ms int64) int { return cmp.Compare(it.readyMS, ms) })
+	return n
+}
 
 // expiring is an entry in the list of ack deadlines. It keeps a copy of the delivery's deadline
 // from when the entry was added. The copy becomes stale if the deadline is extended.

@@ -22,7 +22,7 @@ import (
 
 // The model uses a dispatcher as a replica does, over real timelines. For every event it knows
 // which session has it, how often it was delivered, and whether it is settled. It checks every
-// delivery. Group 2 is in ordered mode.
+// delivery. Group 2 is in ordered mode, and group 1 may limit its keys.
 
 const modelTimeout = time.Second
 
@@ -91,6 +91,8 @@ type model struct {
 	fresh    map[laneKey]bool                            // lanes with a first hand-out in the pump under way
 	out      map[base.PartitionID]map[base.Position]bool // events that were handed out in this term
 	memory   *admission.Pool                             // nil: unbounded
+	policy   timeline.Policy                             // of group 1
+	limited  bool                                        // group 1 has limited its keys at some time
 }
 
 func newModel(t *rapid.T) *model {
@@ -104,7 +106,13 @@ func newModel(t *rapid.T) *model {
 		m.memory = admission.NewPool(n * itemBytes)
 	}
 	for g := base.GroupID(1); g <= 2; g++ {
-		createGroup(t, m.e, g, policyOf(g), modelParts...)
+		policy := policyOf(g)
+		if rapid.Bool().Draw(t, "unbounded") {
+			policy.RetryLimit = 0
+		}
+		if createGroup(t, m.e, g, policy, modelParts...); g == 1 {
+			m.policy = policy
+		}
 		for _, p := range modelParts {
 			m.lanes[laneKey{p, g}] = &modelLane{
 				settled: make(map[base.Position]bool), retries: make(map[base.Position]timeline.Retry),
@@ -112,7 +120,19 @@ func newModel(t *rapid.T) *model {
 		}
 	}
 	m.begin()
+	m.LimitKeys(t)
 	return m
+}
+
+// LimitKeys changes the limit per key of group 1.
+func (m *model) LimitKeys(t *rapid.T) {
+	m.policy.Version++
+	m.policy.KeyInFlight = rapid.Uint32Range(0, 2).Draw(t, "slots")
+	m.limited = m.limited || m.policy.KeyInFlight > 0
+	createGroup(t, m.e, 1, m.policy, modelParts...)
+	for _, p := range modelParts {
+		must(t, m.d.Changed(m.e, &command.GroupChange{Partition: p, Group: 1}))
+	}
 }
 
 // begin starts a term with a new dispatcher.
@@ -121,6 +141,7 @@ func (m *model) begin() {
 		SessionTimeout: 2 * modelTimeout,
 		BatchEvents:    rapid.IntRange(1, 6).Draw(m.t, "batch"), BatchBytes: 200, Memory: m.memory,
 	})
+	m.d.LongLists = true
 	m.out = make(map[base.PartitionID]map[base.Position]bool)
 	for _, p := range modelParts {
 		m.out[p] = make(map[base.Position]bool)
@@ -188,7 +209,7 @@ func (m *model) delivered(s *modelSession, p base.PartitionID, pos base.Position
 		m.t.Fatalf("%v of %v was handed to %v while %v holds it", pos, k, s.id, h.session)
 	case attempt != l.attempts[pos]+1:
 		m.t.Fatalf("%v of %v: attempt %d after %d", pos, k, attempt, l.attempts[pos])
-	case k.group == 1 && attempt == 1 && pos.Compare(l.last) <= 0 && !l.back[pos]:
+	case k.group == 1 && !m.limited && attempt == 1 && pos.Compare(l.last) <= 0 && !l.back[pos]:
 		m.t.Fatalf("%v of %v was first handed out after %v", pos, k, l.last)
 	}
 	m.inTurn(k, pos)
@@ -202,10 +223,23 @@ func (m *model) delivered(s *modelSession, p base.PartitionID, pos base.Position
 	l.held[pos] = holder{session: s.id, number: s.sent - 1}
 }
 
-// inTurn checks that a group in ordered mode is done with all earlier events of the same key.
+// inTurn checks that a group in ordered mode is done with all earlier events of the same key,
+// and that the other group keeps its limit per key.
 func (m *model) inTurn(k laneKey, pos base.Position) {
 	key := m.keys[k.part][pos]
-	if k.group != 2 || key == "" {
+	if key == "" {
+		return
+	}
+	if k.group == 1 {
+		running := uint32(0)
+		for other := range m.lanes[k].held {
+			if m.keys[k.part][other] == key {
+				running++
+			}
+		}
+		if limit := m.policy.KeyInFlight; limit > 0 && running >= limit {
+			m.t.Fatalf("%v of %v was handed out while %d events of key %s were in flight", pos, k, running, key)
+		}
 		return
 	}
 	for _, other := range m.events[k.part] {
@@ -449,7 +483,8 @@ func (m *model) Redrive(t *rapid.T) {
 	d := rapid.SampledFrom(dead).Draw(t, "letter")
 	b := m.e.NewBatch(true)
 	_, retrying, err := timeline.ApplyDeadLetterOp(b,
-		&timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true})
+		&timeline.DeadLetterOp{Partition: k.part, Group: k.group, Numbers: []uint64{d.Number}, Redrive: true,
+			LongLists: true})
 	must(t, err)
 	must(t, b.Commit(false))
 	for _, pos := range retrying {
@@ -550,10 +585,10 @@ func (m *model) Pump(t *rapid.T) {
 	m.pump(rapid.Bool().Draw(t, "lease"))
 }
 
-func (m *model) pump(lease bool) {
+func (m *model) pump(lease bool) bool {
 	requested := 0
 	clear(m.fresh)
-	_, err := m.d.Pump(m.now, m.e, m.clockMS, m.nowMS, func() bool { requested++; return lease }, func(o Batch) {
+	more, err := m.d.Pump(m.now, m.e, m.clockMS, m.nowMS, func() bool { requested++; return lease }, func(o Batch) {
 		if requested != 1 || !lease {
 			m.t.Fatalf("something left with the lease asked %d times and answered %v", requested, lease)
 		}
@@ -569,11 +604,12 @@ func (m *model) pump(lease bool) {
 			m.t.Fatalf("%v: %d acks out of order, %d unsettled, the window is %d",
 				k, marks, l.unlisted, modelPolicy.Window)
 		}
-		if len(l.items) > int(modelPolicy.RetryLimit) {
+		if len(l.items) > int(l.group.Policy.RetryLimit) {
 			m.t.Fatalf("%v: %d events may have to be tried again, the limit is %d",
 				k, len(l.items), modelPolicy.RetryLimit)
 		}
 	}
+	return more
 }
 
 func (m *model) Expire(t *rapid.T) {
@@ -706,9 +742,10 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *partitionDis
 			if h := l.held[pos]; h.session != it.flight.session.id {
 				t.Fatalf("%v of %v is in flight to %v, held by %v", pos, k, it.flight.session.id, h.session)
 			}
-		case waits != (it.report != 0):
+		case waits != it.outstanding():
 			places = append(places, "waiting, or to be reported")
-		case slices.Contains(dl.keyQueues[it.key].rest, it) || slices.Contains(dl.ahead, it):
+		case dl.keyQueues[it.key] != nil && slices.Contains(dl.keyQueues[it.key].rest, it),
+			slices.Contains(dl.ahead, it):
 			places = append(places, "in line")
 		}
 		if e, listed := l.retries[pos]; listed != it.listed || e.Failures != it.failures {
@@ -716,7 +753,7 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *partitionDis
 		}
 	}
 	_, marked := l.retries[pos]
-	if marked && dl.retriesUnread && len(places) == 0 {
+	if marked && (dl.retriesUnread || dl.group.Indexed) && len(places) == 0 {
 		places = append(places, "in the list that is yet to be read")
 	}
 	if marked = marked && dl.skipMarks; pos.Compare(dl.scan) > 0 && !marked { // the scan will pass over its mark
@@ -758,8 +795,8 @@ func (m *model) drain() {
 			m.d.Reported(s, m.fail(s))
 			again = true
 		}
-		m.pump(true)
-		again = m.d.NextReady() != 0
+		more := m.pump(true)
+		again = m.d.NextReady() != 0 || len(m.d.reports) > 0 || more
 		for k, l := range m.lanes {
 			var ps []base.Position
 			for pos := range l.held {
@@ -811,6 +848,7 @@ func publish(t fataler, e engine.Engine, clockMS int64, batches ...timeline.Batc
 
 func settle(t fataler, e engine.Engine, clockMS int64, s *timeline.Settle) []timeline.Outcome {
 	b := e.NewBatch(true)
+	s.LongLists = true
 	out, err := timeline.ApplySettle(b, base.TimestampAt(clockMS), s)
 	must(t, err)
 	must(t, b.Commit(false))

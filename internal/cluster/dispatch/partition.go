@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"math"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -37,11 +38,21 @@ type partitionDispatcher struct {
 	// event or its guard (a condition on keys) has not been evaluated. Items that are no longer
 	// tracked are removed from this list lazily.
 	blocked   []*item
-	keyQueues map[uint64]keyQueue // keyed by the hash of the ordering key; nil if the group is not ordered
-	// ahead holds the items that lie beyond the read position l.scan. They cannot join a keyQueue
-	// yet, because an unread event with the same ordering key might come before them. Items that
-	// are no longer tracked can remain in this list.
-	ahead          []*item
+	keyQueues map[uint64]*keyQueue // by the hash of the ordering key
+	queued    int                  // number of items that wait in key queues for a slot
+	refills   []uint64             // keys that have a free slot, and may have events on disk
+	turns     uint32               // counts the calls of waitInTurn
+	skipping  bool                 // most events of the last read had to wait for their keys
+	// ahead holds the items of an ordered group that lie beyond the read position l.scan; see
+	// enqueue.
+	ahead []*item
+
+	nowMS      int64              // the timestamp oracle's time at the last Pump
+	loaded     timeline.RetryTurn // loadDue has read an indexed retry list up to here
+	nextLoadMS int64              // lower bound on the retry time of the untracked entries that follow it
+	pinned     base.Position      // an event that must stay tracked for the moment
+	setAsideTo base.Position      // the read position when setAsideBacklog last acted
+
 	awaitingOpen   bool // true until an OpenGroup command has invalidated earlier leaders' deliveries; blocks delivery
 	nextAsideCheck int  // cursorBlockers skips its search until the group has this many out-of-order acks
 }
@@ -55,17 +66,16 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.saveDeliveredBound()
 	l.parent.opts.Memory.Put(len(l.items) * itemBytes)
 	l.items, l.unlisted, l.waiting, l.blocked = make(map[base.Position]*item), 0, nil, nil
-	l.keyQueues, l.ahead = nil, nil
-	if g.Policy.Mode == timeline.Ordered {
-		l.keyQueues = make(map[uint64]keyQueue)
-	}
+	l.keyQueues, l.queued, l.refills, l.ahead = make(map[uint64]*keyQueue), 0, nil, nil
+	l.loaded, l.nextLoadMS, l.setAsideTo = timeline.RetryTurn{}, 0, base.Position{}
 	l.retriesUnread = g.Retrying > 0
 	return l.readRetries(r)
 }
 
-// readRetries loads the group's retry list, unless it is already loaded or memory is low.
+// readRetries loads the group's retry list, unless it is already loaded or indexed, or memory is
+// low.
 func (l *partitionDispatcher) readRetries(r storage.Reader) error {
-	if !l.retriesUnread || l.parent.opts.Memory.Full() {
+	if l.retriesUnread = l.retriesUnread && !l.group.Indexed; !l.retriesUnread || l.parent.opts.Memory.Full() {
 		return nil
 	}
 	l.retriesUnread = false
@@ -125,8 +135,8 @@ func (l *partitionDispatcher) nextSession() *session {
 // ready reports whether l might have an event to deliver now, and also has a session that can
 // receive it.
 func (l *partitionDispatcher) ready(nowMS int64) bool {
-	return (l.mayReadNew(nowMS) || l.retriesUnread && !l.parent.opts.Memory.Full() || l.waiting.ready(nowMS)) &&
-		l.canDeliver()
+	return (l.mayReadNew(nowMS) || l.retriesUnread && !l.parent.opts.Memory.Full() || l.waiting.ready(nowMS) ||
+		len(l.refills) > 0) && l.canDeliver()
 }
 
 // mayReadNew reports whether there may be due events that l has not read yet, and has room for.
@@ -162,13 +172,10 @@ func (l *partitionDispatcher) forgettable() bool {
 // track starts tracking the event at pos, and returns the new item. The argument `key` is the hash
 // of the event's ordering key.
 func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
-	it := &item{owner: l, pos: pos}
+	it := &item{owner: l, pos: pos, key: key}
 	l.parent.opts.Memory.Hold(itemBytes)
 	l.items[pos] = it
 	l.setBlocksCursor(it, true)
-	if l.ordered() && key != 0 {
-		l.addToKeyQueue(it, key)
-	}
 	return it
 }
 
@@ -192,17 +199,20 @@ func (l *partitionDispatcher) end(it *item) {
 	it.flight, it.report = nil, 0
 }
 
-// drop stops tracking an item.
+// drop stops tracking an item, because the group has finished with its event.
 func (l *partitionDispatcher) drop(it *item) {
-	l.waiting.remove(it)
-	l.parent.opts.Memory.Put(itemBytes)
-	delete(l.items, it.pos)
+	l.unplace(it)
 	l.end(it)
 	l.parent.unassign(it)
 	l.setBlocksCursor(it, false)
-	if it.key != 0 {
-		l.leaveKeyQueue(it)
-	}
+	l.forget(it)
+	l.fillSlots(it.key)
+}
+
+// forget frees the memory of an item that is in no queue.
+func (l *partitionDispatcher) forget(it *item) {
+	l.parent.opts.Memory.Put(itemBytes)
+	delete(l.items, it.pos)
 }
 
 // markDue records that there may be due events that have not been read yet.
@@ -223,29 +233,36 @@ func (l *partitionDispatcher) markBusy() {
 // clearBusyIfIdle clears l.busy and returns true if l has nothing to deliver. The caller then
 // removes l from Dispatcher.busy.
 func (l *partitionDispatcher) clearBusyIfIdle() bool {
-	l.busy = l.more || l.retriesUnread || len(l.waiting) > 0
+	l.busy = l.more || l.retriesUnread || len(l.waiting)+len(l.refills) > 0 ||
+		l.group.Indexed && l.nextLoadMS != never
 	return !l.busy
 }
 
 // giveBack ends an item's delivery and queues the item for redelivery.
 func (l *partitionDispatcher) giveBack(it *item) {
-	if it.cancelled {
-		l.drop(it)
-		return
-	}
+	l.unplace(it)
 	l.end(it)
 	l.parent.unassign(it)
-	if it.key != 0 {
-		l.yield(it)
-	}
-	l.wait(it)
+	l.place(it)
 }
 
-// wait queues an item for delivery by adding it to l.waiting. It does nothing in two cases:
-//   - An earlier event with the same ordering key must be delivered first.
-//   - The item is in flight, or its last failure is not recorded in the log yet.
+// place queues an item that is in no queue and has no slot.
+func (l *partitionDispatcher) place(it *item) {
+	it.readyMS, it.turn = it.notBeforeMS, 0
+	switch {
+	case it.cancelled:
+		l.drop(it)
+	case l.keyed(it) && (l.ordered() || it.notBeforeMS <= l.nowMS):
+		l.enqueue(it)
+	default: // during its backoff, an event of a shared group needs no slot
+		l.wait(it)
+		l.fillSlots(it.key)
+	}
+}
+
+// wait queues an item for delivery at its readyMS, unless it can wait on disk.
 func (l *partitionDispatcher) wait(it *item) {
-	if !it.outstanding() && l.isKeyHead(it) {
+	if !l.leaveToLoader(it) {
 		l.waiting.add(it)
 		l.markBusy()
 	}
@@ -278,6 +295,7 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 			gone = append(gone, it)
 		}
 	}
+	l.rewind(timeline.RetryTurn{}) // a deleted event may have blocked its key
 	slices.SortFunc(gone, inOrder) // do not depend on map iteration order
 	for _, it := range gone {
 		kept := false
@@ -305,15 +323,20 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	}
 	it.listed, it.round = true, e.Round
 	l.setBlocksCursor(it, false)
-	l.waiting.remove(it)
-	it.recorded, it.untaken, it.failures, it.readyMS, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.NotBeforeMS,
-		e.Replayed
-	if it.flight != nil && it.deliveries > e.Deliveries { // the delivery is still in flight
-		it.report = 0
+	it.recorded, it.untaken, it.failures, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.Replayed
+	it.notBeforeMS = e.NotBeforeMS
+	if it.deliveries > e.Deliveries && it.outstanding() { // the entry does not end the current delivery
+		if it.report == timeline.FailureAside {
+			it.report = 0
+		}
 		return
 	}
 	it.deliveries = max(it.deliveries, e.Deliveries)
 	it.answered()
+	if l.group.Indexed && it.notBeforeMS <= l.nowMS && l.waiting.readyBy(l.nowMS) >= 2*l.parent.opts.BatchEvents &&
+		!it.hasSlot && l.keyQueues[it.key] == nil {
+		l.rewind(timeline.RetryTurn{NotBeforeMS: it.notBeforeMS}) // such as during a large replay
+	}
 	l.giveBack(it)
 }
 
@@ -349,7 +372,13 @@ func (l *partitionDispatcher) capacity() (n int, limit wire.Pause) {
 		n = max(n, 1)
 	}
 	list := int(l.group.Policy.RetryLimit) - len(l.items)
-	if l.unlisted == 0 && len(l.ahead) > 0 {
+	switch {
+	case l.parent.LongLists && !l.group.Policy.LimitsRetries():
+		list = math.MaxInt
+	case l.group.Indexed:
+		list = int(l.group.Policy.RetryLimit) - int(l.group.Retrying) - l.unlisted
+	}
+	if l.unlisted == 0 && (len(l.ahead) > 0 || l.ordered() && l.group.Indexed && l.group.Acked > 0) {
 		list = max(list, 1)
 	}
 	if list <= n {
@@ -380,7 +409,7 @@ func (l *partitionDispatcher) pick(r storage.Reader, clockMS, nowMS int64, o Opt
 	n := min(l.credit(), o.BatchEvents)
 	readyByMS := nowMS
 	if l.retried && l.mayReadNew(nowMS) {
-		readyByMS = 0 // only a recorded failure sets item.readyMS
+		readyByMS = 0 // only an item that has never had to wait has no readyMS
 	}
 	picked, bytes, err := l.pickWaiting(r, readyByMS, n, o.BatchBytes)
 	if err != nil {
@@ -399,9 +428,13 @@ func (l *partitionDispatcher) pickWaiting(
 	r storage.Reader, nowMS int64, n, maxBytes int,
 ) (picked []pick, bytes int, err error) {
 	taken := 0
-	var gone []*item
+	var gone, slotless []*item
 	for ; taken < len(l.waiting) && l.waiting[taken].readyMS <= nowMS && len(picked) < n; taken++ {
 		it := l.waiting[taken]
+		if l.lacksSlot(it) {
+			slotless = append(slotless, it)
+			continue
+		}
 		ev, ok, err := timeline.RetriedEvent(r, l.partition, l.group.Group, it.pos)
 		if err != nil {
 			return nil, 0, err
@@ -424,6 +457,10 @@ func (l *partitionDispatcher) pickWaiting(
 	l.waiting = slices.Delete(l.waiting, 0, taken)
 	for _, it := range gone {
 		l.drop(it)
+	}
+	for _, it := range slotless {
+		l.unplace(it)
+		l.enqueue(it)
 	}
 	return picked, bytes, nil
 }
@@ -482,13 +519,14 @@ func (l *partitionDispatcher) pickNew(
 		}
 		l.catchUp()
 		held = len(fresh) > 0
+		before := len(picked)
 		for _, ev := range fresh {
 			if it := l.items[ev.Position]; it != nil { // a member has it from an earlier leader
 				l.setBlocksCursor(it, !it.listed)
 				continue
 			}
-			it := l.track(ev.Position, l.keyOf(&ev))
-			if !l.isKeyHead(it) {
+			it := l.track(ev.Position, timeline.KeyHash(ev.OrderingKey))
+			if !l.admit(it) {
 				continue
 			}
 			keeps, err := l.blockIfHeld(r, it, &ev)
@@ -498,6 +536,9 @@ func (l *partitionDispatcher) pickNew(
 			if !keeps {
 				picked = append(picked, pick{it, ev})
 			}
+		}
+		if held {
+			l.skipping = l.queued > 0 && 2*(len(picked)-before) < len(fresh)
 		}
 	}
 	return picked, nil
@@ -539,7 +580,7 @@ func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, er
 		return n < (marks+1)/2
 	})
 	for pos, it := range l.items {
-		if (it.flight != nil || !l.isKeyHead(it)) && !it.listed && it.report == 0 && pos.Compare(middle) < 0 {
+		if (it.flight != nil || l.keyed(it) && !it.hasSlot) && !it.listed && it.report == 0 && pos.Compare(middle) < 0 {
 			held = append(held, it)
 		}
 	}

@@ -147,7 +147,9 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 			continue
 		}
 		it := l.items[ref.pos]
-		a.Generation, a.Attempt, a.KeyHash, a.AtMS = it.generation(), it.deliveries, it.key, nowMS
+		if a.Generation, a.Attempt, a.AtMS = it.generation(), it.deliveries, nowMS; it.hasSlot {
+			a.KeyHash = it.key
+		}
 		del := it.flight
 		if del == nil {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number

@@ -1,6 +1,7 @@
 package dispatch
 
 import (
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -109,8 +110,8 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 			case it == nil || it.report != f.Kind || it.deliveries != f.Attempt:
 			case len(outcomes) == 0 || (outcome == timeline.Full || outcome == timeline.Locked) && l.ordered():
 				d.reports = append(d.reports, it)
-			case it.flight != nil:
-				it.report = 0
+			case it.flight != nil || f.Kind == timeline.FailureAside:
+				it.report, l.setAsideTo = 0, base.Position{}
 			default: // the failure could not be recorded in the log, so redeliver the event anyway
 				l.giveBack(it)
 			}

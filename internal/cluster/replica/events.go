@@ -90,6 +90,13 @@ func (l *leaderState) proposeDispatchReports(now clock.Mono) {
 			events.Opened(opening, res.Outcome(err) == nil)
 		})
 	}
+	// An ack would raise the range's level too, but a full retry list may keep all acks from coming.
+	if l.events.Load().Paused[wire.RetryFull] > 0 && !l.raisingLevel &&
+		l.r.state.FeatureLevel < command.FlowLevel && l.r.opts.Features.Level() >= command.FlowLevel {
+		l.raisingLevel = true
+		l.proposeInternal(command.Header{Kind: command.KindRaiseFeature},
+			&command.RaiseFeature{Level: command.FlowLevel}, 0, func(command.Result, error) { l.raisingLevel = false })
+	}
 	reportUntaken := l.r.state.FeatureLevel >= command.TakenLevel || l.r.opts.Features.Level() >= command.TakenLevel
 	for s := l.events.Reports(reportUntaken); s != nil; s = l.events.Reports(reportUntaken) {
 		events := l.events
@@ -118,7 +125,7 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 		return false
 	}
 	l.describeRange(now)
-	l.events.Marked = l.r.state.Locks > 0
+	l.events.Marked, l.events.LongLists = l.r.state.Locks > 0, l.r.state.FeatureLevel >= command.FlowLevel
 	l.round = dispatchRound{l: l, now: now}
 	more, err := l.round.run()
 	if !l.round.asked {

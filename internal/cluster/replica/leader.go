@@ -60,6 +60,7 @@ type leaderState struct {
 	hold *backupHold // set while a backup has paused writes to the range
 	// a KindSweepAttempts command, which deletes old two-phase commit records, is in flight
 	sweepingAttempts bool
+	raisingLevel     bool // a KindRaiseFeature command for the dispatcher is in flight
 
 	effects command.Effects // side effects of the entries that are being applied
 	// dispatchConfirmSince is when the next batch of events started to wait for delivery, or 0 if

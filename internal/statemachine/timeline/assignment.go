@@ -18,7 +18,7 @@ type Assignment struct {
 	Position   base.Position
 	Generation uint64
 	Attempt    uint32 // attempt number of the delivery; in a command, 0 deletes the assignment
-	KeyHash    uint64 // hash of the ordering key; 0 unless the group is ordered
+	KeyHash    uint64 // hash of the ordering key; 0 unless the group limits its keys
 	Member     uint64 // ID of the member
 	Polled     bool   // the member polls, so it keeps the event without claiming it
 	Name       string // name or address of the member

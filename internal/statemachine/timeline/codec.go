@@ -240,7 +240,7 @@ func readPosition(r *codec.Reader) base.Position {
 // appendGroup appends the record of a consumer group. It omits the group ID, which is part of the
 // key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
-	b = append(b, groupFormat, byte(g.Start))
+	b = append(b, groupFormat, byte(g.Start)|codec.Flag(indexedFlag, g.Indexed))
 	if g.Deleted() {
 		return b
 	}
@@ -249,10 +249,14 @@ func appendGroup(b []byte, g *Group) []byte {
 	return AppendPolicy(b, &g.Policy)
 }
 
+// indexedFlag stores Group.Indexed in the byte of the start rule.
+const indexedFlag = 0x80
+
 func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
 	r := codec.NewReader(value)
 	r.Format(groupFormat, "a group's record")
-	g := Group{Group: id, Start: StartRule(r.Byte())}
+	start := r.Byte()
+	g := Group{Group: id, Start: StartRule(start &^ indexedFlag), Indexed: start&indexedFlag != 0}
 	if !g.Deleted() {
 		g.Generation, g.Cursor = r.Uvarint(), readPosition(&r)
 		g.Acked, g.Retrying, g.Dead, g.NextDead = r.Uint32(), r.Uint32(), r.Uvarint(), r.Uvarint()

@@ -174,6 +174,7 @@ type DeadLetterOp struct {
 
 	// These fields are not part of the encoded command.
 	KeepBackoff bool  // the range's feature level is too low for rounds, and for ending a backoff
+	LongLists   bool  // see Settle.LongLists
 	ClockMS     int64 // the range's replicated current time
 }
 
@@ -204,6 +205,7 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 		return nil, nil, fatal(err)
 	}
 	s := redriver{settler: settler{v: v, p: p, g: g, clockMS: l.ClockMS}, keepBackoff: l.KeepBackoff}
+	s.longLists = l.LongLists
 	for i := range out {
 		out[i] = NotFound
 		if !ok || g.Deleted() {
@@ -264,7 +266,7 @@ func (s *redriver) endBackoff(e *Retry) error {
 		return nil
 	}
 	e.NotBeforeMS, s.endedBackoff = s.clockMS, true
-	return s.v.Set(s.p.retryKey(s.g.Group, e.Position), appendRetry(nil, e))
+	return s.putRetry(e, true)
 }
 
 // redriveOrPurge redrives or purges one dead letter. It also returns the position of the event.
@@ -334,10 +336,9 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 		return Retrying, s.endBackoff(&known)
 	case comes:
 		return Retrying, nil
-	case s.g.Retrying >= s.g.Policy.RetryLimit:
+	case !s.hasRoom():
 		return Full, nil
 	}
-	s.g.Retrying++
 	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
 	if !s.keepBackoff {
 		entry.Round = newRound(s.clockMS)
@@ -345,5 +346,5 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 	if !here {
 		entry.Event = string(appendEvent(nil, e))
 	}
-	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, e.Position), appendRetry(nil, &entry))
+	return Retrying, s.putRetry(&entry, false)
 }

@@ -59,6 +59,7 @@ type Group struct {
 	Cursor     base.Position // the group has finished with every event up to here, except for those in the retry list
 	Acked      uint32        // number of acks stored for events beyond the cursor; Policy.Window limits it
 	Retrying   uint32        // number of entries in the retry list
+	Indexed    bool          // the retry list has indexes
 	Dead       uint64        // number of stored dead letters
 	NextDead   uint64        // number to assign to the next dead letter
 	DeadBytes  uint64        // total encoded size of the stored dead letters
@@ -204,7 +205,7 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 			return err
 		}
 		g.Generation++
-		g.Acked, g.Retrying = 0, 0
+		g.Acked, g.Retrying, g.Indexed = 0, 0, false
 	}
 	if err := p.voidAcks(v, c.Group); err != nil {
 		return err

@@ -106,6 +106,9 @@ func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value
 		}
 		return err
 	}
+	if f == keys.FamilyRetry && isRetryIndex(rest) && len(value) == 8 {
+		return nil
+	}
 	at, rest, err := keys.DecodePosition(rest)
 	switch {
 	case err != nil || len(rest) > 0 || at.DueMS < 0 || f == keys.FamilyAcked && len(value) > 0:

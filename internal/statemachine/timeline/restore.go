@@ -44,6 +44,9 @@ func EditGuard(f keys.Family, suffix, value []byte, edit func(guard []byte, deci
 		letter, err := decodeDead(base.PartitionID{}, 0, value)
 		return visit(letter.Event, err)
 	case keys.FamilyRetry:
+		if _, rest, err := keys.DecodeOrdered(suffix); err != nil || isRetryIndex(rest) {
+			return err
+		}
 		retry, err := decodeRetry(base.PartitionID{}, base.Position{}, value)
 		if err != nil || retry.Event == "" {
 			return err

@@ -7,7 +7,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -83,23 +82,10 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Dead, nil
 	// A refused snooze would become a missed deadline, and count against the event. The list can
 	// exceed its limit only by the deliveries in flight, because the dispatcher stops at the limit.
-	case !listed && s.g.Retrying >= s.g.Policy.RetryLimit && f.Kind != FailureSnooze:
+	case !listed && !s.hasRoom() && f.Kind != FailureSnooze:
 		return Full, nil
-	case !listed:
-		s.g.Retrying++
 	}
-	return Retrying, s.v.Set(s.p.retryKey(s.g.Group, entry.Position), appendRetry(nil, &entry))
-}
-
-// removeRetry removes an event from the retry list.
-func (s *settler) removeRetry(pos base.Position) error {
-	if s.g.Retrying == 0 {
-		return fault.New(fault.Corrupt,
-			"the retry list of group %d in partition %v has more entries than the group's record counts",
-			s.g.Group, s.p.id)
-	}
-	s.g.Retrying--
-	return s.v.Delete(s.p.retryKey(s.g.Group, pos))
+	return Retrying, s.putRetry(&entry, listed)
 }
 
 // add updates the entry for one failure. It returns the reason to dead-letter the event, or 0 if

@@ -20,6 +20,9 @@ type Settle struct {
 	// ReportDead gives an ack of a dead letter the outcome Dead instead of Already. It depends on
 	// the range's feature level, and is not part of the encoded command.
 	ReportDead bool
+	// LongLists lets retry lists be indexed, and grow without bound unless a user has limited them.
+	// It depends on the range's feature level too.
+	LongLists bool
 }
 
 // SettleBatch holds the acks and failures of one group in one partition.
@@ -163,6 +166,7 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 		return nil
 	}
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, mayHaveLocks: of.Marked, marks: &positions{}}
+	s.longLists = of.LongLists
 	if err := s.settle(b, out); err != nil || !of.ReportDead || s.g.Dead == 0 {
 		return err
 	}
@@ -219,6 +223,7 @@ type settler struct {
 	mayHaveLocks bool   // transactions may hold locks in the range; see Settle.Marked
 	prevalidated bool   // a transaction's prewrite has already validated the acks
 	generation   uint64 // that of the deliveries
+	longLists    bool   // see Settle.LongLists
 	pending      []settlement
 	events       *positions
 	marks        *positions // the group's stored out-of-order acks; never nil

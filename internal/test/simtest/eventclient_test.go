@@ -136,6 +136,9 @@ func (m *groupMaker) make() {
 	if m.w.cfg.Jobs != 0 {
 		body.Policy.AckDeadlineMS = jobDeadline.Milliseconds()
 	}
+	if m.w.cfg.Keyed {
+		body.Policy.Window, body.Policy.KeyInFlight = 12, 1
+	}
 	m.w.propose(m.leader, keys.Partition(body.Partitions[0]), command.Header{Kind: command.KindCreateGroup}, body,
 		time.Second, func(_ *command.Result, err error) {
 			if err == nil {

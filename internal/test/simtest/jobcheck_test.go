@@ -51,7 +51,9 @@ func (j *job) String() string {
 }
 
 // blocksKey reports whether no other event with the job's ordering key may run.
-func (j *job) blocksKey() bool { return j.worker.group == orderedGroup && len(j.Event.OrderingKey) > 0 }
+func (j *job) blocksKey() bool {
+	return (j.worker.group == orderedGroup || j.worker.w.cfg.Keyed) && len(j.Event.OrderingKey) > 0
+}
 
 // jobBook checks that a member keeps its event (E13).
 type jobBook struct {

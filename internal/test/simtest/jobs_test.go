@@ -20,6 +20,7 @@ var (
 	jobSeeds = flag.Int("jobs", 6, "how many seeds run long jobs, under each kind of faults")
 	working  = flag.Int("working", 0, "the seed given by -seed runs long jobs: 1 under planned changes, "+
 		"2 also under crashes, 3 under all faults")
+	keyed = flag.Bool("keyed", false, "in that seed, the shared group limits its keys, and retry lists are indexed")
 )
 
 // jobFaults selects the faults of a run with jobs. The more faults there are, the less the product
@@ -50,6 +51,15 @@ func TestJobsKeepTheirWorkers(t *testing.T) {
 		}, 0) {
 			t.Errorf("some kind of change or job never occurred")
 		}
+	}
+}
+
+// A group keeps its limit per key, and every event still arrives, although most wait on disk.
+func TestJobsKeepTheLimitPerKey(t *testing.T) {
+	tier.Long(t)
+	for i := range uint64(*jobSeeds) {
+		cfg := Config{Seed: *first + i, Protocol: chosen(), Jobs: plannedChanges + jobFaults(i%3), Keyed: true}
+		report(t, cfg, simulate(t, cfg))
 	}
 }
 

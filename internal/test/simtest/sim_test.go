@@ -31,6 +31,7 @@ func configure(seed uint64) Config {
 	return Config{
 		Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves,
 		Switch: *changes, Watches: *watching, Leases: *leasing, Merges: *merging, Jobs: jobFaults(*working),
+		Keyed: *keyed,
 	}
 }
 
@@ -88,7 +89,7 @@ func replay(t *testing.T, cfg Config) string {
 	byFlags := Config{
 		Seed: cfg.Seed, Faults: cfg.Faults, Grow: cfg.Grow, Protocol: cfg.Protocol, Transfers: cfg.Transfers,
 		Backups: cfg.Backups, Switch: cfg.Switch, Watches: cfg.Watches, Leases: cfg.Leases, Merges: cfg.Merges,
-		Jobs: cfg.Jobs,
+		Jobs: cfg.Jobs, Keyed: cfg.Keyed,
 	}
 	if !reflect.DeepEqual(cfg, byFlags) {
 		if cfg.Seed == *oneSeed {
@@ -117,6 +118,9 @@ func replay(t *testing.T, cfg Config) string {
 	}
 	if cfg.Leases {
 		s += " -leasing"
+	}
+	if cfg.Keyed {
+		s += " -keyed"
 	}
 	if cfg.Jobs != 0 {
 		s += fmt.Sprintf(" -working %d", cfg.Jobs)

@@ -49,6 +49,9 @@ type Config struct {
 	// Jobs replaces the clients of keys and the groups' members with workers that run long jobs, and
 	// selects the faults.
 	Jobs jobFaults
+	// Keyed makes the shared group of such a run limit its keys to one event, and gives all groups a
+	// window so small that their retry lists are indexed.
+	Keyed bool
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
