@@ -27,9 +27,9 @@ import (
 )
 
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
-// adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs and the
-// flow limits of groups. A backup has the lowest format that can describe it, so that earlier
-// releases can restore it if possible.
+// adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs, the
+// flow limits of groups, and the rounds and indexes of retry lists. A backup has the lowest format
+// that can describe it, so that earlier releases can restore it if possible.
 const Format = 3
 
 // format returns the lowest format version that can describe the backup.

@@ -72,7 +72,9 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 	o.Topic = &t
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
-		g, err = catalogue.GroupTable.Decode(bytes.TrimPrefix(m.GetGroups()[i], []byte{catalogue.Extended}))
+		record, marked := bytes.CutPrefix(m.GetGroups()[i], []byte{catalogue.Extended})
+		g, err = catalogue.GroupTable.Decode(record)
+		o.Retrying = o.Retrying || marked && !o.NeedsLevel5(&g)
 		o.Groups = append(o.Groups, g)
 	}
 	return o, err

@@ -18,42 +18,49 @@ import (
 const maxParallelProbes = 8
 
 // MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot,
-// and for the keyspaces that have key leases.
+// and for the keyspaces that have key leases. It also sets Owner.Retrying.
 //
 // If a range cannot be read, the snapshot is probably lost, and the client will find out and start
 // again. MarkExtended then marks all owners, because a needless mark is harmless.
 func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner) {
 	var mu sync.Mutex
 	scheduled, leased := make(map[base.TopicID]bool), make(map[base.KeyspaceID]bool)
+	retrying, level5 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.FlowLevel
 	probes, ctx := errgroup.WithContext(ctx)
 	probes.SetLimit(maxParallelProbes)
 	for _, r := range s.Ranges {
-		if ctx.Err() != nil {
-			break
-		}
-		family := keys.FamilyTimer
-		if r.Topic == 0 {
-			family = keys.FamilyLease
-		}
-		probes.Go(func() error {
-			from, _ := keys.FamilySpan(family, r.Span)
-			chunk, err := b.Read(ctx, r.Node, r.Range,
-				&wire.BackupRead{Backup: s.Number, From: from, Bytes: 1, NoThrottle: true})
-			if err != nil {
+		probe := func(family keys.Family, found func()) {
+			probes.Go(func() error {
+				from, _ := keys.FamilySpan(family, r.Span)
+				chunk, err := b.Read(ctx, r.Node, r.Range,
+					&wire.BackupRead{Backup: s.Number, From: from, Bytes: 1, NoThrottle: true})
+				if err != nil {
+					return err
+				}
+				records, err := command.Records(chunk.Records)
+				if len(records) > 0 && keys.Family(records[0].Key[0]) == family {
+					mu.Lock()
+					defer mu.Unlock()
+					found()
+				}
 				return err
-			}
-			records, err := command.Records(chunk.Records)
-			if len(records) > 0 && keys.Family(records[0].Key[0]) == family {
-				mu.Lock()
-				defer mu.Unlock()
-				scheduled[r.Topic], leased[r.Keyspace] = true, true
-			}
-			return err
-		})
+			})
+		}
+		switch {
+		case ctx.Err() != nil:
+		case r.Topic == 0:
+			probe(keys.FamilyLease, func() { leased[r.Keyspace] = true })
+		case level5:
+			probe(keys.FamilyRetry, func() { retrying[r.Topic] = true })
+			fallthrough
+		default:
+			probe(keys.FamilyTimer, func() { scheduled[r.Topic] = true })
+		}
 	}
 	failed := probes.Wait() != nil
 	for i := range owners {
 		o := &owners[i]
+		o.Retrying = level5 && o.Topic != nil && (failed || retrying[o.Topic.ID])
 		o.Extended = failed || o.Keyspace != nil && leased[o.Keyspace.ID] || o.Topic != nil && scheduled[o.Topic.ID] ||
 			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" })
 	}

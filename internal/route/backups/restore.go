@@ -37,6 +37,9 @@ type Owner struct {
 	// Extended is set if the topic has schedules or push groups, or the keyspace has key leases.
 	// Not every release can restore those.
 	Extended bool
+	// Retrying is set if the topic had retry entries at feature level 5, which may have rounds and
+	// indexes.
+	Retrying bool
 	// Automatic holds the logical keys of the keyspace's boundaries that automatic splits created.
 	Automatic map[string]bool
 }
@@ -52,7 +55,7 @@ func (o *Owner) Span() base.Span {
 // NeedsLevel5 reports whether only a cluster at feature level 5 can restore one of the topic's
 // groups. The backup then has format 3.
 func (o *Owner) NeedsLevel5(g *catalogue.Group) bool {
-	return g.Push.Prefixes != "" || g.Policy.Extended()
+	return o.Retrying || g.Push.Prefixes != "" || g.Policy.Extended()
 }
 
 func (o *Owner) hasLevel5Group() bool {
