@@ -256,6 +256,16 @@ type gatewayNode struct{ grpcapi.Node }
 
 func (gatewayNode) ClientAddress(base.NodeID) string { return "" }
 
+// eventsOnly registers only the service Events, because this world has no routes for clients to
+// watch.
+type eventsOnly struct{ *grpc.Server }
+
+func (s eventsOnly) RegisterService(service *grpc.ServiceDesc, implementation any) {
+	if service.ServiceName == "almanac.v1.Events" {
+		s.Server.RegisterService(service, implementation)
+	}
+}
+
 func newFlow(t *testing.T, seed uint64) *flowWorld {
 	w := &flowWorld{
 		rng: rand.New(rand.NewPCG(seed, 1)), e: memengine.New(memengine.Options{}), clock: clock.NewSystem(),
@@ -410,7 +420,7 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 		server := grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
 			MinTime: 5 * time.Second, PermitWithoutStream: true,
 		}))
-		grpcapi.New(grpcapi.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(server)
+		grpcapi.New(grpcapi.Options{Events: faces{w: w}, Node: gatewayNode{}}).Register(eventsOnly{server})
 		running.Go(func() { _ = server.Serve(w.conn) })
 
 		w.publish(events)
