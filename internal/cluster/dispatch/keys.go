@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -87,7 +88,7 @@ func (l *partitionDispatcher) enqueue(it *item) {
 }
 
 func (l *partitionDispatcher) addToRest(q *keyQueue, it *item) {
-	if l.queued >= l.group.Policy.LongList() && l.mayForget(it) {
+	if l.mayForget(it) {
 		l.forget(it)
 		q.spill(it.pos)
 		return
@@ -223,4 +224,17 @@ func (l *partitionDispatcher) catchUp() {
 		removeInOrder(&l.ahead, it)
 		l.enqueue(it)
 	}
+}
+
+// heldBackByKeys returns wire.KeyLimited if the only events that are due wait for a slot.
+func (l *partitionDispatcher) heldBackByKeys() wire.Pause {
+	if l.group.Policy.KeyInFlight == 0 || l.waiting.ready(l.nowMS) {
+		return wire.NotPaused
+	}
+	for _, q := range l.keyQueues {
+		if q.spilled || len(q.rest) > 0 {
+			return wire.KeyLimited
+		}
+	}
+	return wire.NotPaused
 }

@@ -58,6 +58,12 @@ func quietKeysBeside(t *testing.T, backlog int, key string) (caughtUp, slowest t
 			slowest = max(slowest, time.Since(published))
 		}
 	}
+	if key != "" {
+		poll.True(t, "the group names its limit", func() bool {
+			d, err := c.Groups.Describe(ctx, "t", "g")
+			return err == nil && d.GetPartitions()[0].GetState() == almanacv1.GroupState_GROUP_STATE_KEY_LIMITED
+		})
+	}
 	return caughtUp, slowest
 }
 

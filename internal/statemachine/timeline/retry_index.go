@@ -19,8 +19,9 @@ const (
 )
 
 // LongList returns the number of entries from which a retry list is indexed. The list then stays
-// indexed until it is empty, so a group with few failures never pays for the indexes.
-func (p *Policy) LongList() int { return int(p.Window)/4 + 1 }
+// indexed until it is empty, so a group with few failures never pays for the indexes. The
+// number is small, because the unindexed lists of all partitions must fit into a leader's memory.
+func (p *Policy) LongList() int { return min(int(p.Window)/4+1, 64) }
 
 // RetryTurn is the place of a retry entry in the order of retry times.
 type RetryTurn struct {
