@@ -79,7 +79,8 @@ export type GroupPolicy = Message<"almanac.v1.GroupPolicy"> & {
   window?: number | undefined;
 
   /**
-   * Maximum number of events per partition in the retry list; 10,000 by default.
+   * Maximum number of events per partition in the retry list. The default of 10,000 applies only
+   * below feature level 5; the list then has no limit unless this field has been set.
    *
    * @generated from field: optional uint32 retry_limit = 8;
    */
