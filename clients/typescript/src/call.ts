@@ -1,6 +1,6 @@
 import { onAbort, sleep, startTimer } from "./abort.js";
 import type { Connection } from "./connection.js";
-import { type AlmanacError, cancelled } from "./errors.js";
+import { type AlmanacError, cancelled, TransportError } from "./errors.js";
 import type { Attempt } from "./http.js";
 import { afterUnknownOutcome, backoff, Failure, mayRetry, ruleFor } from "./retry.js";
 import { noResponse } from "./session.js";
@@ -23,6 +23,8 @@ export interface Policy extends CallOptions {
   readonly wait?: number;
   /** Replaces an attempt's usual share. It grows with each retry, in case the cluster is slow. */
   readonly firstAttemptTimeout?: number;
+  /** Prevents further attempts. Unlike `signal`, it lets the current one finish. */
+  readonly stopping?: AbortSignal;
 }
 
 /**
@@ -41,6 +43,8 @@ export class Call {
   readonly #repeatable: boolean;
   readonly #timeout: number;
   readonly #began = performance.now();
+  /** The endpoints whose TLS handshake has failed. */
+  #untrusted: string[] = [];
   #deadline: number;
   #patient: boolean;
   #retries = 0;
@@ -61,8 +65,8 @@ export class Call {
   /** Starts an attempt. A repeatable call gives it a third of its time, in case the node hangs. */
   begin(streaming: boolean): Attempt {
     const { endpoint, closed } = this.#connection;
-    const { signal, wait = 0, firstAttemptTimeout } = this.#policy;
-    const interruption = this.#interruption();
+    const { signal, stopping, wait = 0, firstAttemptTimeout } = this.#policy;
+    const interruption = stopping?.aborted ? cancelled(stopping) : this.#interruption();
     if (interruption) throw this.#final(interruption);
     const usual = this.#repeatable ? Math.max(this.#timeout / 3, minAttemptTimeout) + wait : this.#timeout;
     const share = firstAttemptTimeout ? firstAttemptTimeout * (1 + this.#retries / 2) : usual;
@@ -105,7 +109,8 @@ export class Call {
     const { session } = this.#connection;
     this.uncertain ||= outcome === "unknown" && this.#policy.kind !== "read";
     if (this.#interruption()) return; // the next attempt reports it
-    if (outcome === "not sent" || ruleFor(error).failOver) this.#connection.failOver(attempt.endpoint);
+    const endpointFailed = outcome === "not sent" || error instanceof TransportError || ruleFor(error).failOver;
+    if (endpointFailed) this.#connection.failOver(attempt.endpoint);
 
     const delay = backoff(this.#retries++) + (error.retryAfter ?? 0);
     const next = performance.now() + delay;
@@ -116,7 +121,7 @@ export class Call {
     if (!this.#shouldRetry(attempt, failure) || tooLate || (unreachable && triedAll)) {
       throw this.#final(error);
     }
-    await sleep(delay, this.#policy.signal);
+    await sleep(delay, this.#policy.signal ?? this.#policy.stopping);
   }
 
   #shouldRetry(attempt: Attempt, failure: Failure): boolean {
@@ -126,6 +131,10 @@ export class Call {
       case "deadline_exceeded": // only the attempt's share of the time has passed
         return this.#repeatable && this.#deadline - performance.now() > minAttemptTimeout;
       case "unauthenticated":
+        if (failure.outcome === "not sent") {
+          this.#untrusted.push(attempt.endpoint);
+          return this.#connection.endpoints.some((endpoint) => !this.#untrusted.includes(endpoint));
+        }
         if (this.#loggedInAgain) return false;
         this.#loggedInAgain = true;
         return this.#connection.session.discardLogin(attempt);

@@ -10,7 +10,7 @@ import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
 import { Call, type Policy } from "./call.js";
 import { AlmanacError, invalid } from "./errors.js";
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
-import { parseEndpoint } from "./http.js";
+import { isPrivate, parseEndpoint } from "./http.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
 import { type Credentials, Session } from "./session.js";
 import { type Duration, millis } from "./values.js";
@@ -26,6 +26,11 @@ export class Connection {
   constructor(endpoints: readonly string[], timeout: Duration, credentials: Credentials) {
     if (endpoints.length === 0) throw invalid("at least one endpoint is required");
     this.endpoints = endpoints.map((endpoint) => parseEndpoint(endpoint.trim(), credentials.tls !== undefined));
+    const exposed = this.endpoints.find((endpoint) => !isPrivate(endpoint));
+    if (exposed && (credentials.token ?? credentials.password) !== undefined && credentials.insecure !== true) {
+      const remedy = "use TLS, or set the option insecure if you trust the network";
+      throw invalid(`the credentials would be sent to ${exposed} in clear text`, remedy);
+    }
     this.#current = Math.floor(Math.random() * endpoints.length); // spreads clients over the nodes
     this.timeout = millis(timeout);
     this.session = new Session(credentials);

@@ -74,6 +74,9 @@ export class UnknownOutcomeError extends AlmanacError {
   }
 }
 
+/** An error of TLS or of a proxy. Whatever its reason, it is not the cluster's answer. */
+export class TransportError extends AlmanacError {}
+
 export function hasReason(error: unknown, ...reasons: Reason[]): error is AlmanacError {
   return error instanceof AlmanacError && reasons.includes(error.reason);
 }

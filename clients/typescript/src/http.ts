@@ -1,6 +1,6 @@
 import type { SecureContextOptions } from "node:tls";
 import type { DescMethod } from "@bufbuild/protobuf";
-import { AlmanacError, invalid, type Reason, reported } from "./errors.js";
+import { AlmanacError, invalid, type Reason, reported, TransportError } from "./errors.js";
 import { Failure } from "./retry.js";
 import { activeTraceparent } from "./trace.js";
 
@@ -88,7 +88,7 @@ export class Http {
   }
 }
 
-/** Turns "host:port" or a URL into a URL without a trailing slash. */
+/** Turns "host", "host:port" or a URL into a URL without a trailing slash. */
 export function parseEndpoint(endpoint: string, secure: boolean): string {
   const text = endpoint.includes("://") ? endpoint : `${secure ? "https" : "http"}://${endpoint}`;
   const url = URL.canParse(text) ? new URL(text) : undefined;
@@ -101,7 +101,14 @@ export function parseEndpoint(endpoint: string, secure: boolean): string {
     );
   }
   if (secure && url.protocol === "http:") throw invalid(`the option tls is set, but "${endpoint}" does not use https`);
+  if (!endpoint.includes("://") && !/:\d+(\/|$)/.test(endpoint)) url.port = "7402";
   return url.href.replace(/\/$/, "");
+}
+
+/** Reports whether other machines are unable to read the requests to a parsed endpoint. */
+export function isPrivate(endpoint: string): boolean {
+  const { protocol, hostname } = new URL(endpoint);
+  return protocol === "https:" || /^(localhost|127(\.\d+){3}|\[::1\])$/.test(hostname);
 }
 
 interface ErrorBody {
@@ -120,7 +127,7 @@ function bodyError({ error, reason, remedy, retry_after_ms, refused }: ErrorBody
 
 const checkEndpoint = "check that the endpoint is the HTTP address of a running node, by default port 7402";
 const useTls = "the node requires TLS: set the option tls";
-const foreignReasons: Record<number, Reason> = { 401: "unauthenticated", 403: "permission_denied", 413: "too_large" };
+const foreignReasons: Record<number, Reason> = { 401: "unauthenticated", 403: "permission_denied" };
 
 /** Classifies a response of a proxy, of another program, or of a node of an earlier release. */
 function foreignFailure(endpoint: string, status: number): Failure {
@@ -128,8 +135,9 @@ function foreignFailure(endpoint: string, status: number): Failure {
   if (status >= 500 || [408, 429, 499].includes(status)) {
     return new Failure(new AlmanacError("unavailable", message), "unknown");
   }
+  if (status === 413) return new Failure(new AlmanacError("too_large", message, { remedy: "send a smaller request" }));
   const remedy = status === 426 ? useTls : `${checkEndpoint}, and that the cluster has feature level 5`;
-  const error = new AlmanacError(foreignReasons[status] ?? "unimplemented", message, { remedy });
+  const error = new TransportError(foreignReasons[status] ?? "unimplemented", message, { remedy });
   return new Failure(error, status < 400 ? "unknown" : "rejected");
 }
 
@@ -141,7 +149,7 @@ function networkFailure({ endpoint, signal }: Attempt, thrown: unknown): Failure
   const cause: NodeJS.ErrnoException = wrapped.errors?.[0] ?? wrapped;
   const { code = "", syscall = "" } = cause;
   const fail = (reason: Reason, remedy: string): AlmanacError =>
-    new AlmanacError(reason, `the connection to ${endpoint} failed: ${cause.message}`, { remedy, cause });
+    new TransportError(reason, `the connection to ${endpoint} failed: ${cause.message}`, { remedy, cause });
   if (/CERT|^UNABLE_TO_|^ERR_SSL_(WRONG_VERSION|.*UNKNOWN_CA)/.test(code)) {
     return new Failure(fail("unauthenticated", "check the option tls, and that the node uses TLS"), "not sent");
   }

@@ -84,7 +84,14 @@ export function bounds(span: Span): { start: Uint8Array; end: Uint8Array } {
   if (typeof span !== "object" || !("key" in span || "prefix" in span || "start" in span)) {
     throw invalid("a span must be an object with a key, a prefix or a start", 'for all keys, use { prefix: "" }');
   }
-  if ("start" in span) return { start: encodeKey(span.start), end: encodeKey(span.end ?? "") };
+  if (["key" in span, "prefix" in span, "start" in span || "end" in span].filter(Boolean).length > 1) {
+    throw invalid("a span must have only one of a key, a prefix, and a start with an optional end");
+  }
+  if ("start" in span) {
+    const end = span.end === undefined ? undefined : encodeKey(span.end);
+    if (end?.length === 0) throw invalid("the end of a span must not be empty", "omit it to select all later keys");
+    return { start: encodeKey(span.start), end: end ?? noBytes };
+  }
   if ("key" in span) return { start: encodeKey(span.key), end: successor(encodeKey(span.key)) };
   const start = encodeKey(span.prefix);
   const last = start.findLastIndex((byte) => byte < 0xff);

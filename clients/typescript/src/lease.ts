@@ -3,7 +3,7 @@ import { fitsBatch, splitRejected } from "./batch.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, itemError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction, Events, type Settled } from "./gen/almanac/v1/events_pb.js";
-import { backoff, isTransient } from "./retry.js";
+import { backoff, isOutage } from "./retry.js";
 import { enumName } from "./values.js";
 
 export interface Update {
@@ -128,7 +128,7 @@ export class Lease {
       try {
         return await this.#updater.send(this.#delivery.id, update, this.#duration);
       } catch (error) {
-        if (!isTransient(error) || this.#state === "ended" || performance.now() > retryUntil()) throw error;
+        if (!isOutage(error) || this.#state === "ended" || performance.now() > retryUntil()) throw error;
       }
       await sleep(backoff(retries));
     }

@@ -1,4 +1,4 @@
-import { AlmanacError, UnknownOutcomeError } from "./errors.js";
+import { AlmanacError, TransportError, UnknownOutcomeError } from "./errors.js";
 
 /** How far a failed attempt got. Only an attempt with an unknown outcome may have had an effect. */
 export type Outcome = "not sent" | "rejected" | "unknown";
@@ -51,6 +51,11 @@ export function isTransient(error: unknown): error is AlmanacError {
   if (!(error instanceof AlmanacError)) return false;
   const reason = error.refused?.reason || error.reason;
   return mayRetry(new Failure(error), true) || ["deadline_exceeded", "rate_limited", "disk_full"].includes(reason);
+}
+
+/** Reports whether a call to a cluster that the client has reached before may succeed later. */
+export function isOutage(error: unknown): boolean {
+  return error instanceof TransportError || isTransient(error);
 }
 
 /** Returns the error of a write that failed after an earlier attempt may have taken effect. */

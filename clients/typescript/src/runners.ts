@@ -4,7 +4,7 @@ import { AlmanacError } from "./errors.js";
 import { DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { type Job, Snooze } from "./job.js";
 import type { Update } from "./lease.js";
-import { isTransient } from "./retry.js";
+import { isOutage } from "./retry.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
 
 /** Identifies a delivery in a transaction's ack. */
@@ -47,7 +47,7 @@ export function ackInTransaction<T>(
       const refused = returned && error instanceof AlmanacError ? error.refused : undefined;
       if (refused?.index === 0 && refused.answer !== "window_full") return undefined;
       // Neither that limit nor an outage is the fault of the job, so neither counts as a failure.
-      if (refused?.index === 0 || isTransient(error)) throw Object.assign(new Snooze("1s"), { cause: error });
+      if (refused?.index === 0 || isOutage(error)) throw Object.assign(new Snooze("1s"), { cause: error });
       throw error;
     }
     return undefined;

@@ -17,6 +17,8 @@ export type Credentials = Optional<{
   password: string;
   /** Certificates for TLS. With this option, an endpoint without a scheme uses https. */
   tls: TlsOptions;
+  /** Allows sending a token or a password to another machine without TLS. */
+  insecure: boolean;
 }>;
 
 /** Nodes of a lower feature level would silently ignore fields that this client sets. */

@@ -2,14 +2,14 @@ import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { sleep } from "./abort.js";
 import type { CallOptions, Policy } from "./call.js";
 import type { Connection } from "./connection.js";
-import { AlmanacError, hasReason } from "./errors.js";
+import { AlmanacError, hasReason, invalid } from "./errors.js";
 import type { PublishOutcome, RescheduleOptions } from "./events.js";
 import { type EventOptions, type EventRef, encodeEvent, encodeRef, encodeReschedule } from "./events.js";
 import { PublishOutcome as Outcomes } from "./gen/almanac/v1/events_pb.js";
 import { KV, type ScanRequest, ScanRequestSchema, type TxnItemSchema } from "./gen/almanac/v1/kv_pb.js";
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
 import { Transactions } from "./gen/almanac/v1/transactions_pb.js";
-import { bounds, Entry, type InKeyspace, type ScanOrder, type Span, scan, successor } from "./keys.js";
+import { bounds, Entry, type InKeyspace, isConditional, type ScanOrder, type Span, scan, successor } from "./keys.js";
 import { backoff } from "./retry.js";
 import { encodeKey, encodeValue, enumName, type Key, millis, type Optional, type Value } from "./values.js";
 
@@ -253,6 +253,9 @@ export class TransactionRun implements Transaction {
   }
 
   #write(key: Key, value: Uint8Array | undefined, options: InKeyspace | undefined): void {
+    if (options && isConditional(options)) {
+      throw invalid("a write in a transaction takes no condition", "read the key with tx.get, and then decide");
+    }
     const write = { keyspace: this.#keyspaceOf(options), key: encodeKey(key), value };
     this.#writes.set(identify(write), write);
   }

@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
 import { sleep, startTimer } from "./abort.js";
-import { AlmanacError, invalid } from "./errors.js";
+import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
 import { Lease, type Update, type Updater } from "./lease.js";
@@ -39,12 +39,10 @@ export interface Worker extends AsyncDisposable {
 
 const release: Update = { action: DeliveryAction.RELEASE };
 
-// Aborting a poll strands the events of a response that is in transit, until their deadline. So
-// while events keep coming, polls are short, and a stop waits for them. Only an idle poll is long.
-const shortPollWait = 200;
-const longPollWait = 20_000;
-const shortPollStopTimeout = 5000;
-const pollTimeout = 30_000; // in addition to the wait
+// Aborting a poll would strand the events of a response that is in transit, until their deadline.
+// Polls are therefore short enough for a stop to wait for them.
+const pollWait = 1000;
+const pollTimeout = 15_000; // in addition to the wait; each attempt gets a third
 const maxPollEvents = 1000;
 
 const currentHandler = new AsyncLocalStorage<{ running: boolean }>();
@@ -62,7 +60,6 @@ export class PollingWorker<T> implements Worker {
   readonly #member: string;
   readonly #onError: (error: unknown, job?: Job<T>) => unknown;
   readonly #stopping = new AbortController();
-  readonly #stopOverdue = new AbortController();
   /** The jobs whose handlers are running. */
   readonly #running = new Set<Lease>();
   /** The number of jobs that are running, or whose results are being reported. */
@@ -83,12 +80,13 @@ export class PollingWorker<T> implements Worker {
   }
 
   async stop({ timeout }: Optional<{ timeout: Duration }> = {}): Promise<void> {
-    const timers = [startTimer(shortPollStopTimeout, () => this.#stopOverdue.abort()).unref()];
-    if (timeout !== undefined) timers.push(startTimer(millis(timeout), () => this.#interrupt()));
+    if (timeout !== undefined) {
+      const timer = startTimer(millis(timeout), () => this.#interrupt());
+      const clearTimer = (): void => clearTimeout(timer);
+      this.done.then(clearTimer, clearTimer);
+    }
     this.#stopping.abort();
     this.#wake();
-    const clearTimers = (): void => timers.forEach(clearTimeout);
-    this.done.then(clearTimers, clearTimers);
     if (!inHandler()) await this.done;
   }
 
@@ -106,7 +104,7 @@ export class PollingWorker<T> implements Worker {
 
   async #poll(): Promise<void> {
     const stopping = this.#stopping.signal;
-    let idle = false;
+    let polled = false;
     let failures = 0;
     while (!stopping.aborted) {
       // A handler's slot is free while its ack is in flight, but the number of such acks is
@@ -114,11 +112,13 @@ export class PollingWorker<T> implements Worker {
       const max = Math.min(this.#concurrency - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
       try {
         if (max === 0) await this.#change();
-        else idle = (await this.#receive(max, idle)) === 0;
+        else await this.#receive(max);
+        polled = true;
         failures = 0;
       } catch (error) {
         if (stopping.aborted) return;
-        if (!isTransient(error)) throw error;
+        // Until a poll has succeeded, an error of TLS or of a proxy suggests a wrong configuration.
+        if (polled ? isFatal(error) : !isTransient(error)) throw error;
         this.#reportError(error);
         await sleep(backoff(failures++), stopping);
       }
@@ -126,15 +126,14 @@ export class PollingWorker<T> implements Worker {
     }
   }
 
-  /** Polls once, starts the jobs, and returns their number. */
-  async #receive(max: number, idle: boolean): Promise<number> {
+  /** Polls once, and starts the jobs. */
+  async #receive(max: number): Promise<void> {
     const { connection, topic, group } = this.#updater;
-    const [wait, { signal }] = idle ? [longPollWait, this.#stopping] : [shortPollWait, this.#stopOverdue];
-    const request = { topic, group, max, waitMs: BigInt(wait), member: this.#member };
-    const policy = { kind: "read", patient: true, timeout: pollTimeout, wait, signal } as const;
+    const request = { topic, group, max, waitMs: BigInt(pollWait), member: this.#member };
+    const stopping = this.#stopping.signal;
+    const policy = { kind: "read", patient: true, timeout: pollTimeout, wait: pollWait, stopping } as const;
     const { events } = await connection.call(Events.method.receive, request, policy);
     for (const delivery of events) void this.#process(delivery);
-    return events.length;
   }
 
   async #process(delivery: Delivery): Promise<void> {
@@ -178,7 +177,6 @@ export class PollingWorker<T> implements Worker {
   }
 
   #interrupt(): void {
-    this.#stopOverdue.abort();
     for (const { abort } of this.#running) abort.abort(new AlmanacError("cancelled", "the worker is stopping"));
   }
 
@@ -186,6 +184,12 @@ export class PollingWorker<T> implements Worker {
     const report = async (): Promise<unknown> => this.#onError(error, job);
     report().catch((thrown) => console.error("almanac: onError has thrown:", thrown));
   }
+}
+
+/** Reports whether the application or an operator must act before a poll can succeed. */
+function isFatal(error: unknown): boolean {
+  if (error instanceof TransportError) return false;
+  return hasReason(error, "invalid_argument", "not_found", "unauthenticated", "permission_denied", "closed");
 }
 
 /** Returns the text that the cluster stores with a failed job. It keeps the first 1,024 bytes. */

@@ -30,6 +30,13 @@ test("bad arguments fail at once, and name their cause", async () => {
     [() => client.put("k", "x", { onlyIf: "" }), /onlyIf must not be empty/],
     [() => client.scan("prefix"), /a span must be an object/],
     [() => client.scan({ prefix: undefined }), /a key must be/],
+    [() => client.scan({ prefix: "a", start: "ab" }), /only one of/],
+    [() => client.watch({ prefix: "a", end: "ab" }), /only one of/],
+    [() => client.transaction((tx) => collect(tx.scan({ key: "a", prefix: "a" }))), /only one of/],
+    [() => client.scan({ start: "a", end: "" }), /must not be empty/],
+    [() => client.transaction((tx) => tx.put("k", "x", { ifAbsent: true })), /takes no condition/],
+    [() => new Almanac({ endpoints: ["localhost", "db1"], token: "t" }), /http:\/\/db1:7402 in clear text/],
+    [() => new Almanac({ endpoints: ["127.0.0.1.example:80"], user: "a", password: "" }), /example in clear text/],
     [() => client.publish("t", "x", { delay: "30" }), /'30' is not a duration/],
     [() => client.publish("t", "x", { delay: -1 }), /-1 is not a duration/],
     [() => client.publish("t", "x", { at: new Date("soon") }), /not a valid Date/],
@@ -45,6 +52,11 @@ test("bad arguments fail at once, and name their cause", async () => {
   ]) {
     await assert.rejects(async () => call(), { reason: "invalid_argument", message });
   }
+});
+
+test("credentials need TLS, this machine or the option insecure", async () => {
+  await new Almanac({ endpoints: ["https://db1", "localhost", "127.0.0.2", "[::1]"], token: "t" }).close();
+  await new Almanac({ endpoints: ["db1"], token: "t", insecure: true }).close();
 });
 
 test("a scan selects its span, in either order", async () => {

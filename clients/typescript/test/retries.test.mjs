@@ -80,6 +80,13 @@ test("the client leaves a node that hangs", async (t) => {
   await client.put("k", "v", { timeout: "9s" });
 });
 
+test("the client leaves an endpoint whose TLS handshake fails", async () => {
+  const plain = `https://${node.endpoint}`;
+  // Each client starts at a random endpoint.
+  for (let i = 0; i < 20; i++) await new Almanac({ endpoints: [plain, node.endpoint] }).put("k", "v");
+  await assert.rejects(new Almanac({ endpoints: [plain] }).put("k", "v"), { reason: "unauthenticated" });
+});
+
 test("a stream that a proxy ends early resumes or fails", async (t) => {
   await node.client.createTopic("cut");
   for (const key of "abcd") {

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { GiveUp, Snooze } from "@almanacdb/client";
 import { DeadLetters } from "@almanacdb/client/api/deadletters";
 import { UpdateDeliveriesRequestSchema } from "@almanacdb/client/api/events";
@@ -70,18 +71,50 @@ test("a worker takes no more jobs than it can start, and stop waits for them", a
   assert.deepEqual([started, await count("acked"), await count("in_flight")], [3, 3, 0]);
 });
 
-test("stop releases the jobs of a poll that is in flight", async (t) => {
+test("stop releases the jobs of an idle worker's poll that is in flight", async (t) => {
   await prepare("released", ["a"]);
   let worker;
+  let polls = 0;
   const client = await clientThrough(t, node, async ({ method, forward }) => {
+    if (method !== "Receive") return forward();
+    if (++polls === 1) return new Response("", { headers: { "content-type": "application/proto" } });
     const response = await forward();
-    if (method === "Receive") void worker.stop();
-    return response;
+    void worker.stop();
+    return sleep(100, response);
   });
   let runs = 0;
   worker = client.work("released", "g", () => runs++);
   await worker.done;
+  assert.notEqual(await standing("released", "a"), "in_flight");
   assert.deepEqual([runs, (await nextJob("released")).failures], [0, 0]);
+});
+
+test("a stopping worker does not repeat a failed poll", async (t) => {
+  let polls = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) => {
+    if (method !== "Receive") return forward();
+    polls++;
+    void worker.stop();
+  });
+  const worker = client.work("any", "g", () => {});
+  await worker.done;
+  assert.equal(polls, 1);
+});
+
+test("a proxy's rejection ends a worker only before its first successful poll", async (t) => {
+  await prepare("proxied", ["a"], { maxAttempts: 1 });
+  const faults = { Receive: [404, 0, 404, 401, 403, 400], UpdateDeliveries: [404, 401, 403] };
+  const client = await clientThrough(t, node, ({ method, forward }) => {
+    const status = faults[method]?.shift();
+    return status ? new Response("<html>", { status }) : forward();
+  });
+  const start = (options) => client.work("proxied", "g", () => {}, options);
+  await assert.rejects(start().done, { reason: "unimplemented" });
+  const errors = [];
+  const worker = start({ onError: (error) => errors.push(error) });
+  await Promise.race([worker.done, until(() => errors.length >= 4)]);
+  await awaitStanding("proxied", "a", "acked");
+  await worker.stop();
 });
 
 test("after the timeout of stop, a handler is aborted and its job is released", async () => {
