@@ -70,5 +70,15 @@ def test_certificates_are_verified_and_reloaded(tmp_path, until):
                     almanac.get("key")
                 shutil.copytree(tmp_path / "certs/root", tmp_path / "other/root", dirs_exist_ok=True)
                 assert almanac.get("key").text() == "x"
+
+                # A watch takes an idle connection for itself, so the next call needs a new one.
+                watches = [almanac.watch(prefix="key", from_revision=almanac.get("key").revision) for _ in range(3)]
+                (tmp_path / "other/root/tls.key").write_text("-----BEGIN")
+                assert all(next(watch) for watch in watches[:2])
+                for file in "tls.crt", "tls.key":
+                    (tmp_path / "other/root" / file).unlink()
+                assert next(watches[2])
+                for watch in watches:
+                    watch.close()
         finally:
             node.kill()

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from queue import Queue
 
 import pytest
@@ -64,6 +65,62 @@ def test_worker_takes_only_what_it_can_start_and_stops_gracefully(almanac, topic
     finish.set()
     stopper.join()
     assert states(almanac, topic) == ["acked"] * 3 + ["unsettled"] * 2
+
+
+def test_stop_releases_the_jobs_of_an_idle_poll(proxy, proxied, topic):
+    polled, jobs = threading.Event(), []
+
+    def delay(_, forward):
+        response = forward()
+        polled.set()
+        time.sleep(1)
+        return response
+
+    proxied.publish(topic)
+    proxy.script("Receive", lambda *_: (200, b""), delay)
+    with proxied.start_worker(topic, "g", jobs.append):
+        assert polled.wait(TIMEOUT)
+    assert updates(proxy)
+    assert states(proxied, topic) != ["in_flight"]
+
+
+def test_stopping_worker_does_not_repeat_a_failed_poll(proxy, topic):
+    async def main():
+        loop = asyncio.get_running_loop()
+        proxy.faults["Receive"] = lambda *_: loop.call_soon_threadsafe(worker._request_stop) and None
+        async with AsyncAlmanac(proxy.endpoint) as almanac:
+            worker = almanac.start_worker(topic, "g", print)
+            await worker.wait()
+
+    asyncio.run(main())
+    assert len(proxy.bodies("Receive")) == 1
+
+
+def test_proxy_ends_a_worker_only_before_its_first_successful_poll(proxy, proxied, topic, until):
+    def answer(status):
+        return lambda *_: (status, b"<html>")
+
+    proxied.publish(topic)
+    proxy.script("Receive", answer(403), lambda _, forward: forward(), answer(401), answer(200), answer(403))
+    proxy.script("UpdateDeliveries", answer(404), answer(401), answer(403))
+    with pytest.raises(AlmanacError, match=r"^permission_denied"):
+        proxied.work(topic, "g", print)
+    with proxied.start_worker(topic, "g", lambda _: None):
+        until(lambda: len(proxy.bodies("Receive")) > 5)
+    assert states(proxied, topic) == ["acked"]
+
+
+@pytest.mark.parametrize(("error", "action"), [(OSError, "RELEASE"), (GiveUp, "GIVE_UP"), (Snooze, "SNOOZE")])
+def test_lost_job_does_not_fail(proxy, proxied, topic, until, error, action):
+    def handle(job):
+        worker.stop(timeout=0)
+        until(lambda: job.lost)
+        raise error(1)
+
+    worker = proxied.start_worker(topic, "g", handle)
+    proxied.publish(topic)
+    worker.wait()
+    assert updates(proxy)[-1].action == getattr(api, f"DELIVERY_ACTION_{action}")
 
 
 def test_stop_with_timeout_cancels_a_coroutine_without_a_failure(node, topic):
@@ -157,8 +214,9 @@ def test_transactional_handler_writes_nothing_for_a_lost_job(almanac, topic, unt
     assert almanac.get(topic) is None
 
 
-def test_outage_is_not_a_failure_of_a_transactional_job(proxy, proxied, topic, until):
-    proxy.script("Commit", lambda *_: (429, b'{"reason": "disk_full"}'))
+@pytest.mark.parametrize("response", [(429, b'{"reason": "disk_full"}'), (404, b"<html>")])
+def test_outage_is_not_a_failure_of_a_transactional_job(proxy, proxied, topic, until, response):
+    proxy.script("Commit", lambda *_: response)
     proxied.publish(topic)
     with proxied.start_worker(topic, "g", proxied.transactional(lambda job, tx: tx.put(topic, job.failures))):
         assert until(lambda: proxied.get(topic)).json() == 0

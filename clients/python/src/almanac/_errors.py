@@ -53,6 +53,10 @@ class NotSentError(AlmanacError):
     """The request did not reach a node."""
 
 
+class ProxyError(AlmanacError):
+    """A proxy has rejected the request. Whatever its reason, this is not the cluster's answer."""
+
+
 def unknown_outcome(message: str) -> UnknownOutcomeError:
     remedy = "the write may or may not have taken effect: read the data before you retry"
     return UnknownOutcomeError("unknown_outcome", message, remedy)

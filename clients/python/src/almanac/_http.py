@@ -11,7 +11,7 @@ from pathlib import Path
 
 import httpx
 
-from almanac._errors import AlmanacError, NotSentError, from_json, unknown_outcome
+from almanac._errors import AlmanacError, NotSentError, ProxyError, from_json, unknown_outcome
 
 TLS = str | os.PathLike[str] | ssl.SSLContext
 
@@ -46,14 +46,14 @@ def is_private(url: httpx.URL) -> bool:
         return False
 
 
-def tls_context(tls: TLS) -> ssl.SSLContext:
+def tls_context(tls: TLS, *, needs_certificate: bool = False) -> ssl.SSLContext:
     if isinstance(tls, ssl.SSLContext):
         return tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority, certificate, key = (Path(tls, name) for name in ("ca.crt", "tls.crt", "tls.key"))
     try:
         context.load_verify_locations(authority)
-        if certificate.exists() or key.exists():
+        if needs_certificate or certificate.exists() or key.exists():
             context.load_cert_chain(certificate, key)
     except OSError as error:
         remedy = "pass a directory that contains ca.crt, and optionally tls.crt and tls.key"
@@ -70,6 +70,8 @@ class Connections:
 
     def __init__(self, tls: TLS | None) -> None:
         self._tls = tls
+        self._context: ssl.SSLContext | None = None
+        self._has_certificate = False
         self._idle: defaultdict[httpx.URL, list[httpx.AsyncHTTPTransport]] = defaultdict(list)
         self._closed = False
 
@@ -89,7 +91,7 @@ class Connections:
             response = await connection.handle_async_request(request)
             yield response
             reusable = response.is_closed
-        except (httpx.TransportError, ssl.SSLError) as error:
+        except (httpx.RequestError, ssl.SSLError) as error:
             raise _explain(error, node) from error
         finally:
             if reusable and len(idle) < _MAX_IDLE_CONNECTIONS and not self._closed:
@@ -98,13 +100,23 @@ class Connections:
                 await connection.aclose()
 
     def _connect(self, node: httpx.URL) -> httpx.AsyncHTTPTransport:
-        if self._tls is not None:  # The files are read again, so that renewed certificates take effect.
-            context = tls_context(self._tls)
+        if self._tls is not None:
+            context = self._reload(self._tls)
         elif node.scheme == "https":
             context = self._tls = ssl.create_default_context()
         else:  # This context is never used, but keeps httpx from loading its list of authorities.
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         return httpx.AsyncHTTPTransport(verify=context, limits=_LIMITS)
+
+    def _reload(self, tls: TLS) -> ssl.SSLContext:
+        """Read renewed certificates. While their files are incomplete, keep the previous ones."""
+        self._has_certificate |= not isinstance(tls, ssl.SSLContext) and Path(tls, "tls.crt").exists()
+        try:
+            self._context = tls_context(tls, needs_certificate=self._has_certificate)
+        except AlmanacError:
+            if self._context is None:
+                raise
+        return self._context
 
     async def close(self) -> None:
         self._closed = True
@@ -124,7 +136,8 @@ async def read_error(response: httpx.Response, node: httpx.URL) -> AlmanacError:
     if status >= 499 or status == 408:
         return unknown_outcome(message)
     remedy = "check that the endpoint is the HTTP address of an up-to-date node, and whether it needs TLS"
-    return AlmanacError(_PROXY_REASONS.get(status, "unimplemented"), message, remedy)
+    kind = AlmanacError if status == 413 else ProxyError  # The size is the fault of the request.
+    return kind(_PROXY_REASONS.get(status, "unimplemented"), message, remedy)
 
 
 async def read_lines(response: httpx.Response) -> AsyncIterator[bytes]:

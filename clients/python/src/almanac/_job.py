@@ -54,7 +54,10 @@ class Job(HasPayload):
 
     @property
     def ref(self) -> EventRef:
-        """The event's reference. It is the same in every attempt, and so is an idempotency key."""
+        """The event's reference. It is the same in every attempt, and so is an idempotency key.
+
+        After a reschedule, it identifies the same event as `Published.ref`, but is not equal to it.
+        """
         return EventRef(self._delivery.partition, self._delivery.position.due_ms, self._delivery.position.sequence)
 
     @property

@@ -8,15 +8,15 @@ import random
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 import httpx
 from google.protobuf import json_format
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from almanac import _errors, _tracing, api
-from almanac._errors import AlmanacError, NotSentError, UnknownOutcomeError
+from almanac._errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
 from almanac._http import ADDRESS_REMEDY, TLS, Connections, read_error, read_lines
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._retry import FAIL_OVER, TRANSIENT, Effect, Retry
@@ -242,9 +242,10 @@ class Session:
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
         async with self._post(method.path, request, headers, timeout + min(timeout / 5, _RESPONSE_DELAY)) as response:
             body = await response.aread()
-            if response.headers.get("Content-Type") != "application/proto":
-                raise _errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
-        return method.response.FromString(body)
+            if response.headers.get("Content-Type") == "application/proto":
+                with suppress(DecodeError):
+                    return method.response.FromString(body)
+            raise _errors.unknown_outcome(f"the response is not from a node: {body[:200]!r}")
 
     @asynccontextmanager
     async def _post(
@@ -266,7 +267,7 @@ class Session:
                     raise await read_error(response, node)
                 yield response
         except AlmanacError as error:
-            if error.reason in FAIL_OVER:
+            if error.reason in FAIL_OVER or isinstance(error, ProxyError):
                 self._fail_over(node)
             if error.reason == "unauthenticated" and self._settings.user and token == self._token:
                 self._renew_at = -math.inf

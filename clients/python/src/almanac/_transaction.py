@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 from almanac import _keys, api
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, Key, encode_key, encode_value
-from almanac._errors import AlmanacError
+from almanac._errors import AlmanacError, ProxyError
 from almanac._events import (
     PUBLISH_OUTCOMES,
     EventOptions,
@@ -280,7 +280,8 @@ async def run_job(
     try:
         await run(session, keyspace, function, job)
     except AlmanacError as error:
-        if (error.refused.reason or error.refused.outcome if error.refused else error.reason) not in _OUTAGE:
+        reason = error.refused.reason or error.refused.outcome if error.refused else error.reason
+        if reason not in _OUTAGE and not isinstance(error, ProxyError):
             raise
         logger.warning("%r cannot commit now, and will run again: %s", job, error)
         raise Snooze(1) from error

@@ -14,7 +14,7 @@ from almanac import _errors, _signals, _tracing, api
 from almanac._batch import Batcher
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, optional_ms
-from almanac._errors import AlmanacError
+from almanac._errors import AlmanacError, ProxyError
 from almanac._job import GiveUp, Job, JobLost, Snooze
 from almanac._retry import Effect, backoff
 from almanac._session import Session
@@ -22,10 +22,10 @@ from almanac._session import Session
 logger = logging.getLogger("almanac")
 
 _MAX_RECEIVE = 1000
-# If a stopping worker abandons a poll, the events in its response wait for their deadline. Polls
-# are therefore short enough to wait for, unless the previous one has found the group idle.
-_BUSY_POLL_WAIT, _BUSY_POLL_STOP_TIMEOUT = 0.25, 10
-_IDLE_POLL_WAIT, _IDLE_POLL_STOP_TIMEOUT = 20, 0.25
+# Abandoning a poll would strand the events of a response that is in transit, until their deadline.
+# Polls are therefore short enough for a stop to wait for them.
+_POLL_WAIT = 1
+_POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
 _MAX_EXTENSION_INTERVAL = 10
@@ -70,6 +70,7 @@ class AsyncWorker:
         self._running: dict[Job, asyncio.Task[object]] = {}
         self._held: dict[Job, asyncio.Task[None]] = {}
         self._ack_deadline = 0.0
+        self._polled = False
         self._has_room = asyncio.Event()
         self._stopping = asyncio.get_running_loop().create_future()
         # Extensions have requests of their own, so that they never wait behind results.
@@ -115,13 +116,11 @@ class AsyncWorker:
 
     async def _run(self) -> None:
         _tracing.leave_span()  # The worker outlives the span that starts it.
-        idle, max_held = False, _MAX_HELD_FACTOR * self._concurrency
+        max_held = _MAX_HELD_FACTOR * self._concurrency
         try:
             while not self._stopping.done():
                 if room := min(self._concurrency - len(self._running), max_held - len(self._held), _MAX_RECEIVE):
-                    deliveries = await self._poll(room, idle)
-                    idle = not deliveries
-                    for delivery in deliveries:
+                    for delivery in await self._poll(room):
                         self._start(Job(self._topic, self._group, delivery))
                 else:
                     self._has_room.clear()
@@ -134,26 +133,36 @@ class AsyncWorker:
             if self._held:
                 await asyncio.wait(self._held.values())
 
-    async def _poll(self, count: int, idle: bool) -> Sequence[api.Delivery]:
-        wait = _IDLE_POLL_WAIT if idle else _BUSY_POLL_WAIT
+    async def _poll(self, count: int) -> Sequence[api.Delivery]:
+        def end_if_stopping(error: AlmanacError) -> None:
+            if self._stopping.done():
+                raise error
+
         request = api.ReceiveRequest(
-            topic=self._topic, group=self._group, max=count, wait_ms=int(wait * 1000), member=self._name
+            topic=self._topic, group=self._group, max=count, wait_ms=_POLL_WAIT * 1000, member=self._name
         )
-        poll = asyncio.create_task(self._session.call(api.Events.Receive, request, wait=wait, patient=True))
         try:
-            await asyncio.wait([poll, self._stopping], return_when=asyncio.FIRST_COMPLETED)
-            if not poll.done():
-                await asyncio.wait([poll], timeout=_IDLE_POLL_STOP_TIMEOUT if idle else _BUSY_POLL_STOP_TIMEOUT)
-            return poll.result().events if poll.done() else ()
+            response = await self._session.call(
+                api.Events.Receive,
+                request,
+                timeout=_POLL_TIMEOUT,
+                wait=_POLL_WAIT,
+                patient=True,
+                on_failure=end_if_stopping,
+            )
         except AlmanacError as error:
-            if error.reason in _FATAL:
+            if self._is_fatal(error):
                 raise
-            logger.warning("The worker of %s/%s cannot receive jobs, and retries: %s", self._topic, self._group, error)
-            await asyncio.wait([self._stopping], timeout=1)
+            if not self._stopping.done():
+                logger.warning("The worker of %s/%s retries a failed poll: %s", self._topic, self._group, error)
+                await asyncio.wait([self._stopping], timeout=1)
             return ()
-        finally:
-            if poll.cancel():
-                await asyncio.wait([poll])
+        self._polled = True
+        return response.events
+
+    def _is_fatal(self, error: AlmanacError) -> bool:
+        # Until a poll has succeeded, a proxy's rejection suggests a wrong configuration.
+        return error.reason in _FATAL and not (self._polled and isinstance(error, ProxyError))
 
     def _start(self, job: Job) -> None:
         self._ack_deadline = job._delivery.deadline_ms / 1000
@@ -188,7 +197,7 @@ class AsyncWorker:
             update = _result(job, handler)
             deadline, failures = time.monotonic() + self._session.timeout, 0
             while not job._acked and (error := await self._report(update)):
-                if error.reason in _FATAL or (time.monotonic() > deadline and (job.lost or self._stopping.done())):
+                if self._is_fatal(error) or (time.monotonic() > deadline and (job.lost or self._stopping.done())):
                     logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
                     break
                 keeper = keeper or asyncio.create_task(self._keep(job, received))
@@ -267,6 +276,8 @@ def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:
             logger.warning("%r was lost before its handler finished", job)
         return update(action=api.DELIVERY_ACTION_RELEASE)
     failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
+    if job.lost and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
+        return update(action=api.DELIVERY_ACTION_RELEASE)
     return update(action=failure.action, error=failure.summary)
 
 
