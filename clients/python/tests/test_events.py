@@ -125,3 +125,9 @@ def test_trace_reaches_the_node_and_the_handler(proxy, proxied, almanac, topic, 
         [span.get_span_context().span_id],
         [],
     ]
+
+
+def test_group_limits_reach_the_cluster(almanac, topic):
+    almanac.create_group(topic, "g", max_in_flight=20, rate_events=0.5, key_in_flight=3)
+    policy = almanac.call(api.Groups.Describe, api.GroupsDescribeRequest(topic=topic, group="g")).group.policy
+    assert (policy.max_in_flight, policy.rate_events, policy.key_in_flight) == (20, 0.5, 3)

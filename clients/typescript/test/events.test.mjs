@@ -3,6 +3,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import { PublishManyError } from "@almanacdb/client";
 import { Events, PublishRequestSchema, PublishResponseSchema } from "@almanacdb/client/api/events";
+import { Groups } from "@almanacdb/client/api/groups";
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { context, ROOT_CONTEXT, trace } from "@opentelemetry/api";
 import { clientThrough, collect, deferred, sharedNode } from "./support.mjs";
@@ -163,4 +164,11 @@ test("calls carry the active span, and each event of a batch carries its own", a
   const worker = inTrace("f", () => client.work("traced", "g", handler));
   assert.deepEqual(await handled.promise, ["e", undefined]);
   await worker.stop();
+});
+
+test("a group's limits reach the cluster", async () => {
+  await node.client.createTopic("limited");
+  await node.client.createGroup("limited", "g", { maxInFlight: 20, rateEvents: 0.5, keyInFlight: 3 });
+  const { policy } = (await node.client.call(Groups.method.describe, { topic: "limited", group: "g" })).group;
+  assert.deepEqual([policy.maxInFlight, policy.rateEvents, policy.keyInFlight], [20, 0.5, 3]);
 });

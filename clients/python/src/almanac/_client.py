@@ -271,8 +271,8 @@ class AsyncAlmanac:
     ) -> None:
         """Create a consumer group. If it already exists, it keeps its settings.
 
-        `max_in_flight` and `rate_events` (per second) limit all workers together, and `key_in_flight`
-        limits the jobs of each ordering key.
+        `max_in_flight` and `rate_events` (per second) limit all workers together, and
+        `key_in_flight` limits the jobs of each ordering key.
         """
         for name, count in ("max_in_flight", max_in_flight), ("key_in_flight", key_in_flight):
             if count is not None and (not isinstance(count, int) or count < 0):
