@@ -90,9 +90,8 @@ func (l *leaderState) proposeDispatchReports(now clock.Mono) {
 			events.Opened(opening, res.Outcome(err) == nil)
 		})
 	}
-	// An ack would raise the range's level too, but a full retry list may keep all acks from
-	// coming.
-	if l.events.Load().Paused[wire.RetryFull] > 0 && !l.raisingLevel &&
+	// An ack would raise the range's level too, but waiting events may keep all acks from coming.
+	if !l.events.Idle() && !l.raisingLevel &&
 		l.r.state.FeatureLevel < command.FlowLevel && l.r.opts.Features.Level() >= command.FlowLevel {
 		l.raisingLevel = true
 		l.proposeInternal(command.Header{Kind: command.KindRaiseFeature},
