@@ -11,7 +11,7 @@ import (
 )
 
 // Assignment records that a member of a group may hold an event, so that the next leader does not
-// deliver the event to another member (E13). Only leaders write and delete assignments, so one can
+// deliver the event to another member (E13). Leaders delete assignments lazily, so one can
 // outlive its delivery.
 type Assignment struct {
 	GroupPartition
@@ -42,12 +42,51 @@ func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
 // replaced reports whether a later delivery than the one that has failed is assigned to a member.
 // The retry list does not show that if the earlier one ended with its session.
 func (s *settler) replaced(f *Failure) (bool, error) {
-	value, ok, err := s.v.Get(s.p.assignmentKey(s.g.Group, f.Position))
+	attempt, err := s.assignedAttempt(f.Position)
+	return attempt > f.Attempt, err
+}
+
+// assignedAttempt returns the attempt number of an event's assignment, or 0 if it has none of the
+// deliveries' generation.
+func (s *settler) assignedAttempt(pos base.Position) (uint32, error) {
+	value, ok, err := s.v.Get(s.p.assignmentKey(s.g.Group, pos))
 	if !ok || err != nil {
-		return false, err
+		return 0, err
 	}
-	a, err := decodeAssignment(s.p.id, keys.AppendPosition([]byte{0}, f.Position), value)
-	return a.Generation == s.generation && a.Attempt > f.Attempt, err
+	a, err := decodeAssignment(s.p.id, keys.AppendPosition([]byte{0}, pos), value)
+	if a.Generation != s.generation {
+		return 0, err
+	}
+	return a.Attempt, err
+}
+
+// unassignIgnored deletes the assignments of the deliveries whose acks or failures had no effect.
+// Nothing else in the log shows that the holder of a cancelled event has finished with it.
+func (s *settler) unassignIgnored(b *SettleBatch, out []Outcome) error {
+	if s.g.Policy.Mode != Ordered && s.g.Policy.KeyInFlight == 0 {
+		return nil
+	}
+	for i := range out {
+		var pos base.Position
+		var attempt uint32
+		if out[i] != Already {
+			continue
+		} else if i < len(b.Acks) {
+			pos, attempt = b.Acks[i], b.Attempt(i)
+		} else if f := &b.Failures[i-len(b.Acks)]; f.Kind != FailureAside {
+			pos, attempt = f.Position, f.Attempt
+		} else {
+			continue
+		}
+		assigned, err := s.assignedAttempt(pos)
+		if err == nil && assigned != 0 && (attempt == 0 || attempt == assigned) {
+			err = s.v.Delete(s.p.assignmentKey(s.g.Group, pos))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // ApplyAssign applies an Assign command. Every error is fatal.

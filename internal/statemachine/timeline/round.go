@@ -20,8 +20,11 @@ func InRound(generation uint64, round uint16) uint64 { return generation | uint6
 // GroupGeneration returns the group's part of the generation of a delivery.
 func GroupGeneration(generation uint64) uint64 { return generation &^ (AnyRound << roundShift) }
 
+// RoundOf returns the event's part of the generation of a delivery.
+func RoundOf(generation uint64) uint16 { return uint16(generation >> roundShift) }
+
 // inRoundOf reports whether the generation of a delivery belongs to the round of a retry entry.
 func inRoundOf(generation uint64, e *Retry) bool {
-	round := uint16(generation >> roundShift)
+	round := RoundOf(generation)
 	return round == e.Round || round == AnyRound
 }

@@ -167,7 +167,10 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 	}
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, mayHaveLocks: of.Marked, marks: &positions{}}
 	s.longLists = of.LongLists
-	if err := s.settle(b, out); err != nil || !of.ReportDead || s.g.Dead == 0 {
+	if err := s.settle(b, out); err != nil {
+		return err
+	}
+	if err := s.unassignIgnored(b, out); err != nil || !of.ReportDead || s.g.Dead == 0 {
 		return err
 	}
 	return s.reportDead(b.Acks, out)
