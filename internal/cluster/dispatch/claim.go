@@ -56,6 +56,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		d.changed = append(d.changed, eventRef{a.GroupPartition, a.Position})
 		return nil
 	}
+	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
 	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Polls: a.Polled}), a.Attempt, a.SinceMS)
 	it.assigned, del.member, del.state = true, a.Name, recordingUntaken
 	if a.LeftMS > 0 {
@@ -277,7 +278,9 @@ func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Number
 		d.Close(id, returned, taken)
 		return
 	}
-	s.giveBack(returned)
+	if s.giveBack(returned); s.member.Polls { // the gateway has not seen the response to its last report
+		giveBackFrom(s, &s.recent, returned)
+	}
 	d.take(now, s, taken, nil)
 	d.recordAll(s)
 	d.leave(s)
@@ -290,7 +293,8 @@ func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Number
 }
 
 // abandon gives up waiting for the member of a session. A stream's member loses its events. Clients
-// that poll may have received any delivery, and keep it until its deadline.
+// that poll keep theirs until the deadline. They receive a delivery only after its leader has
+// started that, but an earlier leader may have done so without recording it.
 func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 	if !s.member.Polls {
 		s.vanished = s.member.ID != 0
@@ -299,7 +303,10 @@ func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 	}
 	d.leave(s)
 	for _, del := range s.held() {
-		if del.deadline == 0 {
+		if del.deadline == 0 && s.id != (SessionID{}) {
+			d.lost(del.item, false)
+			continue
+		} else if del.deadline == 0 {
 			d.startDeadline(now, del)
 		}
 		if del.state < recordingTaken {

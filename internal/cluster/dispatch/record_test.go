@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -74,5 +75,51 @@ func TestDeliveryKeepsTheDeadlineThatItWasSentWith(t *testing.T) {
 	f.tell(1, SessionUpdate{Taken: math.MaxUint64})
 	if f.expire(2 * time.Second); f.inFlight() != 1 {
 		t.Error("the new policy has shortened the deadline")
+	}
+}
+
+func TestSilentGatewayKeepsOnlyTheEventsThatItHasReported(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 3)
+	f.openAs(1, wire.Member{ID: 5, Polls: true}, 3)
+	f.send()
+	f.tell(1, SessionUpdate{Granted: 3, Taken: 1})
+	if f.d.Expire(f.now.Add(10*time.Second), func(Batch) {}); f.inFlight() != 1 {
+		t.Errorf("%d events are in flight, but only one has reached a client", f.inFlight())
+	}
+}
+
+func TestDetachReturnsTheEventsOfUnansweredPolls(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 3)
+	f.openAs(1, wire.Member{ID: 5, Polls: true}, 3)
+	f.send()
+	f.tell(1, SessionUpdate{Granted: 3, Taken: 3})
+	if f.d.Detach(f.now, SessionID{1, 1}, []wire.Numbers{{From: 1, To: 3}}, 3); f.inFlight() != 1 {
+		t.Errorf("%d events are in flight, but only one has reached a client", f.inFlight())
+	}
+}
+
+// The leader crashes before it has deleted the assignment.
+func TestRepeatedAckDeletesItsAssignment(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{Mode: timeline.Ordered})
+	f.keyed("a")
+	f.openAs(1, wire.Member{ID: 5}, 1)
+	f.openGroup()
+	f.send()
+	f.commitAssignments(0)
+	list, err := timeline.Assignments(f.e, modelParts[0])
+	must(t, err)
+	for range 2 { // like the ack of a cancelled event, the second has no other effect
+		b := f.e.NewBatch(true)
+		_, err := timeline.ApplySettle(b, base.TimestampAt(1000), &timeline.Settle{Batches: []timeline.SettleBatch{{
+			Partition: modelParts[0], Group: 1, Generation: list[0].Generation,
+			Acks: []base.Position{list[0].Position}, Attempts: []uint32{list[0].Attempt},
+		}}})
+		must(t, err)
+		must(t, b.Commit(false))
+	}
+	if list, err = timeline.Assignments(f.e, modelParts[0]); len(list) > 0 || err != nil {
+		t.Errorf("the assignments are %v, %v", list, err)
 	}
 }

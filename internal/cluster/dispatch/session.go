@@ -174,22 +174,25 @@ func (d *Dispatcher) Return(id SessionID, numbers ...wire.Numbers) {
 
 // giveBack makes the events of the given deliveries available to the consumer group again. These
 // deliveries never reached an application, so they do not count as delivery attempts.
-func (s *session) giveBack(numbers []wire.Numbers) {
+func (s *session) giveBack(numbers []wire.Numbers) { giveBackFrom(s, &s.untaken, numbers) }
+
+// giveBackFrom is like giveBack, for a list of the session's deliveries in order of their numbers.
+func giveBackFrom(s *session, list *[]*delivery, numbers []wire.Numbers) {
 	byNumber := func(del *delivery, n uint64) int { return cmp.Compare(del.number, n) }
 	for _, n := range numbers {
-		from, _ := slices.BinarySearchFunc(s.untaken, n.From, byNumber)
-		to, _ := slices.BinarySearchFunc(s.untaken, n.To, byNumber)
+		from, _ := slices.BinarySearchFunc(*list, n.From, byNumber)
+		to, _ := slices.BinarySearchFunc(*list, n.To, byNumber)
 		if from >= to {
 			continue
 		}
-		for _, del := range s.untaken[from:to] {
+		for _, del := range (*list)[from:to] {
 			if del.heldBy(s) {
 				del.item.deliveries--
 				del.item.owner.parent.limits.refund(del)
 				del.item.owner.giveBack(del.item)
 			}
 		}
-		s.untaken = slices.Delete(s.untaken, from, to)
+		*list = slices.Delete(*list, from, to)
 	}
 }
 

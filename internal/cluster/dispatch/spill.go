@@ -13,7 +13,7 @@ import (
 
 // A dispatcher does not track all entries of an indexed retry list. It finds each of the others
 // again in one of three ways:
-//   - The entry follows partitionDispatcher.loaded in the order of retry times, so loadDue reaches it.
+//   - The entry follows `loaded` in the order of retry times, so loadDue reaches it.
 //   - Its key's queue is marked as spilled, so refill reaches it when a slot becomes free.
 //   - In an ordered group, an earlier entry of its key is found in one of those ways.
 

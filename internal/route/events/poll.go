@@ -3,6 +3,7 @@ package events
 import (
 	"cmp"
 	"context"
+	"math"
 	"slices"
 	"time"
 
@@ -31,17 +32,22 @@ type Poll struct {
 	Name   string // the client's name in lists of running events
 }
 
-// Poll waits for deliveries, and starts their ack deadlines. It returns none if the time runs out.
+// Poll waits for deliveries, and starts their ack deadlines. It returns none if the time runs out,
+// or if their leader has just changed.
 // The subscription's member must be one that polls.
 func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error) {
 	s.addDemand(p.Events)
-	defer s.addDemand(-p.Events)
+	defer func() { s.addDemand(-p.Events) }()
 	timeout := time.NewTimer(max(p.Wait, minPollWait))
 	defer timeout.Stop()
 	now := s.gateway.store.Clock().Mono
 	var since clock.Mono // when the poll first found an event
 	for over := false; ; {
-		out, lingers, err := s.tryPoll(&p, over || since != 0 && now().Sub(since) >= maxLinger)
+		out, receipts, lingers, err := s.tryPoll(&p, over || since != 0 && now().Sub(since) >= maxLinger)
+		if len(out) > 0 {
+			s.addDemand(-p.Events)
+			p.Events, out, over = 0, confirmed(ctx, out, receipts), true
+		}
 		if len(out) > 0 || err != nil || over {
 			s.traceDeliveries(out)
 			return out, err
@@ -59,6 +65,69 @@ func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error
 		case <-s.changed:
 		}
 	}
+}
+
+// receipt tells a poll whether a leader has started the ack deadlines of its deliveries. The client
+// gets them only then. If this node falls silent, the leader therefore knows exactly which events
+// clients may have, and redelivers the others.
+type receipt struct {
+	first     uint64 // the lowest number of the deliveries in their session
+	done      chan struct{}
+	confirmed bool // valid once done is closed
+}
+
+// confirmed returns the deliveries whose receipts are confirmed. A nil receipt counts as confirmed.
+func confirmed(ctx context.Context, list []wire.Delivery, receipts []*receipt) []wire.Delivery {
+	kept := list[:0]
+	for i, r := range receipts {
+		if r != nil {
+			select {
+			case <-r.done:
+			case <-ctx.Done():
+				return nil
+			}
+		}
+		if r == nil || r.confirmed {
+			kept = append(kept, list[i])
+		}
+	}
+	return kept
+}
+
+// requestReceipts returns a receipt for each of the first n buffered deliveries. The caller must
+// hold mu, and mark those as taken.
+func (s *Subscription) requestReceipts(n int) []*receipt {
+	list, of := make([]*receipt, n), map[*rangeSubscription]*receipt{}
+	for i := 0; i < n && s.gateway.KeepsEvents(); i++ {
+		l := s.queue[i].from
+		if of[l] == nil {
+			of[l] = &receipt{first: s.queue[i].number, done: make(chan struct{})}
+			l.receipts, l.takenUnreported = append(l.receipts, of[l]), true
+			l.poke()
+		}
+		list[i] = of[l]
+	}
+	return list
+}
+
+// settleReceipts ends the receipts of the deliveries below a number. The caller must hold sub.mu.
+func (l *rangeSubscription) settleReceipts(below uint64, confirmed bool) {
+	for ; len(l.receipts) > 0 && l.receipts[0].first < below; l.receipts = l.receipts[1:] {
+		l.receipts[0].confirmed = confirmed
+		close(l.receipts[0].done)
+	}
+}
+
+// returnUnconfirmed gives back the deliveries that polls are still waiting to hand over, because
+// their session ends. The caller must hold sub.mu.
+func (l *rangeSubscription) returnUnconfirmed() {
+	if len(l.receipts) == 0 {
+		return
+	}
+	first := l.receipts[0].first
+	l.returnWithoutCredit(first, l.passed)
+	l.unrecorded = slices.DeleteFunc(l.unrecorded, func(p passedDelivery) bool { return p.number >= first })
+	l.settleReceipts(math.MaxUint64, false)
 }
 
 // addDemand changes the number of events that polls are waiting for.
@@ -103,11 +172,11 @@ func (s *Subscription) spreadDemand() {
 
 // tryPoll takes buffered deliveries for a poll. Unless `now` is set, it leaves them for a moment if
 // a range has yet to respond, and that could fill the batch or let a slower range have its turn.
-func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, lingers bool, err error) {
+func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, _ []*receipt, lingers bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.spreadDemand(); len(s.queue) == 0 {
-		return nil, false, s.err
+		return nil, nil, false, s.err
 	}
 	at := s.gateway.store.Clock().Mono()
 	mayRespond := func(l *rangeSubscription) bool {
@@ -115,7 +184,7 @@ func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, lingers 
 			(!l.confirmed || l.granted > l.confirmedCredit || at.Sub(l.grantedAt) < responseGap)
 	}
 	if !now && (len(s.queue) < p.Events || s.surplusReturned) && slices.ContainsFunc(s.ranges, mayRespond) {
-		return nil, true, nil
+		return nil, nil, true, nil
 	}
 	if s.surplusReturned { // otherwise the range that responds first would win every time
 		slices.SortStableFunc(s.queue, func(a, b queued) int { return cmp.Compare(a.from.lastTurn, b.from.lastTurn) })
@@ -125,8 +194,9 @@ func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, lingers 
 	for size := 0; n < min(p.Events, len(s.queue)) && size < p.Bytes; n++ {
 		size += s.queue[n].delivery.Event.Weight()
 	}
+	receipts := s.requestReceipts(n)
 	out = s.dequeue(n, p.Name)
 	s.noteTaken(n)
 	s.release()
-	return out, false, nil
+	return out, receipts, false, nil
 }

@@ -65,6 +65,7 @@ type sessionState struct {
 	confirmedTaken  uint64           // the value that the leader has confirmed
 	takenUnreported bool             // the application's progress alone calls for a refresh
 	claims          []wire.Claim     // to send with the message that opens the session
+	receipts        []*receipt       // of the polls that wait for confirmedTaken, in order
 	answers         uint64           // the part of sub.heartbeat that this session's acks and nacks have added
 	returned        []wire.Numbers   // deliveries to return to the group; not sent to the leader yet
 	returnsInFlight []wire.Numbers   // returned deliveries that the leader has not confirmed yet
@@ -384,6 +385,7 @@ func (l *rangeSubscription) end() wire.SessionClose {
 	}
 	clear(s.queue[len(keep):])
 	s.queue = keep
+	l.returnUnconfirmed()
 	m := wire.SessionClose{
 		Session: l.id, Returned: append(l.returnsInFlight, l.returned...), Taken: l.updateTaken(),
 		Keep: !s.released && s.gateway.KeepsEvents(),
@@ -462,6 +464,7 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 	defer l.sub.mu.Unlock()
 	if l.id == request.Session {
 		l.confirmed, l.returnsInFlight, l.confirmedTaken = true, nil, request.Taken
+		l.settleReceipts(request.Taken, true)
 		if l.respondedAt = l.sub.gateway.store.Clock().Mono(); request.Granted > l.confirmedCredit {
 			l.confirmedCredit, l.grantedAt = request.Granted, l.respondedAt
 		}

@@ -99,6 +99,26 @@ func TestCancelledEventBlocksItsKeyWhileItRuns(t *testing.T) {
 	}
 }
 
+func TestRedrivenAndCancelledEventKeepsItsKeyUnderANewLeader(t *testing.T) {
+	o := testOptions(t.TempDir())
+	n := start(t, o)
+	p := &polled{Client: connect(t, n), t: t, ctx: t.Context()}
+	p.events = almanacv1.NewEventsClient(rawConnection(t, n.Address()))
+	key := []byte("k")
+	ref := client.EventRef{MessageID: "first", OrderingKey: key}
+	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{}))
+	p.check(p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g",
+		Policy: &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED}}))
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "first", OrderingKey: key}))
+	p.want(p.receive(60_000), "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_DEAD)
+	p.check(nil, p.Jobs.Retry(p.ctx, "t", "g", ref))
+	d := p.receive(60_000)
+	p.check(p.Events.Cancel(p.ctx, "t", ref))
+	stop(n)
+	p.events = almanacv1.NewEventsClient(rawConnection(t, start(t, o).Address()))
+	p.want(d, "EXTEND", 60_000, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)
+}
+
 // A redrive and a replay restart the attempt numbers.
 func TestEarlierDeliveriesCannotActOnARedrivenEvent(t *testing.T) {
 	p := startPolled(t, 1, 0, &almanacv1.GroupPolicy{})

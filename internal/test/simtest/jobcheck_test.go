@@ -30,6 +30,8 @@ const (
 
 // job is a delivery to a worker.
 type job struct {
+	session   uint64 // the session that delivered it
+	confirmed bool   // the leader has confirmed in that session that it is taken
 	*wire.Delivery
 	worker      *jobWorker
 	member      *member
@@ -91,6 +93,9 @@ func (b *jobBook) init(w *World) {
 // guaranteed reports whether the product promises that the job's worker still has the event.
 func (b *jobBook) guaranteed(j *job) bool {
 	if b.w.mono().Add(driftMargin) >= j.deadline || j.worker.dead && !j.holder.Polls {
+		return false
+	}
+	if j.holder.Polls && !j.confirmed { // a real gateway would not have answered the poll yet
 		return false
 	}
 	if b.w.cfg.Jobs == anyFaults {

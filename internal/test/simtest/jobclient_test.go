@@ -164,6 +164,7 @@ func (k *jobWorker) refreshed(m *member, sent clock.Mono) {
 		if k.w.owner(keys.Partition(j.Partition)).Range == m.r && k.w.load.jobs.heard(j) {
 			j.refreshedAt = sent
 		}
+		j.confirmed = j.confirmed || j.member == m && j.session == m.session && j.receivedAt < sent
 	}
 	k.w.load.jobs.refreshedAt[m] = sent
 }
@@ -173,7 +174,7 @@ func (k *jobWorker) prefetch(m *member, d *wire.Delivery, p *passed) {
 	w := k.w
 	j := &job{
 		worker: k, member: m, holder: k.who.Member, Delivery: d, passed: p, receivedAt: w.mono(),
-		refreshedAt: w.load.jobs.refreshedAt[m],
+		refreshedAt: w.load.jobs.refreshedAt[m], session: m.session,
 	}
 	w.load.jobs.received(j)
 	if k.buffer = append(k.buffer, j); k.who.Polls || w.chance(0.8) {
