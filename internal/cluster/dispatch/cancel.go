@@ -6,6 +6,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // MayHaveDelivered reports whether this Dispatcher may have delivered the event at pos to any
@@ -58,7 +59,7 @@ func (l *partitionDispatcher) withoutStaleAnswers(c *command.GroupChange) []base
 	for _, a := range c.Ignored {
 		switch it := l.items[a.Position]; {
 		case it == nil || !it.cancelled:
-		case a.Attempt == 0 || a.Attempt == it.deliveries:
+		case a.Attempt == 0 || a.Attempt == it.deliveries && (a.Round == it.round || a.Round == timeline.AnyRound):
 			l.drop(it)
 		default:
 			settled = slices.DeleteFunc(slices.Clone(settled), func(p base.Position) bool { return p == a.Position })

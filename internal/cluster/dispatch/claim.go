@@ -194,6 +194,7 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 func (del *delivery) moveTo(s *session, number uint64) {
 	del.session.unsettled--
 	s.unsettled++
+	del.presumed = false
 	del.session, del.number, del.progress, del.counts = s, number, 0, del.deadline != 0
 }
 
@@ -303,13 +304,13 @@ func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 	}
 	d.leave(s)
 	for _, del := range s.held() {
-		if del.deadline == 0 && s.id != (SessionID{}) {
+		switch {
+		case del.deadline == 0 && s.id != (SessionID{}):
 			d.lost(del.item, false)
-			continue
-		} else if del.deadline == 0 {
+		case del.deadline == 0:
+			del.presumed = true
 			d.startDeadline(now, del)
-		}
-		if del.state < recordingTaken {
+		case del.state < recordingTaken:
 			d.record(del.item)
 		}
 	}

@@ -39,7 +39,7 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 
 func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64) {
 	d.expiry.add(d.opts.deadline(now, ms), del)
-	del.counts = del.session.member.ID != 0
+	del.counts, del.presumed = del.session.member.ID != 0, false
 	d.record(del.item)
 }
 
@@ -182,7 +182,7 @@ const maxProbePause = 32
 // while it is probed, its deliveries do not count as attempts.
 func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
-	if del.item.owner.probes(s) {
+	if del.item.owner.probes(s) || del.presumed {
 		cause = timeline.FailureUntaken
 	}
 	if s.window > 0 {

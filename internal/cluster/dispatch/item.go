@@ -71,6 +71,7 @@ type delivery struct {
 	takenAt   clock.Mono // when the gateway reported that the application has the event
 	member    string     // name or address of the client; empty until then
 	state     recordState
+	presumed  bool // only an earlier leader could tell whether a client has received the event
 	counts    bool // the application has the event, whatever its session reports later
 }
 

@@ -123,3 +123,20 @@ func TestRepeatedAckDeletesItsAssignment(t *testing.T) {
 		t.Errorf("the assignments are %v, %v", list, err)
 	}
 }
+
+func TestDeliveryThatNoClientIsKnownToHaveDoesNotFail(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5, Polls: true}, 1)
+	f.send()
+	f.d.Yield(f.now)
+	f.commitAssignments(0)
+	f.d = New(Options{})
+	must(t, f.d.Resume(f.times(), f.e, modelParts))
+	for _, after := range []time.Duration{10 * time.Second, 2 * time.Minute} {
+		f.d.Expire(f.now.Add(after), func(Batch) {})
+	}
+	if s := f.d.Reports(true); s == nil || s.Batches[0].Failures[0].Kind != timeline.FailureUntaken {
+		t.Errorf("the leader reports %+v", s)
+	}
+}

@@ -110,10 +110,16 @@ func TestRedrivenAndCancelledEventKeepsItsKeyUnderANewLeader(t *testing.T) {
 	p.check(p.Groups.Create(p.ctx, &almanacv1.GroupsCreateRequest{Topic: "t", Group: "g",
 		Policy: &almanacv1.GroupPolicy{Mode: almanacv1.GroupMode_GROUP_MODE_ORDERED}}))
 	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "first", OrderingKey: key}))
-	p.want(p.receive(60_000), "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_DEAD)
+	stale := p.receive(60_000)
+	p.want(stale, "GIVE_UP", 0, almanacv1.AckOutcome_ACK_OUTCOME_DEAD)
 	p.check(nil, p.Jobs.Retry(p.ctx, "t", "g", ref))
 	d := p.receive(60_000)
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{OrderingKey: key}))
 	p.check(p.Events.Cancel(p.ctx, "t", ref))
+	p.update(stale, "ACK", 0)
+	if next := p.receive(500); next != nil {
+		t.Fatalf("an ack from before the redrive has freed the key for %v", next)
+	}
 	stop(n)
 	p.events = almanacv1.NewEventsClient(rawConnection(t, start(t, o).Address()))
 	p.want(d, "EXTEND", 60_000, almanacv1.AckOutcome_ACK_OUTCOME_ALREADY)

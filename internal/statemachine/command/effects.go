@@ -58,6 +58,7 @@ type GroupChange struct {
 type Answer struct {
 	Position base.Position
 	Attempt  uint32 // 0 if the member has not named one
+	Round    uint16 // see timeline.Retry
 }
 
 // Cancelled holds the results of cancelling events in one partition. The state machine does not
@@ -165,13 +166,14 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 	for i := range s.Batches {
 		b := &s.Batches[i]
 		change := GroupChange{Partition: b.Partition, Group: b.Group, Settled: b.Acks[:0]}
+		round := timeline.RoundOf(b.Generation)
 		for j, pos := range b.Acks {
 			if o := outcomes[j]; o == timeline.Done || o == timeline.Already || o == timeline.Dead {
 				change.Settled = append(change.Settled, pos)
 				if o == timeline.Done {
 					fx.Acked++
 				} else {
-					change.Ignored = append(change.Ignored, Answer{pos, b.Attempt(j)})
+					change.Ignored = append(change.Ignored, Answer{pos, b.Attempt(j), round})
 				}
 			}
 		}
@@ -182,7 +184,7 @@ func (fx *Effects) settled(s *timeline.Settle, outcomes []timeline.Outcome) {
 				change.Settled = append(change.Settled, b.Failures[j].Position)
 			case timeline.Already:
 				if f := &b.Failures[j]; f.Kind != timeline.FailureAside {
-					change.Ignored = append(change.Ignored, Answer{f.Position, f.Attempt})
+					change.Ignored = append(change.Ignored, Answer{f.Position, f.Attempt, round})
 				}
 			case timeline.Retrying:
 				if k := b.Failures[j].Kind; k == timeline.FailureNack || k == timeline.FailureGiveUp ||
