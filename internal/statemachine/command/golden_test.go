@@ -38,7 +38,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		}).Example(0)
 		if body != nil {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
-			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry")...)
+			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
+				"Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
