@@ -219,3 +219,13 @@ func TestBusyMemberLeavesTheLimitToOthers(t *testing.T) {
 		t.Error("waiting has counted as a failure")
 	}
 }
+
+func TestNewLimitEmptiesAFullBuffer(t *testing.T) {
+	f := startFlow(t, &almanacv1.GroupPolicy{AckDeadlineMs: new(int64(3_600_000))}, "jobs")
+	f.check(f.Events.Publish(f.ctx, "jobs", slices.Repeat([]client.NewEvent{{}}, 20)...))
+	f.next(f.join("jobs"))
+	f.check(f.Groups.Alter(f.ctx, &almanacv1.GroupsAlterRequest{
+		Topic: "jobs", Group: "run", Policy: &almanacv1.GroupPolicy{MaxInFlight: new(uint32(4))},
+	}))
+	f.next(f.join("jobs"))
+}

@@ -339,7 +339,7 @@ func (c *subscriber) forwardCredits() {
 
 // deliver sends deliveries and pause notices until ctx is cancelled or an error occurs.
 func (c *subscriber) deliver(ctx context.Context) error {
-	for {
+	for toldLimited := c.sub.Limited(); ; {
 		if c.Pace != nil {
 			c.Pace(ctx)
 		}
@@ -347,6 +347,12 @@ func (c *subscriber) deliver(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		if len(batch) == 0 && c.sub.Limited() && !toldLimited { // a client with a full buffer must return it
+			if err := c.send(apimsg.Deliveries(nil)); err != nil {
+				return err
+			}
+		}
+		toldLimited = c.sub.Limited()
 		if cause := pauseNotices[c.sub.Pause()]; len(batch) == 0 && cause != nil {
 			if err := c.send(&almanacv1.SubscribeResponse{
 				Response: &almanacv1.SubscribeResponse_Notice{Notice: c.Message(cause)},

@@ -474,7 +474,10 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 			l.forgetRecorded(m.Recorded)
 		}
 		l.missed(m.Next)
-		l.sub.limited = m.Limited
+		if l.sub.limited != m.Limited {
+			l.sub.limited, l.sub.limitsChanged = m.Limited, true
+			l.sub.poke()
+		}
 		if m.Answers > l.answers && len(l.sub.ranges) > 1 { // the other ranges learn of the progress
 			l.sub.heartbeat, l.answers = l.sub.heartbeat+m.Answers-l.answers, m.Answers
 		}

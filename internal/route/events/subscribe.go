@@ -41,21 +41,22 @@ type Subscription struct {
 	// starved counts the ranges at the front of the list `owed` that have priority for new credits.
 	// A range gets this priority when one of its events is returned to the group because the client
 	// had no credit.
-	starved     int
-	queue       []queued      // received from a leader, not yet passed to the client
-	passed      uint64        // number of deliveries sent to the client
-	taken       uint64        // how many of those its application has started to process
-	reportDue   bool          // a timer will make the ranges report what has been taken
-	released    bool          // the member has left, so its events return to the group
-	limited     bool          // see Limited
-	sending     int           // bytes reserved for the deliveries that Next last returned
-	average     int           // moving average of the size of a delivery, in bytes
-	err         error         // set once the subscription has ended
-	pause       wire.Pause    // the pause state that Next last reported
-	assumeTaken bool          // the client never reports when its application starts to process an event
-	heartbeat   uint64        // increases when the application starts on an event or extends a deadline
-	sent        uint64        // deliveries sent to the client of a subscription with a window
-	changed     chan struct{} // wakes up Next; capacity 1
+	starved       int
+	queue         []queued      // received from a leader, not yet passed to the client
+	passed        uint64        // number of deliveries sent to the client
+	taken         uint64        // how many of those its application has started to process
+	reportDue     bool          // a timer will make the ranges report what has been taken
+	released      bool          // the member has left, so its events return to the group
+	limited       bool          // see Limited
+	limitsChanged bool          // Next has yet to report that
+	sending       int           // bytes reserved for the deliveries that Next last returned
+	average       int           // moving average of the size of a delivery, in bytes
+	err           error         // set once the subscription has ended
+	pause         wire.Pause    // the pause state that Next last reported
+	assumeTaken   bool          // the client never reports when its application starts to process an event
+	heartbeat     uint64        // increases when the application starts on an event or extends a deadline
+	sent          uint64        // deliveries sent to the client of a subscription with a window
+	changed       chan struct{} // wakes up Next; capacity 1
 
 	// These fields are used only if the member polls.
 	idleSince       clock.Mono // when the last poll ended
@@ -271,7 +272,8 @@ func (s *Subscription) poke() {
 }
 
 // Next waits for at least one delivery, and returns as many deliveries as the flow-control credits
-// allow. It also returns when the result of Pause changes. In that case, the list can be empty.
+// allow. It also returns when the result of Pause or Limited changes. In that case, the list can be
+// empty.
 func (s *Subscription) Next(ctx context.Context) ([]wire.Delivery, error) {
 	for {
 		out, err := s.take()
@@ -302,8 +304,8 @@ func (s *Subscription) pauseChanged() bool {
 	for _, l := range s.ranges {
 		now = max(now, l.pause)
 	}
-	changed := now != s.pause
-	s.pause = now
+	changed := now != s.pause || s.limitsChanged
+	s.pause, s.limitsChanged = now, false
 	return changed
 }
 
