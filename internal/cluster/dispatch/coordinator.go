@@ -108,10 +108,11 @@ func (c *coordinator) refill(now clock.Mono) {
 	c.tokens = min(c.tokens, c.policy.Burst())
 }
 
-// charge removes tokens from the bucket.
+// charge removes tokens from the bucket. The debt is bounded, because deliveries under a higher
+// rate may still be reported.
 func (c *coordinator) charge(now clock.Mono, n int) {
 	if c.refill(now); c.policy.RateEvents != 0 {
-		c.tokens -= float64(n)
+		c.tokens = max(c.tokens-float64(n), -c.policy.Burst())
 	}
 }
 
@@ -145,6 +146,22 @@ func (c *coordinator) receive(now clock.Mono, m *wire.Permits) {
 	a := c.accounts[i]
 	c.charge(now, int(report.Used-a.report.Used))
 	a.report, a.reportedAt, a.writtenOff = *report, now, false
+	if report.Version > c.policy.Version { // the holder would discard the permits
+		a.report.Wanted = 0
+	}
+}
+
+// adopt starts a new tenure if the policy has changed, which voids the permits of the old one.
+func (c *coordinator) adopt(now clock.Mono, policy *timeline.Policy) {
+	if c.refill(now); policy.Version != c.policy.Version {
+		for _, a := range c.accounts {
+			c.charge(now, a.tokens())
+			c.strangers = append(c.strangers, a.report.From)
+		}
+		c.tenure, c.accounts, c.turn = c.limits.newTenure(now), nil, 0
+	}
+	c.policy = *policy
+	c.charge(now, 0)
 }
 
 // complete reports whether every partition has a holder that follows this coordinator and has the
@@ -190,8 +207,7 @@ func (c *coordinator) available(now clock.Mono) (byRate, byCount, reserved int) 
 // update grants permits, and returns the messages to send.
 func (c *coordinator) update(times Times, policy *timeline.Policy, leader Leader) (out []*wire.Permits) {
 	now := times.Mono
-	c.refill(now)
-	c.policy = *policy
+	c.adopt(now, policy)
 	byRate, byCount, reserved := c.available(now)
 	waiting := func() bool { return slices.ContainsFunc(c.accounts, func(a *account) bool { return a.need(now) > 0 }) }
 	if free := min(byRate, byCount); free > 0 && now >= c.notBefore && waiting() && c.marked(times, leader) {
@@ -319,7 +335,7 @@ func (c *coordinator) appendGrants(now clock.Mono, out []*wire.Permits) []*wire.
 		a.sent, a.sentAt = a.grant, now
 		m := c.message(a.report.From)
 		m.Holder, m.Grant = a.holder, new(a.grant)
-		m.Grant.ReportAt = a.report.At
+		m.Grant.ReportAt, m.Grant.Version = a.report.At, c.policy.Version
 		out = append(out, m)
 	}
 	return out

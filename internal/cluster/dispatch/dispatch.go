@@ -192,8 +192,8 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if rec.Policy != l.group.Policy {
 		l.markDue()
 	}
-	slots := l.slotsPerKey()
-	if l.group = rec; l.slotsPerKey() != slots || rec.Indexed && l.retriesUnread {
+	slots, indexed := l.slotsPerKey(), l.group.Indexed
+	if l.group = rec; l.slotsPerKey() != slots || rec.Indexed && (l.retriesUnread || !indexed) {
 		l.retriesUnread = l.retriesUnread && !rec.Indexed
 		l.reslot()
 	}

@@ -23,6 +23,7 @@ type permitHolder struct {
 
 	permits        int
 	expires        clock.Mono // when the permits become invalid
+	version        uint64     // of the policy under which they were granted
 	received, used uint64     // see wire.PermitReport
 	spare          bool       // see wire.PermitGrant
 	rateLimited    bool       // see wire.PermitGrant
@@ -50,7 +51,7 @@ func (h *permitHolder) partition(p base.Partition) *partitionDispatcher {
 // permitsFor returns how many events l may deliver now. l must be ready. While permits are scarce,
 // the partitions of a range take turns.
 func (h *permitHolder) permitsFor(now clock.Mono, nowMS int64, l *partitionDispatcher) int {
-	if h.permits == 0 || now >= h.expires {
+	if h.permits == 0 || now >= h.expires || h.version < l.group.Policy.Version {
 		return 0
 	}
 	if h.spare {
@@ -106,7 +107,7 @@ func (h *permitHolder) receive(now clock.Mono, m *wire.Permits) {
 		h.permits, h.received = h.permits+int(g.Total-h.received), g.Total
 		h.expires = clock.Mono(g.ReportAt).Add(permitLifetime)
 	}
-	h.spare, h.rateLimited = g.Spare, g.RateLimited
+	h.spare, h.rateLimited, h.version = g.Spare, g.RateLimited, g.Version
 	if now >= h.expires {
 		h.permits = 0
 	}
@@ -121,7 +122,7 @@ func (h *permitHolder) update(now Times, r storage.Reader) (m *wire.Permits, rea
 		f.holders = slices.DeleteFunc(f.holders, func(o *permitHolder) bool { return o == h })
 		return nil, false, err
 	}
-	if now.Mono >= h.expires {
+	if now.Mono >= h.expires || h.version < g.Policy.Version {
 		h.permits = 0
 	}
 	h.countTaken(now.OracleMS)

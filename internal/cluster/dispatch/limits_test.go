@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/memengine"
 )
@@ -326,5 +327,33 @@ func TestRateContinuesWithoutARangeThatIsCutOff(t *testing.T) {
 	before := s.finished[1]
 	if s.run(10 * time.Second); s.finished[1]-before < 18 {
 		t.Errorf("%d jobs have finished in 10 s", s.finished[1]-before)
+	}
+}
+
+func TestLoweredLimitVoidsSparePermits(t *testing.T) {
+	for _, c := range []struct{ from, to timeline.Policy }{
+		{timeline.Policy{MaxInFlight: 1000}, timeline.Policy{MaxInFlight: 1}},
+		{timeline.Policy{RateEvents: 1000}, timeline.Policy{RateEvents: 2}},
+	} {
+		s := newLimitSim(t, 1, c.from, 2, 1)
+		for range 30 {
+			s.publish(1, 1)
+			s.run(200 * time.Millisecond)
+		}
+		s.policy, c.to.Version, c.to.AckDeadlineMS = c.to, 1, 3_600_000
+		for _, l := range s.leaders {
+			p := l.partitionIDs()[0]
+			createGroup(t, s.e, 1, c.to, p)
+			must(t, l.Changed(s.e, &command.GroupChange{Partition: p, Group: 1}))
+			l.woken = true
+		}
+		s.starts = nil
+		s.publish(1, 500)
+		if s.run(50 * time.Millisecond); len(s.starts) > 2 {
+			t.Errorf("%+v: %d jobs have started at once", c.to, len(s.starts))
+		}
+		if s.run(5 * time.Second); len(s.starts) < 5 {
+			t.Errorf("%+v: only %d jobs have started", c.to, len(s.starts))
+		}
 	}
 }

@@ -246,6 +246,11 @@ func TestBodiesRoundTrip(t *testing.T) {
 			if _, ok := want.(positional); ok && level < command.ProtobufLevel {
 				clearLevel5(reflect.ValueOf(want))
 			}
+			if reply, ok := want.(*EventReadReply); ok {
+				for i := range reply.Status {
+					reply.Status[i].Group.Indexed = false // only the range's replicas need it
+				}
+			}
 			if err := decode(encode(level, want), got); err != nil {
 				t.Fatal(err)
 			}

@@ -33,6 +33,7 @@ var level5 = []string{
 // flow are the fields that feature level 5 added for flow limits.
 var flow = []string{
 	"Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents", "Policy.RetryLimitSet", "SessionOpened.Limited",
+	"Group.Indexed",
 }
 
 // The encoding of messages is the same in all releases that use the same version of the peer

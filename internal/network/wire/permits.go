@@ -58,4 +58,5 @@ type PermitGrant struct {
 	ReportAt    uint64 // the At of the holder's latest report, from which the permits' lifetime counts
 	Spare       bool   // the holder may keep permits for which it has no events yet
 	RateLimited bool   // further permits wait for the rate, not for events in flight
+	Version     uint64 // of the coordinator's policy
 }
