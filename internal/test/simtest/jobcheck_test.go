@@ -151,6 +151,8 @@ func (b *jobBook) started(j *job) {
 		case o.Event.Position == j.Event.Position && o.Partition == j.Partition:
 			w.violated("E13: two members hold one event: %v starts while %v has run for %v",
 				j, o, w.mono().Sub(o.takenAt))
+		case o.worker.group != orderedGroup && o.Attempt > 1 && w.load.events.answered[o.event()]:
+			// An earlier holder has acked o's event late, which frees its slot.
 		case j.blocksKey() && o.Partition == j.Partition && bytes.Equal(o.Event.OrderingKey, j.Event.OrderingKey):
 			w.violated("E13: two members hold one key: %v starts while %v has run for %v",
 				j, o, w.mono().Sub(o.takenAt))
