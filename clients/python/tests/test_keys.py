@@ -1,11 +1,14 @@
 import asyncio
 import json
 import multiprocessing
+import sys
+import threading
+import time
 from importlib import resources
 
 import pytest
 
-from almanac import Almanac, AlmanacError, AsyncAlmanac, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, _bridge, api
 
 
 def keys(entries):
@@ -101,6 +104,23 @@ def test_forked_processes_have_their_own_request_ids(proxy, proxied, name):
     clients = [api.PutRequest.FromString(body).request_id.client_id for body in proxy.bodies("Put")]
     assert clients[0] not in clients[1:3]
     assert clients[1] != clients[2]
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_child_inherits_no_lock_of_the_io_thread():
+    lock, held = threading.Lock(), threading.Event()
+
+    def slow_import():
+        with lock:
+            held.set()
+            time.sleep(0.3)
+
+    _bridge._loop().call_soon_threadsafe(slow_import)
+    held.wait()
+    child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(lock.locked()))
+    child.start()
+    child.join()
+    assert child.exitcode == 0
 
 
 def test_closing_the_client_ends_its_watches(almanac, node, name):

@@ -58,8 +58,30 @@ def _loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-if hasattr(os, "register_at_fork"):  # A child can have the ID of an ancestor that has exited.
-    os.register_at_fork(after_in_child=lambda: _loops.pop(os.getpid(), None))
+_forking = threading.local()
+
+
+def _pause_for_fork() -> None:
+    """Stop the I/O thread between two callbacks, so that the child inherits none of its locks."""
+    paused, resume = threading.Event(), threading.Event()
+    _forking.resume = resume
+
+    def pause() -> None:
+        paused.set()
+        resume.wait()
+
+    if (loop := _loops.get(os.getpid())) and not isinstance(threading.current_thread(), _IOThread):
+        loop.call_soon_threadsafe(pause)
+        paused.wait(5)  # The I/O thread may need a lock that this thread holds.
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=_pause_for_fork,
+        after_in_parent=lambda: _forking.resume.set(),
+        # A child can have the ID of an ancestor that has exited.
+        after_in_child=lambda: _loops.pop(os.getpid(), None),
+    )
 
 
 def _submit(coroutine: Coroutine[Any, Any, T]) -> Future[T]:
