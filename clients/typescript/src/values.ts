@@ -25,6 +25,9 @@ export function encodeValue(value: Value): Uint8Array {
   if (typeof value === "string") return Buffer.from(checkText("a value", value));
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength).slice();
   if (types.isAnyArrayBuffer(value)) return new Uint8Array(value).slice();
+  if (types.isPromise(value) || types.isMap(value) || types.isSet(value) || value instanceof Blob) {
+    throw invalid(`${inspect(value, { depth: -1 })} would be stored as {}`, "await it, or convert it to plain data");
+  }
   const json: string | undefined = JSON.stringify(value);
   if (json === undefined) throw invalid(`${inspect(value)} cannot be stored as JSON`);
   return Buffer.from(json);

@@ -27,6 +27,7 @@ test("bad arguments fail at once, and name their cause", async () => {
     [() => client.put("\ud800", "x"), /a key must be a well-formed string/],
     [() => client.put(17, "x"), /a key must be/],
     [() => client.put("k", undefined), /undefined cannot be stored/],
+    [() => client.put("k", Promise.resolve(1)), /would be stored as/],
     [() => client.put("k", "x", { onlyIf: "" }), /onlyIf must not be empty/],
     [() => client.scan("prefix"), /a span must be an object/],
     [() => client.scan({ prefix: undefined }), /a key must be/],
