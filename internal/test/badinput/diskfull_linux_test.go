@@ -245,6 +245,7 @@ func TestDiskFull(t *testing.T) {
 	}
 	wantNoTrace(t, n.LogTail(1<<20))
 	if !n.Running() {
+		ballast(t, disks[0], 0) // the node's exit may have freed files that it had deleted
 		s.refused(t, exitError, "disk_full", disks[0], "", "start", "--data-dir", disks[0]+"/new",
 			"--listen", "127.0.0.1:0", "--peer", "127.0.0.1:0", "--http", "127.0.0.1:0", "--memory", "128MiB")
 	}

@@ -65,7 +65,11 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 		{"token of nothing", "invalid_argument", "start from the beginning", "event|replay|t|--token|ffff"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
-			s.refused(t, exitError, test.reason, test.says, "", strings.Split(test.args, "|")...)
+			code := exitError
+			if test.reason == "usage" {
+				code = exitUsage
+			}
+			s.refused(t, code, test.reason, test.says, "", strings.Split(test.args, "|")...)
 		})
 	}
 	// These have an answer, and are no errors.
