@@ -21,6 +21,7 @@ type keyQueue struct {
 	// If spilled is set, further events of the key may wait on disk, from the position `from` on.
 	spilled   bool
 	from      base.Position
+	served    bool // the key has had a turn, so its next event queues behind the other keys
 	refilling bool // the key is in partitionDispatcher.refills
 }
 
@@ -66,7 +67,7 @@ func (l *partitionDispatcher) admit(it *item) bool {
 }
 
 func (l *partitionDispatcher) takeSlot(q *keyQueue, it *item) {
-	it.hasSlot, q.head = true, it
+	it.hasSlot, q.head, q.served = true, it, true
 	q.used++
 }
 

@@ -67,9 +67,10 @@ func (l *partitionDispatcher) wantsMore() bool {
 	return ready == 0 || ready < l.parent.opts.BatchEvents && !l.parent.opts.Memory.Full()
 }
 
-// nextLoad returns when loadDue has work, or `never`.
+// nextLoad returns when loadDue has work, or `never`. While enough events are ready, an entry on
+// disk waits until it would be the first of them.
 func (l *partitionDispatcher) nextLoad() int64 {
-	if !l.group.Indexed || !l.wantsMore() {
+	if !l.group.Indexed || !l.wantsMore() && l.waiting[0].readyMS <= l.nextLoadMS {
 		return never
 	}
 	return l.nextLoadMS
@@ -175,10 +176,11 @@ func (l *partitionDispatcher) refill(r storage.Reader, key uint64) error {
 		return !q.spilled
 	})
 	if pos := q.from; q.spilled && err == nil && (len(q.rest) == 0 || pos.Compare(q.rest[0].pos) < 0) {
+		served := q.served
 		l.pinned = pos
 		err = l.loadRetry(r, pos)
 		l.pinned = base.Position{}
-		if it := l.items[pos]; it != nil && it.hasSlot {
+		if it := l.items[pos]; it != nil && it.hasSlot && served {
 			l.waiting.remove(it)
 			l.waitInTurn(it)
 		}

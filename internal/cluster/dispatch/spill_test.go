@@ -198,3 +198,20 @@ func TestRetryLimitStopsALongList(t *testing.T) {
 		t.Errorf("got the keys %q, and the pause %v", got, w.d.Pause(SessionID{1, 1}))
 	}
 }
+
+func TestDueRetryTakesItsTurnAmongManyBusyKeys(t *testing.T) {
+	for _, p := range keyedPolicies {
+		w := newWorker(t, p)
+		w.keyed("z")
+		w.keyed(slices.Repeat(strings.Split("abcdefghijklmno", ""), 20)...)
+		first := w.ask(1)
+		w.answer(&first[0], time.Second)
+		for range 100 {
+			w.answer(&w.ask(1)[0], 0)
+		}
+		w.nowMS += 2000
+		if at := strings.Index(keysOf(w.drain()), "z"); at < 0 || at > 30 {
+			t.Errorf("%+v: the retry has the place %d", p, at)
+		}
+	}
+}
