@@ -41,7 +41,8 @@ func (r *scriptRequest) settle(a args, at *attempt) error {
 	}
 	r.range_ = rangeOf(e.partition)
 	b, number := timeline.SettleBatch{
-		Partition: partition(e.partition), Group: g, Generation: uint64(a.number("generation")),
+		Partition: partition(e.partition), Group: g,
+		Generation: timeline.InRound(uint64(a.number("generation")), timeline.AnyRound),
 	}, uint32(max(1, a.number("attempt")))
 	kind, fails := settles[how]
 	switch {
