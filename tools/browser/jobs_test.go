@@ -85,8 +85,7 @@ func TestJobs(t *testing.T) {
 	w.shows("#job pre", `"to": "<b>"`)
 	w.until(`document.querySelectorAll('main img, main script, main b:not(#problems b)').length === 0`)
 	w.picture("jobs-retrying")
-	w.do("a double click", chromedp.Evaluate(
-		`{ const next = document.querySelector("#job-pages button:last-child"); next.click(); next.click(); }`, nil))
+	w.until(`{ const b = document.querySelector("#job-pages button:last-child"); b.click(); b.click(); true }`)
 	w.rows(3)
 	w.press("#job-pages button:first-child")
 	w.rows(20)
