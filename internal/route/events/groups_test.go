@@ -179,12 +179,12 @@ func TestGroupLifecycle(t *testing.T) {
 		if _, err := sub.Next(ctx); fault.KindOf(err) != fault.NotFound {
 			t.Fatalf("a member of the deleted group hears %v", err)
 		}
-		anew, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
+		rejoined, err := m.events.Subscribe(t.Context(), "t", "g", earliest, anyone)
 		must(err)
-		defer anew.Close()
-		if anew.Group().ID == group.ID {
+		defer rejoined.Close()
+		if rejoined.Group().ID == group.ID {
 			t.Fatal("the new group has the id of the deleted one")
 		}
-		take(t, anew, n)
+		take(t, rejoined, n)
 	})
 }
