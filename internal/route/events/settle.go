@@ -60,8 +60,10 @@ func (g *Gateway) settle(
 	defer cancel()
 	p := &ackPart{gateway: g, batches: batches}
 	p.Task, p.Span, p.Writes, p.Idempotent = p, span, true, true
-	err := g.router.Do(ctx, &p.Request)
-	return p.outcomes, err
+	if err := g.router.Do(ctx, &p.Request); err != nil {
+		return nil, err // a late response may still be writing p.outcomes
+	}
+	return p.outcomes, nil
 }
 
 // Extend moves ack deadlines, and returns the outcome of each claim, in order. Like the batches of

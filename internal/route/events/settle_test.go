@@ -1,6 +1,7 @@
 package events
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -83,4 +84,37 @@ func TestAcksOfMembersShareCommands(t *testing.T) {
 			}
 		}
 	})
+}
+
+// A response can arrive just as its caller stops waiting. The race detector checks that the caller
+// reads no result that is being written.
+func TestResponseArrivesAsTheCallerGivesUp(t *testing.T) {
+	respond := func(p *publishing, cancel func(), res *command.Result) {
+		synctest.Wait()
+		cancel()
+		p.reply(0, &wire.Reply{Body: command.EncodeResult(nil, res)})
+	}
+	at := base.Position{DueMS: 1, Seq: 1}
+	for range 20 {
+		bubble(t, func(t *testing.T, p *publishing) {
+			ctx, cancel := context.WithCancel(t.Context())
+			o := p.publish(ctx, "a")
+			respond(p, cancel, &command.Result{
+				Published: []timeline.Published{{Outcome: timeline.OutcomePublished, Position: at, Handle: at}},
+			})
+			if r := o.results[0]; r.Err == nil && r.Position != at {
+				t.Errorf("the publish succeeded with %+v", r)
+			}
+		})
+		bubble(t, func(t *testing.T, p *publishing) {
+			ctx, cancel := context.WithCancel(t.Context())
+			go func() {
+				ack := timeline.SettleBatch{Partition: base.PartitionID{Topic: 1}, Group: 7, Acks: []base.Position{at}}
+				if got, err := p.g.Settle(ctx, []timeline.SettleBatch{ack}); (err == nil) != (len(got) == 1) {
+					t.Errorf("the ack has the outcomes %v, and the error %v", got, err)
+				}
+			}()
+			respond(p, cancel, &command.Result{Outcomes: []timeline.Outcome{timeline.Done}})
+		})
+	}
 }

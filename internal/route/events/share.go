@@ -2,6 +2,7 @@ package events
 
 import (
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -33,10 +34,12 @@ type publishPart struct {
 	id      base.RequestID
 	atomic  bool
 	events  []plannedEvent
-	first   [1]plannedEvent      // backing array for p.events; avoids an allocation if there is only one event
-	bytes   int                  // approximate total size of the events
-	results []timeline.Published // valid once the request has completed without an error
-	done    func(error)          // completion callback; set only by BeginPublish
+	first   [1]plannedEvent // backing array for p.events; avoids an allocation if there is only one event
+	bytes   int             // approximate total size of the events
+	done    func(error)     // completion callback; set only by BeginPublish
+	// results are those of the latest response. A caller that has stopped waiting reads them while
+	// another response may arrive.
+	results atomic.Pointer[[]timeline.Published]
 }
 
 // plannedEvent is an event with its partition and its index in the publish request.
@@ -67,12 +70,13 @@ func (p *publishPart) Done(err error) { p.done(err) }
 // request. If p failed, the caller passes the error in `failed`. Each event that has no result of
 // its own then gets that error.
 func (p *publishPart) storeResults(results []Published, failed error) {
+	own := p.latestResults()
 	for i := range p.events {
 		to := &results[p.events[i].index]
-		if failed != nil && !p.decided(i, failed) {
+		if failed != nil && (own == nil || !decided(&own[i], failed)) {
 			to.Err = failed
 		} else {
-			to.Published = p.results[i]
+			to.Published = own[i]
 			if to.Rejection != nil {
 				to.Err = to.Rejection
 			}
@@ -80,20 +84,25 @@ func (p *publishPart) storeResults(results []Published, failed error) {
 	}
 }
 
-// decided reports whether event i has a valid result even though p as a whole failed. For example,
-// an attempt might be blocked by a lock in one partition but publish its events in the other
-// partitions. Those events stay published even if the retry fails.
-func (p *publishPart) decided(i int, failed error) bool {
-	switch kind := fault.KindOf(failed); {
-	case p.results == nil:
-		return false
-	case kind == fault.Locked:
+// latestResults returns the results of the latest response, or nil if none has arrived.
+func (p *publishPart) latestResults() []timeline.Published {
+	if list := p.results.Load(); list != nil {
+		return *list
+	}
+	return nil
+}
+
+// decided reports whether the result of an event is valid even though its request failed. For
+// example, an attempt might be blocked by a lock in one partition but publish its events in the
+// other partitions. Those events stay published even if the retry fails.
+func decided(result *timeline.Published, failed error) bool {
+	switch fault.KindOf(failed) {
+	case fault.Locked:
 		return true
-	case kind == fault.NotFound:
+	case fault.NotFound:
 		return false // the topic was deleted, so the published events are gone too
 	}
-	rejection := p.results[i].Rejection
-	return rejection == nil || rejection.Kind != fault.Locked
+	return result.Rejection == nil || result.Rejection.Kind != fault.Locked
 }
 
 // sharer is a request that can be batched with other requests into one command.
@@ -185,8 +194,9 @@ func (g *Gateway) proposePublishes(parts []*publishPart) {
 // That error makes the router retry the publish. A publish without a request ID cannot be retried,
 // so in that case the result is always nil.
 func (p *publishPart) locked() error {
-	for i := range p.results {
-		if f := p.results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Idempotent {
+	results := p.latestResults()
+	for i := range results {
+		if f := results[i].Rejection; f != nil && f.Kind == fault.Locked && p.Idempotent {
 			return f
 		}
 	}
@@ -251,14 +261,18 @@ func (c *sharedCommand) deliver(results []timeline.Published) error {
 	if n != len(results) {
 		return fault.New(fault.UnknownOutcome, "sent %d events, but the response has %d results", n, len(results))
 	}
-	for _, p := range c.parts {
-		p.results = make([]timeline.Published, len(p.events))
+	byPart, all := make([][]timeline.Published, len(c.parts)), make([]timeline.Published, n)
+	for i, p := range c.parts {
+		byPart[i], all = all[:len(p.events)], all[len(p.events):]
 	}
 	for _, from := range c.from {
 		for i, o := range from {
-			c.parts[o.part].results[o.event] = results[i]
+			byPart[o.part][o.event] = results[i]
 		}
 		results = results[len(from):]
+	}
+	for i, p := range c.parts {
+		p.results.Store(&byPart[i])
 	}
 	return nil
 }
