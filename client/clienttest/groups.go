@@ -189,7 +189,7 @@ func policy(p, change *almanacv1.GroupPolicy) (*almanacv1.GroupPolicy, error) {
 		{"max_attempts", int64(p.GetMaxAttempts()), 1, 1e6}, {"max_deliveries", int64(p.GetMaxDeliveries()), 1, 1e6},
 		{"backoff_ms", p.GetBackoffMs(), 1, 365 * day},
 		{"backoff_max_ms", p.GetBackoffMaxMs(), p.GetBackoffMs(), 365 * day},
-		{"window", int64(p.GetWindow()), 1, 1e6}, {"retry_limit", int64(p.GetRetryLimit()), 1, 1e6},
+		{"window", int64(p.GetWindow()), 1, 1e6}, {"retry_limit", int64(p.GetRetryLimit()), 0, 1e6},
 		{"dead_retention_ms", p.GetDeadRetentionMs(), 0, 100 * 365 * day},
 		{"key_in_flight", int64(p.GetKeyInFlight()), 0, 1e6}, {"max_in_flight", int64(p.GetMaxInFlight()), 0, 1e6},
 	} {
@@ -221,7 +221,7 @@ func (s *Server) newGroup(
 		BackoffMs:       new(int64(1000)),
 		BackoffMaxMs:    new(max(300_000, as.GetBackoffMs())),
 		Window:          new(uint32(10_000)),
-		RetryLimit:      new(uint32(10_000)),
+		RetryLimit:      new(uint32(0)),
 		Paused:          new(false),
 		DeadRetentionMs: new(int64(0)),
 	}

@@ -83,8 +83,8 @@ func (f *policyFlags) addLimits(flags *pflag.FlagSet) {
 	flags.Uint32Var(&f.window, "window", 10_000,
 		"maximum number of events per partition that can be acked while an earlier event is still unacked")
 	flags.Uint32Var(&f.retryLimit, "retry-limit", 10_000,
-		"maximum number of events per partition that may be waiting for a retry. The default applies only "+
-			"until an upgrade is finalized")
+		"maximum number of events per partition that may be waiting for a retry; 0 means no limit. The default "+
+			"applies only until an upgrade is finalized")
 	cli.SpanVar(flags, &f.letters, "dead-retention", 0,
 		"how long to keep events in the dead-letter queue; 0 means until you purge them")
 	flags.Var(&f.maxInFlight, "max-in-flight",
@@ -352,6 +352,9 @@ func groupRecord(topic string, g *almanacv1.Group) *cli.Record {
 	r.Num("backoff_ms", p.GetBackoffMs()).As("backoff", span(p.GetBackoffMs()))
 	r.Num("backoff_max_ms", p.GetBackoffMaxMs()).As("to", span(p.GetBackoffMaxMs()))
 	r.Num("window", int64(p.GetWindow())).Num("retry_limit", int64(p.GetRetryLimit()))
+	if p.GetRetryLimit() == 0 {
+		r.Shown("-")
+	}
 	r.Num("dead_retention_ms", p.GetDeadRetentionMs()).As("dead kept", "until purged")
 	if p.GetDeadRetentionMs() > 0 {
 		r.Shown(span(p.GetDeadRetentionMs()))

@@ -100,6 +100,7 @@ type Groups interface {
 	) ([]timeline.ResetEffect, error)
 	List(ctx context.Context, topic string) ([]catalogue.Group, error)
 	Describe(ctx context.Context, topic, name string) (catalogue.Group, []events.Progress, error)
+	RetryLimit(*timeline.Policy) uint32
 
 	Replay(
 		ctx context.Context, topic, name string, from events.Mark, r events.Replay, rate int,

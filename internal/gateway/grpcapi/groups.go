@@ -45,7 +45,7 @@ func (s *groupsServer) Create(
 	if existed := fault.KindOf(err) == fault.AlreadyExists && group.ID != 0; err != nil && !(existed && r.IfNotExists) {
 		return nil, s.status(err)
 	}
-	return &almanacv1.GroupsCreateResponse{Group: groupMessage(&group), Created: err == nil}, nil
+	return &almanacv1.GroupsCreateResponse{Group: s.groupMessage(&group), Created: err == nil}, nil
 }
 
 // Alter implements almanacv1.GroupsServer.
@@ -69,7 +69,7 @@ func (s *groupsServer) Alter(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	return &almanacv1.GroupsAlterResponse{Group: groupMessage(&group)}, nil
+	return &almanacv1.GroupsAlterResponse{Group: s.groupMessage(&group)}, nil
 }
 
 // List implements almanacv1.GroupsServer.
@@ -81,7 +81,7 @@ func (s *groupsServer) List(
 	groups, total := paginate(r, all, func(g *catalogue.Group) string { return g.Name })
 	resp := &almanacv1.GroupsListResponse{Total: total}
 	for i := range groups {
-		resp.Groups = append(resp.Groups, groupMessage(&groups[i]))
+		resp.Groups = append(resp.Groups, s.groupMessage(&groups[i]))
 	}
 	return resp, s.status(err)
 }
@@ -94,7 +94,7 @@ func (s *groupsServer) Describe(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	resp := &almanacv1.GroupsDescribeResponse{Group: groupMessage(&group)}
+	resp := &almanacv1.GroupsDescribeResponse{Group: s.groupMessage(&group)}
 	if group.Push.URL != "" {
 		sender, err := s.pusher.Status(ctx, &group)
 		if err != nil {
@@ -201,7 +201,6 @@ func checkPolicy(m *almanacv1.GroupPolicy) error {
 		{"ack_deadline_ms", isZero(m.AckDeadlineMs)}, {"max_attempts", isZero(m.MaxAttempts)},
 		{"max_deliveries", isZero(m.MaxDeliveries)},
 		{"backoff_ms", isZero(m.BackoffMs)}, {"backoff_max_ms", isZero(m.BackoffMaxMs)}, {"window", isZero(m.Window)},
-		{"retry_limit", isZero(m.RetryLimit)},
 	} {
 		if f.zero {
 			return fault.New(fault.Invalid, "%s must not be 0",
@@ -233,7 +232,9 @@ func setPolicy(p *timeline.Policy, m *almanacv1.GroupPolicy) {
 	wire.Change(&p.KeyInFlight, m.KeyInFlight)
 	wire.Change(&p.MaxInFlight, m.MaxInFlight)
 	wire.Change(&p.RateEvents, m.RateEvents)
-	p.RetryLimitSet = p.RetryLimitSet || m.RetryLimit != nil
+	if m.RetryLimit != nil {
+		p.RetryLimit, p.RetryLimitSet = p.WithDefaults().RetryLimit, *m.RetryLimit != 0
+	}
 }
 
 func modeOf(m almanacv1.GroupMode) timeline.Mode { return timeline.Mode(min(uint32(m), math.MaxUint8)) }
@@ -247,7 +248,7 @@ func unlessZero[T uint32 | float64](limit T) *T {
 	return &limit
 }
 
-func groupMessage(g *catalogue.Group) *almanacv1.Group {
+func (s *groupsServer) groupMessage(g *catalogue.Group) *almanacv1.Group {
 	p := g.Policy
 	policy := &almanacv1.GroupPolicy{
 		Mode:            almanacv1.GroupMode(p.Mode),
@@ -257,7 +258,7 @@ func groupMessage(g *catalogue.Group) *almanacv1.Group {
 		BackoffMs:       &p.BackoffMS,
 		BackoffMaxMs:    &p.BackoffMaxMS,
 		Window:          &p.Window,
-		RetryLimit:      &p.RetryLimit,
+		RetryLimit:      new(s.groups.RetryLimit(&p)),
 		Paused:          &p.Paused,
 		DeadRetentionMs: &p.DeadRetentionMS,
 		KeyInFlight:     unlessZero(p.KeyInFlight),

@@ -79,6 +79,14 @@ func (g *Gateway) checkPush(ctx context.Context, p catalogue.Push) error {
 	return g.router.AwaitLevel(ctx, command.PushLevel, "push delivery")
 }
 
+// RetryLimit returns the limit on the length of a group's retry lists, or 0 if they have none.
+func (g Groups) RetryLimit(p *timeline.Policy) uint32 {
+	if !p.LimitsRetries() && g.store.Level() >= command.FlowLevel {
+		return 0
+	}
+	return p.RetryLimit
+}
+
 // fitToLevel returns an error if a policy has a flow limit that the cluster does not support yet.
 // It clears RetryLimitSet where that flag is redundant or cannot be stored yet.
 func (g *Gateway) fitToLevel(ctx context.Context, p *timeline.Policy) error {

@@ -162,3 +162,19 @@ func TestTransactionReportsAckOfDeadLetter(t *testing.T) {
 	}
 	p.check(nil, s.Close(p.ctx))
 }
+
+func TestRetryLimitCanBeSetAndRemoved(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	for _, c := range []struct {
+		set  *uint32
+		want uint32
+	}{{nil, 0}, {new(uint32(10_000)), 10_000}, {nil, 10_000}, {new(uint32(0)), 0}, {new(uint32(7)), 7}} {
+		r, err := p.Groups.Alter(p.ctx, &almanacv1.GroupsAlterRequest{
+			Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{RetryLimit: c.set, Paused: new(false)},
+		})
+		if p.check(r, err); r.GetPolicy().GetRetryLimit() != c.want {
+			t.Errorf("the policy is %v, want a retry limit of %d", r.GetPolicy(), c.want)
+		}
+	}
+}

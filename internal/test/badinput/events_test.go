@@ -241,8 +241,6 @@ func TestInvalidGroupRequestsAreRejected(t *testing.T) {
 			group("t", "g", nil, &almanacv1.GroupPolicy{Window: proto.Uint32(0)})},
 		{"a large window", "invalid_argument", "1000000",
 			group("t", "g", nil, &almanacv1.GroupPolicy{Window: proto.Uint32(1_000_001)})},
-		{"no retry list", "invalid_argument", "retry",
-			group("t", "g", nil, &almanacv1.GroupPolicy{RetryLimit: proto.Uint32(0)})},
 		{"a large retry list", "invalid_argument", "1000000",
 			group("t", "g", nil, &almanacv1.GroupPolicy{RetryLimit: proto.Uint32(1_000_001)})},
 		{"a start in the future", "invalid_argument", "in the future",

@@ -42,7 +42,6 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 		{"reset to a position of no partition", "invalid_argument", "partition", "group|reset|t|--group|g|--to|5-1"},
 		{"no window", "invalid_argument", "window", "group|alter|t|--group|g|--window|0"},
 		{"large window", "invalid_argument", "1000000", "group|alter|t|--group|g|--window|1000001"},
-		{"no retry list", "invalid_argument", "retry", "group|alter|t|--group|g|--retry-limit|0"},
 		{"large retry list", "invalid_argument", "1000000", "group|alter|t|--group|g|--retry-limit|1000001"},
 		{"negative rate", "usage", "30/m", "group|alter|t|--group|g|--rate-events|-1"},
 		{"malformed rate", "usage", "30/m", "group|alter|t|--group|g|--rate-events|5/week"},
