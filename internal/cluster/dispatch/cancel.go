@@ -59,7 +59,7 @@ func (l *partitionDispatcher) withoutStaleAnswers(c *command.GroupChange) []base
 	for _, a := range c.Ignored {
 		switch it := l.items[a.Position]; {
 		case it == nil || !it.cancelled:
-		case a.Attempt == 0 || a.Attempt == it.deliveries && (a.Round == it.round || a.Round == timeline.AnyRound):
+		case a.Attempt == 0 || a.Attempt == it.deliveries && timeline.SameRound(a.Round, it.round):
 			l.drop(it)
 		default:
 			settled = slices.DeleteFunc(slices.Clone(settled), func(p base.Position) bool { return p == a.Position })

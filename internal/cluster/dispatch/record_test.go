@@ -102,6 +102,12 @@ func TestDetachReturnsTheEventsOfUnansweredPolls(t *testing.T) {
 
 // The leader crashes before it has deleted the assignment.
 func TestRepeatedAckDeletesItsAssignment(t *testing.T) {
+	for _, round := range []uint16{0, timeline.AnyRound} {
+		repeatAck(t, round)
+	}
+}
+
+func repeatAck(t *testing.T, round uint16) {
 	f := newFixture(t, Options{}, timeline.Policy{Mode: timeline.Ordered})
 	f.keyed("a")
 	f.openAs(1, wire.Member{ID: 5}, 1)
@@ -113,14 +119,14 @@ func TestRepeatedAckDeletesItsAssignment(t *testing.T) {
 	for range 2 { // like the ack of a cancelled event, the second has no other effect
 		b := f.e.NewBatch(true)
 		_, err := timeline.ApplySettle(b, base.TimestampAt(1000), &timeline.Settle{Batches: []timeline.SettleBatch{{
-			Partition: modelParts[0], Group: 1, Generation: list[0].Generation,
+			Partition: modelParts[0], Group: 1, Generation: timeline.InRound(list[0].Generation, round),
 			Acks: []base.Position{list[0].Position}, Attempts: []uint32{list[0].Attempt},
 		}}})
 		must(t, err)
 		must(t, b.Commit(false))
 	}
 	if list, err = timeline.Assignments(f.e, modelParts[0]); len(list) > 0 || err != nil {
-		t.Errorf("the assignments are %v, %v", list, err)
+		t.Errorf("round %d: the assignments are %v, %v", round, list, err)
 	}
 }
 

@@ -54,7 +54,7 @@ func (s *settler) assignedAttempt(pos base.Position) (uint32, error) {
 		return 0, err
 	}
 	a, err := decodeAssignment(s.p.id, keys.AppendPosition([]byte{0}, pos), value)
-	if a.Generation != s.generation {
+	if GroupGeneration(a.Generation) != s.g.Generation || !SameRound(RoundOf(s.generation), RoundOf(a.Generation)) {
 		return 0, err
 	}
 	return a.Attempt, err

@@ -23,8 +23,5 @@ func GroupGeneration(generation uint64) uint64 { return generation &^ (AnyRound 
 // RoundOf returns the event's part of the generation of a delivery.
 func RoundOf(generation uint64) uint16 { return uint16(generation >> roundShift) }
 
-// inRoundOf reports whether the generation of a delivery belongs to the round of a retry entry.
-func inRoundOf(generation uint64, e *Retry) bool {
-	round := RoundOf(generation)
-	return round == e.Round || round == AnyRound
-}
+// SameRound reports whether the round that an ack or a failure names matches that of its event.
+func SameRound(named, current uint16) bool { return named == current || named == AnyRound }

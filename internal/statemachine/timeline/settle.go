@@ -430,7 +430,7 @@ func (s *settler) settlePassed() error {
 	outcome := Already
 	switch {
 	case !listed:
-	case !inRoundOf(s.generation, &entry) && !s.prevalidated, w.failure == nil && s.outdated(&w, entry.Deliveries):
+	case !SameRound(RoundOf(s.generation), entry.Round) && !s.prevalidated, w.failure == nil && s.outdated(&w, entry.Deliveries):
 		outcome = Expired
 	case w.failure == nil:
 		outcome = Done
