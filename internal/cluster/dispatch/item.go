@@ -35,7 +35,7 @@ type item struct {
 	replayed    bool   // a redrive or replay queued the event again after the group had finished with it
 	delivered   bool   // a group member might already have received the event
 	assigned    bool   // the log has an assignment of the event, or will get one
-	cancelled   bool   // the event is tracked only because its holder still blocks its ordering key
+	cancelled   bool   // the event is withdrawn, but its holder still blocks its key, or its entry remains
 	round       uint16 // see timeline.Retry
 	// blocksCursor is set if the item is counted in partitionDispatcher.unlisted.
 	blocksCursor bool

@@ -62,9 +62,18 @@ func TestEventsSettledAfterSkippedGuardAreNotRedelivered(t *testing.T) {
 	})
 	f.ack(0, list[1].Position, list[2].Position)
 	f.open(1, 0, modelParts[0]) // the member takes nothing yet
+	f.skip(list[0].Position)
+	f.tell(1, SessionUpdate{Granted: 10})
+	if got := positions(f.pump()[1]); !slices.Equal(got, []base.Position{list[3].Position}) {
+		t.Errorf("handed out are %v of %+v", got, list)
+	}
+}
 
+// skip decides that the guard of an event in the first partition is false.
+func (f *fixture) skip(pos base.Position) {
+	t := f.t
 	id, b := base.Attempt{Random: 7}, f.e.NewBatch(true)
-	skip := timeline.Item{Partition: modelParts[0], Decide: &timeline.Decision{Position: list[0].Position, Skip: true}}
+	skip := timeline.Item{Partition: modelParts[0], Decide: &timeline.Decision{Position: pos, Skip: true}}
 	p, err := timeline.Prepare(b, base.TimestampAt(1000), &base.TopicPolicy{}, []timeline.Item{skip})
 	must(t, err)
 	must(t, p.Rejected(base.RequestID{}))
@@ -78,9 +87,4 @@ func TestEventsSettledAfterSkippedGuardAreNotRedelivered(t *testing.T) {
 	must(t, err)
 	must(t, b.Commit(false))
 	must(t, f.d.Released(f.e, modelParts[0]))
-
-	f.tell(1, SessionUpdate{Granted: 10})
-	if got := positions(f.pump()[1]); !slices.Equal(got, []base.Position{list[3].Position}) {
-		t.Errorf("handed out are %v of %+v", got, list)
-	}
 }

@@ -47,12 +47,11 @@ type partitionDispatcher struct {
 	// enqueue.
 	ahead []*item
 
-	nowMS      int64                  // the timestamp oracle's time at the last Pump
-	loaded     timeline.RetryTurn     // loadDue has read an indexed retry list up to here
-	nextLoadMS int64                  // lower bound on the retry time of the untracked entries that follow it
-	pinned     base.Position          // an event that must stay tracked for the moment
-	withdrawn  map[base.Position]bool // entries that have outlived their events, and must not be loaded again
-	setAsideTo base.Position          // the read position when setAsideBacklog last acted
+	nowMS      int64              // the timestamp oracle's time at the last Pump
+	loaded     timeline.RetryTurn // loadDue has read an indexed retry list up to here
+	nextLoadMS int64              // lower bound on the retry time of the untracked entries that follow it
+	pinned     base.Position      // an event that must stay tracked for the moment
+	setAsideTo base.Position      // the read position when setAsideBacklog last acted
 
 	awaitingOpen   bool // true until an OpenGroup command has invalidated earlier leaders' deliveries; blocks delivery
 	nextAsideCheck int  // cursorBlockers skips its search until the group has this many out-of-order acks
@@ -68,7 +67,6 @@ func (l *partitionDispatcher) begin(r storage.Reader, g timeline.Group) error {
 	l.parent.opts.Memory.Put(len(l.items) * itemBytes)
 	l.items, l.unlisted, l.waiting, l.blocked = make(map[base.Position]*item), 0, nil, nil
 	l.keyQueues, l.queued, l.refills, l.ahead = make(map[uint64]*keyQueue), 0, nil, nil
-	l.withdrawn = map[base.Position]bool{}
 	l.loaded, l.nextLoadMS, l.setAsideTo = timeline.RetryTurn{}, 0, base.Position{}
 	l.retriesUnread = g.Retrying > 0
 	return l.readRetries(r)
@@ -458,10 +456,12 @@ func (l *partitionDispatcher) pickWaiting(
 	}
 	l.waiting = slices.Delete(l.waiting, 0, taken)
 	for _, it := range gone {
-		if it.listed {
-			l.withdrawn[it.pos] = true
+		if it.listed && l.parent.LongLists { // the entry has outlived its event, and would be loaded again
+			it.cancelled, it.deliveries = true, it.deliveries+1
+			l.parent.report(it, timeline.FailureUntaken)
+		} else {
+			l.drop(it)
 		}
-		l.drop(it)
 	}
 	for _, it := range slotless {
 		l.unplace(it)

@@ -131,7 +131,7 @@ func (l *partitionDispatcher) loadDue(r storage.Reader) error {
 			}
 			l.loaded = t
 			switch q := l.keyQueues[key]; {
-			case l.items[t.Position] != nil || l.withdrawn[t.Position]:
+			case l.items[t.Position] != nil:
 			case q != nil && q.used >= l.slotsPerKey():
 				q.spill(t.Position)
 			default:
@@ -173,7 +173,7 @@ func (l *partitionDispatcher) refill(r storage.Reader, key uint64) error {
 	err := timeline.ScanRetriesOfKey(r, l.partition, l.group.Group, key, q.from, func(t timeline.RetryTurn) bool {
 		// In a shared group, an entry that loadDue has yet to reach needs no slot.
 		q.from = t.Position
-		q.spilled = l.items[q.from] == nil && !l.withdrawn[q.from] && (l.ordered() || t.Compare(l.loaded) <= 0)
+		q.spilled = l.items[q.from] == nil && (l.ordered() || t.Compare(l.loaded) <= 0)
 		return !q.spilled
 	})
 	if pos := q.from; q.spilled && err == nil && (len(q.rest) == 0 || pos.Compare(q.rest[0].pos) < 0) {

@@ -215,3 +215,52 @@ func TestDueRetryTakesItsTurnAmongManyBusyKeys(t *testing.T) {
 		}
 	}
 }
+
+// An event can be set aside behind its key before its guard is decided.
+func TestSkippedEventLeavesTheRetryList(t *testing.T) {
+	for _, p := range keyedPolicies {
+		w := newWorker(t, p)
+		w.keyed("a")
+		guarded := publish(t, w.e, 1000, timeline.Batch{
+			Partition: modelParts[0], Events: []timeline.NewEvent{{OrderingKey: []byte("a"), OnlyIf: []byte("x")}},
+		})[0].Position
+		w.keyed(slices.Repeat([]string{"a"}, 100)...)
+		first := w.ask(2)
+		if _, listed, _ := timeline.ReadRetry(w.e, modelParts[0], 1, guarded); !listed {
+			t.Fatalf("%+v: the event was not set aside", p)
+		}
+		w.skip(guarded)
+		w.answer(&first[0], 0)
+		n := len(w.drain())
+		if g, _, _ := timeline.ReadGroup(w.e, modelParts[0], 1); n != 100 || g.Retrying > 0 {
+			t.Errorf("%+v: %d events came, and %d are left in the retry list", p, n, g.Retrying)
+		}
+	}
+}
+
+// A list that an earlier release has left is indexed at its next entry. The leader that has read the
+// whole list into memory then forgets most of it.
+func TestInheritedRetryListIsIndexedAtItsNextEntry(t *testing.T) {
+	w := newWorker(t, timeline.Policy{})
+	inherited := timeline.SettleBatch{Partition: modelParts[0], Group: 1}
+	for _, pos := range w.due(0, 60) {
+		inherited.Failures = append(inherited.Failures,
+			timeline.Failure{Position: pos, Kind: timeline.FailureNack, Attempt: 1, DelayMS: 60_000})
+	}
+	b := w.e.NewBatch(true)
+	_, err := timeline.ApplySettle(b, base.TimestampAt(w.nowMS),
+		&timeline.Settle{Batches: []timeline.SettleBatch{inherited}})
+	must(t, err)
+	must(t, b.Commit(false))
+	w.changeLeader()
+	w.due(0, 1)
+	next, l := w.ask(1), w.d.partitionFor(modelParts[0], 1)
+	before := len(l.items)
+	if w.answer(&next[0], time.Minute); before != 61 || len(l.items) > 0 {
+		t.Errorf("the dispatcher tracks %d events before the next entry, and %d after it", before, len(l.items))
+	}
+	w.expire(time.Minute)
+	if n := len(w.drain()); n != 61 {
+		t.Errorf("%d events came back", n)
+	}
+}

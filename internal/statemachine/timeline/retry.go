@@ -62,7 +62,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 	}
 	if !ok {
 		if value = []byte(entry.Event); len(value) == 0 {
-			return NotFound, nil
+			return NotFound, s.removeObsolete(entry.Position, listed)
 		}
 	}
 	e, err := decodeEvent(entry.Position, value)
@@ -70,7 +70,7 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return 0, err
 	}
 	if e.Flags.Withdrawn() {
-		return Already, nil
+		return Already, s.removeObsolete(entry.Position, listed)
 	}
 	entry.KeyHash = KeyHash(e.OrderingKey)
 	reason := entry.add(&s.g.Policy, f, s.clockMS)
@@ -86,6 +86,15 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Full, nil
 	}
 	return Retrying, s.putRetry(&entry, listed)
+}
+
+// removeObsolete removes the entry, if any, of an event that cannot be delivered any more. An event
+// can be set aside before its guard turns out to be false.
+func (s *settler) removeObsolete(pos base.Position, listed bool) error {
+	if !listed || !s.longLists {
+		return nil
+	}
+	return s.removeRetry(pos)
 }
 
 // add updates the entry for one failure. It returns the reason to dead-letter the event, or 0 if
