@@ -118,6 +118,9 @@ func (m *groupMaker) String() string { return fmt.Sprintf("the groups of range %
 
 func (m *groupMaker) begin() {
 	body := &command.SetPolicy{Span: m.w.owner(keys.Partition(m.w.partitionsOf(m.r)[0])).Span, Policy: topicPolicy}
+	if m.w.cfg.Limited {
+		body.Policy.Partitions = partitions
+	}
 	m.w.propose(m.leader, body.Span.Start, command.Header{Kind: command.KindSetPolicy}, body, time.Second,
 		func(_ *command.Result, err error) {
 			if err != nil {
@@ -135,6 +138,9 @@ func (m *groupMaker) make() {
 	}
 	if m.w.cfg.Jobs != 0 {
 		body.Policy.AckDeadlineMS = jobDeadline.Milliseconds()
+	}
+	if m.w.cfg.Limited && body.Group != orderedGroup {
+		body.Policy.MaxInFlight, body.Policy.RateEvents = groupSlots, groupRate
 	}
 	if m.w.cfg.Keyed {
 		body.Policy.Window, body.Policy.KeyInFlight = 12, 1

@@ -26,6 +26,9 @@ const (
 	driftMargin = 2*honestOffset + slackMS*time.Millisecond
 	// returnDelay is how long a free event may take to reach another member, including its backoff.
 	returnDelay = 2 * time.Second
+	// These are the limits of the shared group with Config.Limited. They are too low for spare
+	// permits, whose deliveries a crash may leave uncounted.
+	groupSlots, groupRate = 3, 4
 )
 
 // job is a delivery to a worker.
@@ -65,7 +68,8 @@ type jobBook struct {
 	history     map[eventFor][]*job // all deliveries
 	changed     map[string]bool     // a client has tried to cancel or move the event
 	crashes     []clock.Mono
-	vanishedAt  clock.Mono // when a worker last died without closing its sessions
+	arrivals    []clock.Mono // when the started jobs of a limited group reached their workers
+	vanishedAt  clock.Mono   // when a worker last died without closing its sessions
 	refreshedAt map[*member]clock.Mono
 	orphans     []orphan
 	reigns      [partitions]reign
@@ -158,7 +162,36 @@ func (b *jobBook) started(j *job) {
 				j, o, w.mono().Sub(o.takenAt))
 		}
 	}
-	b.jobs = append(b.jobs, j)
+	if b.jobs = append(b.jobs, j); w.cfg.Limited && j.worker.group != orderedGroup {
+		b.checkLimits(j)
+	}
+}
+
+// checkLimits checks that the start of a job has kept its group within its limits.
+func (b *jobBook) checkLimits(j *job) {
+	w := b.w
+	// A cancel or a late ack of an earlier holder frees the slot of a running job.
+	running := slices.DeleteFunc(slices.Clone(b.jobs), func(o *job) bool {
+		return o.worker.group != j.worker.group || !b.guaranteed(o) || b.changed[o.Event.MessageID] ||
+			w.load.events.answered[o.event()]
+	})
+	if len(running) == groupSlots {
+		w.count.JobsAtLimit++
+	} else if len(running) > groupSlots {
+		w.violated("limits: the group has too many events in flight: %v", running)
+	}
+	// A network that delays deliveries for seconds can also bunch them.
+	if w.cfg.Jobs == anyFaults {
+		return
+	}
+	b.arrivals = append(b.arrivals, j.receivedAt)
+	slices.Sort(b.arrivals)
+	for i, from := range b.arrivals {
+		n, took := len(b.arrivals)-i, b.arrivals[len(b.arrivals)-1].Sub(from)
+		if float64(n) > groupRate*(took.Seconds()+1) {
+			w.violated("limits: the group has exceeded its rate with %d jobs in %v", n, took)
+		}
+	}
 }
 
 // extended checks the outcome of an extension, and moves the deadline if the leader has done so.
@@ -198,7 +231,7 @@ func (b *jobBook) died(k *jobWorker, released bool) {
 	if !released {
 		b.vanishedAt = b.w.mono()
 	}
-	if k.who.Polls || b.w.shortOfMemory() || b.w.cfg.Jobs == anyFaults {
+	if k.who.Polls || b.w.shortOfMemory() || b.w.cfg.Jobs == anyFaults || b.w.cfg.Limited {
 		return
 	}
 	for _, j := range k.running {

@@ -40,8 +40,11 @@ func (w *World) dispatchOptions() dispatch.Options {
 func (w *World) shortOfMemory() bool { return w.cfg.Seed%5 == 0 }
 
 // eventPace returns the factor by which clients publish and cancel less often than usual. Long jobs
-// would otherwise pile up behind their ordering keys.
+// would otherwise pile up behind their ordering keys, or the limits of their group.
 func (w *World) eventPace() time.Duration {
+	if w.cfg.Limited {
+		return 18
+	}
 	if w.cfg.Jobs != 0 {
 		return 6
 	}

@@ -20,7 +20,8 @@ var (
 	jobSeeds = flag.Int("jobs", 6, "how many seeds run long jobs, under each kind of faults")
 	working  = flag.Int("working", 0, "the seed given by -seed runs long jobs: 1 under planned changes, "+
 		"2 also under crashes, 3 under all faults")
-	keyed = flag.Bool("keyed", false, "in that seed, the shared group limits its keys, and retry lists are indexed")
+	keyed   = flag.Bool("keyed", false, "in that seed, the shared group limits its keys, and retry lists are indexed")
+	limited = flag.Bool("limited", false, "in that seed, the shared group limits its rate and its events in flight")
 )
 
 // jobFaults selects the faults of a run with jobs. The more faults there are, the less the product
@@ -60,6 +61,21 @@ func TestJobsKeepTheLimitPerKey(t *testing.T) {
 	for i := range uint64(*jobSeeds) {
 		cfg := Config{Seed: *first + i, Protocol: chosen(), Jobs: plannedChanges + jobFaults(i%3), Keyed: true}
 		report(t, cfg, simulate(t, cfg))
+	}
+}
+
+// A group keeps its limits over all ranges, and every event still arrives.
+func TestJobsKeepTheLimitsOfTheGroup(t *testing.T) {
+	tier.Long(t)
+	var sum Counts
+	for i := range uint64(*jobSeeds) {
+		cfg := Config{Seed: *first + i, Protocol: chosen(), Jobs: plannedChanges + jobFaults(i%3), Limited: true}
+		res := simulate(t, cfg)
+		sum.add(&res.Counts)
+		report(t, cfg, res)
+	}
+	if t.Logf("%+v", sum); *first == 1 && *jobSeeds >= 6 && sum.JobsAtLimit == 0 {
+		t.Error("the group never reached its limit")
 	}
 }
 

@@ -43,6 +43,8 @@ type Mutation struct {
 	placed bool
 	// grow makes clusters grow, see Config. Placement runs too.
 	grow bool
+	// limited gives the shared group of a run with jobs its limits.
+	limited bool
 	// chained puts the keys in chains.
 	chained bool
 	// lax adds a client whose reads may be old.
@@ -282,6 +284,8 @@ var mutations = []Mutation{
 	jobBug("split without yield", "replica/writes.go", plannedChanges, mutation.SplitWithoutYield),
 	jobBug("fence without yield", "allocator/chains.go", plannedChanges, mutation.FenceWithoutYield),
 	jobBug("new head without yield", "allocator/chains.go", plannedChanges, mutation.NewHeadWithoutYield),
+	jobBug("limited delivery unrecorded", "dispatch/deliver.go", changesAndCrashes, mutation.LimitedDeliveryUnrecorded).
+		with(func(p *Mutation) { p.limited, p.caught = true, `too many events in flight` }),
 }
 
 // jobBug returns a mutation that takes an event from a live member.
@@ -393,7 +397,7 @@ func (p *Mutation) hunt(t *testing.T, first, last uint64) (found *Result, seed u
 			cfg := Config{
 				Seed: seed, Faults: *simtime, Nodes: p.nodes, Mutation: p, Grow: p.grow, Switch: p.switches,
 				Backups: p.saves, Transfers: p.saves || p.moves, Dir: t.TempDir(),
-				Merges: p.merges, Watches: p.watches, Jobs: p.jobs,
+				Merges: p.merges, Watches: p.watches, Jobs: p.jobs, Limited: p.limited,
 			}
 			if p.long {
 				cfg.Faults, cfg.KeysOnly = cmp.Or(*simtime, 2*time.Minute), true

@@ -52,6 +52,8 @@ type Config struct {
 	// Keyed makes the shared group of such a run limit its keys to one event, and gives all groups a
 	// window so small that their retry lists are indexed.
 	Keyed bool
+	// Limited gives the shared group of such a run a rate and a limit of events in flight.
+	Limited bool
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
@@ -164,6 +166,7 @@ type Counts struct {
 	// jobs that workers started; those that ran through a change of leader or a split; confirmed
 	// extensions; jobs that were cancelled while they ran; events of dead workers that came back
 	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
+	JobsAtLimit                                        int // jobs that took the last slot of a limited group
 	Stops, Drains                                      int // of nodes, both planned
 }
 
