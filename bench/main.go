@@ -78,7 +78,7 @@ func parse(args []string, p *plan, w io.Writer) (*settings, error) {
 	flags.DurationVar(&s.warmup, "warmup", 2*time.Second, "how long each load runs before it is measured")
 	flags.DurationVar(&s.settle, "pause", time.Second, "how long to wait before each load")
 	flags.IntVar(&s.kills, "n", 50,
-		"number of kills of each leader (failover), or of replica outages (chain-failover)")
+		"number of kills of each leader (failover, delivery-outage), or of replica outages (chain-failover)")
 	flags.Int64Var(&s.pending, "pending", 1_000_000, "number of events in the pending workload")
 	flags.Int64Var(&s.backlog, "backlog", 3_000_000,
 		"number of events in a backlog; in the backlog workload, a third as many then fall due at the same instant")

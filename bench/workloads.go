@@ -24,6 +24,7 @@ func newPlan() *plan {
 	p.pendingEvents()
 	p.schedules()
 	p.push()
+	p.jobs()
 	p.failovers()
 	p.pressure()
 	p.idleRanges()
