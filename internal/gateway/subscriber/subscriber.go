@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
@@ -161,10 +162,11 @@ func (c *subscriber) run(credits uint32) error {
 	if left || fault.KindOf(received) == fault.Stopped {
 		c.acks.finish()
 	}
-	if !left && c.stream.Context().Err() != nil {
+	lapsed := auth.Lapsed(c.stream.Context())
+	if !left && !lapsed && c.stream.Context().Err() != nil {
 		c.markFirstUnackedTaken()
 	}
-	if !left && c.Stopping.Err() != nil {
+	if !left && (lapsed || c.Stopping.Err() != nil) { // the member has not ended the stream
 		c.sub.Detach()
 	} else {
 		c.sub.Close()

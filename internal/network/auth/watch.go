@@ -7,6 +7,9 @@ import (
 	"slices"
 	"sync"
 
+	"google.golang.org/grpc/peer"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
@@ -100,6 +103,18 @@ func (w *watch) denied() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.denial
+}
+
+// Lapsed reports whether the node has ended a stream because the client's credentials have expired,
+// or because the node can no longer verify them. The client may then continue on a new stream.
+func Lapsed(stream context.Context) bool {
+	if p, ok := peer.FromContext(stream); ok {
+		if c, ok := p.Addr.(interface{ CertificateExpired() bool }); ok && c.CertificateExpired() {
+			return true
+		}
+	}
+	kind := fault.KindOf(context.Cause(stream))
+	return kind == fault.Unauthenticated || kind == fault.Unavailable
 }
 
 // AuthorizeStreams rechecks the permissions of all open streams and long-running calls, and ends

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/tlsconn"
 )
 
 // conn is one accepted connection.
@@ -102,6 +103,13 @@ func (r *remote) CommonName() string { return r.name }
 
 // CertificateMade returns the time at which the other end's certificate was issued.
 func (r *remote) CertificateMade() time.Time { return r.issued }
+
+// CertificateExpired reports whether the node has closed the connection because the other end's
+// certificate has expired.
+func (r *remote) CertificateExpired() bool {
+	c, ok := r.conn.Conn.(*tlsconn.Conn)
+	return ok && c.Expired()
+}
 
 // Encrypted reports whether the connection uses TLS.
 func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }

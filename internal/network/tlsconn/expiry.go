@@ -32,6 +32,10 @@ func (s *Layer) CloseExpired() {
 	}
 	s.mu.Unlock()
 	for _, c := range expired {
+		c.expired.Store(true)
 		_ = c.NetConn().Close()
 	}
 }
+
+// Expired reports whether CloseExpired has closed the connection.
+func (c *Conn) Expired() bool { return c.expired.Load() }

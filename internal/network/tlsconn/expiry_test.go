@@ -37,7 +37,15 @@ func TestCloseExpiredClosesOnlyExpiredConnections(t *testing.T) {
 		t.Fatal(err)
 	}
 	months.Store(18)
-	server.CloseExpired()
+	var accepted []*Conn
+	server.mu.Lock()
+	for c := range server.open {
+		accepted = append(accepted, c)
+	}
+	server.mu.Unlock()
+	if server.CloseExpired(); len(accepted) != 2 || accepted[0].Expired() == accepted[1].Expired() {
+		t.Error("the connections do not show which of them has expired")
+	}
 	if err := echoes(expiring); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Errorf("the connection with the expired certificate returned %v", err)
 	}

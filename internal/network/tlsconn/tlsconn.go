@@ -77,6 +77,7 @@ type Conn struct {
 	verifiedWith *certs.Set // the CAs that last verified the peer's certificate; guarded by layer.mu
 	// expires is when the other end's certificate chain expires; zero if it presented none.
 	expires time.Time
+	expired atomic.Bool // see Expired
 }
 
 // Close implements net.Conn.

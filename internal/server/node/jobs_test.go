@@ -16,6 +16,7 @@ import (
 // polled is a node with a topic "t" of four partitions, whose group "g" has polled some events.
 type polled struct {
 	*client.Client
+	node       *Node
 	t          *testing.T
 	ctx        context.Context
 	events     almanacv1.EventsClient
@@ -26,7 +27,7 @@ type polled struct {
 func startPolled(t *testing.T, count, payloadBytes int, policy *almanacv1.GroupPolicy) *polled {
 	n := start(t, testOptions(t.TempDir()))
 	p := &polled{
-		Client: connect(t, n), t: t, ctx: poll.Context(t, 2*time.Minute),
+		Client: connect(t, n), node: n, t: t, ctx: poll.Context(t, 2*time.Minute),
 		events: almanacv1.NewEventsClient(rawConnection(t, n.Address())),
 	}
 	p.check(p.Events.CreateTopic(p.ctx, "t", client.TopicOptions{Partitions: 4}))

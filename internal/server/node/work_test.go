@@ -5,12 +5,16 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
 const (
@@ -318,5 +322,59 @@ func TestWorkStopsGracefully(t *testing.T) {
 		if d := p.receive(60_000); d == nil || d.GetFailures() > 0 {
 			t.Errorf("an interrupted job returns as %v", d)
 		}
+	}
+}
+
+// The node ends a stream when its login token expires. The worker logs in again, and keeps its job.
+func TestWorkerKeepsItsJobWhenItsLoginExpires(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Access.CreateUser(p.ctx, &almanacv1.CreateUserRequest{
+		User: &almanacv1.User{Name: "ann", Grants: []string{"subscribe:t"}}, Password: "long enough",
+	}))
+	root := showing(t, p.node, tokenFor(p.ctx, t, p.Client, "first", "root"))
+	p.check(root.Access.Set(p.ctx, true))
+	var streams atomic.Int32
+	shortLogins := grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, request, reply any, c *grpc.ClientConn, call grpc.UnaryInvoker,
+		o ...grpc.CallOption,
+	) error {
+		if login, ok := request.(*almanacv1.LoginRequest); ok {
+			login.LastsMs = 2000
+		}
+		return call(ctx, method, request, reply, c, o...)
+	})
+	countStreams := grpc.WithChainStreamInterceptor(func(
+		ctx context.Context, d *grpc.StreamDesc, c *grpc.ClientConn, method string, open grpc.Streamer,
+		o ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if method == almanacv1.Events_Subscribe_FullMethodName {
+			streams.Add(1)
+		}
+		return open(ctx, d, c, method, o...)
+	})
+	ann, err := client.Open(p.ctx, client.Options{
+		Endpoints: []string{p.node.Address()}, User: "ann", Password: "long enough",
+		DialOptions: []grpc.DialOption{shortLogins, countStreams},
+	})
+	p.check(ann, err)
+	t.Cleanup(func() { _ = ann.Close() })
+	p.check(root.Events.Publish(p.ctx, "t", client.NewEvent{}))
+	var runs atomic.Int32
+	for i, c := range []*client.Client{ann, root} {
+		worker := polled{Client: c, t: t, ctx: p.ctx}
+		worker.work(client.WorkOptions{StopTimeout: time.Millisecond}, func(ctx context.Context, _ *client.Event) error {
+			runs.Add(1)
+			<-ctx.Done()
+			return ctx.Err()
+		})
+		poll.True(t, "the job", func() bool { return i > 0 || runs.Load() > 0 })
+	}
+	before := streams.Load()
+	poll.Until(t, time.Minute, "two logins to expire", func(context.Context) int32 {
+		return max(before+2-streams.Load(), 0)
+	})
+	if n := runs.Load(); n != 1 {
+		t.Errorf("the job has started %d times", n)
 	}
 }
