@@ -60,13 +60,36 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Polls: a.Polled}), a.Attempt, a.SinceMS)
 	it.assigned, del.member, del.state = true, a.Name, recordingUntaken
 	if a.LeftMS > 0 {
-		elapsed := max(nowMS-cmp.Or(a.AtMS, nowMS), 0)
 		// The member could not extend its deadline while the range had no leader.
-		left := max(a.LeftMS-elapsed, d.opts.SessionTimeout.Milliseconds())
-		d.expiry.add(d.opts.deadline(now, left), del)
-		del.state, del.counts = recordedTaken, true
+		x := resumedDeadline{delivery: del, dueMS: cmp.Or(a.AtMS, nowMS) + a.LeftMS}
+		x.earliest = d.opts.deadline(now, d.opts.SessionTimeout.Milliseconds())
+		x.setTo = max(d.opts.deadline(now, min(x.dueMS-nowMS, a.LeftMS)), x.earliest)
+		d.expiry.add(x.setTo, del)
+		if del.state, del.counts = recordedTaken, true; a.AtMS != 0 {
+			d.resumedDeadlines = append(d.resumedDeadlines, x)
+		}
 	}
 	return nil
+}
+
+// resumedDeadline is an ack deadline that Resume has computed. A node that has just started knows
+// only the range's clock, which may be hours behind, so the deadline may be that much too late.
+type resumedDeadline struct {
+	*delivery
+	earliest, setTo clock.Mono
+	dueMS           int64 // by the timestamp oracle's clock
+}
+
+// CorrectDeadlines moves the deadlines that Resume has set too late. The caller must call it once
+// it knows the timestamp oracle's time.
+func (d *Dispatcher) CorrectDeadlines(now clock.Mono, nowMS int64) {
+	for _, r := range d.resumedDeadlines {
+		at := max(d.opts.deadline(now, r.dueMS-nowMS), r.earliest)
+		if r.inFlight() && r.deadline == r.setTo && at < r.setTo {
+			d.expiry.add(at, r.delivery)
+		}
+	}
+	d.resumedDeadlines = nil
 }
 
 // unfinished returns the item of an event that the group has not finished with, or nil. It starts

@@ -56,10 +56,11 @@ type Dispatcher struct {
 	// replica updates it like Marked.
 	LongLists bool
 
-	opts     Options
-	sessions []*session // in the order in which they were opened
-	absent   []*session // ended sessions whose members may still claim their deliveries
-	resumed  bool       // Resume has read the assignments of earlier leaders
+	opts             Options
+	sessions         []*session        // in the order in which they were opened
+	absent           []*session        // ended sessions whose members may still claim their deliveries
+	resumed          bool              // Resume has read the assignments of earlier leaders
+	resumedDeadlines []resumedDeadline // until CorrectDeadlines is called
 	// one dispatcher per consumer group, in the order in which they were opened
 	partitions map[base.PartitionID][]*partitionDispatcher
 	busy       []*partitionDispatcher // the partition dispatchers that may have events to deliver
@@ -262,6 +263,7 @@ func (d *Dispatcher) EndAll(cause *fault.Error, emit func(Batch)) {
 	}
 	d.sessions, d.busy, d.expiry, d.reports, d.toOpen = nil, nil, expiry{}, nil, nil
 	d.absent, d.resumed, d.changed, d.waiting, d.lastRecording = nil, false, nil, nil, nil
+	d.resumedDeadlines = nil
 	clear(d.partitions)
 	clear(d.opened)
 	d.limits = limits{lastStamp: d.limits.lastStamp}

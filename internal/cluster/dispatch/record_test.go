@@ -146,3 +146,23 @@ func TestDeliveryThatNoClientIsKnownToHaveDoesNotFail(t *testing.T) {
 		t.Errorf("the leader reports %+v", s)
 	}
 }
+
+// A leader that has just restarted knows only the clock of its idle range.
+func TestDeadlineDoesNotStartAgainUnderALeaderWithoutTime(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5, Polls: true}, 1)
+	f.pump()
+	f.d.Yield(f.now)
+	f.commitAssignments(f.nowMS)
+	f.d = New(Options{})
+	must(t, f.d.Resume(f.times(), f.e, modelParts))
+	f.nowMS += 40_000
+	f.d.CorrectDeadlines(f.now, f.nowMS)
+	if f.expire(19 * time.Second); f.inFlight() != 1 {
+		t.Fatal("the delivery has ended before its deadline")
+	}
+	if f.expire(time.Second); f.inFlight() != 0 {
+		t.Error("the delivery has outlived its deadline")
+	}
+}

@@ -41,7 +41,9 @@ func (l *leaderState) endDeliveries(cause *fault.Error) {
 // the log has refused them, in which case the dispatcher keeps them for the next call.
 func (l *leaderState) proposeAssignments(now clock.Mono) bool {
 	events, nowMS, refused := l.events, l.times(now).OracleMS, false
-	if _, _, known := l.r.env.OracleAnchor(); !known {
+	if _, _, known := l.r.env.OracleAnchor(); known {
+		events.CorrectDeadlines(now, l.times(now).OracleMS)
+	} else {
 		nowMS = 0 // the range's clock may be far behind, which would shorten the deadlines
 	}
 	for !refused {
