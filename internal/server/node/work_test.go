@@ -378,3 +378,13 @@ func TestWorkerKeepsItsJobWhenItsLoginExpires(t *testing.T) {
 		t.Errorf("the job has started %d times", n)
 	}
 }
+
+func TestReleaseIgnoresTheRetryLimit(t *testing.T) {
+	p := startPolled(t, 12, 0, &almanacv1.GroupPolicy{})
+	p.check(p.Groups.Alter(p.ctx, &almanacv1.GroupsAlterRequest{
+		Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{RetryLimit: new(uint32(1))},
+	}))
+	for _, d := range p.deliveries {
+		p.want(d, "RELEASE", 0, retrying)
+	}
+}

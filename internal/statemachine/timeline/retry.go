@@ -80,9 +80,9 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 			return Full, err
 		}
 		return Dead, nil
-	// A refused snooze would become a missed deadline, and count against the event. The list can
-	// exceed its limit only by the deliveries in flight, because the dispatcher stops at the limit.
-	case !listed && !s.hasRoom() && f.Kind != FailureSnooze:
+	// A refused snooze or release would become a missed deadline, and count against the event. The
+	// list can exceed its limit only by the deliveries in flight, because the dispatcher stops there.
+	case !listed && !s.hasRoom() && f.Kind != FailureSnooze && (f.Kind != FailureUntaken || !s.longLists):
 		return Full, nil
 	}
 	return Retrying, s.putRetry(&entry, listed)
