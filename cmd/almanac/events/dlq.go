@@ -61,6 +61,9 @@ func (f *letterFlags) selection(cmd *cobra.Command, topic string) (*almanacv1.De
 		return nil, cli.Usage(errors.New("--number requires --partition"),
 			"pass both --partition and --number, as shown by `almanac dlq list`")
 	}
+	if f.olderThan < 0 {
+		return nil, cli.Usagef("--older-than must not be negative")
+	}
 	if f.olderThan > 0 {
 		s.BeforeMs = time.Now().Add(-f.olderThan).UnixMilli()
 	}

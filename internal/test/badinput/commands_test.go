@@ -46,6 +46,7 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 		{"group with a slash", exitError, "invalid_argument", "slash", "",
 			"event|subscribe|t|--group|a/b|--timeout|5s"},
 		{"no partitions", exitUsage, "usage", "--partitions", "", "topic|create|u|--partitions|0"},
+		{"a negative age", exitUsage, "usage", "--older-than", "", "dlq|purge|t|--group|g|--older-than|-1h"},
 		{"too many partitions", exitError, "invalid_argument", "4096", "", "topic|create|u|--partitions|4097"},
 		{"too many replicas", exitError, "invalid_argument", "1 nodes are alive", "", "topic|create|u|--replicas|2"},
 		{"negative retention", exitUsage, "usage", "--retention", "", "topic|create|u|--retention|-1s"},
