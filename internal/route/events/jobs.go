@@ -234,6 +234,7 @@ func notRetriable(f *Found, group base.GroupID) string {
 		case s.Group != group:
 		case s.DeliveryState == timeline.Acked:
 			return isFinished
+		case s.DeliveryState == timeline.Retried && s.NextMS == 0: // it was only set aside
 		case s.DeliveryState != timeline.Unsettled:
 			return ""
 		}

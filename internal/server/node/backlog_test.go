@@ -59,6 +59,13 @@ func quietKeysBeside(t *testing.T, backlog int, key string) (caughtUp, slowest t
 		}
 	}
 	if key != "" {
+		var waiting client.EventRef
+		for e, err := range c.Events.List(ctx, "t", client.EventFilter{Due: true}, 2) {
+			p.check(e, err)
+			waiting = client.EventRef{Handle: e.Position}
+		}
+		err := c.Jobs.Retry(ctx, "t", "g", waiting)
+		wantReason(t, "a retry of an event that has never run", err, client.ReasonNotFound)
 		poll.True(t, "the group names its limit", func() bool {
 			d, err := c.Groups.Describe(ctx, "t", "g")
 			return err == nil && d.GetPartitions()[0].GetState() == almanacv1.GroupState_GROUP_STATE_KEY_LIMITED

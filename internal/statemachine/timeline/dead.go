@@ -248,6 +248,9 @@ func (s *redriver) retry(pos base.Position) (Outcome, base.Position, error) {
 	if err != nil {
 		return 0, pos, err
 	}
+	if listed && e.Deliveries == 0 && !e.Replayed { // it was only set aside
+		return NotFound, pos, nil
+	}
 	if listed {
 		return Retrying, pos, s.endBackoff(&e)
 	}
