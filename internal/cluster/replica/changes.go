@@ -103,7 +103,11 @@ func (r *Replica) findChanges(q *FindChanges, mayWait bool) bool {
 		c.recent = feed.NewBuffer(r.state.LastTimestamp, maxRecentBytes)
 	}
 	found := FoundChanges{View: r.Visible()}
-	end := feed.Later(q.From, feed.After(found.View.ClosedTimestamp))
+	closed := found.View.ClosedTimestamp
+	if l := found.View.SpanLocks.Unwritten(); l != nil {
+		closed = min(closed, l.At-1) // the tombstones are the changes of a large delete
+	}
+	end := feed.Later(q.From, feed.After(closed))
 	if q.From.Before(end) {
 		var buffered bool
 		found.Page, buffered = c.recent.Page(q.Span, q.From, end)

@@ -29,7 +29,8 @@ func (l *leaderState) startDuties(now clock.Mono) {
 	if l.events != nil {
 		l.duties = []duty{&l.planner, &l.firing, &l.guards, &l.sweeps}
 	} else {
-		l.duties = []duty{&l.expiry}
+		l.tombstones.leader = l
+		l.duties = []duty{&l.expiry, &l.tombstones}
 	}
 }
 

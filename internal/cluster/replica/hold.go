@@ -70,7 +70,7 @@ type backupHold struct {
 // in-flight writes have finished and the range has no locks.
 func (l *leaderState) respondToHold() {
 	h, r := l.hold, l.r
-	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex || r.state.Locks > 0 {
+	if h == nil || h.drained || r.state.Applied.Index < r.machine.Status().LastIndex || r.state.HasLocks() {
 		return
 	}
 	h.drained = true

@@ -43,12 +43,13 @@ type leaderState struct {
 	lazy         lazyQueue
 	inFlight     inFlightCommands
 	reads        pendingReads
-	duties       []duty // those of the next five that the range needs
+	duties       []duty // those of the next six that the range needs
 	firing       firing
 	guards       guards
 	sweeps       sweeps
 	planner      planner
 	expiry       expiry
+	tombstones   tombstones
 	rates        rates
 	origins      origins
 	reservations reservation.Table

@@ -41,7 +41,8 @@ type lockWaiter struct {
 // queue is full, it returns the error to send to the proposer.
 func (l *leaderState) enqueueLockWaiter(now clock.Mono, p *Proposal, cause *fault.Error) *fault.Error {
 	h, err := command.DecodeHeader(p.Envelope)
-	if err != nil || !mayWaitForLock(&h, cause) {
+	// A committed span lock has no holder whose end would resume the command. Its router retries.
+	if err != nil || !mayWaitForLock(&h, cause) || cause.Holder == nil && l.r.state.SpanLocks.Unwritten() != nil {
 		return cause
 	}
 	if len(l.lockWaiters) >= maxLockWaiters {

@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
@@ -59,6 +60,9 @@ type Visible struct {
 	// ClosedTimestamp is the timestamp up to which this replica has every change of the keys in its
 	// span. No further change can commit at or below it (K6).
 	ClosedTimestamp base.Timestamp
+	// SpanLocks holds the large deletes that are in progress. Their tombstones are the only
+	// versions that can still appear at or below ClosedTimestamp, and reads do not need them.
+	SpanLocks mvcc.SpanLocks
 	// Next is the replication protocol that the range is switching to, or 0. It becomes set when
 	// this replica has durably applied the last log entry under the old protocol. It returns to 0
 	// when the switch has completed.
@@ -139,7 +143,7 @@ func (r *Replica) publish() {
 	if r.switching.durable {
 		v.Next = r.state.Next
 	}
-	v.Locks, v.ClosedTimestamp = r.state.Locks, r.closedTimestamp()
+	v.Locks, v.SpanLocks, v.ClosedTimestamp = r.state.Locks, r.state.SpanLocks, r.closedTimestamp()
 	v.Loading, v.Gaps = r.state.Restoring(), r.state.Gaps
 	v.Closing, v.Closed = r.state.Closing, r.state.Closing && !r.txnTable.Needed()
 	if live, counted := r.state.LiveBytes(); counted {

@@ -149,9 +149,9 @@ func (s *Store) evaluate(
 			reply.At = max(reply.At, v.ClosedTimestamp.Floor())
 		}
 	}
-	from := storage.Reader(s.opts.Engine)
+	from, spanLocks := storage.Reader(s.opts.Engine), v.SpanLocks
 	if v.Locks != 0 {
-		end, err := s.checkLocks(v, reads, at, local, &from, &reply)
+		end, err := s.checkLocks(v, reads, at, local, &from, &spanLocks, &reply)
 		if err != nil {
 			return reply, err
 		}
@@ -173,7 +173,7 @@ func (s *Store) evaluate(
 				WithRemedy("read at revision %d or earlier, or at %d or later", gap.After, gap.Before)
 		}
 		o.At = cmp.Or(o.At, reply.At)
-		res, err := mvcc.Range(from, reads[i].Span, o, reserve)
+		res, err := spanLocks.Range(from, reads[i].Span, o, reserve)
 		if err != nil {
 			return reply, s.failIfCorrupt(err)
 		}
@@ -205,10 +205,12 @@ func (s *Store) evaluate(
 // ignores locks above the read timestamp, because those transactions will also commit above that
 // timestamp.
 //
-// checkLocks can overwrite *from and reply.At, to select the reader and the timestamp that the
-// caller must use. If it succeeds, the caller must call the returned function after reading.
+// checkLocks can overwrite *from, *spanLocks and reply.At, to select the state and the timestamp
+// that the caller must use. If it succeeds, the caller must call the returned function after
+// reading.
 func (s *Store) checkLocks(
-	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool, from *storage.Reader, reply *wire.ReadReply,
+	v *replica.Visible, reads []wire.Read, at base.Timestamp, local bool,
+	from *storage.Reader, spanLocks *mvcc.SpanLocks, reply *wire.ReadReply,
 ) (end func(), err error) {
 	end = func() {}
 	switch {
@@ -226,7 +228,7 @@ func (s *Store) checkLocks(
 		*from = snapshot
 		var st *command.State
 		if st, err = statestore.StateIn(snapshot, v.Descriptor.Range); err == nil {
-			reply.At = st.LastTimestamp
+			reply.At, *spanLocks = st.LastTimestamp, st.SpanLocks
 		}
 	}
 	for i := 0; i < len(reads) && err == nil; i++ {

@@ -132,6 +132,34 @@ func (s Span) Overlaps(t Span) bool {
 		(len(s.End) == 0 || bytes.Compare(t.Start, s.End) < 0)
 }
 
+// Intersect returns the keys that are in both spans. If there are none, the result's Start is not
+// below its End.
+func (s Span) Intersect(t Span) Span {
+	if bytes.Compare(t.Start, s.Start) > 0 {
+		s.Start = t.Start
+	}
+	if len(s.End) == 0 || len(t.End) > 0 && bytes.Compare(t.End, s.End) < 0 {
+		s.End = t.End
+	}
+	return s
+}
+
+// Without returns the parts of s that are in none of the given spans, in key order.
+func (s Span) Without(spans ...Span) (rest []Span) {
+	for _, t := range Union(spans) {
+		if !s.Overlaps(t) || !t.ContainsKey(t.Start) {
+			continue
+		}
+		if bytes.Compare(s.Start, t.Start) < 0 {
+			rest = append(rest, Span{Start: s.Start, End: t.Start})
+		}
+		if s.Start = t.End; len(t.End) == 0 || !s.ContainsKey(s.Start) {
+			return rest
+		}
+	}
+	return append(rest, s)
+}
+
 // Union returns a sorted list of spans that covers the same keys as the given spans. It merges
 // spans that overlap or are adjacent.
 func Union(spans []Span) []Span {

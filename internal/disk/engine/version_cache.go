@@ -188,8 +188,8 @@ func (s *shard) change(i uint64, touched *uint16) {
 	}
 }
 
-// invalidate is called when a batch deletes an MVCC version. It removes the key's cache entry,
-// unless the cached version is newer than the deleted one.
+// invalidate is called when a batch deletes an MVCC version, or writes one without caching it. It
+// removes the key's cache entry, unless the cached version is newer.
 func (h *versionCache) invalidate(prefix, suffix []byte, touched *uint16) {
 	i := xxhash.Sum64(prefix) % uint64(len(h.shards))
 	s := &h.shards[i]
@@ -302,6 +302,19 @@ func (b *cachedBatch) Forget(lower, upper []byte) { b.cache.invalidateSpan(lower
 // Set implements storage.View.
 func (b *cachedBatch) Set(key, value []byte) error {
 	b.cache.set(key, value, &b.touched)
+	return b.Batch.Set(key, value)
+}
+
+// Cold implements storage.ColdWriter.
+func (b *cachedBatch) Cold() storage.View { return coldBatch{b} }
+
+type coldBatch struct{ *cachedBatch }
+
+// Set implements storage.View.
+func (b coldBatch) Set(key, value []byte) error {
+	if n := keys.Split(key); n < len(key) {
+		b.cache.invalidate(key[:n], key[n:], &b.touched)
+	}
 	return b.Batch.Set(key, value)
 }
 

@@ -98,7 +98,11 @@ func (w *headWorld) step(t *rapid.T) {
 		if rapid.IntRange(0, 2).Draw(t, "large") == 0 {
 			v += strings.Repeat("x", 300) // too large to be kept, if there is little memory
 		}
-		if err := w.batches[owner].b.Set(k, []byte(v)); err != nil {
+		view := storage.View(w.batches[owner].b)
+		if cached, ok := view.(storage.ColdWriter); ok && rapid.IntRange(0, 3).Draw(t, "cold") == 0 {
+			view = cached.Cold()
+		}
+		if err := view.Set(k, []byte(v)); err != nil {
 			t.Fatal(err)
 		}
 		w.batches[owner].sets[key] = fmt.Sprintf("%x=%s", k[keys.Split(k):], v)

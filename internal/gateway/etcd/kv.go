@@ -166,6 +166,9 @@ func (s *Server) commit(
 	result, revision, err := s.keys.Txn(bounded, base.RequestAttempt{}, txn)
 	if err != nil {
 		s.authorizer.AuditLeaseError(ctx, s.keyspaceName, err)
+		if txn.Any((*mvcc.Op).DeletesSpan) { // the request itself is small, as that of a read is
+			return nil, nil, readStatus(ctx, err)
+		}
 		return nil, nil, StatusOf(ctx, err)
 	}
 	return result, s.header(revision), nil

@@ -60,8 +60,7 @@ func (t *Transactions) send(
 	case *twophase.Prewrite:
 		o := t.newProposal(b.Anchor(), messageTimeout+time.Duration(b.Size())*time.Second/minPrewriteRate,
 			command.Header{Kind: command.KindPrewrite, RequestAttempt: by}, func(*router.Route) any { return b })
-		part := b.Part()
-		o.Span, o.MaxLockRetries = base.Span{Start: part.First, End: base.PointSpan(part.Last).End}, 1
+		o.Span, o.MaxLockRetries = b.Span(), 1
 		o.begin(ctx, func(res command.Result, err error) {
 			if err != nil {
 				done(twophase.Response{NeverPrepared: !o.mayTakeEffect(err)}, err)

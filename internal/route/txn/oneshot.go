@@ -18,7 +18,8 @@ import (
 
 // Txn executes an etcd-style compare/then/else transaction, and returns its result and commit
 // timestamp. If one range holds all of the transaction's keys, that range evaluates the transaction
-// in a single log entry. Otherwise this node evaluates the transaction by calling OneShot.
+// in a single log entry. Otherwise this node evaluates the transaction by calling OneShot. It also
+// does that for a delete that is too large for one log entry.
 func (t *Transactions) Txn(
 	ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
@@ -33,14 +34,40 @@ func (t *Transactions) Txn(
 		}
 		t.router.AssignRequestID(&by.Request) // now succeeds: CheckRequest has fetched the timestamp that an ID needs
 	}
-	res, at, err := t.router.Txn(ctx, by, txn)
-	if err == nil || !errors.Is(err, fault.New(fault.CrossRange, "")) || t.store.Level() < command.TwophaseLevel {
-		return res, at, err
+	large, err := t.mayDeleteMany(ctx, by, txn)
+	if err != nil {
+		return nil, 0, err
 	}
-	by.IsRetry = by.IsRetry || fault.KindOf(err) == fault.UnknownOutcome
+	if !large {
+		res, at, err := t.router.Txn(ctx, by, txn)
+		if err == nil || !errors.Is(err, fault.New(fault.CrossRange, "")) || t.store.Level() < command.TwophaseLevel {
+			return res, at, err
+		}
+		by.IsRetry = by.IsRetry || fault.KindOf(err) == fault.UnknownOutcome
+	}
 	ctx, cancel := t.router.WithTimeout(ctx)
 	defer cancel()
 	return t.OneShot(ctx, nodeRanges{t}, by, txn)
+}
+
+// mayDeleteMany reports whether a transaction may delete so many keys that a single command would
+// stall its range's worker. For a retry, the current keys do not show how many an earlier attempt
+// has deleted.
+func (t *Transactions) mayDeleteMany(ctx context.Context, by base.RequestAttempt, txn *mvcc.Txn) (bool, error) {
+	var spans []base.Span
+	txn.Any(func(op *mvcc.Op) bool {
+		if op.DeletesSpan() {
+			spans = append(spans, op.Span)
+		}
+		return false
+	})
+	if spans == nil || t.store.Level() < command.SpanLockLevel {
+		return false, nil
+	}
+	if by.IsRetry {
+		return true, nil
+	}
+	return mvcc.Exceeds((&snapshot{r: nodeRanges{t}, ctx: ctx}).read, base.Union(spans), t.maxListed, true)
 }
 
 // Ranges lets a node read from and write to ranges while the node evaluates a transaction. The
@@ -113,7 +140,10 @@ func (t *Transactions) OneShot(
 	ctx context.Context, r Ranges, by base.RequestAttempt, txn *mvcc.Txn,
 ) (*mvcc.TxnResult, base.Timestamp, error) {
 	by.IsRetry = by.IsRetry && txn.FirstWrite() != nil
-	x := &oneShot{r: r, ctx: ctx, by: by, txn: txn, legacy: t.store.Level() < command.TraceLevel}
+	x := &oneShot{t: t, r: r, ctx: ctx, by: by, txn: txn, legacy: t.store.Level() < command.TraceLevel}
+	if t.store.Level() >= command.SpanLockLevel {
+		x.maxListed = t.maxListed
+	}
 	var retry bool
 	err := t.contend(ctx, r, by.Request, func() (touched []base.Span, _ bool, err error) {
 		touched, retry, err = x.commitAttempt()
@@ -133,11 +163,14 @@ func (t *Transactions) OneShot(
 
 // oneShot holds the state of one call of OneShot.
 type oneShot struct {
+	t      *Transactions
 	r      Ranges
 	ctx    context.Context
 	by     base.RequestAttempt
 	txn    *mvcc.Txn
 	legacy bool // some nodes run an older version, which does not check for duplicate attempts
+
+	maxListed int64 // see mvcc.Evaluation.MaxListed
 
 	found  bool // a committed attempt was found, so the request's outcome is known
 	result *mvcc.TxnResult
@@ -160,7 +193,7 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	var e *mvcc.Evaluation
 	var u *mvcc.Update
 	if err == nil {
-		e, u, err = s.evaluate(x.txn)
+		e, u, err = s.evaluate(x.txn, x.maxListed)
 	}
 	// As in one range, a missing lease takes precedence over a missing key.
 	if err == nil || fault.KindOf(err) == fault.NotFound && e != nil && !s.failed {
@@ -187,14 +220,10 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 		return nil, s.compacted, err
 	}
 	u.Snapshot = s.at
-	at, err := x.r.Commit(x.ctx, x.by, u, nil)
+	at, err := x.commit(u)
 	switch {
 	case conflicts(err):
-		touched = slices.Clone(u.Reads)
-		for i := range u.Writes {
-			touched = append(touched, base.PointSpan(u.Writes[i].Key))
-		}
-		return touched, true, err
+		return touchedBy(u), true, err
 	case err != nil:
 		return nil, false, err
 	// An earlier attempt of this request may have committed first. If so, this attempt's commit was
@@ -208,12 +237,32 @@ func (x *oneShot) commitAttempt() (touched []base.Span, retry bool, err error) {
 	return nil, false, err
 }
 
+// commit commits the transaction's writes. It reserves the keys first if it needs span locks,
+// because in a busy span the prewrites would otherwise always find some key locked.
+func (x *oneShot) commit(u *mvcc.Update) (base.Timestamp, error) {
+	if mvcc.DeletesSpans(u.Writes) {
+		reservation := &Reservation{First: x.by.Request, Request: x.by.Request, Spans: touchedBy(u)}
+		defer x.t.beginReservation(context.Background(), messageTimeout, reservation, true, func(error) {})
+		_ = x.r.Reserve(x.ctx, reservation) // the commit does not depend on it, and reports any lasting problem
+	}
+	return x.r.Commit(x.ctx, x.by, u, nil)
+}
+
+// touchedBy returns the spans that an update reads or writes.
+func touchedBy(u *mvcc.Update) []base.Span {
+	touched := slices.Clone(u.Reads)
+	for i := range u.Writes {
+		touched = append(touched, u.Writes[i].Span())
+	}
+	return touched
+}
+
 // replay recomputes the result of an attempt that has already committed at the given timestamp.
 // That attempt may have run on another gateway node.
 func (x *oneShot) replay(at base.Timestamp) error {
 	x.found = true
 	s := &snapshot{r: x.r, ctx: x.ctx, at: at - 1}
-	e, _, err := s.evaluate(x.txn)
+	e, _, err := s.evaluate(x.txn, x.maxListed)
 	switch {
 	case s.failed:
 		return resultLost(err, at)
@@ -294,11 +343,12 @@ func (s *snapshot) read(ops []mvcc.Op) ([]mvcc.RangeResult, error) {
 
 // evaluate runs a transaction's comparisons at the snapshot. It then computes the writes of the
 // branches that they select.
-func (s *snapshot) evaluate(txn *mvcc.Txn) (*mvcc.Evaluation, *mvcc.Update, error) {
+func (s *snapshot) evaluate(txn *mvcc.Txn, maxListed int64) (*mvcc.Evaluation, *mvcc.Update, error) {
 	e, err := mvcc.Evaluate(txn, s.read)
 	if err != nil {
 		return nil, nil, err
 	}
+	e.MaxListed = maxListed
 	u, err := e.Update(s.read)
 	// s.search looks for other attempts of this request, and is normally sent with the
 	// transaction's first read. If the transaction read nothing, the search is still unsent, and

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/lease"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -152,9 +153,10 @@ func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 	}
 }
 
-// A delete of too many keys has no effect, and its error suggests a remedy.
+// Until an upgrade is finalized, a delete of too many keys has no effect, and its error suggests a
+// remedy.
 func TestOneShotRejectsOversizedDelete(t *testing.T) {
-	c := routertest.New(t, "m")
+	c := routertest.NewAt(t, command.ReleasedLevel, "m")
 	for from := 0; from <= mvcc.MaxOps; from += mvcc.MaxOps / 2 {
 		fill := &mvcc.Txn{}
 		for i := range mvcc.MaxOps / 2 {

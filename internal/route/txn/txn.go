@@ -42,6 +42,9 @@ type Options struct {
 	// from ranges. If Waiting is nil, `work` runs on a new goroutine. The simulator supplies its
 	// own implementation.
 	Waiting func(work func(Ranges))
+	// MaxListedKeys is the number of keys above which a delete takes span locks. The default is
+	// mvcc.MaxOps. The simulator lowers it, because it has few keys.
+	MaxListedKeys int64
 }
 
 // Transactions commits transactions through one node. Safe for concurrent use.
@@ -54,6 +57,7 @@ type Transactions struct {
 	listener   *observe.Listener
 	wait       func(work func(Ranges)) // see Options.Waiting
 	background *background
+	maxListed  int64 // see Options.MaxListedKeys
 	// resolutions queues the outcomes of transactions for each range, so that one Resolve command
 	// can carry several outcomes.
 	resolutions coalesce.Queue[base.RangeID, *resolution]
@@ -82,6 +86,7 @@ func New(o Options) *Transactions {
 		number:       o.Number,
 		wait:         o.Waiting,
 		background:   newBackground(),
+		maxListed:    cmp.Or(o.MaxListedKeys, mvcc.MaxOps),
 		recoveries:   make(map[base.Attempt]struct{}),
 		coordinating: make(map[base.Attempt]struct{}),
 		deciding:     make(map[base.RangeID]bool),
@@ -136,7 +141,7 @@ func (t *Transactions) Commit(
 		return t.router.Commit(ctx, by, u)
 	}
 	x, several, begun := t.newTransaction(ctx, by, u, items), true, t.store.Clock().Coarse()
-	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil) {
+	if g, unknown := x.group(); len(items) == 0 && (g.singleRange || unknown != nil && !mvcc.DeletesSpans(u.Writes)) {
 		at, err = t.router.Commit(ctx, by, u)
 		several = fault.KindOf(err) == fault.CrossRange
 		// The range was split after a single-range attempt ended with an unknown outcome. The
@@ -215,10 +220,14 @@ func endOf(err error) observe.End {
 	return observe.Failed
 }
 
-func tooManyRanges(ranges int) error {
+func (x *transaction) tooManyRanges(ranges int) error {
+	remedy := "split it into several transactions"
+	if mvcc.DeletesSpans(x.writes) {
+		remedy = "list the ranges with `almanac cluster ranges`, and delete in parts with `almanac kv del KEY END`"
+	}
 	return fault.New(fault.TooLarge, "the transaction writes to %d ranges, but the limit is %d",
 		ranges, MaxRanges).
-		WithRemedy("split it into several transactions")
+		WithRemedy("%s", remedy)
 }
 
 // Begin is the asynchronous form of Commit. It requires a request ID and bypasses admission
@@ -299,7 +308,11 @@ type grouped struct {
 // group divides the transaction's writes by range, using the route cache. If it finds a key that
 // has no cached route, it stops and returns that key as the second result, `unknown`.
 func (x *transaction) group() (g grouped, unknown []byte) {
-	if g.writes, unknown = groupBy(x, x.writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
+	writes, unknown := x.cutSpans()
+	if unknown != nil {
+		return g, unknown
+	}
+	if g.writes, unknown = groupBy(x, writes, func(w *mvcc.Write) []byte { return w.Key }); unknown != nil {
 		return g, unknown
 	}
 	if g.items, unknown = groupBy(x, x.items, func(it *timeline.Item) []byte {
@@ -307,11 +320,34 @@ func (x *transaction) group() (g grouped, unknown []byte) {
 	}); unknown != nil {
 		return g, unknown
 	}
-	if len(g.writes) == 1 && len(g.items) == 0 {
+	if len(g.writes) == 1 && len(g.items) == 0 && !mvcc.DeletesSpans(writes) {
 		rt, ok := x.router.CachedRoute(x.first())
 		g.singleRange = ok && !slices.ContainsFunc(x.reads, func(s base.Span) bool { return !rt.Desc.Span.Contains(s) })
 	}
 	return g, nil
+}
+
+// cutSpans returns the transaction's writes, with each deleted span divided at the boundaries of
+// the cached routes. Its second result is as in the method `group`.
+func (x *transaction) cutSpans() (writes []mvcc.Write, unknown []byte) {
+	if !mvcc.DeletesSpans(x.writes) {
+		return x.writes, nil
+	}
+	for _, w := range x.writes {
+		for w.End != nil {
+			rt, ok := x.router.CachedRoute(w.Key)
+			if !ok {
+				return nil, w.Key
+			}
+			if rt.Desc.Span.Contains(w.Span()) {
+				break
+			}
+			writes = append(writes, mvcc.Write{Key: w.Key, End: rt.Desc.Span.End, Delete: true})
+			w.Key = rt.Desc.Span.End
+		}
+		writes = append(writes, w)
+	}
+	return writes, nil
 }
 
 // groupBy splits a list that is sorted by key into one sublist per range.
@@ -343,7 +379,7 @@ func (x *transaction) commitAttempt() {
 			x.commitAttempt()
 		})
 	case len(g.writes)+len(g.items) > MaxRanges:
-		x.failed(twophase.Verdict{Cause: tooManyRanges(len(g.writes) + len(g.items))})
+		x.failed(twophase.Verdict{Cause: x.tooManyRanges(len(g.writes) + len(g.items))})
 	case g.singleRange:
 		x.commitOnePhase()
 	default:

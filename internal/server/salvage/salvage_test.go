@@ -215,6 +215,26 @@ func TestSalvageResolvesLocksInAFrozenRange(t *testing.T) {
 	}
 }
 
+func TestSalvageFinishesALargeDelete(t *testing.T) {
+	k, attempt := key("b"), base.NewAttempt(at(10_000), 1, 1)
+	steps := []step{
+		put(2, 1, key("a"), "1"), put(3, 1, key("c"), "2"), put(4, 1, key("x"), "3"),
+		{command.Header{Kind: command.KindPrewrite, SpanEpoch: 1, Timestamp: at(10)}, &twophase.Prewrite{
+			Attempt: attempt, Primary: k, Implicit: true,
+			Writes: []mvcc.Write{{Key: k, End: key("z"), Delete: true}}, Parts: []twophase.Part{{First: k, Last: k}},
+		}},
+		{command.Header{Kind: command.KindResolve, SpanEpoch: 1}, &twophase.Resolve{Outcomes: []twophase.Outcome{
+			{Attempt: attempt, Anchor: k, Committed: at(10), Spans: []base.Span{base.PointSpan(k)}},
+		}}},
+		split,
+	}
+	for n := 4; n <= len(steps); n++ { // the log ends after the prewrite, the commit or the split
+		if _, got := salvaged(t, newDisk(t, "survivor").withCatalogue().with(2, whole, 6, steps[:n]...)); got != "a=1" {
+			t.Errorf("after %d commands: salvaged %q", n, got)
+		}
+	}
+}
+
 // A transaction writes one key in each of three ranges, whose logs end at different steps.
 func TestSalvageResolvesTransactions(t *testing.T) {
 	const lost, unaware, prepared, committed = 0, 1, 2, 3

@@ -55,6 +55,11 @@ func resolveTransactions(
 			}
 		}
 	}
+	for _, p := range pieces {
+		if err := p.writeTombstones(ctx); err != nil {
+			return fmt.Errorf("cannot finish a large delete in range %d of %s: %w", p.id(), p.source.Name, err)
+		}
+	}
 	return nil
 }
 
@@ -62,7 +67,7 @@ func findTransactions(pieces []*piece) (all []*transaction, err error) {
 	byAttempt := make(map[base.Attempt]*transaction)
 	for _, p := range pieces {
 		var table twophase.TxnTable
-		if err := table.Rebuild(p.source.State, p.span); err != nil {
+		if err := table.Rebuild(p.source.State, p.lockSpan()); err != nil {
 			return nil, err
 		}
 		for _, h := range table.PreparedBefore(base.MaxTimestamp) {
@@ -182,8 +187,32 @@ func (t *transaction) String() string {
 
 // resolve commits the locks of an attempt in the piece, or aborts them if the timestamp is 0.
 func (p *piece) resolve(attempt base.Attempt, at base.Timestamp) error {
-	data, err := command.Encode(command.Header{Kind: command.KindResolve, SpanEpoch: p.state.Descriptor.SpanEpoch},
-		&twophase.Resolve{Outcomes: []twophase.Outcome{{Attempt: attempt, Committed: at, Spans: []base.Span{p.span}}}})
+	outcome := twophase.Outcome{Attempt: attempt, Committed: at, Spans: []base.Span{p.lockSpan()}}
+	return p.apply(command.KindResolve, &twophase.Resolve{Outcomes: []twophase.Outcome{outcome}})
+}
+
+// lockSpan returns the span whose locks decide about the piece's keys. It begins before the piece
+// if a span lock does.
+func (p *piece) lockSpan() base.Span {
+	return base.Span{Start: p.state.SpanLocks.Anchor(p.span.Start), End: p.span.End}
+}
+
+// writeTombstones finishes the piece's committed large deletes, because a backup holds no locks.
+func (p *piece) writeTombstones(ctx context.Context) error {
+	for ctx.Err() == nil {
+		step, err := command.NextTombstones(p.source.State, p.state.SpanLocks.Within(p.span))
+		if step == nil || err != nil {
+			return err
+		}
+		if err := p.apply(command.KindTombstones, step); err != nil {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+func (p *piece) apply(kind command.Kind, body any) error {
+	data, err := command.Encode(command.Header{Kind: kind, SpanEpoch: p.state.Descriptor.SpanEpoch}, body)
 	if err != nil {
 		return err
 	}

@@ -35,6 +35,7 @@ func (a *application) commit() mvcc.Commit {
 		Written:        a.Written,
 		RequestAttempt: a.RequestAttempt,
 		Touches:        a.spans,
+		SpanLocks:      &st.SpanLocks,
 		Closed:         st.Closing,
 	}
 }
@@ -90,7 +91,7 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 		st.LastTimestamp = c.Timestamp
 	}
 	a := application{Header: c.Header, Local: l, view: v, state: st}
-	if st.Locks > 0 {
+	if st.HasLocks() {
 		a.spans = slices.Concat(c.Reads, c.Writes)
 	}
 	res, err := k.apply(a, c.Body)

@@ -78,6 +78,9 @@ type State struct {
 	// new writes.
 	Locks   uint64
 	Closing bool
+	// SpanLocks holds the large deletes that are in progress in the range.
+	SpanLocks mvcc.SpanLocks
+	splitOff  mvcc.SpanLocks // the span locks that the last split left for Inherit; not stored
 	// Loading identifies the restore that is in progress, or is zero if there is none. During a
 	// restore, the range rejects almost all commands except Load.
 	//

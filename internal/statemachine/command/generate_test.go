@@ -261,6 +261,8 @@ func drawBody(t *rapid.T, k Kind) any {
 			Group: base.GroupID(rapid.Uint64().Draw(t, "group")), Delete: rapid.Bool().Draw(t, "delete"),
 			To: timeline.Start{Behind: drawPosition(t)}, Partitions: several(t, 3, "partitions", drawPartition),
 		}
+	case KindTombstones:
+		return &Tombstones{Span: drawSpan(t)}
 	case KindAssign:
 		return &timeline.Assign{List: several(t, 3, "assignments", func(t *rapid.T) timeline.Assignment {
 			a := timeline.Assignment{Position: drawPosition(t), Attempt: rapid.Uint32Range(0, 2).Draw(t, "attempt")}

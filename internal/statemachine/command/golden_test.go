@@ -24,7 +24,7 @@ var level4 = []string{
 // Logs and state records keep the form in which they were written.
 func TestCommandEncodingsAreStable(t *testing.T) {
 	st := new(State)
-	fuzztest.Fill(st, level4...)
+	fuzztest.Fill(st, append(level4, "State.SpanLocks", "State.splitOff")...)
 	encodings := map[string][]byte{
 		"state": EncodeState(nil, st), "state of a merge": EncodeState(nil, &State{FrozenFor: 2, MergedAt: 3}),
 	}
@@ -39,7 +39,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		if body != nil {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
-				"Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents")...)
+				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -63,6 +63,12 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		&twophase.Prewrite{
 			ReportOutcomes: true, Items: []timeline.Item{{Partition: part.Partition, Publish: &timeline.NewEvent{}}},
 		})
+	locked := newState()
+	encodings["prewrite of a span"] = prewriteSpan(t, locked, "b", "d")
+	if _, err := Apply(newView(), locked, encodings["prewrite of a span"], Local{}); err != nil {
+		t.Fatal(err)
+	}
+	encodings["state with a span lock"] = EncodeState(nil, &State{SpanLocks: locked.SpanLocks})
 	encodings["retry of a job"] = mustEncode(t, Header{Kind: KindDeadLetters, SpanEpoch: 1},
 		&timeline.DeadLetterOp{Group: 2, Retry: &base.Position{DueMS: 3, Seq: 4}})
 	put := new(timeline.ChangeSchedule)

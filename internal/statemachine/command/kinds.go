@@ -49,6 +49,7 @@ const (
 	KindAbortMerge     Kind = 43
 	KindSnooze         Kind = 44 // like KindSettle, but includes a FailureSnooze
 	KindAssign         Kind = 45
+	KindTombstones     Kind = 46
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -139,6 +140,9 @@ var kinds = [...]kind{
 		decodeResolve, applyResolve),
 	KindProbe: withBody(kind{name: "transaction status query", unlocks: true, level: TwophaseLevel}, encodeProbe,
 		decodeProbe, applyProbe),
+	KindTombstones: withBody(kind{
+		name: "tombstones of a large delete", unlocks: true, internal: true, level: SpanLockLevel,
+	}, encodeTombstones, decodeTombstones, applyTombstones),
 	KindSweepAttempts: withBody(kind{
 		name: "transaction record cleanup", raisesClock: true, internal: true, level: TwophaseLevel,
 	},

@@ -63,7 +63,7 @@ func leasesGrow(body any) bool {
 // leases returns the parts of the range's state that commands on key leases need.
 func (a application) leases() *lease.Range {
 	return &lease.Range{
-		Commit: a.commit(), View: a.view, Span: a.state.Descriptor.Span, Locked: a.state.Locks > 0, Observer: a.Leases,
+		Commit: a.commit(), View: a.view, Span: a.state.Descriptor.Span, Locked: a.state.HasLocks(), Observer: a.Leases,
 	}
 }
 

@@ -230,7 +230,7 @@ func (a *application) clearRange() error {
 func (a *application) used() (bool, error) {
 	span := a.state.Descriptor.Span
 	keysLeft, err := mvcc.Range(a.view, span, mvcc.RangeOptions{Limit: 1, KeysOnly: true}, nil)
-	if err != nil || len(keysLeft.KVs) > 0 || a.state.Locks > 0 {
+	if err != nil || len(keysLeft.KVs) > 0 || a.state.HasLocks() {
 		return true, err
 	}
 	lower, upper := keys.FamilySpan(keys.FamilyPartition, span)

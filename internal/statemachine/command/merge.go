@@ -117,7 +117,7 @@ func applyMerge(a application, m *Merge) (Result, error) {
 	}
 	st.Live, st.Old, st.Locks = st.Live+right.Live, st.Old+right.Old, st.Locks+right.Locks
 	st.Clock, st.GCThreshold = max(st.Clock, right.Clock), max(st.GCThreshold, right.GCThreshold)
-	st.LastTimestamp = max(st.LastTimestamp, right.LastTimestamp)
+	st.LastTimestamp, st.SpanLocks = max(st.LastTimestamp, right.LastTimestamp), st.SpanLocks.Join(right.SpanLocks)
 	st.FeatureLevel, st.Gaps = max(st.FeatureLevel, right.FeatureLevel), unite(st.Gaps, right.Gaps)
 	return Result{}, a.view.Set(keys.RangeState(m.Right), EncodeState(nil, right.Remnant()))
 }

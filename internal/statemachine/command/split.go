@@ -53,6 +53,10 @@ func applySplit(a application, s *Split) (Result, error) {
 	if err := s.check(left); err != nil {
 		return Result{}, err
 	}
+	if !bytes.Equal(a.state.SpanLocks.Anchor(s.Key), s.Key) { // the outcome would reach only the left half
+		return Result{}, fault.New(fault.Busy, "cannot split range %d within a span whose delete is being committed",
+			left.Range).WithRemedy("retry shortly")
+	}
 	key := bytes.Clone(s.Key) // copy, because the command's bytes belong to the log
 	right := *left
 	if a.state.Locks > 0 {
@@ -64,6 +68,7 @@ func applySplit(a application, s *Split) (Result, error) {
 	}
 	right.Range = s.Right
 	right.Span.Start, left.Span.End = key, key
+	a.state.SpanLocks, a.state.splitOff = a.state.SpanLocks.Within(left.Span), a.state.SpanLocks.Within(right.Span)
 	left.SpanEpoch++
 	right.SpanEpoch = left.SpanEpoch
 	if right.Protocol == base.ProtocolChain { // a new chain starts with its own configuration epoch and term
@@ -118,12 +123,13 @@ func countLocks(r storage.Reader, span base.Span) (uint64, error) {
 }
 
 // Inherit returns the initial state of the new range that a split creates. It copies the original
-// range's state, st, except for the descriptor, the log position and the lock count. For the keys
+// range's state, st, except for the descriptor, the log position and the locks. For the keys
 // that move, the range's clock, last timestamp and GC threshold therefore never go backwards. The
 // reader r must contain the keys of both ranges.
 func (st *State) Inherit(r storage.Reader, right *base.RangeDescriptor) (*State, error) {
 	first := *st
 	first.Descriptor, first.Applied = *right, FirstMark
+	first.SpanLocks, first.splitOff = st.splitOff, mvcc.SpanLocks{}
 	var err error
 	first.Locks, err = countLocks(r, right.Span)
 	return &first, err

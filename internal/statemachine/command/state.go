@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 )
 
 // A state record starts with a format version, which is followed by a sequence of fields. Each
@@ -36,7 +37,8 @@ const (
 	tagGaps          = 19
 	tagFrozenFor     = 20
 	tagMergedAt      = 21
-	lastTag          = tagMergedAt
+	tagSpanLocks     = 22
+	lastTag          = tagSpanLocks
 )
 
 // EncodeState encodes the state of a range and appends it to b.
@@ -69,6 +71,9 @@ func EncodeState(b []byte, st *State) []byte {
 	}
 	b = appendField(b, tagFrozenFor, st.FrozenFor)
 	b = appendField(b, tagMergedAt, st.MergedAt)
+	if !st.SpanLocks.Empty() {
+		b = appendSized(append(b, tagSpanLocks), st.SpanLocks.Append)
+	}
 	return append(b, st.Unknown...)
 }
 
@@ -159,6 +164,8 @@ func (st *State) setField(tag uint64, value []byte) error {
 		st.FrozenFor = d.Uvarint()
 	case tagMergedAt:
 		st.MergedAt = d.Uvarint()
+	case tagSpanLocks:
+		st.SpanLocks = mvcc.ReadSpanLocks(&d)
 	case tagGaps:
 		if gaps := Gaps(codec.List(&d, 2, ReadGap)); len(gaps) > 0 {
 			st.Gaps = &gaps

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"bytes"
 	"encoding/binary"
 	"slices"
 
@@ -101,14 +102,17 @@ const (
 	writeDelete
 	writeTrace  // only records the request ID; requires feature level TraceLevel
 	writeLeased // a put with a key lease; requires feature level KeyLeaseLevel
+	writeSpan   // deletes a span; requires feature level SpanLockLevel
 )
 
-// keyWrites encodes a list of single-key writes. The caller must pass at least one write.
+// keyWrites encodes a list of writes. The caller must pass at least one write.
 func (p *parts) keyWrites(writes []mvcc.Write) {
 	for i := range writes {
 		w := &writes[i]
-		p.writes = append(p.writes, base.PointSpan(w.Key))
+		p.writes = append(p.writes, w.Span())
 		switch {
+		case w.End != nil:
+			p.body = append(p.body, writeSpan)
 		case w.Trace:
 			p.body = append(p.body, writeTrace)
 		case w.Delete:
@@ -128,13 +132,13 @@ func (d *bodyDecoder) keyWrites() (writes []mvcc.Write) {
 		d.Fail("the command must write at least one key, but its write list is empty")
 	}
 	for len(d.writes) > 0 && !d.Failed() {
-		key := d.next(&d.writes)
-		if !key.IsPoint() {
-			d.Fail("a write must specify a single key, not a span")
-		}
-		kind := d.Byte()
+		key, kind := d.next(&d.writes), d.Byte()
 		w := mvcc.Write{Key: key.Start, Delete: kind == writeDelete, Trace: kind == writeTrace}
 		switch {
+		case kind == writeSpan && bytes.Compare(key.Start, key.End) < 0:
+			w.Delete, w.End = true, key.End
+		case !key.IsPoint():
+			d.Fail("a write must specify a single key, not a span")
 		case kind == writePut:
 			w.Value = d.Bytes()
 		case kind == writeLeased:

@@ -30,7 +30,9 @@ func decodeUpdate(d bodyDecoder) (*mvcc.Update, error) {
 		return nil, d.finish()
 	}
 	u.Reads, d.reads = slices.Clip(d.reads), nil
-	u.Writes = d.keyWrites()
+	if u.Writes = d.keyWrites(); mvcc.DeletesSpans(u.Writes) {
+		d.Fail("only a prewrite can delete a span")
+	}
 	return u, d.finish()
 }
 

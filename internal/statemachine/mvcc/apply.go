@@ -22,8 +22,9 @@ type Commit struct {
 	Leases      Leases          // if nil, puts store their lease ID without checking it
 	// Touches lists the spans that the transaction may read or write. Apply checks these spans for
 	// locks. Touches is nil if the range has no locks.
-	Touches []base.Span
-	Closed  bool // the range rejects new writes
+	Touches   []base.Span
+	SpanLocks *SpanLocks // the range's span locks; nil if the caller never uses any
+	Closed    bool       // the range rejects new writes
 	base.RequestAttempt
 }
 
@@ -73,6 +74,9 @@ func Apply(v storage.View, txn *Txn, c Commit) (*TxnResult, base.Timestamp, erro
 		if err := a.checkWritable(); err != nil {
 			return nil, 0, err
 		}
+		if err := a.awaitTombstones(c.Touches, 0); err != nil {
+			return nil, 0, err
+		}
 	}
 	res, err := a.evaluate(txn)
 	if c.IsRetry && !a.wrote {
@@ -111,6 +115,9 @@ func (c *Commit) applier(v storage.View) *applier {
 // the request has definitely failed.
 func (a *applier) checkWritable() error {
 	if err := Locked(a.view, a.Touches, base.MaxTimestamp); err != nil {
+		return err
+	}
+	if err := a.passSpanLocks(); err != nil {
 		return err
 	}
 	if a.Closed {

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -19,7 +20,11 @@ type Reads func([]Op) ([]RangeResult, error)
 // Evaluation is a transaction whose compares have been evaluated. It holds the operations of the
 // chosen branches.
 type Evaluation struct {
-	Result  *TxnResult
+	Result *TxnResult
+	// MaxListed is the number of writes up to which Update lists the deleted keys one by one. Above
+	// it, Update deletes whole spans. 0 means that the cluster has no span locks yet.
+	MaxListed int64
+
 	steps   []step
 	readSet []base.Span // the spans that were read to evaluate the compares
 	seen    map[*Compare][]KeyValue
@@ -31,7 +36,12 @@ type step struct {
 	*Op
 	result *OpResult
 	done   bool
+	// uncounted holds the spans whose keys Finish must count for a delete that has not read them.
+	uncounted []base.Span
 }
+
+// DeletesSpan reports whether the operation may delete more than one key.
+func (op *Op) DeletesSpan() bool { return op.Kind == OpDelete && !op.Span.IsPoint() && !empty(op.Span) }
 
 // Evaluate evaluates a transaction's compares to determine which operations run. The transaction
 // must be valid. Evaluate fetches all compared keys with one call of the function `read`, or with
@@ -124,9 +134,16 @@ func (e *Evaluation) holdAll(cs []Compare) bool {
 // failure must reject the transaction before anything is written.
 func (e *Evaluation) Update(read Reads) (*Update, error) {
 	u := &Update{Reads: e.readSet}
-	found, err := e.find(read)
+	whole, err := e.wholeSpans(read)
 	if err != nil {
 		return nil, err
+	}
+	found, err := e.find(read, whole != nil)
+	if err != nil {
+		return nil, err
+	}
+	for _, span := range whole {
+		u.Writes = append(u.Writes, Write{Key: span.Start, End: span.End, Delete: true})
 	}
 	var deleted []base.Span
 	for i := range e.steps {
@@ -169,13 +186,18 @@ func (e *Evaluation) Update(read Reads) (*Update, error) {
 				if s.PrevKV {
 					s.result.Prev = append(s.result.Prev, kv)
 				}
-				u.Writes = append(u.Writes, Write{Key: kv.Key, Delete: true})
+				if !covered(kv.Key, whole) {
+					u.Writes = append(u.Writes, Write{Key: kv.Key, Delete: true})
+				}
+			}
+			if found[i] == nil && s.DeletesSpan() {
+				s.uncounted = s.Span.Without(deleted...)
 			}
 			deleted = append(deleted, s.Span)
 		}
 	}
 	if n := len(u.Writes); n > MaxOps {
-		return nil, errTooMany(int64(n))
+		return nil, errTooMany()
 	}
 	return u, nil
 }
@@ -190,36 +212,67 @@ func (e *Evaluation) Attachments() (puts []*Op) {
 	return puts
 }
 
+// Exceeds reports whether the spans hold more than `limit` keys in total. If `quick` is set, it
+// examines only that many keys of each range, and deleted keys may count too.
+func Exceeds(read Reads, spans []base.Span, limit int64, quick bool) (bool, error) {
+	counts := make([]Op, len(spans))
+	for i, span := range spans {
+		counts[i] = Op{Kind: OpRange, Span: span}
+		counts[i].Range = RangeOptions{CountOnly: true, NoCount: quick, Limit: limit + 1}
+	}
+	found, err := read(counts)
+	for i := range found {
+		if limit -= found[i].Count; found[i].More {
+			return true, err
+		}
+	}
+	return limit < 0, err
+}
+
+// wholeSpans returns the spans that the transaction deletes, if they hold too many keys to list.
+func (e *Evaluation) wholeSpans(read Reads) (spans []base.Span, err error) {
+	limit := cmp.Or(e.MaxListed, MaxOps)
+	for _, s := range e.steps {
+		if s.DeletesSpan() {
+			spans = append(spans, s.Span)
+		} else if s.Kind != OpRange && e.MaxListed != 0 {
+			limit--
+		}
+	}
+	if spans == nil {
+		return nil, nil
+	}
+	spans = base.Union(spans)
+	switch many, err := Exceeds(read, spans, max(limit, 0), e.MaxListed != 0); {
+	case err != nil || !many:
+		return nil, err
+	case e.MaxListed == 0:
+		return nil, errTooMany()
+	}
+	return spans, nil
+}
+
 // find reads the existing keys that the transaction's writes depend on. It returns one result for
-// each step of the transaction. The result is nil for a step that needs no keys.
-func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
+// each step of the transaction. The result is nil for a step that needs no keys. If `whole` is set,
+// the delete of a span needs its keys only in order to return them.
+func (e *Evaluation) find(read Reads, whole bool) ([]*RangeResult, error) {
 	found := make([]*RangeResult, len(e.steps))
-	var reads, counts []Op
+	var reads []Op
 	var of []int
 	for i := range e.steps {
 		s := &e.steps[i]
 		// A put with a lease needs no data, but must conflict with the end of its lease.
-		if s.Kind == OpDelete && !empty(s.Span) ||
+		if s.Kind == OpDelete && !empty(s.Span) && (!whole || s.PrevKV || s.Span.IsPoint()) ||
 			s.Kind == OpPut && (s.IgnoreValue || s.IgnoreLease || s.PrevKV || s.Lease != 0) {
 			reads, of = append(reads, readOp(s.Span, s.IgnoreValue || s.PrevKV)), append(of, i)
-		}
-		if s.Kind == OpDelete && !s.Span.IsPoint() && !empty(s.Span) {
-			counts = append(counts, Op{Kind: OpRange, Span: s.Span, Range: RangeOptions{CountOnly: true}})
-		}
-	}
-	if len(counts) > 0 { // count first, to avoid loading millions of keys only to reject the delete
-		res, err := read(counts)
-		if err != nil {
-			return nil, err
-		}
-		for i := range res {
-			if n := res[i].Count; n > MaxOps {
-				return nil, errTooMany(n)
-			}
 		}
 	}
 	if len(reads) > 0 {
 		res, err := read(reads)
+		if whole && fault.KindOf(err) == fault.TooLarge {
+			return nil, fault.Wrap(fault.TooLarge, err, "cannot return all deleted keys, so nothing was deleted").
+				WithRemedy("delete without prev_kv, as `etcdctl del --prefix` and `almanac kv del --prefix` do")
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -230,14 +283,15 @@ func (e *Evaluation) find(read Reads) ([]*RangeResult, error) {
 	return found, nil
 }
 
-func errTooMany(keys int64) error {
+func errTooMany() error {
 	return fault.New(fault.TooLarge,
-		"the transaction would write %d keys across several ranges, but the limit is %d; nothing was written",
-		keys, MaxOps).
-		WithRemedy("write or delete fewer keys in each transaction")
+		"the transaction would write more than %d keys across several ranges, which the cluster does not support "+
+			"until its upgrade is finalized; nothing was written", MaxOps).
+		WithRemedy("delete fewer keys at a time, or upgrade all nodes and run `almanac cluster finalize`")
 }
 
-// Finish executes the transaction's remaining reads at the commit timestamp.
+// Finish executes the transaction's remaining reads at the commit timestamp. It also counts the
+// keys of the spans that were deleted as a whole.
 //
 // A read must not see what later operations of the same transaction write. If a later operation
 // writes a key, Finish therefore reads that key at the timestamp `before`, just below the commit
@@ -248,6 +302,9 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	for i := range e.steps {
 		if s := &e.steps[i]; s.Kind == OpRange && !s.done {
 			ops = e.appendRead(ops, i, before)
+		}
+		for _, span := range e.steps[i].uncounted {
+			ops = append(ops, Op{Kind: OpRange, Span: span, Range: RangeOptions{At: before, CountOnly: true}})
 		}
 		ends[i] = len(ops)
 	}
@@ -260,9 +317,11 @@ func (e *Evaluation) Finish(before base.Timestamp, read Reads) error {
 	}
 	from := 0
 	for i, end := range ends {
-		switch s := &e.steps[i]; end - from {
-		case 0:
-		case 1:
+		switch s := &e.steps[i]; {
+		case end == from:
+		case s.Kind == OpDelete:
+			s.result.Deleted = s.Range.Merge(results[from:end]).Count
+		case end == from+1:
 			s.result.Range = results[from]
 		default:
 			s.result.Range = s.Range.Merge(results[from:end])

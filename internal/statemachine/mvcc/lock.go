@@ -152,6 +152,9 @@ func LockUpdate(v storage.View, u *Update, by base.Holder, c Commit) error {
 	if err := a.admit(u); err != nil {
 		return err
 	}
+	if err := a.lockSpans(u.Writes, &by); err != nil {
+		return err
+	}
 	for i := range u.Writes {
 		w := &u.Writes[i]
 		a.key = keys.AppendPrefix(a.key[:0], keys.FamilyLock, w.Key)
@@ -185,6 +188,7 @@ func Unlock(v storage.View, span base.Span, of base.Attempt, committed bool, c C
 	}
 	for i := range locks {
 		l := &locks[i]
+		c.SpanLocks.resolve(l.Key, committed, c.At)
 		if committed {
 			c.Request = l.Request
 			if err := commitLock(v, l, c); err != nil {

@@ -181,8 +181,10 @@ type RangeOptions struct {
 	// RangeResult.More reports whether more keys follow.
 	Bytes   int64
 	Reverse bool // scan from the last key to the first
-	// NoCount makes a read in key order stop at its limit. RangeResult.Count is then valid only if
-	// RangeResult.More is false. Commands in the replicated log never set this field.
+	// NoCount makes a read in key order stop at its limit. With CountOnly, the read gives up if a
+	// range has more keys than the limit, including deleted keys that are not garbage-collected.
+	// RangeResult.Count is valid only if RangeResult.More is false. Commands in the replicated log
+	// never set this field.
 	NoCount bool
 	// History makes the read return the versions of a single key. Commands in the replicated log
 	// never set this field.

@@ -22,16 +22,23 @@ import (
 // number of additional bytes. If the callback returns an error, Range stops. Any other error from
 // Range is a storage failure or fault.Corrupt.
 func Range(r storage.Reader, span base.Span, o RangeOptions, reserve func(bytes int) error) (RangeResult, error) {
-	rd := reader{r: r, reserveBytes: reserve}
+	return SpanLocks{}.Range(r, span, o, reserve)
+}
+
+func (r *reader) query(span base.Span, o *RangeOptions) (RangeResult, error) {
 	switch {
 	case o.History:
-		return rd.history(span.Start, &o)
+		return r.history(span.Start, o)
 	case o.Writer != (base.RequestID{}):
-		return oneVersion(rd.writtenBy(span, o.Writer))
+		return oneVersion(r.writtenBy(span, o.Writer))
 	case o.Changed:
-		return oneVersion(rd.changed(span, max(o.MinMod, 1)-1, cmp.Or(o.At, base.MaxTimestamp)))
+		return oneVersion(r.changed(span, max(o.MinMod, 1)-1, cmp.Or(o.At, base.MaxTimestamp)))
+	case o.CountOnly && o.NoCount && o.Limit > 0:
+		if chunk, err := Chunk(r.r, span, int(o.Limit), math.MaxInt); err != nil || !chunk.Contains(span) {
+			return RangeResult{More: true}, err
+		}
 	}
-	return rd.rangeRead(span, &o)
+	return r.rangeRead(span, o)
 }
 
 // oneVersion builds a RangeResult that holds a single version of a key. If the key is nil, the
@@ -62,6 +69,9 @@ func (r *reader) rangeRead(span base.Span, o *RangeOptions) (RangeResult, error)
 	var full error
 	bytes := int64(0)
 	add := func(kv *KeyValue) bool {
+		if r.deleted(kv) {
+			return true
+		}
 		if o.Bytes > 0 && bytes >= o.Bytes {
 			res.More = true
 			return false

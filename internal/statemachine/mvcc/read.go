@@ -15,7 +15,8 @@ type reader struct {
 	buf          []byte
 	reserveBytes func(bytes int) error // accounts for the result's memory; see Range
 
-	shared []byte // backing memory for the copies that clone makes
+	shared    []byte     // backing memory for the copies that clone makes
+	deletedBy []SpanLock // the committed span locks that a range read must respect
 
 	// redo is nonzero while a committed transaction is being replayed to recompute its result. It
 	// holds that transaction's commit timestamp. The reader hides each of the transaction's writes

@@ -103,7 +103,7 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 		return nil, 0, nil
 	}
 	since := id.Since()
-	it, err := r.r.NewIter(keys.FamilySpan(keys.FamilyVersion, span))
+	it, err := versionsSince(r.r, span, since)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -129,6 +129,16 @@ func (r *reader) writtenBy(span base.Span, id base.RequestID) (key []byte, at ba
 		ok = it.Next()
 	}
 	return nil, 0, it.Error()
+}
+
+// versionsSince returns an iterator over the versions in a span, which may omit those that are
+// older than `since`.
+func versionsSince(r storage.Reader, span base.Span, since base.Timestamp) (storage.Iterator, error) {
+	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
+	if filter, ok := r.(storage.VersionFilter); ok {
+		return filter.NewVersionIter(lower, upper, since, base.MaxTimestamp)
+	}
+	return r.NewIter(lower, upper)
 }
 
 // leaveTrace records that a request was executed, for a request that changed nothing. It picks the
@@ -176,13 +186,7 @@ func (t *Txn) FirstWrite() (key []byte) {
 func VisitWriters(
 	r storage.Reader, span base.Span, since base.Timestamp, f func(base.RequestID, base.Timestamp),
 ) (err error) {
-	var it storage.Iterator
-	lower, upper := keys.FamilySpan(keys.FamilyVersion, span)
-	if filter, ok := r.(storage.VersionFilter); ok {
-		it, err = filter.NewVersionIter(lower, upper, since, base.MaxTimestamp)
-	} else {
-		it, err = r.NewIter(lower, upper)
-	}
+	it, err := versionsSince(r, span, since)
 	if err != nil {
 		return err
 	}

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"bytes"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -19,7 +20,10 @@ type Update struct {
 
 // Write puts or deletes a key.
 type Write struct {
-	Key    []byte
+	Key []byte
+	// End, if not nil, makes a delete cover the span [Key, End). Only a two-phase commit can carry
+	// such a write; see SpanLock.
+	End    []byte
 	Value  []byte
 	Lease  int64 // the key lease that a put carries; the key must already be in that lease's list
 	Delete bool
@@ -27,6 +31,19 @@ type Write struct {
 	// unchanged. A retry of the request finds that ID, and so knows that the request was already
 	// executed (K10).
 	Trace bool
+}
+
+// Span returns the keys that the write changes.
+func (w *Write) Span() base.Span {
+	if w.End != nil {
+		return base.Span{Start: w.Key, End: w.End}
+	}
+	return base.PointSpan(w.Key)
+}
+
+// DeletesSpans reports whether any of the writes deletes a span.
+func DeletesSpans(writes []Write) bool {
+	return slices.ContainsFunc(writes, func(w Write) bool { return w.End != nil })
 }
 
 // ApplyUpdate validates and applies an update, and returns its commit timestamp. If an earlier
@@ -66,7 +83,16 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 	if a.Request == (base.RequestID{}) {
 		return 0, nil
 	}
-	return a.writtenKey(base.PointSpan(u.Writes[0].Key))
+	if !DeletesSpans(u.Writes) {
+		return a.writtenKey(base.PointSpan(u.Writes[0].Key))
+	}
+	// Another attempt may have found fewer keys in the spans, and deleted them one by one.
+	for i := range u.Writes {
+		if at, err := a.writtenSpan(u.Writes[i].Span()); at != 0 || err != nil {
+			return at, err
+		}
+	}
+	return 0, nil
 }
 
 // admit returns nil if the update can be applied. There are three conditions: none of its keys is
@@ -74,6 +100,9 @@ func (a *applier) alreadyApplied(u *Update) (base.Timestamp, error) {
 // reads, its snapshot must also be readable (see CheckAt).
 func (a *applier) admit(u *Update) error {
 	if err := a.checkWritable(); err != nil {
+		return err
+	}
+	if err := a.awaitTombstones(u.Reads, u.Snapshot); err != nil {
 		return err
 	}
 	if len(u.Reads) > 0 {

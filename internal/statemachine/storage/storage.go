@@ -61,6 +61,13 @@ type Forgetter interface {
 	Forget(lower, upper []byte)
 }
 
+// ColdWriter is an optional interface of a View that has a VersionCache.
+type ColdWriter interface {
+	// Cold returns a view of the same batch whose writes do not enter the cache. A bulk write would
+	// otherwise evict the keys that are in use.
+	Cold() View
+}
+
 // HeadTicket records the state of a reader at the time of a cache miss. VersionCache.Head returns
 // the ticket, and the caller passes it to Learn. Learn uses it to discard a value that was
 // overwritten after the miss. A zero ticket means that the value cannot be cached.

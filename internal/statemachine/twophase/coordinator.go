@@ -118,13 +118,16 @@ func (c *Coordinator) divideRead(span base.Span) {
 	for i := range c.prewrites {
 		p := &c.prewrites[i]
 		from, _ := slices.BinarySearchFunc(p.Writes, span.Start, func(w mvcc.Write, key []byte) int {
+			if bytes.Compare(w.End, key) > 0 {
+				return 1 // the deleted span contains the key or follows it
+			}
 			return bytes.Compare(w.Key, key)
 		})
 		for _, w := range p.Writes[from:] {
-			if !span.ContainsKey(w.Key) {
+			own := w.Span().Intersect(span)
+			if bytes.Compare(own.Start, own.End) >= 0 {
 				break
 			}
-			own := base.PointSpan(w.Key)
 			p.Reads = append(p.Reads, own)
 			c.addToCheck(base.Span{Start: span.Start, End: own.Start})
 			span.Start = own.End

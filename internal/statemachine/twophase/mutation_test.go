@@ -41,6 +41,8 @@ func TestMutationsAreDetected(t *testing.T) {
 		mutation.ResetLeavesMarks, mutation.ReadsUnchecked,
 		mutation.RequestsForgotten,
 		mutation.TombstonesUnchecked,
+		mutation.SpanLockIgnored, mutation.WriteOvertakesTombstone, mutation.DeletedSpanVisible,
+		mutation.SplitCutsSpanLock, mutation.SplitDropsSpanLocks,
 	} {
 		mutation.Set(bug)
 		if broken, _ := take(0, 200_000); len(broken) == 0 {

@@ -168,7 +168,8 @@ func (p *Prewrite) check(partitions bool, anchor []byte) error {
 		return fault.New(fault.Invalid, "the event operations of a prewrite must be sorted by partition")
 	}
 	for i := range max(0, len(p.Writes)-1) {
-		if bytes.Compare(p.Writes[i].Key, p.Writes[i+1].Key) >= 0 {
+		w, next := &p.Writes[i], p.Writes[i+1].Key
+		if bytes.Compare(w.Key, next) >= 0 || bytes.Compare(w.End, next) > 0 {
 			return fault.New(fault.Invalid, "the keys of a prewrite must be sorted and unique")
 		}
 	}

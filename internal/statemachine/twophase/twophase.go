@@ -49,12 +49,22 @@ type Prewrite struct {
 // under this key.
 func (p *Prewrite) Anchor() []byte { return p.Part().First }
 
-// Part returns the lowest and the highest logical key that the prewrite locks.
+// Part returns the lowest and the highest logical key that the prewrite locks. The delete of a span
+// counts as its first key, because the lock on that key decides the outcome of the span lock.
 func (p *Prewrite) Part() Part {
 	if n := len(p.Items); n > 0 {
 		return Part{First: keys.Partition(p.Items[0].Partition), Last: keys.Partition(p.Items[n-1].Partition)}
 	}
 	return Part{First: p.Writes[0].Key, Last: p.Writes[len(p.Writes)-1].Key}
+}
+
+// Span returns the smallest span that contains everything that the prewrite locks.
+func (p *Prewrite) Span() base.Span {
+	if n := len(p.Writes); n > 0 {
+		return base.Span{Start: p.Writes[0].Key, End: p.Writes[n-1].Span().End}
+	}
+	part := p.Part()
+	return base.Span{Start: part.First, End: base.PointSpan(part.Last).End}
 }
 
 // Size returns the approximate size of the prewrite's keys, values and event payloads, in bytes.

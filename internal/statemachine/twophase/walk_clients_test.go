@@ -1,8 +1,10 @@
 package twophase_test
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -24,6 +26,7 @@ type request struct {
 	reads      []string
 	writes     []string
 	deletes    string          // one of the writes; "": none
+	erases     string          // adjacent keys, none of them in `writes`, that span locks delete
 	items      []timeline.Item // by partition
 	decides    *place          // of an event with a guard that the only item decides about, by what was read
 	plain      bool            // a put without a snapshot, which needs one range
@@ -127,7 +130,7 @@ func (w *world) readUnlocked(k string, at base.Timestamp, done func(string, erro
 		return
 	}
 	r.promised = max(r.promised, at)
-	if err := mvcc.Locked(w.view, []base.Span{point(k)}, at); err != nil {
+	if err := w.locked(k, at); err != nil {
 		if h := fault.As(err).Holder; w.calm || w.r.IntN(8) == 0 {
 			w.recover(h)
 		}
@@ -137,9 +140,15 @@ func (w *world) readUnlocked(k string, at base.Timestamp, done func(string, erro
 	done(w.value(k, at), nil)
 }
 
+// locked returns the error for a read of a key that has to wait.
+func (w *world) locked(k string, at base.Timestamp) error {
+	_, err := w.owner(logical(k)).state.SpanLocks.Range(w.view, point(k), mvcc.RangeOptions{At: at}, nil)
+	return cmp.Or(mvcc.Locked(w.view, []base.Span{point(k)}, at), err)
+}
+
 func (w *world) value(k string, at base.Timestamp) string {
-	res, err := mvcc.Range(w.view, point(k), mvcc.RangeOptions{At: at}, nil)
-	if err != nil {
+	res, err := w.owner(logical(k)).state.SpanLocks.Range(w.view, point(k), mvcc.RangeOptions{At: at}, nil)
+	if err != nil && fault.KindOf(err) != fault.Locked {
 		w.fail("%v", err)
 	}
 	if len(res.KVs) == 0 {
@@ -241,7 +250,11 @@ func (w *world) failed(q *request, v twophase.Verdict) {
 		w.refusedItem(q, fault.As(v.Cause))
 	}
 	if v.EndsRequest(q.doubt) {
-		w.tell(q, 0)
+		// After a split, a part of a span may hold no trace of an earlier attempt. A gateway
+		// therefore searches all ranges before it believes a rejection.
+		if q.erases == "" || !q.doubt {
+			w.tell(q, 0)
+		}
 		return
 	}
 	if h := fault.As(v.Cause).Holder; h != nil && (h.Request == q.by.Request || w.calm) {
@@ -266,9 +279,13 @@ func (w *world) attempt(q *request) {
 	var parts [][]mvcc.Write
 	var reads []base.Span
 	var last *span
-	for _, k := range q.writes {
+	for _, k := range slices.Sorted(slices.Values(append(strings.Split(q.erases, ""), q.writes...))) {
 		if r := w.owner(logical(k)); r != last {
 			parts, last = append(parts, nil), r
+		}
+		if strings.Contains(q.erases, k) {
+			parts[len(parts)-1] = erase(parts[len(parts)-1], k)
+			continue
 		}
 		one := mvcc.Write{Key: logical(k), Value: []byte(q.got[k] + q.name), Delete: k == q.deletes}
 		if one.Delete {
@@ -276,7 +293,7 @@ func (w *world) attempt(q *request) {
 		}
 		parts[len(parts)-1] = append(parts[len(parts)-1], one)
 	}
-	alone := len(parts) == 1
+	alone := len(parts) == 1 && q.erases == ""
 	for _, k := range q.reads {
 		reads = append(reads, point(k))
 		alone = alone && w.owner(logical(k)) == last
@@ -306,6 +323,15 @@ func (w *world) attempt(q *request) {
 		q.doubt = true
 		w.again(q)
 	})
+}
+
+// erase adds a key to the span that a part deletes.
+func erase(part []mvcc.Write, k string) []mvcc.Write {
+	if n := len(part); n == 0 || part[n-1].End == nil {
+		part = append(part, mvcc.Write{Key: logical(k), Delete: true})
+	}
+	part[len(part)-1].End = base.PrefixEnd(logical(k))
+	return part
 }
 
 // whole has one range do all.
@@ -358,7 +384,7 @@ func (w *world) look(k string) {
 	case 1: // the newest version
 		found.at = max(r.state.LastTimestamp, 1) // 0 is another question
 		newest := func() {
-			if mvcc.Locked(w.view, []base.Span{point(k)}, found.at) == nil || mutation.On(mutation.LocksPassed) {
+			if w.locked(k, found.at) == nil || mutation.On(mutation.LocksPassed) {
 				done(w.value(k, found.at), nil)
 			} else {
 				atTimestamp()
@@ -398,6 +424,13 @@ func (w *world) client() {
 	if !q.plain && w.r.IntN(2) == 0 {
 		if q.items = w.items(q.name); len(q.items) > 0 && w.r.IntN(3) == 0 {
 			q.writes, q.deletes = nil, ""
+		}
+	}
+	if len(q.writes) > 0 && !q.plain && w.r.IntN(4) == 0 { // the remaining put shows whether it committed
+		from := w.r.IntN(4)
+		q.erases, q.writes, q.deletes = all[from:from+2+w.r.IntN(4-from)], q.writes[:1], ""
+		if strings.Contains(q.erases, q.writes[0]) {
+			q.writes = []string{inShop[:1]}
 		}
 	}
 	w.begin(q)

@@ -78,6 +78,14 @@ func (w *world) judge() {
 			}
 			unexplained--
 		}
+		for k := range strings.SplitSeq(q.erases, "") {
+			if left := before(k, at+1); left != "" {
+				w.fail("%s deleted a span at %d, and %s was still %q", q.name, at/tick, k, left)
+			}
+			if slices.ContainsFunc(history[k], func(v version) bool { return v.at == at }) {
+				unexplained--
+			}
+		}
 		for k, v := range q.got {
 			if was := before(k, at); was != v {
 				w.fail("%s read %s as %q at %d, and it was %q when it committed at %d",
@@ -102,7 +110,8 @@ func (w *world) judge() {
 			w.fail("%s was read as %q at %d, and was %q", r.key, r.value, r.at/tick, was)
 		}
 		for _, q := range w.requests {
-			if r.linearized && q.over && q.at > r.at && q.end < r.start && slices.Contains(q.writes, r.key) {
+			if r.linearized && q.over && q.at > r.at && q.end < r.start &&
+				(slices.Contains(q.writes, r.key) || strings.Contains(q.erases, r.key)) {
 				w.fail("a read of %s at %d missed %s", r.key, r.at/tick, q.name)
 			}
 		}

@@ -134,7 +134,8 @@ func (w *world) check(c *twophase.Check, left []base.Span, done func(twophase.Re
 		b, errThen := w.query(r, then, c.At)
 		err := cmp.Or(errNow, errThen)
 		// it has locks itself, so it does not wait for long
-		if fault.KindOf(err) == fault.Locked && !w.chance(3) && !w.calm {
+		if fault.KindOf(err) == fault.Locked && w.calm && w.writeTombstone(r) ||
+			fault.KindOf(err) == fault.Locked && !w.chance(3) && !w.calm {
 			w.fly(func() { w.check(c, left, done) })
 			return
 		}
@@ -159,7 +160,22 @@ func (w *world) query(r *span, op mvcc.Op, at base.Timestamp) (mvcc.RangeResult,
 	if err != nil {
 		return mvcc.RangeResult{}, err
 	}
-	return mvcc.Range(w.view, op.Span, op.Range, nil)
+	return r.state.SpanLocks.Range(w.view, op.Span, op.Range, nil)
+}
+
+// writeTombstone continues a committed delete of a span by one key. It reports whether there is one.
+func (w *world) writeTombstone(r *span) bool {
+	l := r.state.SpanLocks.Unwritten()
+	if l == nil {
+		return false
+	}
+	chunk, err := mvcc.Chunk(w.view, l.Span, 1, 1<<20)
+	res := w.apply(r, command.Header{Kind: command.KindTombstones}, &command.Tombstones{Span: chunk})
+	if err = res.Outcome(err); err != nil {
+		w.fail("%v", err)
+	}
+	w.count["tombstones"]++
+	return err == nil
 }
 
 // disturb lets something happen to a range.
@@ -187,6 +203,8 @@ func (w *world) disturb() {
 		w.apply(r, h, &command.SetGCThreshold{
 			Span: d.Span, GCThreshold: r.state.Clock - min(r.state.Clock, tick*base.Timestamp(w.r.IntN(20))),
 		})
+	case n == 6:
+		w.writeTombstone(r)
 	case n == 7:
 		// a range's clock may be ahead
 		h.Kind, h.Time = command.KindSweepAttempts, w.fetch()+tick*base.Timestamp(w.r.IntN(6))

@@ -262,13 +262,15 @@ func (w *world) end() {
 	}
 	w.now += 100 * tick
 	for _, r := range w.ranges {
+		for w.writeTombstone(r) {
+		}
 		if r.gone || w.bad != "" {
 			continue
 		}
 		w.apply(r, command.Header{
 			Kind: command.KindSweepAttempts, SpanEpoch: r.state.Descriptor.SpanEpoch, Time: w.now,
 		}, &twophase.Sweep{})
-		if r.state.Locks != 0 {
+		if r.state.HasLocks() {
 			w.fail("range %d counts %d locks", r.state.Descriptor.Range, r.state.Locks)
 		}
 	}

@@ -194,6 +194,18 @@ const (
 	// K13: a delete over several ranges misses a key that was inserted after the delete listed its
 	// keys.
 	DeletesUnchecked
+	// K13: a prepared span lock does not block writes.
+	SpanLockIgnored
+	// K13: a key under a committed span lock is written before it has its tombstone.
+	WriteOvertakesTombstone
+	// K13: reads see the keys under a committed span lock until they have their tombstones.
+	DeletedSpanVisible
+	// K13: a range splits within a prepared span lock.
+	SplitCutsSpanLock
+	// K13: the new range of a split gets no span locks.
+	SplitDropsSpanLocks
+	// K6: the change feed passes a committed span lock whose tombstones are not written yet.
+	FeedPassesSpanLock
 	// K13: the other ranges learn of a commit before the primary has recorded it.
 	OthersFirst
 	// K13: the client is told that its transaction committed, although the primary recorded an

@@ -99,6 +99,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{AttemptsUnmarked, "statemachine/timeline", "TestPrepareLocksRequestIDs"},
 		{ResetKeepsAcks, "statemachine/timeline", "TestResetVoidsPreparedAcks"},
 		{DeletesUnchecked, "route/txn", "TestOneShotDeleteIncludesConcurrentInserts"},
+		{FeedPassesSpanLock, "route/txn", "TestLargeDeleteIsOneRevisionForWatches"},
 		{RetryReevaluated, "route/txn", "TestTxnExecutesRetryOfLostRequestOnce"},
 		{RetryMarkerOmitted, "route/txn", "TestOneShotFirstAttemptYieldsToConcurrentRetry"},
 		{TombstonesUnchecked, "route/txn", "TestUpdateConflictIsFinal"},

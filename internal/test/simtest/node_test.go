@@ -218,6 +218,7 @@ func (n *node) open() error {
 	n.router = n.newRouter()
 	n.txns = txn.New(txn.Options{
 		Router: n.router, Store: n.store, Peers: n.peers, Number: n.w.rng.Uint64, Waiting: n.work,
+		MaxListedKeys: int64(n.id % 2), // every other node deletes with span locks
 	})
 	if n.w.cfg.Watches || n.w.cfg.Leases { // small limits make watches fall behind and revisions take fragments
 		n.watches = watch.New(watch.Options{
