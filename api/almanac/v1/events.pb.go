@@ -3518,7 +3518,10 @@ type ReceiveRequest struct {
 	WaitMs *int64 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3,oneof" json:"wait_ms,omitempty"`
 	// The member's name in lists of running events, at most 128 bytes. By default, the lists show the
 	// client's address.
-	Member        string `protobuf:"bytes,5,opt,name=member,proto3" json:"member,omitempty"`
+	Member string `protobuf:"bytes,5,opt,name=member,proto3" json:"member,omitempty"`
+	// Fail with `not_found` instead of creating a missing group. A member sets it once a poll has
+	// succeeded, because it would otherwise recreate a deleted group and receive all events again.
+	MustExist     bool `protobuf:"varint,6,opt,name=must_exist,json=mustExist,proto3" json:"must_exist,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3586,6 +3589,13 @@ func (x *ReceiveRequest) GetMember() string {
 		return x.Member
 	}
 	return ""
+}
+
+func (x *ReceiveRequest) GetMustExist() bool {
+	if x != nil {
+		return x.MustExist
+	}
+	return false
 }
 
 // ReceiveResponse is the response to ReceiveRequest.
@@ -5957,13 +5967,15 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	" \x01(\x03R\n" +
 	"deadlineMs\x12\x1a\n" +
 	"\breplayed\x18\v \x01(\bR\breplayed\x12\x0e\n" +
-	"\x02id\x18\f \x01(\tR\x02id\"\x98\x01\n" +
+	"\x02id\x18\f \x01(\tR\x02id\"\xbf\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +
 	"\x03max\x18\x03 \x01(\rR\x03max\x12\x1c\n" +
 	"\await_ms\x18\x04 \x01(\x03H\x00R\x06waitMs\x88\x01\x01\x12\x1e\n" +
-	"\x06member\x18\x05 \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06memberB\n" +
+	"\x06member\x18\x05 \x01(\tB\x06\xc0\xb6\xa8\x9a\x02\x00R\x06member\x12%\n" +
+	"\n" +
+	"must_exist\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x05R\tmustExistB\n" +
 	"\n" +
 	"\b_wait_ms\"?\n" +
 	"\x0fReceiveResponse\x12,\n" +

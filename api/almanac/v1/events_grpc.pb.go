@@ -103,8 +103,8 @@ type EventsClient interface {
 	Subscribe(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[SubscribeRequest, SubscribeResponse], error)
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
 	// least one event is due. The member must call UpdateDeliveries for each event before the ack
-	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it.
-	// The new group starts at the earliest event.
+	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it,
+	// unless `must_exist` is set. The new group starts at the earliest event.
 	Receive(ctx context.Context, in *ReceiveRequest, opts ...grpc.CallOption) (*ReceiveResponse, error)
 	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
 	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.
@@ -386,8 +386,8 @@ type EventsServer interface {
 	Subscribe(grpc.BidiStreamingServer[SubscribeRequest, SubscribeResponse]) error
 	// Receive is a long poll for group members that do not keep a stream open. It waits until at
 	// least one event is due. The member must call UpdateDeliveries for each event before the ack
-	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it.
-	// The new group starts at the earliest event.
+	// deadline; otherwise the event is redelivered. If the group does not exist, Receive creates it,
+	// unless `must_exist` is set. The new group starts at the earliest event.
 	Receive(context.Context, *ReceiveRequest) (*ReceiveResponse, error)
 	// UpdateDeliveries acks, nacks, snoozes, releases or extends events that Receive delivered. The
 	// call may be sent to any node, and is safe to retry. Each update succeeds or fails independently.

@@ -141,7 +141,7 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 		member := s.receivers.acquire(m, nil)
 		fresh := member == nil
 		if fresh {
-			if member, err = s.joinPolls(ctx, m); err != nil {
+			if member, err = s.joinPolls(ctx, m, r.MustExist); err != nil {
 				return nil, err
 			}
 		}
@@ -163,9 +163,9 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 }
 
 // joinPolls subscribes to a group, and acquires its receiver.
-func (s *eventsServer) joinPolls(ctx context.Context, m membership) (*receiver, error) {
+func (s *eventsServer) joinPolls(ctx context.Context, m membership, mustExist bool) (*receiver, error) {
 	sub, err := s.events.Subscribe(ctx, m.topic, m.group,
-		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}},
+		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, MustExist: mustExist},
 		events.Identity{Member: wire.Member{Polls: true}})
 	if err != nil {
 		return nil, err

@@ -32,6 +32,8 @@ type NewGroup struct {
 	Start  timeline.Start
 	Policy timeline.Policy // zero fields mean the defaults
 	Push   catalogue.Push
+
+	MustExist bool // fail with fault.NotFound instead of creating the group
 }
 
 // EnsureGroup returns a group of a topic, and creates the group if it does not exist. On success,
@@ -44,7 +46,7 @@ func (g *Gateway) EnsureGroup(
 		return group, false, err
 	}
 	group, err = g.group(ctx, t, name)
-	if fault.KindOf(err) != fault.NotFound {
+	if fault.KindOf(err) != fault.NotFound || as.MustExist {
 		return group, false, err
 	}
 	as.Policy = as.Policy.WithDefaults()

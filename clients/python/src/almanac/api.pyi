@@ -716,7 +716,8 @@ class ReceiveRequest(Message):
     max: b.int
     wait_ms: b.int
     member: b.str
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., max: b.int | None = ..., wait_ms: b.int | None = ..., member: b.str | None = ...) -> None: ...
+    must_exist: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., max: b.int | None = ..., wait_ms: b.int | None = ..., member: b.str | None = ..., must_exist: b.bool | None = ...) -> None: ...
 
 class ReceiveResponse(Message):
     events: MutableSequence[Delivery]
