@@ -178,7 +178,7 @@ export class Almanac implements AsyncDisposable {
     await this.#connection.call(Groups.method.create, encodeGroup(topic, group, options), policy);
   }
 
-  /** Publishes an event durably. Concurrent calls share requests, and keep their order. */
+  /** Publishes an event durably. Concurrent calls share requests, and keep the order of each key. */
   async publish(topic: string, payload: Value, options: EventOptions & CallOptions = {}): Promise<Published> {
     return this.#publisher.publish(topic, events.encodeEvent(payload, options, this.#keyspace), options);
   }

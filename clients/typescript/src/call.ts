@@ -21,7 +21,7 @@ export interface Policy extends CallOptions {
   readonly patient?: boolean;
   /** How long the node may wait on purpose before it responds, in milliseconds. */
   readonly wait?: number;
-  /** Replaces an attempt's usual share. It grows with each retry, in case the cluster is slow. */
+  /** Shortens an attempt's usual share. It grows with each retry, in case the cluster is slow. */
   readonly firstAttemptTimeout?: number;
   /** Prevents further attempts. Unlike `signal`, it lets the current one finish. */
   readonly stopping?: AbortSignal;
@@ -33,6 +33,11 @@ export interface Policy extends CallOptions {
 const firstContactTimeout = 5000;
 /** The shortest time in which an attempt can be expected to finish. */
 const minAttemptTimeout = 1000;
+
+/** A repeatable call gives each attempt a third of its time, in case the node hangs. */
+export function attemptShare(timeout: number): number {
+  return Math.max(timeout / 3, minAttemptTimeout);
+}
 
 /** The time limits and the retry state of one call. */
 export class Call {
@@ -62,14 +67,14 @@ export class Call {
     this.#deadline = this.#began + this.#timeout + (policy.wait ?? 0);
   }
 
-  /** Starts an attempt. A repeatable call gives it a third of its time, in case the node hangs. */
+  /** Starts an attempt. */
   begin(streaming: boolean): Attempt {
     const { endpoint, closed } = this.#connection;
-    const { signal, stopping, wait = 0, firstAttemptTimeout } = this.#policy;
+    const { signal, stopping, wait = 0, firstAttemptTimeout = Number.POSITIVE_INFINITY } = this.#policy;
     const interruption = stopping?.aborted ? cancelled(stopping) : this.#interruption();
     if (interruption) throw this.#final(interruption);
-    const usual = this.#repeatable ? Math.max(this.#timeout / 3, minAttemptTimeout) + wait : this.#timeout;
-    const share = firstAttemptTimeout ? firstAttemptTimeout * (1 + this.#retries / 2) : usual;
+    const usual = this.#repeatable ? attemptShare(this.#timeout) + wait : this.#timeout;
+    const share = Math.min(usual, firstAttemptTimeout * (1 + this.#retries / 2));
     const limit = (): number => Math.min(share, this.#deadline - performance.now(), 3_600_000);
     const abort = new AbortController();
     const interrupt = (): void => abort.abort(this.#interruption());

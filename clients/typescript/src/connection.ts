@@ -33,7 +33,7 @@ export class Connection {
     }
     this.#current = Math.floor(Math.random() * endpoints.length); // spreads clients over the nodes
     this.timeout = millis(timeout);
-    this.session = new Session(credentials);
+    this.session = new Session(credentials, this.closed);
   }
 
   get closed(): AbortSignal {

@@ -1,5 +1,6 @@
 import type { SecureContextOptions } from "node:tls";
 import type { DescMethod } from "@bufbuild/protobuf";
+import { abortable, onAbort } from "./abort.js";
 import { AlmanacError, invalid, type Reason, reported, TransportError } from "./errors.js";
 import { Failure } from "./retry.js";
 import { activeTraceparent } from "./trace.js";
@@ -40,7 +41,7 @@ export class Http {
   async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
     try {
       const response = await this.#post(attempt, method, body, "application/proto");
-      return new Uint8Array(await response.arrayBuffer());
+      return await readAll(response, attempt.signal);
     } catch (error) {
       throw networkFailure(attempt, error);
     }
@@ -52,13 +53,15 @@ export class Http {
     try {
       const response = await this.#post(attempt, method, body, "application/x-ndjson", "; end-marker=true");
       let partial = "";
-      for await (const text of response.body?.pipeThrough(new TextDecoderStream()) ?? []) {
-        const lines = text.split("\n");
+      const decoder = new TextDecoder();
+      for await (const chunk of read(response, attempt.signal)) {
+        const lines = decoder.decode(chunk, { stream: true }).split("\n");
         lines[0] = partial + lines[0];
         partial = lines.pop() ?? "";
         for (const line of lines.filter((line) => line.trim())) {
           complete ||= line === endMarker;
           if (complete) continue; // reading on to the end keeps the connection usable
+          attempt.signal.throwIfAborted();
           const message = JSON.parse(line);
           if (typeof message.error === "string") throw new Failure(bodyError(message));
           yield message;
@@ -78,14 +81,43 @@ export class Http {
     if (token) headers.authorization = `Bearer ${token}`;
     if (deadline) headers["connect-timeout-ms"] = `${Math.max(Math.round(deadline - performance.now()), 1)}`;
     const url = `${endpoint}/${method.parent.typeName}/${method.name}`;
-    const response = await this.#fetch(url, { method: "POST", headers, body, signal, redirect: "error" });
+    const request = this.#fetch(url, { method: "POST", headers, body, signal, redirect: "error" });
+    const response = await abortable(request, signal);
 
     const clusterTime = Number(response.headers.get("almanac-time"));
     if (clusterTime > 0) this.#onTime(clusterTime);
     if (response.ok && response.headers.get("content-type")?.startsWith(accept)) return response;
-    const error = (await response.json().catch(() => undefined)) as ErrorBody | undefined;
+    const error = parseError(await readAll(response, signal));
     throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, response.status);
   }
+}
+
+/**
+ * Yields a response's body until the signal aborts. Every body must be read through this function,
+ * because fetch refers to the signal only weakly, and ignores it after a garbage collection.
+ */
+async function* read(response: Response, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+  const reader = response.body?.getReader();
+  if (!reader) return;
+  const cancel = (): void => void reader.cancel().catch(() => {}); // closes an unfinished response
+  const removeListener = onAbort(signal, cancel);
+  try {
+    for (;;) {
+      const { done, value } = await reader.read();
+      signal.throwIfAborted(); // a cancelled body looks complete
+      if (done) return;
+      yield value;
+    }
+  } finally {
+    removeListener();
+    cancel();
+  }
+}
+
+async function readAll(response: Response, signal: AbortSignal): Promise<Uint8Array> {
+  const chunks: Uint8Array[] = [];
+  for await (const chunk of read(response, signal)) chunks.push(chunk);
+  return new Uint8Array(Buffer.concat(chunks));
 }
 
 /** Turns "host", "host:port" or a URL into a URL without a trailing slash. */
@@ -117,6 +149,14 @@ interface ErrorBody {
   remedy?: string;
   retry_after_ms?: number;
   refused?: { item?: number; answer?: string; reason?: string };
+}
+
+function parseError(body: Uint8Array): ErrorBody | undefined {
+  try {
+    return JSON.parse(new TextDecoder().decode(body));
+  } catch {
+    return undefined;
+  }
 }
 
 function bodyError({ error, reason, remedy, retry_after_ms, refused }: ErrorBody): AlmanacError {

@@ -1,6 +1,6 @@
 import { onAbort, startTimer } from "./abort.js";
 import { fitsBatch, splitRejected } from "./batch.js";
-import type { CallOptions } from "./call.js";
+import { attemptShare, type CallOptions } from "./call.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, cancelled, itemError, UnknownOutcomeError } from "./errors.js";
 import { formatHandle, type Published } from "./events.js";
@@ -11,17 +11,22 @@ import { enumName, millis, toDate } from "./values.js";
 
 /** A caller waits this much longer than its batch, whose error would be more precise. */
 const timeoutMargin = 100;
+/** A batch waits this long for the previous one, so that a stalled request does not stall it. */
+const maxDelay = 250;
 
 interface Waiter {
   readonly event: NewEvent;
+  /** Events with the same lane keep their order. An empty lane imposes no order. */
+  readonly lane: string;
   readonly deadline: number;
   state: "queued" | "sent" | "done";
   finish(result: Published | AlmanacError): void;
+  onGiveUp?: () => void;
 }
 
 /**
- * Combines concurrent publishes into batches. A topic has one request in flight, which preserves
- * the order of the calls. The events that arrive meanwhile form the next batch.
+ * Combines concurrent publishes into batches. The events that arrive while a request is in flight
+ * form the next batch.
  */
 export class Publisher {
   readonly #connection: Connection;
@@ -42,9 +47,12 @@ export class Publisher {
         if (result instanceof AlmanacError) reject(result);
         else resolve(result);
       };
-      const giveUp = (error: AlmanacError): void =>
+      const giveUp = (error: AlmanacError): void => {
         finish(waiter.state === "sent" ? afterUnknownOutcome(error) : error);
-      const waiter: Waiter = { event, deadline: performance.now() + ms, state: "queued", finish };
+        waiter.onGiveUp?.();
+      };
+      const lane = event.orderingKey.length > 0 ? Buffer.from(event.orderingKey).toString("latin1") : event.messageId;
+      const waiter: Waiter = { event, lane, deadline: performance.now() + ms, state: "queued", finish };
       const timer = startTimer(ms + timeoutMargin, () =>
         giveUp(new AlmanacError("deadline_exceeded", `the publish to ${topic} did not finish within ${ms} ms`)),
       );
@@ -68,10 +76,22 @@ export class Publisher {
   }
 
   async #drain(topic: string, queue: Waiter[]): Promise<void> {
+    const inFlight = new Set<Waiter[]>();
+    let wake = (): void => {};
     do {
       await new Promise(setImmediate); // lets the callers of the last batch publish again
-      await this.#send(topic, takeBatch(queue));
-    } while (queue.length > 0);
+      const batch = takeBatch(queue, [...inFlight].flat());
+      inFlight.add(batch);
+      void this.#send(topic, batch).then(() => {
+        inFlight.delete(batch);
+        if (batch.length > 0 || inFlight.size === 0) wake();
+      });
+      const timer = setTimeout(() => wake(), maxDelay);
+      await new Promise<void>((resolve) => {
+        wake = resolve;
+      });
+      clearTimeout(timer);
+    } while (queue.length > 0 || inFlight.size > 0);
     this.#topics.delete(topic);
   }
 
@@ -81,7 +101,11 @@ export class Publisher {
   async #send(topic: string, waiters: Waiter[]): Promise<void> {
     const batch = waiters.filter(({ state }) => state === "queued"); // the others have given up
     if (batch.length === 0) return;
-    for (const waiter of batch) waiter.state = "sent";
+    const abandoned = new AbortController();
+    const onGiveUp = (): void => {
+      if (batch.every(({ state }) => state === "done")) abandoned.abort();
+    };
+    for (const waiter of batch) Object.assign(waiter, { state: "sent", onGiveUp });
     let answered = false;
     const record = ({ results }: PublishResponse, uncertain: boolean): void => {
       answered = true;
@@ -102,11 +126,16 @@ export class Publisher {
       if (retry) throw retry;
       for (const [waiter, error] of errors) waiter.finish(uncertain ? afterUnknownOutcome(error) : error);
     };
-    const timeout = Math.max(...batch.map(({ deadline }) => deadline - performance.now()), 0);
+    // The request lasts as long as its most patient caller, but leaves a node that hangs in time
+    // for the least patient one, and for those who publish next.
+    const now = performance.now();
+    const timeouts = batch.map(({ deadline }) => deadline - now);
+    const timeout = Math.max(...timeouts, 0);
+    const firstAttemptTimeout = attemptShare(Math.min(...timeouts, this.#connection.timeout));
     const request = { topic, events: batch.map(({ event }) => event) };
     // A request for several callers belongs to the trace of none of them.
     const traceparent = batch.length === 1 ? batch[0]?.event.traceparent : "";
-    const policy = { kind: "write", timeout } as const;
+    const policy = { kind: "write", timeout, firstAttemptTimeout, signal: abandoned.signal } as const;
     try {
       await withTraceparent(traceparent, () => this.#connection.call(Events.method.publish, request, policy, record));
     } catch (thrown) {
@@ -121,16 +150,23 @@ export class Publisher {
   }
 }
 
-/** Removes the next batch from a queue. */
-function takeBatch(queue: Waiter[]): Waiter[] {
-  let count = 0;
+/** Removes the next batch from a queue. It skips lanes with an undecided event in flight. */
+function takeBatch(queue: Waiter[], inFlight: Waiter[]): Waiter[] {
+  const busy = new Set(inFlight.filter(({ state }) => state !== "done").map(({ lane }) => lane));
+  const batch: Waiter[] = [];
+  let kept = 0;
   let bytes = 0;
-  for (const { event } of queue) {
-    bytes += maxEncodedSize(event);
-    if (!fitsBatch(count + 1, bytes)) break;
-    count++;
+  let full = false;
+  for (const waiter of queue) {
+    if (waiter.state === "done") continue;
+    const skip: boolean = full || (waiter.lane !== "" && busy.has(waiter.lane));
+    if (!skip) bytes += maxEncodedSize(waiter.event);
+    full ||= !skip && !fitsBatch(batch.length + 1, bytes);
+    if (skip || full) queue[kept++] = waiter;
+    else batch.push(waiter);
   }
-  return queue.splice(0, count);
+  queue.length = kept;
+  return batch;
 }
 
 /** Avoids encoding each event twice. The constants cover tags, numbers and the trace context. */

@@ -50,7 +50,8 @@ export function mayRetry({ error, outcome }: Failure, repeatable: boolean): bool
 export function isTransient(error: unknown): error is AlmanacError {
   if (!(error instanceof AlmanacError)) return false;
   const reason = error.refused?.reason || error.reason;
-  return mayRetry(new Failure(error), true) || ["deadline_exceeded", "rate_limited", "disk_full"].includes(reason);
+  const limits = ["deadline_exceeded", "rate_limited", "disk_full", "quota_exceeded"];
+  return mayRetry(new Failure(error), true) || limits.includes(reason);
 }
 
 /** Reports whether a call to a cluster that the client has reached before may succeed later. */

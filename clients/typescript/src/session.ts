@@ -1,6 +1,6 @@
 import type { MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import { create, type DescMessage, type DescMethodUnary, fromBinary, toBinary } from "@bufbuild/protobuf";
-import { abortable } from "./abort.js";
+import { abortable, onAbort } from "./abort.js";
 import { AlmanacError, hasReason, invalid } from "./errors.js";
 import { Access } from "./gen/almanac/v1/access_pb.js";
 import { Cluster } from "./gen/almanac/v1/cluster_pb.js";
@@ -33,15 +33,17 @@ export class Session {
   readonly http: Http;
   readonly #login: { user: string; password: string } | undefined;
   readonly #setups = new Map<string, Promise<void>>(); // by endpoint
+  readonly #closed: AbortSignal;
   #token: string | undefined;
   #renewAt = Number.POSITIVE_INFINITY;
   #established = false;
 
-  constructor({ token, user, password, tls }: Credentials) {
+  constructor({ token, user, password, tls }: Credentials, closed: AbortSignal) {
     if ((user === undefined) !== (password === undefined)) throw invalid("user and password must be set together");
     if (user !== undefined && token !== undefined) throw invalid("user and token must not both be set");
     if (token !== undefined && !/^[!-~]+$/.test(token.trim())) throw invalid("the token is empty or malformed");
     this.http = new Http(tls, (time) => this.ids.observe(time));
+    this.#closed = closed;
     this.#token = token?.trim();
     if (user !== undefined && password !== undefined) {
       this.#login = { user, password };
@@ -70,7 +72,7 @@ export class Session {
   /**
    * Discards the login of an attempt that a node has rejected. Reports whether a new one may help.
    */
-  discardLogin({ token }: Attempt): boolean {
+  discardLogin({ token }: Pick<Attempt, "token">): boolean {
     if (!this.#login || !token) return false;
     if (token === this.#token) this.#renewAt = 0;
     return true;
@@ -87,13 +89,7 @@ export class Session {
   }
 
   async #setUp(endpoint: string): Promise<void> {
-    if (this.#login && Date.now() >= this.#renewAt) {
-      const began = Date.now();
-      const { token, lastsMs } = await this.#call(endpoint, undefined, Access.method.login, this.#login);
-      this.#token = token;
-      this.#renewAt = began + Number(lastsMs) * 0.8;
-    }
-    const { level } = await this.#call(endpoint, this.#token, Cluster.method.level, { atLeast: requiredLevel });
+    const level = await this.#askLevel(endpoint);
     if (level < requiredLevel) {
       const message = `the cluster has feature level ${level}, but this client needs ${requiredLevel}`;
       const remedy = "upgrade all nodes, and then run `almanac cluster finalize`";
@@ -106,6 +102,25 @@ export class Session {
     this.#established = true;
   }
 
+  /** Logs in first if that is due. Like any call, it does so again if the login was revoked. */
+  async #askLevel(endpoint: string, mayRepeat = true): Promise<number> {
+    if (this.#login && Date.now() >= this.#renewAt) {
+      const began = Date.now();
+      const { token, lastsMs } = await this.#call(endpoint, undefined, Access.method.login, this.#login);
+      this.#token = token;
+      this.#renewAt = began + Number(lastsMs) * 0.8;
+    }
+    const token = this.#token;
+    try {
+      return (await this.#call(endpoint, token, Cluster.method.level, { atLeast: requiredLevel })).level;
+    } catch (failure) {
+      const { error, outcome } = failure as Failure;
+      const revoked = outcome === "rejected" && hasReason(error, "unauthenticated");
+      if (revoked && mayRepeat && this.discardLogin({ token })) return this.#askLevel(endpoint, false);
+      throw failure;
+    }
+  }
+
   async #call<I extends DescMessage, O extends DescMessage>(
     endpoint: string,
     token: string | undefined,
@@ -114,9 +129,14 @@ export class Session {
   ): Promise<MessageShape<O>> {
     const abort = new AbortController();
     const timer = setTimeout(() => abort.abort(noResponse(endpoint)), setupTimeout).unref();
+    const removeListener = onAbort(this.#closed, () => abort.abort(this.#closed.reason));
     const body = toBinary(method.input, create(method.input, request));
-    const response = this.http.unary({ endpoint, token, signal: abort.signal }, method, body);
-    return fromBinary(method.output, await response.finally(() => clearTimeout(timer)));
+    try {
+      return fromBinary(method.output, await this.http.unary({ endpoint, token, signal: abort.signal }, method, body));
+    } finally {
+      clearTimeout(timer);
+      removeListener();
+    }
   }
 }
 

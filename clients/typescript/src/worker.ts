@@ -112,7 +112,7 @@ export class PollingWorker<T> implements Worker {
       const max = Math.min(this.#concurrency - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
       try {
         if (max === 0) await this.#change();
-        else await this.#receive(max);
+        else await this.#receive(max, polled);
         polled = true;
         failures = 0;
       } catch (error) {
@@ -126,10 +126,10 @@ export class PollingWorker<T> implements Worker {
     }
   }
 
-  /** Polls once, and starts the jobs. */
-  async #receive(max: number): Promise<void> {
+  /** Polls once, and starts the jobs. Only the first poll may create the group. */
+  async #receive(max: number, mustExist: boolean): Promise<void> {
     const { connection, topic, group } = this.#updater;
-    const request = { topic, group, max, waitMs: BigInt(pollWait), member: this.#member };
+    const request = { topic, group, max, waitMs: BigInt(pollWait), member: this.#member, mustExist };
     const stopping = this.#stopping.signal;
     const policy = { kind: "read", patient: true, timeout: pollTimeout, wait: pollWait, stopping } as const;
     const { events } = await connection.call(Events.method.receive, request, policy);

@@ -177,9 +177,16 @@ test("calls share one login, and renew it when it has expired", async (t) => {
   assert.equal(logins, 2);
   await assert.rejects(ann.get("k1"), { reason: "permission_denied" });
 
+  // An idle client first asks for the cluster's time, with a login that may no longer be valid.
+  await root.call(Dev.method.advance, { target: { case: "byMs", value: 7_200_000n } });
+  const now = Date.now;
+  t.mock.method(Date, "now", () => now() + 61_000);
+  await writeAll();
+  assert.equal(logins, 3);
+
   const wrong = await clientThrough(t, secured, countLogins, { user: "ann", password: "wrong" });
   await Promise.all([1, 2, 3].map(() => assert.rejects(wrong.put("k", "v"), { reason: "unauthenticated" })));
-  assert.equal(logins, 3);
+  assert.equal(logins, 4);
 });
 
 test("a development node ends with the process that started it", async () => {

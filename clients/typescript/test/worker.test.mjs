@@ -4,6 +4,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { GiveUp, Snooze } from "@almanacdb/client";
 import { DeadLetters } from "@almanacdb/client/api/deadletters";
 import { UpdateDeliveriesRequestSchema } from "@almanacdb/client/api/events";
+import { Groups } from "@almanacdb/client/api/groups";
 import { fromBinary } from "@bufbuild/protobuf";
 import { aborted, clientThrough, collect, deferred, rejection, sharedNode, until } from "./support.mjs";
 
@@ -241,4 +242,29 @@ test("a worker never acks a generator, and survives an onError that rejects", as
 test("a snooze has a limit", () => {
   assert.equal(new Snooze("365d").delay, 31_536_000_000);
   assert.throws(() => new Snooze("365d1ms"), /365 days/);
+});
+
+test("deleting a group ends its worker", { timeout: 120_000 }, async () => {
+  await node.client.createTopic("deleted");
+  await node.client.publish("deleted", "", { id: "a" });
+  let runs = 0;
+  const worker = node.client.work("deleted", "g", () => runs++, quiet);
+  const ended = assert.rejects(worker.done, { reason: "not_found" });
+  await awaitStanding("deleted", "a", "acked");
+  await node.client.call(Groups.method.delete, { topic: "deleted", group: "g" });
+  await ended;
+  assert.equal(runs, 1);
+});
+
+test("a full quota does not count as a failure of a transactional job", async (t) => {
+  await prepare("quota", ["a"]);
+  let commits = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) =>
+    method === "Commit" && commits++ === 0 ? rejection("quota_exceeded") : forward(),
+  );
+  const failures = [];
+  const worker = client.workInTransaction("quota", "g", (job) => failures.push(job.failures), quiet);
+  await awaitStanding("quota", "a", "acked");
+  await worker.stop();
+  assert.deepEqual(failures, [0, 0]);
 });
