@@ -56,6 +56,8 @@ class Proxy(ThreadingHTTPServer):
     the connection.
     """
 
+    request_queue_size = 512
+
     def __init__(self, target):
         super().__init__(("127.0.0.1", 0), ProxyHandler)
         self.target, self.endpoint = target, f"127.0.0.1:{self.server_port}"

@@ -1,8 +1,9 @@
+import asyncio
 import threading
 
 import pytest
 
-from almanac import AlmanacError, Refusal, api
+from almanac import AlmanacError, AsyncAlmanac, Refusal, api
 
 
 def test_transaction_sees_its_own_writes(almanac, name):
@@ -121,3 +122,20 @@ def test_transaction_reports_on_its_events(almanac, topic):
         almanac.transaction(function)
     assert failure.value.refused == Refusal(1, "not_found", "")
     assert almanac.get(topic) is None
+
+
+def test_calls_that_wait_for_a_transaction_do_not_block_it(proxy, name):
+    committed = threading.Event()
+    proxy.faults["Put"] = lambda _, forward: committed.wait() and forward()
+
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint, timeout=3600) as almanac:
+            puts = asyncio.gather(*(almanac.put(name, n) for n in range(200)))
+            await asyncio.sleep(0)  # The puts are now ahead of the commit.
+            try:
+                await asyncio.wait_for(almanac.transaction(lambda tx: tx.put(name, "first")), 60)
+            finally:
+                committed.set()
+            await puts
+
+    asyncio.run(main())

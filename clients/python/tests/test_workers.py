@@ -12,7 +12,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from almanac import AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, _bridge, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, GiveUp, NewEvent, Snooze, _bridge, api
 
 TIMEOUT = 60
 
@@ -76,6 +76,7 @@ def test_stop_releases_the_jobs_of_an_idle_poll(proxy, proxied, topic):
         time.sleep(1)
         return response
 
+    proxied.create_group(topic, "g")
     proxied.publish(topic)
     proxy.script("Receive", lambda *_: (200, b""), delay)
     with proxied.start_worker(topic, "g", jobs.append):
@@ -361,3 +362,45 @@ def test_snooze_has_a_limit():
     Snooze(365 * 86400)
     with pytest.raises(ValueError, match="365 days"):
         Snooze(365 * 86400 + 1)
+
+
+def test_deleting_a_group_ends_its_worker(almanac, topic, until):
+    almanac.publish(topic, id="a")
+    jobs = []
+    worker = almanac.start_worker(topic, "g", jobs.append)
+    until(lambda: almanac.get_event(topic, id="a").groups.get("g") == "acked")
+    almanac.call(api.Groups.Delete, api.GroupsDeleteRequest(topic=topic, group="g"))
+    until(lambda: worker._async._task.done() or len(jobs) > 1)
+    with pytest.raises(AlmanacError, match="not_found"):
+        worker.stop()
+    assert len(jobs) == 1
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_worker_ends_at_a_wrong_endpoint(node, proxy, until, scheme):
+    proxy.faults["Level"] = lambda *_: (404, b"not found")
+    with Almanac(f"https://{node.endpoint}" if scheme == "https" else proxy.endpoint) as almanac:
+        worker = almanac.start_worker("t", "g", print)
+        until(worker._async._task.done)
+        with pytest.raises(AlmanacError, match="TLS"):
+            worker.wait()
+
+
+@pytest.mark.parametrize("before", [False, True])
+def test_work_raises_the_error_of_a_background_worker(node, topic, before):
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            with pytest.raises(AlmanacError, match="noticed"):
+                await almanac.start_worker("noticed", "g", print).wait()
+            worker = almanac.start_worker("missing", "g", print)
+            if before:
+                await asyncio.wait([worker._task])
+            with pytest.raises(AlmanacError, match="missing"):
+                await asyncio.wait_for(almanac.work(topic, "g", print), TIMEOUT)
+
+    asyncio.run(main())
+
+
+def test_group_limits_deliveries(proxy, proxied, topic):
+    proxied.create_group(topic, "g", max_deliveries=7)
+    assert api.GroupsCreateRequest.FromString(proxy.bodies("Create")[0]).policy.max_deliveries == 7

@@ -57,7 +57,12 @@ class _LoopState:
     session: Session
     publishers: dict[str, Batcher[api.NewEvent, Published]] = field(default_factory=dict)
     workers: set[AsyncWorker] = field(default_factory=set)
+    worker_ended: asyncio.Event = field(default_factory=asyncio.Event)
     closing: asyncio.Task[None] | None = None
+
+    def on_worker_end(self, _: object) -> None:
+        self.workers -= {worker for worker in self.workers if worker._task.done() and not worker._failed_unnoticed}
+        self.worker_ended.set()
 
 
 class AsyncAlmanac:
@@ -262,6 +267,7 @@ class AsyncAlmanac:
         ordered: bool = False,
         ack_deadline: Duration | None = None,
         max_attempts: int | None = None,
+        max_deliveries: int | None = None,
         backoff: Duration | None = None,
         max_backoff: Duration | None = None,
         max_in_flight: int | None = None,
@@ -281,6 +287,7 @@ class AsyncAlmanac:
             mode=api.GROUP_MODE_ORDERED if ordered else api.GROUP_MODE_SHARED,
             ack_deadline_ms=optional_ms(ack_deadline),
             max_attempts=max_attempts,
+            max_deliveries=max_deliveries,
             backoff_ms=optional_ms(backoff),
             backoff_max_ms=optional_ms(max_backoff),
             max_in_flight=max_in_flight,
@@ -459,7 +466,7 @@ class AsyncAlmanac:
         state = self._state
         worker = AsyncWorker(state.session, topic, group, handler, concurrency, name)
         state.workers.add(worker)
-        worker._task.add_done_callback(lambda _: state.workers.discard(worker))
+        worker._task.add_done_callback(state.on_worker_end)
         return worker
 
     # Any other method of the API
@@ -504,10 +511,20 @@ class AsyncAlmanac:
         return await self._session.call(method, request, Effect.IDEMPOTENT_WRITE)
 
     async def _wait_for(self, worker: AsyncWorker) -> None:
-        """Wait for a worker, and for the others that the same signal has stopped."""
-        workers = self._state.workers
+        """Wait for a worker, and for the others that the same signal has stopped.
+
+        Raise the error of any worker for which nobody else waits.
+        """
+        state = self._state
+        worker._observers += 1
+        while not worker._task.done():
+            if failed := next((other for other in state.workers if other._failed_unnoticed), None):
+                await failed.wait()
+            state.worker_ended.clear()
+            await state.worker_ended.wait()
         await worker.wait()
-        await asyncio.gather(*(other.wait() for other in workers if other._stopping.done()), return_exceptions=True)
+        stopping = [other for other in state.workers if other._stopping.done()]
+        await asyncio.gather(*(other.wait() for other in stopping), return_exceptions=True)
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:
         await _transaction.run_job(self._session, self._keyspace, function, job)

@@ -57,6 +57,10 @@ class ProxyError(AlmanacError):
     """A proxy has rejected the request. Whatever its reason, this is not the cluster's answer."""
 
 
+class EndpointError(NotSentError, ProxyError):
+    """The endpoint does not speak the client's protocol, or its certificate is not trusted."""
+
+
 def unknown_outcome(message: str) -> UnknownOutcomeError:
     remedy = "the write may or may not have taken effect: read the data before you retry"
     return UnknownOutcomeError("unknown_outcome", message, remedy)

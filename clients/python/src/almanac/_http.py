@@ -11,7 +11,7 @@ from pathlib import Path
 
 import httpx
 
-from almanac._errors import AlmanacError, NotSentError, ProxyError, from_json, unknown_outcome
+from almanac._errors import AlmanacError, EndpointError, NotSentError, ProxyError, from_json, unknown_outcome
 
 TLS = str | os.PathLike[str] | ssl.SSLContext
 
@@ -162,10 +162,11 @@ def _explain(error: Exception, node: httpx.URL) -> AlmanacError:
     cause = "timed out" if isinstance(error, httpx.TimeoutException) else cause or str(error) or "the connection broke"
     if not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
         return unknown_outcome(f"{node} did not respond: {cause}")
-    remedy = ADDRESS_REMEDY
-    if any(isinstance(cause, ssl.SSLError) for cause in causes):
+    # The other subclasses of SSLError mean that the connection broke, or has to wait.
+    if any(type(cause) in {ssl.SSLError, ssl.SSLCertVerificationError} for cause in causes):
         remedy = "check that the node uses TLS, and that `tls` has the certificates of its cluster"
-    return NotSentError("unavailable", f"cannot connect to {node}: {cause}", remedy)
+        return EndpointError("unavailable", f"cannot connect to {node}: {cause}", remedy)
+    return NotSentError("unavailable", f"cannot connect to {node}: {cause}", ADDRESS_REMEDY)
 
 
 def _causes(error: BaseException | None) -> Iterator[BaseException]:

@@ -8,7 +8,7 @@ import random
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 
 import httpx
@@ -23,8 +23,10 @@ from almanac._retry import FAIL_OVER, TRANSIENT, Effect, Retry
 
 # Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
 _FEATURE_LEVEL = 5
-_MAX_CONCURRENT_CALLS = 128
-# These calls wait for long, or must not wait behind others, so the limit does not apply to them.
+# A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
+# slot after a while, because it may be waiting for one of the calls behind it.
+_SLOTS, _MAX_SLOT_TIME = 128, 0.25
+# These calls wait for long, or must not wait behind others, so they need no slot.
 _UNLIMITED = {api.Events.Receive.path, api.Events.UpdateDeliveries.path, api.Transactions.Turn.path}
 _MIN_ATTEMPT_TIMEOUT = 1.0
 _MAX_SETUP_TIMEOUT = 5.0
@@ -86,7 +88,7 @@ class Session:
         self._settings = settings
         self._connections = Connections(settings.tls)
         self._node = random.choice(settings.endpoints)
-        self._slots = asyncio.Semaphore(_MAX_CONCURRENT_CALLS)
+        self._slots = asyncio.Semaphore(_SLOTS)
         self._ids = RequestIds()
         self._preparing = asyncio.Lock()
         self._reached = self._level_checked = self._closed = False
@@ -121,7 +123,7 @@ class Session:
                 first_attempt_timeout * (1 + retry.failures / 2) if first_attempt_timeout else _share(timeout, effect)
             )
             try:
-                async with nullcontext() if method.path in _UNLIMITED else self._slots:
+                async with nullcontext() if method.path in _UNLIMITED else self._slot():
                     await self._prepare(retry, share, needs_time=request_id is not None and not request_id.number)
                     if request_id is not None:
                         self._ids.assign(request_id)
@@ -180,6 +182,14 @@ class Session:
         if self._closed:
             raise AlmanacError("closed", "the client is closed")
 
+    @asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        await self._slots.acquire()
+        with ExitStack() as slot:
+            slot.callback(self._slots.release)
+            slot.callback(asyncio.get_running_loop().call_later(_MAX_SLOT_TIME, slot.close).cancel)
+            yield
+
     async def _recover(self, retry: Retry, error: AlmanacError) -> None:
         login_expired = error.reason == "unauthenticated" and self._settings.user and not self._rejected_login
         if login_expired and not retry.logged_in_again:
@@ -206,7 +216,7 @@ class Session:
                     if must_ask():
                         await self._check_level(min(retry.remaining, share, _MAX_SETUP_TIMEOUT))
                 except AlmanacError as error:
-                    if error.reason not in TRANSIENT:
+                    if error.reason not in TRANSIENT or isinstance(error, NotSentError):
                         raise
                     remedy = ADDRESS_REMEDY if isinstance(error, UnknownOutcomeError) else error.remedy
                     raise NotSentError("unavailable", error.message, remedy) from error

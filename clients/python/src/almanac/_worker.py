@@ -14,7 +14,7 @@ from almanac import _errors, _signals, _tracing, api
 from almanac._batch import Batcher
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, optional_ms
-from almanac._errors import AlmanacError, ProxyError
+from almanac._errors import AlmanacError, EndpointError, ProxyError
 from almanac._job import GiveUp, Job, JobLost, Snooze
 from almanac._retry import Effect, backoff
 from almanac._session import Session
@@ -71,6 +71,7 @@ class AsyncWorker:
         self._held: dict[Job, asyncio.Task[None]] = {}
         self._ack_deadline = 0.0
         self._polled = False
+        self._observers = 0  # the calls of `wait` that report the worker's error, now or later
         self._has_room = asyncio.Event()
         self._stopping = asyncio.get_running_loop().create_future()
         # Extensions have requests of their own, so that they never wait behind results.
@@ -101,13 +102,22 @@ class AsyncWorker:
         """Wait until the worker has stopped. If an error has stopped it, raise that error."""
         if _current_handler.get() in self._running.values():
             raise RuntimeError("a handler must not wait for its own worker, which waits for the handler")
-        await asyncio.shield(self._task)
+        self._observers += 1
+        try:
+            await asyncio.shield(self._task)
+        except asyncio.CancelledError:
+            self._observers -= 1
+            raise
 
     async def __aenter__(self) -> "AsyncWorker":
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
+
+    @property
+    def _failed_unnoticed(self) -> bool:
+        return self._task.done() and not (self._task.cancelled() or self._task.exception() is None or self._observers)
 
     def _request_stop(self) -> None:
         if not self._stopping.done():
@@ -139,7 +149,12 @@ class AsyncWorker:
                 raise error
 
         request = api.ReceiveRequest(
-            topic=self._topic, group=self._group, max=count, wait_ms=_POLL_WAIT * 1000, member=self._name
+            topic=self._topic,
+            group=self._group,
+            max=count,
+            wait_ms=_POLL_WAIT * 1000,
+            member=self._name,
+            must_exist=self._polled,
         )
         try:
             response = await self._session.call(
@@ -161,8 +176,11 @@ class AsyncWorker:
         return response.events
 
     def _is_fatal(self, error: AlmanacError) -> bool:
-        # Until a poll has succeeded, a proxy's rejection suggests a wrong configuration.
-        return error.reason in _FATAL and not (self._polled and isinstance(error, ProxyError))
+        if self._polled:
+            return error.reason in _FATAL and not isinstance(error, ProxyError)
+        # Until a poll has succeeded, an error of TLS, of a proxy or of an earlier release suggests
+        # a wrong configuration.
+        return error.reason in _FATAL or error.reason == "unimplemented" or isinstance(error, EndpointError)
 
     def _start(self, job: Job) -> None:
         self._ack_deadline = job._delivery.deadline_ms / 1000
