@@ -18,16 +18,16 @@ export function onAbort(signal: AbortSignal | undefined, listener: () => void): 
   return () => all.delete(listener);
 }
 
-/** Waits for a time, or until the signal aborts. */
-export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  let removeListener = (): void => {};
+/** Waits for a time, or until one of the signals aborts. */
+export async function sleep(ms: number, ...signals: (AbortSignal | undefined)[]): Promise<void> {
+  let removeListeners: (() => void)[] = [];
   let timer: NodeJS.Timeout | undefined;
   await new Promise<void>((resolve) => {
     timer = startTimer(ms, resolve);
-    removeListener = onAbort(signal, resolve);
+    removeListeners = signals.map((signal) => onAbort(signal, resolve));
   });
   clearTimeout(timer);
-  removeListener();
+  for (const remove of removeListeners) remove();
 }
 
 /** Like setTimeout, which would fire at once after a delay of more than 24 days. */

@@ -126,7 +126,7 @@ export class Call {
     if (!this.#shouldRetry(attempt, failure) || tooLate || (unreachable && triedAll)) {
       throw this.#final(error);
     }
-    await sleep(delay, this.#policy.signal ?? this.#policy.stopping);
+    await sleep(delay, this.#policy.signal, this.#policy.stopping, this.#connection.closed);
   }
 
   #shouldRetry(attempt: Attempt, failure: Failure): boolean {

@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 import { Almanac, UnknownOutcomeError } from "@almanacdb/client";
-import { clientThrough, collect, deferred, sharedNode } from "./support.mjs";
+import { clientThrough, collect, deferred, rejection, sharedNode } from "./support.mjs";
 
 setFlagsFromString("--expose-gc");
 const collectGarbage = runInNewContext("gc");
@@ -48,6 +48,19 @@ test("an abort, close and a timeout end a stalled response after a garbage colle
     await Promise.all([failed, disconnected]);
   };
   await Promise.all(["cancelled", "closed", "unavailable"].flatMap((how) => calls.map((call) => check(how, call))));
+});
+
+test("close ends a call that waits for its next attempt", limit, async (t) => {
+  const rejected = deferred();
+  const client = await clientThrough(t, node, ({ method, forward }) => {
+    if (method !== "Get") return forward();
+    rejected.resolve();
+    return rejection("busy", { retry_after_ms: 600_000 });
+  });
+  const failed = assert.rejects(client.get("k", { timeout: "1h" }), { reason: "closed" });
+  await rejected.promise.then(() => sleep(200));
+  await client.close();
+  await failed;
 });
 
 /** Returns a client whose first publish meets a fault. */
