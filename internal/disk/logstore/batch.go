@@ -1,6 +1,8 @@
 package logstore
 
 import (
+	"sync"
+
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -74,6 +76,9 @@ func (b *Batch) set(key, value []byte) {
 	b.recordError(b.b.Set(key, setChecksum(key, value)))
 }
 
+// entryBuffers recycles the buffers in which entries are encoded.
+var entryBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
 // Append adds consecutive entries to the log. It first discards any existing entries whose index is
 // entries[0].Index or higher.
 func (b *Batch) Append(l *Log, entries []base.Entry) {
@@ -88,6 +93,8 @@ func (b *Batch) Append(l *Log, entries []base.Entry) {
 			l.r, lo, m.truncated.Index+1, m.last.Index).OnRange(l.r))
 		return
 	}
+	buffer := entryBuffers.Get().(*[]byte)
+	defer entryBuffers.Put(buffer)
 	for i := range entries {
 		e := &entries[i]
 		if e.Index != entries[0].Index+uint64(i) {
@@ -96,7 +103,8 @@ func (b *Batch) Append(l *Log, entries []base.Entry) {
 				l.r, e.Index).OnRange(l.r))
 			return
 		}
-		b.set(appendEntryKey(b.key[:0], l.r, e.Index), appendEntry(newValue(b.val), e))
+		b.key, *buffer = appendEntryKey(b.key[:0], l.r, e.Index), appendEntry(newValue(*buffer), e)
+		b.recordError(b.b.Set(b.key, setChecksum(b.key, *buffer)))
 	}
 	last := &entries[len(entries)-1]
 	if m.last.Index > last.Index {

@@ -315,10 +315,10 @@ func (s *eventsServer) batch(ctx context.Context, r *almanacv1.PublishRequest) (
 	if err := s.newEvents(ctx, r, &b); err != nil {
 		return b, err
 	}
-	if n, size := len(r.Events), proto.Size(r); r.Atomic && (n > maxAtomicEvents || size > maxAtomicBytes) {
+	if r.Atomic && (len(r.Events) > maxAtomicEvents || proto.Size(r) > maxAtomicBytes) {
 		return b, fault.New(fault.TooLarge,
 			"an atomic publish has %d events and %d bytes; the limits are %d events and %d bytes",
-			n, size, maxAtomicEvents, maxAtomicBytes).
+			len(r.Events), proto.Size(r), maxAtomicEvents, maxAtomicBytes).
 			WithRemedy("publish fewer or smaller events per request")
 	}
 	for i, e := range r.Events {

@@ -217,11 +217,11 @@ func isContentRejection(err error) bool {
 type sharedCommand struct {
 	body  timeline.Publish
 	parts []*publishPart
-	from  [][]origin // from[i][j] is the origin of event j in batch i of body
+	from  [][]origin // from[i][j] is the origin of Part j in batch i of body
 }
 
-// origin maps an event in a sharedCommand back to its source. The event is number `event` in
-// publishPart number `part`.
+// origin maps a timeline.Part in a sharedCommand back to its source. Its first event is number
+// `event` in publishPart number `part`.
 type origin struct{ part, event int }
 
 // compose combines the events of several publishParts into one command. The command has one batch
@@ -230,23 +230,34 @@ func compose(parts []*publishPart) *sharedCommand {
 	c := &sharedCommand{parts: parts}
 	batches := make(map[base.PartitionID]int)
 	for i, part := range parts {
+		var run *timeline.Part
 		for j := range part.events {
-			e := &part.events[j]
-			n, ok := batches[e.id]
-			if !ok {
-				n = len(c.body.Batches)
-				batches[e.id] = n
-				c.body.Batches = append(c.body.Batches, timeline.Batch{Partition: e.id})
-				c.from = append(c.from, nil)
-			}
-			batch := &c.body.Batches[n]
-			if e.begins {
+			if e := &part.events[j]; e.begins {
+				n, ok := batches[e.id]
+				if !ok {
+					n = len(c.body.Batches)
+					batches[e.id] = n
+					c.body.Batches = append(c.body.Batches, timeline.Batch{Partition: e.id})
+					c.from = append(c.from, nil)
+				}
+				batch := &c.body.Batches[n]
 				batch.Parts = append(batch.Parts,
 					timeline.Part{Request: part.id, First: uint32(e.index), Atomic: part.atomic})
+				run, c.from[n] = &batch.Parts[len(batch.Parts)-1], append(c.from[n], origin{i, j})
 			}
-			batch.Parts[len(batch.Parts)-1].Events++
-			batch.Events = append(batch.Events, *e.event)
-			c.from[n] = append(c.from[n], origin{i, j})
+			run.Events++
+		}
+	}
+	for n := range c.body.Batches { // the sizes are known now, so each event is copied only once
+		batch, events := &c.body.Batches[n], uint32(0)
+		for _, run := range batch.Parts {
+			events += run.Events
+		}
+		batch.Events = make([]timeline.NewEvent, 0, events)
+		for i, o := range c.from[n] {
+			for _, e := range parts[o.part].events[o.event:][:batch.Parts[i].Events] {
+				batch.Events = append(batch.Events, *e.event)
+			}
 		}
 	}
 	return c
@@ -255,8 +266,8 @@ func compose(parts []*publishPart) *sharedCommand {
 // deliver gives each publishPart in the command the results of its own events.
 func (c *sharedCommand) deliver(results []timeline.Published) error {
 	n := 0
-	for _, from := range c.from {
-		n += len(from)
+	for _, p := range c.parts {
+		n += len(p.events)
 	}
 	if n != len(results) {
 		return fault.New(fault.UnknownOutcome, "sent %d events, but the response has %d results", n, len(results))
@@ -265,11 +276,12 @@ func (c *sharedCommand) deliver(results []timeline.Published) error {
 	for i, p := range c.parts {
 		byPart[i], all = all[:len(p.events)], all[len(p.events):]
 	}
-	for _, from := range c.from {
+	for n, from := range c.from {
 		for i, o := range from {
-			byPart[o.part][o.event] = results[i]
+			events := c.body.Batches[n].Parts[i].Events
+			copy(byPart[o.part][o.event:], results[:events])
+			results = results[events:]
 		}
-		results = results[len(from):]
 	}
 	for i, p := range c.parts {
 		p.results.Store(&byPart[i])

@@ -14,7 +14,25 @@ type parts struct {
 	reads, writes []base.Span
 	body          []byte
 	tail          []byte // large final piece of the body; not appended to the field body, to avoid an extra copy
+	enveloped     bool   // the field body starts with the header's bytes and the spans; see reserveEnvelope
 	err           error
+}
+
+// reserveEnvelope lets a large body be encoded directly into its envelope, which saves a copy. Call
+// it after adding all spans and before adding to the body, with an upper bound on the body's size.
+func (p *parts) reserveEnvelope(bodyBytes int) { p.body, p.enveloped = p.newEnvelope(bodyBytes), true }
+
+// newEnvelope returns an empty header followed by the spans, with the capacity for the body and the
+// tail, plus some spare bytes.
+func (p *parts) newEnvelope(spare int) []byte {
+	env := make([]byte, headerSize, headerSize+16+p.size()+spare)
+	for _, list := range [...][]base.Span{p.reads, p.writes} {
+		env = binary.AppendUvarint(env, uint64(len(list)))
+		for _, s := range list {
+			env = codec.AppendSpan(env, s)
+		}
+	}
+	return env
 }
 
 // size returns an upper bound on the encoded size of the parts, in bytes.

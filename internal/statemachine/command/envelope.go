@@ -55,7 +55,10 @@ func Encode(h Header, body any) ([]byte, error) {
 	if p.err != nil {
 		return nil, p.err
 	}
-	env := make([]byte, headerSize, headerSize+16+p.size())
+	env := p.body
+	if !p.enveloped {
+		env = append(p.newEnvelope(0), p.body...)
+	}
 	env[offFormat] = envelopeFormat
 	env[offKind] = byte(h.Kind)
 	env[offVersion] = h.Version
@@ -65,13 +68,7 @@ func Encode(h Header, body any) ([]byte, error) {
 	binary.LittleEndian.PutUint64(env[offSpanEpoch:], h.SpanEpoch)
 	SetTimestamp(env, h.Timestamp)
 	SetTime(env, h.Time)
-	for _, list := range [...][]base.Span{p.reads, p.writes} {
-		env = binary.AppendUvarint(env, uint64(len(list)))
-		for _, s := range list {
-			env = codec.AppendSpan(env, s)
-		}
-	}
-	return append(append(env, p.body...), p.tail...), nil
+	return append(env, p.tail...), nil
 }
 
 func readSpans(d *codec.Reader) []base.Span {

@@ -15,16 +15,16 @@ import (
 func encodePublish(pub *timeline.Publish) (p parts) {
 	size := binary.MaxVarintLen32
 	for i := range pub.Batches {
+		p.partition(pub.Batches[i].Partition)
 		size += 2*binary.MaxVarintLen32 + maxPartBytes*len(pub.Batches[i].Parts)
 		for j := range pub.Batches[i].Events {
 			size += pub.Batches[i].Events[j].Weight() // an upper bound on the encoded size
 		}
 	}
-	p.body = make([]byte, 0, size)
+	p.reserveEnvelope(size)
 	p.body = binary.AppendUvarint(p.body, uint64(len(pub.Batches)))
 	for i := range pub.Batches {
 		batch := &pub.Batches[i]
-		p.partition(batch.Partition)
 		p.body = binary.AppendUvarint(p.body, uint64(len(batch.Events)))
 		for j := range batch.Events {
 			p.body = timeline.AppendNewEvent(p.body, &batch.Events[j])
