@@ -97,6 +97,10 @@ type Engine interface {
 	// It may take a minute. It returns early if the engine is closed.
 	Compact(lower, upper []byte) error
 
+	// Yield asks the engine's background work to leave more CPU time to others for some seconds,
+	// as far as that does not stall writes. It does not block.
+	Yield()
+
 	// DiskUsage estimates the size of [lower, upper) on disk, in bytes.
 	DiskUsage(lower, upper []byte) (uint64, error)
 }

@@ -15,53 +15,58 @@ import (
 // idFilter is a Bloom filter of all message ID keys in the store. Nearly every published ID is new,
 // and without this filter each lookup would open the filter of one SSTable per level.
 //
-// The filter has a fixed size, so its false positive rate rises with the number of IDs. Expired IDs
-// cannot be removed from it. The engine therefore rebuilds it from the store in the background,
-// whenever enough IDs have been added to pay for the scan. Lookups bypass it in the meantime. The
-// first ID that is written after a start triggers the first build.
+// The filter cannot grow in place, and expired IDs cannot be removed from it. The engine therefore
+// rebuilds it from the store in the background, whenever enough IDs have been added to pay for the
+// scan. Lookups bypass it in the meantime. The first ID that is written after a start triggers the
+// first build. Each build borrows the memory that it needs from the block cache.
 //
 // An idFilter is safe for concurrent use.
 type idFilter struct {
-	size int // in bytes
+	minBytes, maxBytes int
 
 	// mu is read-locked from the moment a write adds its IDs until the write is visible. A rebuild
 	// clears the filter under the write lock. Each ID is therefore either added after the filter
 	// was cleared, or visible to the scan that follows.
 	mu      sync.RWMutex
-	words   []atomic.Uint64 // nil until the first build
-	release func()          // returns the memory of words to the block cache
-	// complete identifies the last build while the filter contains all IDs, and is 0 otherwise.
-	complete atomic.Uint64
-	builds   uint64 // only the running rebuild accesses it
+	words   idWords // nil until the first build, and while there are too many IDs
+	release func()  // returns the memory of words to the block cache
+	// complete is nil unless the filter contains all IDs. Each build stores a different pointer.
+	complete atomic.Pointer[idWords]
 
 	untilRebuild atomic.Int64 // how many more IDs may be added before the next rebuild
 	rebuilding   atomic.Bool
 }
 
 const (
-	// idFilterShare is the size of the block cache divided by the size of the filter.
-	idFilterShare = 16
+	// The filter takes between these fractions of the block cache. Pebble takes up to half of the
+	// cache for its memtables.
+	minIDFilterShare, maxIDFilterShare = 16, 3
 	// idsPerByte is the load at which the filter counts as full. About 3 % of the lookups of new
 	// IDs then reach the store.
 	idsPerByte = 1
 	// maxIDsPerByte is the load at which a rebuild gives up, because the filter would let half of
 	// the lookups through.
 	maxIDsPerByte = 4
+	// storedIDBytes is the typical size of a short ID's entry in an SSTable.
+	storedIDBytes = 24
 )
 
 var firstID, afterIDs = []byte{byte(keys.FamilyMessageID)}, []byte{byte(keys.FamilyMessageID) + 1}
 
 func isID(key []byte) bool { return len(key) > 0 && keys.Family(key[0]) == keys.FamilyMessageID }
 
+// idWords holds the bits of an idFilter.
+type idWords []atomic.Uint64
+
 // locate returns the word and the bits that represent a hash. All bits are in one word, so that a
 // lookup costs a single cache miss.
-func (f *idFilter) locate(h uint64) (word *atomic.Uint64, mask uint64) {
-	i, _ := bits.Mul64(h, uint64(len(f.words)))
-	return &f.words[i], 1<<(h&63) | 1<<(h>>6&63) | 1<<(h>>12&63)
+func (w idWords) locate(h uint64) (word *atomic.Uint64, mask uint64) {
+	i, _ := bits.Mul64(h, uint64(len(w)))
+	return &w[i], 1<<(h&63) | 1<<(h>>6&63) | 1<<(h>>12&63)
 }
 
-func (f *idFilter) add(h uint64) {
-	if word, mask := f.locate(h); word.Load()&mask != mask {
+func (w idWords) add(h uint64) {
+	if word, mask := w.locate(h); word.Load()&mask != mask {
 		word.Or(mask)
 	}
 }
@@ -69,7 +74,7 @@ func (f *idFilter) add(h uint64) {
 // batchIDs gives one batch access to the idFilter.
 type batchIDs struct {
 	f       *idFilter
-	build   uint64   // the value of f.complete when the batch began
+	build   *idWords // the value of f.complete when the batch began
 	written []uint64 // hashes of the IDs that the batch has set
 }
 
@@ -82,17 +87,17 @@ func (b *batchIDs) set(key []byte) {
 	}
 	h := xxhash.Sum64(key)
 	b.written = append(b.written, h)
-	if b.build != 0 {
-		b.f.add(h) // the batch must find its own writes
+	if b.build != nil {
+		b.build.add(h) // the batch must find its own writes
 	}
 }
 
-// absent reports whether key is a message ID that is certainly in neither the store nor the batch.
+// absent reports whether a message ID is certainly in neither the store nor the batch.
 func (b *batchIDs) absent(key []byte) bool {
-	if b.build == 0 || !isID(key) {
+	if b.build == nil {
 		return false
 	}
-	word, mask := b.f.locate(xxhash.Sum64(key))
+	word, mask := b.build.locate(xxhash.Sum64(key))
 	// The order matters: a rebuild resets complete before it clears any word.
 	return word.Load()&mask != mask && b.f.complete.Load() == b.build
 }
@@ -107,7 +112,7 @@ func (p *Pebble) commitIDs(hashes []uint64, commit func() error) error {
 	defer p.ids.mu.RUnlock()
 	if p.ids.words != nil {
 		for _, h := range hashes {
-			p.ids.add(h)
+			p.ids.words.add(h)
 		}
 	}
 	return commit()
@@ -120,9 +125,10 @@ func (p *Pebble) ingestIDs(paths []string, ingest func() error) error {
 	defer func() { p.noteIDs(n) }()
 	p.ids.mu.RLock()
 	defer p.ids.mu.RUnlock()
+	add := func(key []byte) { n++; p.ids.words.add(xxhash.Sum64(key)) }
 	if p.ids.words != nil {
 		for _, path := range paths {
-			if err := p.eachStagedID(path, func(key []byte) { n++; p.ids.add(xxhash.Sum64(key)) }); err != nil {
+			if err := p.eachStagedID(path, add); err != nil {
 				return err
 			}
 		}
@@ -156,43 +162,70 @@ func (p *Pebble) noteIDs(n int) {
 	}
 }
 
-// rebuildIDs clears the filter and fills it from the store. If the scan fails, the filter stays out
-// of use, and Pebble has already reported any corruption to the listener.
+// rebuildIDs fills a filter with room for about twice the IDs in the store. If the scan fails, or
+// finds too many IDs, the engine does without a filter until the next rebuild. Pebble has then
+// already reported any corruption to the listener.
 func (p *Pebble) rebuildIDs() {
 	if p.acquire() != nil {
 		return
 	}
 	defer p.release()
 	f := &p.ids
-	f.mu.Lock()
-	f.complete.Store(0)
-	if f.words == nil {
-		f.words, f.release = make([]atomic.Uint64, f.size/8), p.cache.Reserve(f.size)
-	}
-	for i := range f.words {
-		f.words[i].Store(0)
-	}
-	f.untilRebuild.Store(0)
-	f.mu.Unlock()
-
-	n, complete := p.scanIDs(f.size * maxIDsPerByte)
-	f.untilRebuild.Add(int64(max(f.size*idsPerByte-n, n)))
-	if complete {
-		f.builds++
-		f.complete.Store(f.builds)
+	sizeFor := func(ids int) int { return min(max(2*ids/idsPerByte, f.minBytes), f.maxBytes) }
+	stored, _ := p.db.EstimateDiskUsage(firstID, afterIDs) // the scan corrects a wrong estimate
+	for size := sizeFor(int(stored / storedIDBytes)); ; {
+		words := p.resetIDs(size)
+		f.untilRebuild.Store(0)
+		n, complete := p.scanIDs(words, f.maxBytes*maxIDsPerByte)
+		switch {
+		case !complete:
+			p.resetIDs(0)
+		case n > size*idsPerByte && size < f.maxBytes:
+			size = sizeFor(n)
+			continue
+		default:
+			f.complete.Store(&words)
+		}
+		f.untilRebuild.Add(int64(max(size*idsPerByte-n, n)))
+		return
 	}
 }
 
-// scanIDs adds up to limit IDs from the store to the filter. It returns how many it has added, and
+// resetIDs takes the filter out of use, and returns its new, empty words of the given size in
+// bytes.
+func (p *Pebble) resetIDs(size int) idWords {
+	f := &p.ids
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.complete.Store(nil)
+	if size/8 == len(f.words) {
+		for i := range f.words {
+			f.words[i].Store(0)
+		}
+		return f.words
+	}
+	if f.release != nil {
+		f.release()
+	}
+	if f.words, f.release = nil, p.cache.Reserve(size); size > 0 {
+		f.words = make(idWords, size/8)
+	}
+	if resized := p.opts.Listener.IDFilterResized; resized != nil {
+		resized(int64(size))
+	}
+	return f.words
+}
+
+// scanIDs adds up to limit IDs from the store to words. It returns how many it has added, and
 // whether those were all.
-func (p *Pebble) scanIDs(limit int) (n int, complete bool) {
+func (p *Pebble) scanIDs(words idWords, limit int) (n int, complete bool) {
 	it, err := newIter(p.db, firstID, afterIDs)
 	if err != nil {
 		return 0, false
 	}
 	more := it.First()
 	for ; more && n < limit && !p.isClosing(); more = it.Next() {
-		p.ids.add(xxhash.Sum64(it.Key()))
+		words.add(xxhash.Sum64(it.Key()))
 		n++
 	}
 	return n, it.Close() == nil && !more

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -20,7 +21,7 @@ func openWithIDFilter(t *testing.T, fs vfs.FS, capacity int) *Pebble {
 	must(t, err)
 	t.Cleanup(func() { must(t, e.Close()) })
 	p := e.(*Pebble)
-	p.ids.size = capacity / idsPerByte
+	p.ids.minBytes, p.ids.maxBytes = capacity/idsPerByte, capacity/idsPerByte
 	return p
 }
 
@@ -67,20 +68,78 @@ func TestIDFilterRejectsNewIDsAfterARestart(t *testing.T) {
 
 func TestIDFilterForgetsExpiredIDs(t *testing.T) {
 	p := openWithIDFilter(t, vfs.NewMem(), 4096)
+	builds := make(map[*idWords]bool)
 	for from := 0; from < 50_000; from += 1000 {
 		b := p.NewBatch(false)
 		must(t, b.DeleteRange(firstID, idKey(0, from)))
 		must(t, b.Commit(false))
 		setIDs(t, p, from, from+1000)
+		builds[p.ids.complete.Load()] = true
 	}
-	if fresh := filtered(p, 100_000); fresh < 900 || p.ids.builds > 20 {
-		t.Errorf("after %d builds, the filter rejects %d of 1,000 new IDs", p.ids.builds, fresh)
+	if fresh := filtered(p, 100_000); fresh < 900 || len(builds) > 20 {
+		t.Errorf("after %d builds, the filter rejects %d of 1,000 new IDs", len(builds), fresh)
 	}
+}
+
+func TestIDFilterBorrowsMemoryAsTheIDsGrow(t *testing.T) {
+	p := openWithIDFilter(t, vfs.NewMem(), 256)
+	p.ids.maxBytes = 16 << 10
+	var borrowed atomic.Int64
+	p.opts.Listener.IDFilterResized = borrowed.Store
+	for from := 0; from < 16_000; from += 1000 {
+		setIDs(t, p, from, from+1000)
+		old, fresh, bytes := filtered(p, from/2), filtered(p, 100_000), int(borrowed.Load())
+		if old != 0 || fresh < 940 || bytes > min(2*(from+1000), p.ids.maxBytes) {
+			t.Fatalf("with %d IDs and %d bytes, the filter rejects %d of 1,000 stored IDs and %d of 1,000 new ones",
+				from+1000, bytes, old, fresh)
+		}
+	}
+	b := p.NewBatch(false)
+	must(t, b.DeleteRange(firstID, afterIDs))
+	must(t, b.Commit(false))
+	if p.rebuildIDs(); borrowed.Load() != 256 {
+		t.Errorf("after all IDs have expired, the filter keeps %d bytes", borrowed.Load())
+	}
+}
+
+// Without the filter, the lookups of a batch share one iterator, which has to see the batch's own
+// writes and later commits.
+func TestIDLookupsShareAnIterator(t *testing.T) {
+	p := openWithIDFilter(t, vfs.NewMem(), 8)
+	setIDs(t, p, 0, 100)
+	must(t, p.Flush())
+	b := p.NewBatch(true)
+	defer b.Close()
+	mustMiss := func(i int) {
+		t.Helper()
+		if _, ok, err := b.Get(idKey(0, i)); ok || err != nil {
+			t.Errorf("ID %d was found: %v", i, err)
+		}
+	}
+	mustMiss(100)
+	first := b.(*pebbleBatch).spare
+	mustMiss(101)
+	if first == nil || b.(*pebbleBatch).spare.Iterator.Stats().ForwardSeekCount[0] != 2 {
+		t.Error("two lookups did not use the same iterator")
+	}
+	must(t, b.Set(idKey(0, 101), nil))
+	mustFind(t, b, idKey(0, 101))
+	mustFind(t, b, idKey(0, 5))
+	must(t, b.Delete(idKey(0, 5)))
+	mustMiss(5)
+	must(t, b.DeleteRange(idKey(0, 6), idKey(0, 8)))
+	mustMiss(7)
+	mustMiss(200)
+	setIDs(t, p, 200, 201)
+	mustFind(t, b, idKey(0, 200))
 }
 
 func TestOverfullIDFilterIsBypassed(t *testing.T) {
 	p := openWithIDFilter(t, vfs.NewMem(), 256)
 	setIDs(t, p, 0, 2000)
+	if p.ids.words != nil {
+		t.Error("the filter keeps its memory")
+	}
 	b := p.NewBatch(true)
 	defer b.Close()
 	for i := range 2000 {

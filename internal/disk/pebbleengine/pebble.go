@@ -51,6 +51,7 @@ type Pebble struct {
 	memFilter *memtableFilter
 	ids       idFilter
 	cache     *Cache
+	pacer     pacer
 
 	// mu is read-locked while db is in use. Only Close takes the write lock, so a long flush does
 	// not block other operations.
@@ -84,7 +85,8 @@ func Open(dir string, opts Options) (engine.Engine, error) {
 		p.cache = NewCache(cmp.Or(opts.CacheBytes, defaultCache))
 		defer p.cache.Unref() // Pebble holds its own reference
 	}
-	p.ids.size = max(int(p.cache.MaxSize()/idFilterShare), 8)
+	p.ids.minBytes = max(int(p.cache.MaxSize()/minIDFilterShare), 8)
+	p.ids.maxBytes = max(int(p.cache.MaxSize()/maxIDFilterShare), 8)
 	p.po = p.pebbleOptions(opts)
 	var db *pebble.DB
 	err := p.checkFiles(dir)

@@ -145,18 +145,26 @@ func (b *pebbleBatch) readable() error {
 // Get uses Pebble's point lookup rather than the batch's reusable iterator, because it is cheaper.
 // An iterator seeks in every level of the LSM tree, whereas a point lookup stops at the first level
 // that has the key. Commands mostly read recently written records, which are in the top levels.
+//
+// Message IDs are the opposite case: a command looks up many in key order, and most are absent. The
+// iterator keeps its files open between them, and also uses the Bloom filters of the last level.
 func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 	if err := b.readable(); err != nil {
 		return nil, false, err
 	}
 	defer b.p.release()
-	if b.ids.absent(key) {
+	var it *pebbleIter
+	var err error
+	switch {
+	case isID(key) && b.ids.absent(key):
 		return nil, false, nil
-	}
-	if b.p.memFilter == nil || !b.filter.onlyFlushed(key) {
+	case isID(key):
+		it, err = b.iter(firstID, afterIDs)
+	case b.p.memFilter != nil && b.filter.onlyFlushed(key):
+		it, err = b.flushedIter(key, nil)
+	default:
 		return get(b.b, key)
 	}
-	it, err := b.flushedIter(key, nil)
 	if err != nil {
 		return nil, false, err
 	}
@@ -169,6 +177,10 @@ func (b *pebbleBatch) Get(key []byte) ([]byte, bool, error) {
 }
 
 func (b *pebbleBatch) NewIter(lower, upper []byte) (storage.Iterator, error) {
+	if err := b.readable(); err != nil {
+		return nil, err
+	}
+	defer b.p.release()
 	it, err := b.iter(lower, upper)
 	if err != nil {
 		return nil, err
@@ -180,10 +192,6 @@ func (b *pebbleBatch) NewIter(lower, upper []byte) (storage.Iterator, error) {
 // has not changed, it reuses the most recently closed iterator. That costs only a third as much as
 // creating a new one.
 func (b *pebbleBatch) iter(lower, upper []byte) (*pebbleIter, error) {
-	if err := b.readable(); err != nil {
-		return nil, err
-	}
-	defer b.p.release()
 	if b.p.memFilter != nil && keys.OfOneKey(lower, upper) && b.filter.onlyFlushed(lower) {
 		return b.flushedIter(lower, upper)
 	}

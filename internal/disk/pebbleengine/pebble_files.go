@@ -16,8 +16,8 @@ import (
 // would retry immediately, about a thousand times a second.
 const flushRetryDelay = time.Second
 
-// tableFS creates the SSTables of flushes and compactions. It buffers their writes, and enforces
-// flushRetryDelay.
+// tableFS creates the SSTables of flushes and compactions. It buffers and paces their writes, and
+// enforces flushRetryDelay.
 type tableFS struct {
 	vfs.FS
 	p *Pebble
@@ -25,6 +25,16 @@ type tableFS struct {
 
 // Unwrap implements vfs.FS.
 func (f tableFS) Unwrap() vfs.FS { return f.FS }
+
+// GetDiskUsage reports no free space while a key sequence is busy. With our options, the only
+// effect is that Pebble adds no optional files to a compaction. It would otherwise rewrite adjacent
+// files of a sequence together, instead of moving each of them.
+func (f tableFS) GetDiskUsage(path string) (vfs.DiskUsage, error) {
+	if f.p.sequences.anyBusy() {
+		return vfs.DiskUsage{}, nil
+	}
+	return f.FS.GetDiskUsage(path)
+}
 
 func (f tableFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if !strings.HasSuffix(path, ".sst") {
@@ -40,7 +50,7 @@ func (f tableFS) Create(path string, c vfs.DiskWriteCategory) (vfs.File, error) 
 	if err != nil {
 		return nil, err
 	}
-	return newBufferedFile(file), nil
+	return &pacedFile{File: newBufferedFile(file), p: f.p, category: c}, nil
 }
 
 // bufferedFile is a new file that is written sequentially, in large pieces. Pebble alone would make

@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable/block"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
@@ -52,6 +53,8 @@ type Options struct {
 	// FS is the file system. If it is nil, the engine uses the operating system's file system, and
 	// reports slow operations.
 	FS vfs.FS
+	// Clock times the pauses of flushes and compactions. If it is nil, Yield does nothing.
+	Clock clock.Clock
 	// Fatal is called once after an unrecoverable storage error. The node must then stop (S6). In
 	// the meantime, all writes return that error. Fatal must not call the engine.
 	Fatal func(error)
@@ -75,6 +78,9 @@ type Listener struct {
 	BackgroundError func(error)
 	Corruption      func(error) // a file failed its checksum; the error names the file
 	Flushed         func()      // a flush has completed, so more data is durable
+	// IDFilterResized reports how many bytes of the Go heap the filter of message IDs takes now.
+	// The block cache has shrunk by as much.
+	IDFilterResized func(bytes int64)
 }
 
 const (

@@ -85,6 +85,12 @@ func (s *sequences) onFlush() {
 	slices.Sort(s.busy)
 }
 
+func (s *sequences) anyBusy() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.busy) > 0
+}
+
 // fileLimit returns the key before which an SSTable must end if it begins at the key `start`. The
 // limit gives each busy (fast-growing) key sequence its own SSTables. If `start` is in a busy
 // sequence, the SSTable ends with that sequence. Otherwise it ends before the next busy sequence.

@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/disk/engine"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -146,6 +147,27 @@ func TestSequencesAreHardlyRewritten(t *testing.T) {
 	}
 	if n != partitions*batches*events || it.Error() != nil {
 		t.Errorf("read %d events of %d: %v", n, partitions*batches*events, it.Error())
+	}
+}
+
+// Each flush adds a small file to each sequence. On its own, Pebble would merge such files.
+func TestAdjacentFilesOfASequenceAreMoved(t *testing.T) {
+	e := mustOpen(t, Options{FlushAge: time.Hour, FS: vfs.NewMem()})
+	defer e.Close()
+	p, payload, random := e.(*Pebble), make([]byte, 1000), rand.NewChaCha8([32]byte{})
+	for n := range uint64(l0FileThreshold) {
+		b := e.NewBatch(false)
+		for partition := range base.Partition(8) {
+			random.Read(payload)
+			must(t, b.Set(keys.AppendPosition(timeline(partition), base.Position{Seq: n}), payload))
+			p.sequences.of(append(timeline(partition), 1), nil).bytes.Add(busyBytes)
+		}
+		must(t, b.Commit(false))
+		must(t, e.Flush())
+	}
+	poll.True(t, "the compactions have ended", func() bool { return p.db.Metrics().Compact.NumInProgress == 0 })
+	if c := p.db.Metrics().Compact; c.MoveCount == 0 || c.MoveCount != c.Count {
+		t.Errorf("%d of %d compactions moved a file", c.MoveCount, c.Count)
 	}
 }
 

@@ -257,6 +257,9 @@ func (m *Engine) DiskUsage(lower, upper []byte) (uint64, error) {
 // immediately.
 func (m *Engine) Compact(_, _ []byte) error { return nil }
 
+// Yield implements engine.Engine. It does nothing, because there is no background work.
+func (m *Engine) Yield() {}
+
 // Close implements engine.Engine.
 func (m *Engine) Close() error {
 	m.mu.Lock()
