@@ -5,6 +5,7 @@ import (
 	"os"
 	"runtime/debug"
 	"runtime/metrics"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
@@ -50,6 +51,7 @@ import (
 type memory struct {
 	budget        int64
 	cache         int64
+	idFilter      atomic.Int64 // bytes of the block cache's share that the filter of message IDs has borrowed
 	memtables     memtables
 	requests      *admission.Pool
 	proposals     *admission.Pool
@@ -103,12 +105,14 @@ func divideBudget(m int64) *memory {
 }
 
 // limitGo sets the Go runtime's soft memory limit to its part of the budget.
-func (m *memory) limitGo() {
+func (m *memory) limitGo() { debug.SetMemoryLimit(m.goLimit()) }
+
+func (m *memory) goLimit() int64 {
 	limit := m.budget / 8 * 7
 	if pebbleengine.OffHeap { // with cgo, the cache and the memtables are outside the Go heap
-		limit -= m.cache + m.allMemtables()
+		limit -= m.cache - m.idFilter.Load() + m.allMemtables()
 	}
-	debug.SetMemoryLimit(limit)
+	return limit
 }
 
 func (m *memory) allMemtables() int64 { return m.memtables.bytes * int64(m.memtables.count) }
@@ -154,8 +158,8 @@ const (
 	minReleaseBytes = 16 << 20 // a smaller amount is not worth returning to the OS
 )
 
-// manageHeap tunes the Go garbage collector until ctx is done. It adjusts the GC percentage, unless
-// GOGC is set.
+// manageHeap tunes the Go garbage collector until ctx is done. It adjusts the memory limit, and the
+// GC percentage unless GOGC is set.
 //
 // It also returns memory to the OS when a period of load has ended. The Go runtime would be slow to
 // do so: an idle process rarely collects garbage, and the runtime keeps freed memory for reuse.
@@ -163,8 +167,9 @@ func (m *memory) manageHeap(ctx context.Context) {
 	before, quiet, percent := heap{}, 0, 0
 	gogcSet := os.Getenv("GOGC") != ""
 	every(ctx, heapCheckInterval, func() {
+		m.limitGo()
 		now := heapState()
-		if p := gcPercent(now.live, uint64(m.budget/32)); !gogcSet && p != percent {
+		if p := gcPercent(now.live, uint64(m.budget/10)); !gogcSet && p != percent {
 			percent = p
 			debug.SetGCPercent(p)
 		}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -20,6 +21,18 @@ func TestGCPercentDependsOnLiveHeap(t *testing.T) {
 		if got := gcPercent(uint64(test.live*mib), uint64(test.room*mib)); got != test.percent {
 			t.Errorf("with %d MiB live and room for %d: %d %%, want %d %%", test.live, test.room, got, test.percent)
 		}
+	}
+}
+
+// The filter of message IDs is on the Go heap, although its memory comes from the block cache.
+func TestGoLimitIncludesIDFilter(t *testing.T) {
+	s := stores{memory: divideBudget(256 << 20)}
+	want := s.memory.goLimit()
+	if pebbleengine.OffHeap {
+		want += 1 << 20
+	}
+	if s.options("state").Listener.IDFilterResized(1 << 20); s.memory.goLimit() != want {
+		t.Errorf("the limit is %d, want %d", s.memory.goLimit(), want)
 	}
 }
 

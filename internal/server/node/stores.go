@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/datadir"
@@ -64,6 +65,7 @@ func (s *stores) openEngines() (err error) {
 	s.cache = pebbleengine.NewCache(s.memory.cache)
 	o := s.options("state")
 	o.Cache, o.MemtableBytes, o.Memtables = s.cache, s.memory.memtables.bytes, s.memory.memtables.count
+	o.Clock = clock.NewSystem()
 	if s.states, err = pebbleengine.Open(s.dir.State(), o); err != nil {
 		return err
 	}
@@ -102,6 +104,7 @@ func (s *stores) options(store string) pebbleengine.Options {
 		BackgroundError: func(err error) { s.listener.FlushFailed(observe.StoreError{Store: store, Err: err}) },
 		Corruption:      func(err error) { s.onCorruption(store, err) },
 		Flushed:         func() { s.listener.Flushed(store) },
+		IDFilterResized: func(bytes int64) { s.memory.idFilter.Store(bytes) },
 	}
 	if s.adjust != nil {
 		s.adjust(store, &o)
