@@ -47,6 +47,9 @@ type firing struct {
 	// with the range clock. The range clock is the range's replicated current time, and can run
 	// slightly ahead of the oracle.
 	clockPassedAt clock.Mono
+	// timerAt is the time for which the timer is set, or 0. It ignores a time that had already
+	// passed when the timer was set.
+	timerAt clock.Mono
 }
 
 const (
@@ -54,6 +57,8 @@ const (
 	// MaxLeadMS is how many milliseconds a range's replicated clock is allowed to run ahead of the
 	// timestamp oracle.
 	MaxLeadMS = 50
+	// lateTimerDelay is the delay from which a timer indicates that the node is short of CPU time.
+	lateTimerDelay = 2 * time.Millisecond
 )
 
 // applied implements duty. If the range clock has reached the advance whose latency the leader was
@@ -68,8 +73,12 @@ func (f *firing) applied(now clock.Mono, fx *command.Effects) {
 	}
 }
 
-// run implements duty.
+// run implements duty. If the timer is late, it asks the engine to leave more CPU time.
 func (f *firing) run(now clock.Mono) {
+	if f.timerAt != 0 && now.Sub(f.timerAt) >= lateTimerDelay {
+		f.timerAt = 0
+		f.leader.r.opts.Engine.Yield()
+	}
 	if f.leader.splitting() {
 		return
 	}
@@ -95,16 +104,20 @@ func (f *firing) advanceInterval() time.Duration {
 
 // next implements duty. It returns when the leader should fetch a timestamp to advance the range
 // clock, or 0 if that is not needed or already in progress.
-func (f *firing) next(clock.Mono) clock.Mono {
+func (f *firing) next(now clock.Mono) clock.Mono {
 	due := f.nextUncovered()
 	if due == 0 || f.needsTimestamp || f.fetching || f.leader.fetches.retryAt != 0 {
+		f.timerAt = 0
 		return 0
 	}
 	at := clock.Mono(1) // fetch immediately if this node has no time from the oracle yet
 	if ms, received, ok := f.leader.r.env.OracleAnchor(); ok {
 		at = received.Add(timerDelay(ms, due, f.leader.r.opts.Dispatch.TimerResolution) - milliseconds(f.leadMS))
 	}
-	return max(at, f.lastAdvanceAt.Add(f.advanceInterval()), 1)
+	if at = max(at, f.lastAdvanceAt.Add(f.advanceInterval()), 1); at > now {
+		f.timerAt = at
+	}
+	return at
 }
 
 // nextUncovered returns the due time of the next event that needs another advance of the range
