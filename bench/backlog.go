@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -41,7 +42,9 @@ func (p *plan) backlog() {
 		ratioAtLeast(0.75))
 	p.row("backlog", burst+" vs. fresh events", perSecond, ours.as("burst rate"), ours.as("fresh"), ratioAtLeast(0.8))
 	p.row("backlog", fmt.Sprintf("lateness of %s events/s while the backlog grows at half speed, p99",
-		thousands(steadyRate)), seconds, ours.as("late p99"), ref{}, atMost(0.020))
+		thousands(steadyRate)), seconds, ours.as("late p99"), ref{}, atMost(0.040))
+	p.row("backlog", "the same lateness vs. a program that sleeps and relays a message beside the same load", seconds,
+		ours.as("late p99"), ours.as("relay p99"), noTarget)
 	p.phases = append(p.phases, ph)
 
 	ph = phase{name: "outbox"}
@@ -107,7 +110,7 @@ func backlogMeasure(s system) measure {
 		f["first"], f["backlog"] = first.PerSecond(), float64(first.Ops+rest.Ops)
 		f["scheduled"] = f["backlog"] / (first.Elapsed + rest.Elapsed).Seconds()
 		if t, ok := q.(topicQueue); ok {
-			if f["late p99"], err = t.latenessBeside(ctx, scattered, f["scheduled"]/2); err != nil {
+			if err := t.latenessBeside(ctx, scattered, f["scheduled"]/2, f); err != nil {
 				return nil, err
 			}
 		}
@@ -180,9 +183,9 @@ func (q topicQueue) consume(ctx context.Context, count int64, deadline time.Time
 
 func (q topicQueue) close() { q.done() }
 
-// latenessBeside returns the p99 lateness of events that fall due at a steady rate, in seconds.
-// Meanwhile, the requests r add events to the same topic at the given rate.
-func (q topicQueue) latenessBeside(ctx context.Context, r func(int) workload.Request, rate float64) (float64, error) {
+// latenessBeside adds to f the p99 lateness of events that fall due at a steady rate, and that of
+// relayLateness. Meanwhile, the requests r add events to the same topic at the given rate.
+func (q topicQueue) latenessBeside(ctx context.Context, r func(int) workload.Request, rate float64, f figures) error {
 	filling, stop := context.WithCancel(ctx)
 	filled := make(chan workload.Tally, 1)
 	go func() {
@@ -194,22 +197,30 @@ func (q topicQueue) latenessBeside(ctx context.Context, r func(int) workload.Req
 	}()
 	e := q.events
 	steady := &workload.Events{Topic: e.Topic, Publishers: e.Publishers, Subscriber: e.Subscriber, Payloads: e.Payloads}
-	fired, err := steady.Fire(ctx, workload.Load{
-		Clients: 2, Batch: backlogBatch, Count: int64(steadyRate * steadyDuration.Seconds()), Seed: 1,
-	}, steadyDuration, io.Discard)
+	load := workload.Load{Clients: 2, Batch: backlogBatch, Count: int64(steadyRate * steadyDuration.Seconds()), Seed: 1}
+	var relayed workload.Fired
+	relayErr := make(chan error, 1)
+	go func() {
+		var err error
+		relayed, err = relayLateness(ctx, time.Now().Add(workload.FireLead(load)), steadyDuration)
+		relayErr <- err
+	}()
+	fired, err := steady.Fire(ctx, load, steadyDuration, io.Discard)
+	err = cmp.Or(err, <-relayErr)
 	stop()
 	t := <-filled
 	if err != nil {
-		return 0, err
+		return err
 	}
 	if t.Errors+t.Rejected > 0 || t.PerSecond() < 0.9*rate {
-		return 0, fmt.Errorf("the backlog grew at %.0f events/s instead of %.0f; first error: %v",
+		return fmt.Errorf("the backlog grew at %.0f events/s instead of %.0f; first error: %v",
 			t.PerSecond(), rate, t.FirstError)
 	}
 	if lost := fired.Missing + fired.Rejected + fired.Errors; lost > 0 {
-		return 0, fmt.Errorf("%d events were not delivered", lost)
+		return fmt.Errorf("%d events were not delivered", lost)
 	}
-	return fired.Quantile(99).Seconds(), nil
+	f["late p99"], f["relay p99"] = fired.Quantile(99).Seconds(), relayed.Quantile(99).Seconds()
+	return nil
 }
 
 // outboxMeasure runs transactions that each write a key and schedule an event with an ID.

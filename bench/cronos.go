@@ -29,23 +29,26 @@ func (p *plan) cronos() {
 	theirs, ours := ph.add(idleSubscribersMeasure(false)), ph.add(idleSubscribersMeasure(true))
 	p.row("cronos", fmt.Sprintf("heap and stacks of %d idle subscribers, CronosDB's API vs. almanac.v1", idleSubscribers),
 		memory, ours.as("memory"), theirs.as("memory"), ratioAtMost(1))
-	m := ph.add(cronosPublishMeasure())
+	m := ph.add(cronosPublishMeasure(true))
 	p.row("cronos", fmt.Sprintf("publish in batches of %d with IDs, CronosDB's API vs. almanac.v1", cronosBatch),
 		perSecond, m.as("rate"), m.as("own"), ratioAtLeast(0.9))
+	m = ph.add(cronosPublishMeasure(false))
+	p.row("cronos", "the same without deduplication", perSecond, m.as("rate"), m.as("own"), noTarget)
 	p.phases = append(p.phases, ph)
 }
 
 // cronosPublishMeasure publishes to topics of eight partitions. Publishing slows down as the store
 // grows, so the figure "own" is the mean rate of almanac.v1 before and after.
-func cronosPublishMeasure() measure {
-	return measure{system: almanac, name: "cronos publish", run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+func cronosPublishMeasure(deduplicate bool) measure {
+	name := fmt.Sprint("cronos-deduplicate-", deduplicate)
+	return measure{system: almanac, name: name, run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
 		var runs [3]figures
 		for i := range runs {
-			events, done, err := c.topic(ctx, fmt.Sprint("batches-", i), client.TopicOptions{})
+			events, done, err := c.topic(ctx, fmt.Sprint(name, "-", i), client.TopicOptions{})
 			if err != nil {
 				return nil, err
 			}
-			events.IDs = true
+			events.IDs = deduplicate
 			request := events.Publish(workload.AtOnce)
 			if i == 1 {
 				request = cronosPublish(events)
@@ -67,7 +70,7 @@ func cronosPublish(events *workload.Events) func(int) workload.Request {
 	return func(i int) workload.Request {
 		api := cronosdb.NewEventServiceClient(events.Publishers[i%len(events.Publishers)].Conn())
 		return func(ctx context.Context, _ *rand.Rand, n int) (int, error) {
-			r := &cronosdb.PublishBatchRequest{Events: make([]*cronosdb.Event, n)}
+			r := &cronosdb.PublishBatchRequest{Events: make([]*cronosdb.Event, n), AllowDuplicate: !events.IDs}
 			for k := range r.Events {
 				number := next.Add(1)
 				r.Events[k] = &cronosdb.Event{

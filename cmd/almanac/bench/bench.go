@@ -33,6 +33,7 @@ type benchFlags struct {
 	duration        time.Duration
 	count           int64
 	ids, ordered    bool
+	timeOrderedIDs  bool
 	rate            float64
 	over            time.Duration
 	pending         int64
@@ -193,6 +194,8 @@ func (f *benchFlags) register(flags *pflag.FlagSet, work string) {
 	case "event":
 		flags.StringVar(&f.op, "op", "put", "operation to measure: \"put\" (publish), \"get\" (receive) or \"mixed\" "+
 			"(publish and receive concurrently)")
+		flags.BoolVar(&f.timeOrderedIDs, "time-ordered-ids", false,
+			"like --ids, but each ID starts with the current time, as a UUIDv7 does")
 		flags.Lookup("keys").Usage = orderingKeys
 	case "timer":
 		flags.StringVar(&f.op, "op", "put", "has no effect")

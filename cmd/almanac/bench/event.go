@@ -23,7 +23,7 @@ func newEventBench(ctx context.Context, a *cli.App, f *benchFlags) (_ *eventBenc
 	b := &eventBench{a: a, f: f}
 	b.Topic = "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36)
 	b.Groups, b.Members, b.NackPercent, b.Held = f.groups, f.members, f.nacked, f.held
-	b.IDs, b.Ordered = f.ids, f.ordered
+	b.IDs, b.TimeOrderedIDs, b.Ordered = f.ids, f.timeOrderedIDs, f.ordered
 	if f.keyed {
 		b.Keys = f.keys
 	}

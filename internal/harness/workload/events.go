@@ -23,14 +23,15 @@ const publishesPerSecond = 20_000
 // Events is an event workload on a dedicated topic. The first 8 bytes of each payload hold the
 // event's number, which receivers use to detect duplicates and missing events.
 type Events struct {
-	Topic       string
-	Publishers  []*client.Client // the connections for publishing; the workload's clients share them round-robin
-	Subscriber  *client.Client
-	Payloads    Filler // payloads must be at least 8 bytes long
-	IDs         bool   // give each event a 16-byte message ID
-	Groups      int    // consumer groups, each receiving all events; 0 means 1
-	Members     int    // members per group; 0 means 1
-	NackPercent int    // percentage of events that are nacked on every delivery
+	Topic          string
+	Publishers     []*client.Client // the connections for publishing; the workload's clients share them round-robin
+	Subscriber     *client.Client
+	Payloads       Filler // payloads must be at least 8 bytes long
+	IDs            bool   // give each event a 16-byte message ID
+	TimeOrderedIDs bool   // like IDs, but each ID starts with the current time, as a UUIDv7 does
+	Groups         int    // consumer groups, each receiving all events; 0 means 1
+	Members        int    // members per group; 0 means 1
+	NackPercent    int    // percentage of events that are nacked on every delivery
 	// Held is how many events are acked late. In each group, the first member waits for HoldTime
 	// before it acks these events.
 	Held      int
@@ -64,7 +65,9 @@ func (e *Events) Publish(due func(n int64) time.Time) func(client int) Request {
 				if e.Keys > 0 {
 					events[k].OrderingKey = fmt.Appendf(nil, "%08x", number%int64(e.Keys))
 				}
-				if e.IDs {
+				if e.TimeOrderedIDs {
+					events[k].MessageID = fmt.Sprintf("%011x%s", time.Now().UnixMilli(), MessageID(number)[11:])
+				} else if e.IDs {
 					events[k].MessageID = MessageID(number)
 				}
 			}
