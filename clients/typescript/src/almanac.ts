@@ -9,7 +9,7 @@ import { create } from "@bufbuild/protobuf";
 import type { CallOptions, Policy } from "./call.js";
 import { checkResult } from "./callbacks.js";
 import { Connection } from "./connection.js";
-import { AlmanacError, invalid, UnknownOutcomeError } from "./errors.js";
+import { AlmanacError, closedError, invalid, UnknownOutcomeError } from "./errors.js";
 import type {
   CancelOutcome,
   EventFilter,
@@ -76,6 +76,7 @@ export class Almanac implements AsyncDisposable {
   readonly #publisher: Publisher;
   readonly #keyspace: string;
   readonly #workers = new Set<Worker>();
+  #closing = false;
 
   constructor(options: AlmanacOptions = {}) {
     if (typeof options !== "object" || !Array.isArray(options.endpoints ?? [])) {
@@ -89,7 +90,8 @@ export class Almanac implements AsyncDisposable {
 
   /**
    * Stops the workers gracefully, finishes the started publishes, and then aborts all other calls.
-   * In a handler, the call does not wait for that.
+   * In a handler, the call does not wait for that. New workers fail with "closed" at once, and new
+   * publishes do so once the workers have stopped.
    */
   async close(): Promise<void> {
     const closed = this.#close();
@@ -97,8 +99,9 @@ export class Almanac implements AsyncDisposable {
   }
 
   async #close(): Promise<void> {
+    this.#closing = true;
     await Promise.allSettled([...this.#workers].flatMap((worker) => [worker.stop(), worker.done]));
-    await this.#publisher.flush();
+    await this.#publisher.close();
     await this.#connection.close();
   }
 
@@ -324,6 +327,7 @@ export class Almanac implements AsyncDisposable {
   }
 
   #startWorker<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
+    if (this.#closing) throw closedError();
     const updater = new Updater(this.#connection, topic, group);
     const worker: Worker = new PollingWorker(updater, runner, options, () => this.#workers.delete(worker));
     this.#workers.add(worker);

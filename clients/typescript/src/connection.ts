@@ -8,7 +8,7 @@ import type {
 } from "@bufbuild/protobuf";
 import { create, fromBinary, fromJson, toBinary } from "@bufbuild/protobuf";
 import { Call, type Policy } from "./call.js";
-import { AlmanacError, invalid } from "./errors.js";
+import { AlmanacError, closedError, invalid } from "./errors.js";
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
 import { isPrivate, parseEndpoint } from "./http.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
@@ -50,7 +50,7 @@ export class Connection {
   }
 
   async close(): Promise<void> {
-    this.#closed.abort(new AlmanacError("closed", "the client is closed"));
+    this.#closed.abort(closedError());
     await this.session.http.close();
   }
 

@@ -85,6 +85,10 @@ export function invalid(message: string, remedy?: string): AlmanacError {
   return new AlmanacError("invalid_argument", message, { remedy });
 }
 
+export function closedError(): AlmanacError {
+  return new AlmanacError("closed", "the client is closed");
+}
+
 export function cancelled(signal: AbortSignal | undefined): AlmanacError {
   return new AlmanacError("cancelled", "the call was aborted", { cause: signal?.reason });
 }

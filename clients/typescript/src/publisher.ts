@@ -2,7 +2,7 @@ import { onAbort, startTimer } from "./abort.js";
 import { fitsBatch, splitRejected } from "./batch.js";
 import { attemptShare, type CallOptions } from "./call.js";
 import type { Connection } from "./connection.js";
-import { AlmanacError, cancelled, itemError, UnknownOutcomeError } from "./errors.js";
+import { AlmanacError, cancelled, closedError, itemError, UnknownOutcomeError } from "./errors.js";
 import { formatHandle, type Published } from "./events.js";
 import { Events, type NewEvent, PublishOutcome, type PublishResponse } from "./gen/almanac/v1/events_pb.js";
 import { afterUnknownOutcome, Failure, mayRetry } from "./retry.js";
@@ -31,6 +31,7 @@ interface Waiter {
 export class Publisher {
   readonly #connection: Connection;
   readonly #topics = new Map<string, { queue: Waiter[]; drained: Promise<void> }>();
+  #closed = false;
 
   constructor(connection: Connection) {
     this.#connection = connection;
@@ -40,6 +41,7 @@ export class Publisher {
     return new Promise((resolve, reject) => {
       const ms = millis(timeout ?? this.#connection.timeout);
       if (signal?.aborted) throw cancelled(signal);
+      if (this.#closed) throw closedError();
       const finish = (result: Published | AlmanacError): void => {
         waiter.state = "done";
         clearTimeout(timer);
@@ -62,8 +64,9 @@ export class Publisher {
     });
   }
 
-  /** Waits for the publishes that have been started. */
-  async flush(): Promise<void> {
+  /** Waits for the started publishes. It rejects later ones, which could prolong that forever. */
+  async close(): Promise<void> {
+    this.#closed = true;
     await Promise.all([...this.#topics.values()].map(({ drained }) => drained));
   }
 

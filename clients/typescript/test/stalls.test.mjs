@@ -103,3 +103,24 @@ test("a request ends when all its publishes have been aborted", limit, async (t)
   await assert.rejects(publish, UnknownOutcomeError);
   await client.close();
 });
+
+test("close finishes the started publishes, and rejects later publishes and workers", limit, async (t) => {
+  await node.client.createTopic("closing");
+  const [arrived, released] = [deferred(), deferred()];
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    if (method !== "Publish") return forward();
+    arrived.resolve();
+    await released.promise;
+    return forward();
+  });
+  const started = client.publish("closing", "");
+  await arrived.promise;
+  const closed = client.close();
+  await new Promise(setImmediate);
+  const later = client.publish("closing", "");
+  released.resolve();
+  assert.throws(() => client.work("closing", "g", () => {}), { reason: "closed" });
+  await assert.rejects(later, { reason: "closed" });
+  assert.equal((await started).outcome, "published");
+  await closed;
+});
