@@ -78,7 +78,8 @@ export class TransactionRun implements Transaction {
   readonly #connection: Connection;
   readonly #keyspace: string;
   readonly #policy: Policy;
-  readonly #reads = new Map<string, Read>();
+  /** Only reads with a result are recorded, because a rejected one would fail the commit. */
+  readonly #reads = new Map<string | Read, Read>();
   readonly #writes = new Map<string, Write>();
   readonly #eventItems: Item[] = [];
   readonly #publishes: { outcome: PublishOutcome | undefined }[] = [];
@@ -96,11 +97,11 @@ export class TransactionRun implements Transaction {
     const read = { keyspace: this.#keyspaceOf(options), key: encodeKey(name) };
     const write = this.#writes.get(identify(read));
     if (write) return ownEntry(write);
-    this.#reads.set(identify(read), read);
     try {
       if (this.#snapshot) {
         const request = { ...read, revision: await this.#snapshot, sameKeyspace: true };
         const { kv } = await this.#connection.call(KV.method.get, request, this.#policy);
+        this.#reads.set(identify(read), read);
         return kv && new Entry(kv);
       }
       // The first read also obtains the snapshot, which saves a round trip.
@@ -109,6 +110,7 @@ export class TransactionRun implements Transaction {
       const response = this.#connection.call(KV.method.txn, { keyspace: read.keyspace, then: ops }, this.#policy);
       await this.#takeSnapshot(response.then(({ revision }) => revision));
       const result = (await response).results[0]?.result;
+      this.#reads.set(identify(read), read);
       const kv = result?.case === "range" ? result.value.kvs[0] : undefined;
       return kv && new Entry(kv);
     } catch (error) {
@@ -125,14 +127,15 @@ export class TransactionRun implements Transaction {
       keysOnly,
     });
     const read = { keyspace: request.keyspace, key: request.start, end: request.end, toEnd: request.end.length === 0 };
-    this.#reads.set(`${this.#reads.size}`, read);
     let stoppedAt: Uint8Array | undefined;
     try {
       for await (const entry of this.#scanWithOwnWrites(request)) {
+        this.#reads.set(read, read);
         stoppedAt = new Uint8Array(entry.keyBytes);
         yield entry;
         stoppedAt = undefined;
       }
+      this.#reads.set(read, read);
     } catch (error) {
       throw this.#noteConflict(error);
     } finally {
@@ -173,7 +176,7 @@ export class TransactionRun implements Transaction {
    */
   async reserve(previous: TransactionRun, first: RequestId): Promise<void> {
     const writes = [...previous.#writes].map(([id, { keyspace, key }]) => [id, { keyspace, key }] as const);
-    const spans = [...new Map<string, Read>([...previous.#reads, ...writes]).values()];
+    const spans = [...new Map<string | Read, Read>([...previous.#reads, ...writes]).values()];
     this.#reservation = { requestId: this.#connection.session.ids.next(), first, spans };
     const turn = this.#connection.call(Transactions.method.turn, this.#reservation, this.#policy);
     await this.#takeSnapshot(turn.then(({ snapshot }) => snapshot)).catch(() => {});

@@ -147,3 +147,13 @@ test("closing the client ends a watch", async () => {
   assert.equal((await watch.next()).value.text(), "x");
   await Promise.all([assert.rejects(watch.next(), { reason: "closed" }), client.close()]);
 });
+
+test("a rejected read does not fail the commit", async () => {
+  await node.client.transaction(async (tx) => {
+    await tx.get("after-rejection");
+    await assert.rejects(tx.get("k", { keyspace: "missing" }), { reason: "not_found" });
+    await assert.rejects(tx.scan({ prefix: "k" }, { keyspace: "missing" }).next(), { reason: "not_found" });
+    tx.put("after-rejection", "x");
+  });
+  assert.equal((await node.client.get("after-rejection")).text(), "x");
+});
