@@ -1,3 +1,4 @@
+import asyncio
 import json
 import pickle
 import socket
@@ -6,7 +7,8 @@ from datetime import timedelta
 
 import pytest
 
-from almanac import Almanac, AlmanacError, NewEvent, UnknownOutcomeError, api
+from almanac import Almanac, AlmanacError, AsyncAlmanac, NewEvent, UnknownOutcomeError, api
+from almanac._batch import Batcher
 
 
 def lose_response(_, forward):
@@ -102,6 +104,53 @@ def test_truncated_stream_resumes(proxy, proxied, topic):
         proxy.script("List", fault)
         with pytest.raises(UnknownOutcomeError):
             list(proxied.stream(api.Events.List, api.EventsListRequest(topic=topic)))
+
+
+@pytest.mark.parametrize("page", [b"<html>\n", b"\xff\n", b"[]\n"])
+def test_stream_from_a_proxy_is_repeated(proxy, proxied, name, page):
+    proxy.script("Scan", lambda *_: (200, page))
+    assert not list(proxied.scan(prefix=name))
+
+
+def test_scan_in_a_transaction_waits_for_a_rate_limit(proxy, proxied, name):
+    proxy.script("Scan", reject("rate_limited", retry_after_ms=5))
+    assert proxied.transaction(lambda tx: list(tx.scan(prefix=name))) == []
+
+
+def test_request_ends_when_all_its_callers_have_given_up():
+    async def main():
+        requests = asyncio.Queue()
+
+        async def send(items, _):
+            if len(items) == 4:
+                raise AlmanacError("too_large", "split it")
+            requests.put_nowait(response := asyncio.Future())
+            return await response
+
+        batcher = Batcher(send, 600)
+        calls = [batcher.submit(api.NewEvent()) for _ in range(4)]
+        first = await requests.get()
+        calls[0].cancel()
+        calls[1].cancel()
+        second = await requests.get()
+        assert first.cancelled()
+        calls[2].cancel()
+        await asyncio.sleep(0)
+        second.set_result(["unused", "result"])
+        assert await calls[3] == "result"
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+def test_timeout_includes_the_time_in_the_queue(node, topic):
+    async def main():
+        async with AsyncAlmanac(node.endpoint, timeout=0.5) as almanac:
+            publish = asyncio.create_task(almanac.publish(topic))
+            asyncio.get_running_loop().call_soon(threading.Event().wait, 0.6)  # stalls the queue
+            with pytest.raises(AlmanacError, match="timed out before it was sent"):
+                await publish
+
+    asyncio.run(main())
 
 
 def test_truncated_response_is_repeated(proxy, proxied, name):

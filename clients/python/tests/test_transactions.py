@@ -139,3 +139,16 @@ def test_calls_that_wait_for_a_transaction_do_not_block_it(proxy, name):
             await puts
 
     asyncio.run(main())
+
+
+def test_rejected_read_does_not_fail_the_commit(almanac, name):
+    def write(tx):
+        tx.get(name)
+        with pytest.raises(AlmanacError, match="not_found"):
+            tx.get(name, keyspace="missing")
+        with pytest.raises(AlmanacError, match="not_found"):
+            list(tx.scan(prefix=name, keyspace="missing"))
+        tx.put(name, "x")
+
+    almanac.transaction(write)
+    assert almanac.get(name).text() == "x"

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context, copy_context
@@ -28,27 +29,32 @@ class _Call(Generic[Item, Result]):
     item: Item
     future: asyncio.Future[Result]
     context: Context
+    deadline: float
 
 
 class Batcher(Generic[Item, Result]):
     """Sends an item at once if no request is in flight, and otherwise with the next batch.
 
-    No caller fails because of another: a rejected batch is sent again in halves.
+    No caller fails because of another: a rejected batch is sent again in halves. The timeout
+    includes the time in the queue, so `send` receives the time that is left.
     """
 
-    def __init__(self, send: Callable[[Sequence[Item]], Awaitable[Sequence[Result | AlmanacError]]]) -> None:
+    def __init__(
+        self, send: Callable[[Sequence[Item], float], Awaitable[Sequence[Result | AlmanacError]]], timeout: float
+    ) -> None:
         self._send = send
+        self._timeout = timeout
         self._queue: deque[_Call[Item, Result]] = deque()
         self._draining = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def submit(self, item: Item) -> asyncio.Future[Result]:
-        call: _Call[Item, Result] = _Call(item, asyncio.get_running_loop().create_future(), copy_context())
-        self._queue.append(call)
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        self._queue.append(_Call(item, future, copy_context(), time.monotonic() + self._timeout))
         if not self._draining:
             self._draining = True
             self._spawn(self._drain())
-        return call.future
+        return future
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine)
@@ -70,16 +76,31 @@ class Batcher(Generic[Item, Result]):
         size = 0
         while self._queue and len(batch) < _MAX_ITEMS:
             size += self._queue[0].item.ByteSize()
-            if batch and size > _MAX_BYTES:
+            # A request ends at its first deadline, which must not cost a later caller much time.
+            if batch and (size > _MAX_BYTES or self._queue[0].deadline - batch[0].deadline > self._timeout / 10):
                 break
             if not (call := self._queue.popleft()).future.cancelled():
                 batch.append(call)
         return batch
 
     async def _complete(self, batch: list[_Call[Item, Result]]) -> None:
+        request = asyncio.ensure_future(self._send([call.item for call in batch], batch[0].deadline - time.monotonic()))
+        pending = (call.future for call in batch if not call.future.done())
+
+        def abort_if_abandoned(_: object = None) -> None:
+            if future := next(pending, None):
+                future.add_done_callback(abort_if_abandoned)
+            else:
+                request.cancel()
+
+        abort_if_abandoned()
         results: Sequence[Result | Exception]
         try:
-            results = await self._send([call.item for call in batch])
+            results = await request
+        except asyncio.CancelledError:
+            if all(call.future.cancelled() for call in batch):
+                return  # The other half of a split batch may still have callers.
+            raise
         except AlmanacError as error:
             if len(batch) > 1 and error.reason in _SPLIT:
                 for half in batch[: len(batch) // 2], batch[len(batch) // 2 :]:

@@ -3,7 +3,6 @@
 import asyncio
 import contextvars
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -16,6 +15,7 @@ from almanac._encoding import Duration
 from almanac._events import NewEvent, Published
 from almanac._http import TLS
 from almanac._job import Job, JobLost, Snooze
+from almanac._threads import ThreadPool
 from almanac._transaction import AsyncTransaction
 from almanac._worker import AsyncWorker, HandlerFailure
 
@@ -169,7 +169,7 @@ class Almanac(Wrapper[AsyncAlmanac]):
                 result.result()
 
             worker = self._async.start_worker(topic, group, handle, concurrency=concurrency, name=name)
-            threads = ThreadPoolExecutor(concurrency, thread_name_prefix=f"almanac-{group}")
+            threads = ThreadPool(concurrency, f"almanac-{group}")
             worker._task.add_done_callback(lambda _: threads.shutdown(wait=False))
             return worker
 

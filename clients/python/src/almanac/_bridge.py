@@ -11,12 +11,13 @@ import logging
 import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from almanac._callbacks import call_blocking
+from almanac._threads import ThreadPool
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -29,7 +30,9 @@ _loops: dict[int, asyncio.AbstractEventLoop] = {}
 class _IOThread(threading.Thread):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(target=loop.run_forever, name="almanac", daemon=True)
-        self.log_thread = ThreadPoolExecutor(1, thread_name_prefix="almanac-log")
+        self.log_thread = ThreadPool(1, "almanac-log")
+        # The loop resolves host names on these threads, also for calls from `atexit` functions.
+        loop.set_default_executor(ThreadPool(32, "almanac-resolver", finish_at_exit=False))
 
 
 def _divert_record(record: logging.LogRecord) -> bool:

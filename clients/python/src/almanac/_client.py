@@ -58,6 +58,7 @@ class _LoopState:
     publishers: dict[str, Batcher[api.NewEvent, Published]] = field(default_factory=dict)
     workers: set[AsyncWorker] = field(default_factory=set)
     worker_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    accepts_workers: bool = True
     closing: asyncio.Task[None] | None = None
 
     def on_worker_end(self, _: object) -> None:
@@ -116,6 +117,7 @@ class AsyncAlmanac:
         In a handler, the call does not wait for that.
         """
         if state := self._states.get(asyncio.get_running_loop()):
+            state.accepts_workers = False
             if state.workers and in_handler():
                 state.closing = state.closing or Context().run(asyncio.create_task, self.close())
                 return
@@ -307,7 +309,7 @@ class AsyncAlmanac:
         """Publish an event, with the options of `NewEvent`. Concurrent calls share a request."""
         event, state = _events.encode_event(NewEvent(payload, **options), self._keyspace), self._state
         if topic not in state.publishers:
-            state.publishers[topic] = Batcher(partial(_publish.publish, state.session, topic))
+            state.publishers[topic] = Batcher(partial(_publish.publish, state.session, topic), state.session.timeout)
         return await state.publishers[topic].submit(event)
 
     async def publish_many(self, topic: str, events: Iterable[NewEvent]) -> list[Published]:
@@ -464,6 +466,8 @@ class AsyncAlmanac:
         """Start a worker in the background. `name` identifies it in lists of running jobs."""
         check_handler(handler, blocking=False)
         state = self._state
+        if not state.accepts_workers:
+            raise AlmanacError("closed", "the client is closed")
         worker = AsyncWorker(state.session, topic, group, handler, concurrency, name)
         state.workers.add(worker)
         worker._task.add_done_callback(state.on_worker_end)

@@ -62,8 +62,8 @@ def span(prefix: Key | None, start: Key | None, end: Key | None) -> tuple[bytes,
     return first, stem and stem[:-1] + bytes([stem[-1] + 1])
 
 
-async def scan(session: Session, request: api.ScanRequest) -> AsyncGenerator[Entry, None]:
-    async with aclosing(session.stream(api.KV.Scan, request)) as chunks:
+async def scan(session: Session, request: api.ScanRequest, *, patient: bool = False) -> AsyncGenerator[Entry, None]:
+    async with aclosing(session.stream(api.KV.Scan, request, patient=patient)) as chunks:
         async for chunk in chunks:
             if not request.revision:  # A resumed scan must read the same snapshot.
                 request.revision, request.same_keyspace = chunk.revision, True

@@ -43,7 +43,9 @@ class _Outcomes:
             self._ambiguous[index] = error
 
 
-async def publish(session: Session, topic: str, events: Sequence[api.NewEvent]) -> list[Published | AlmanacError]:
+async def publish(
+    session: Session, topic: str, events: Sequence[api.NewEvent], timeout: float | None = None
+) -> list[Published | AlmanacError]:
     """Return a result for each event, or raise if the request failed as a whole."""
     request, outcomes = api.PublishRequest(topic=topic, events=events), _Outcomes(len(events))
     try:
@@ -51,6 +53,7 @@ async def publish(session: Session, topic: str, events: Sequence[api.NewEvent]) 
             api.Events.Publish,
             request,
             Effect.IDEMPOTENT_WRITE,
+            timeout=timeout,
             on_response=outcomes.on_response,
             on_failure=outcomes.on_failure,
         )

@@ -144,6 +144,7 @@ class Session:
         effect: Effect = Effect.READ,
         *,
         endless: bool = False,
+        patient: bool = False,
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses of a stream.
 
@@ -151,7 +152,7 @@ class Session:
         endless stream sends a response every few seconds, and outlasts outages once it has started.
         """
         share, wait = _share(self.timeout, effect), _PROGRESS_INTERVAL if endless else 0
-        retry, started, complete = Retry(effect, self.timeout + wait), False, False
+        retry, started, complete = Retry(effect, self.timeout + wait, patient=patient), False, False
         while True:
             try:
                 await self._prepare(retry, share)
@@ -295,7 +296,9 @@ def _share(timeout: float, effect: Effect) -> float:
 
 
 def _parse_line(line: bytes, kind: type[Response]) -> Response:
-    fields = json.loads(line)
-    if isinstance(fields.get("error"), str) and "reason" in fields:
-        raise _errors.from_json(fields)
-    return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
+    with suppress(ValueError, json_format.ParseError):
+        if isinstance(fields := json.loads(line), dict):
+            if isinstance(fields.get("error"), str) and "reason" in fields:
+                raise _errors.from_json(fields)
+            return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
+    raise _errors.unknown_outcome(f"the response is not from a node: {line[:200]!r}")

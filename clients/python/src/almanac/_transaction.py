@@ -56,8 +56,9 @@ class AsyncTransaction:
         self._keyspace = keyspace
         self._snapshot = 0
         self._beginning = asyncio.Lock()
+        # Only reads with a result are recorded, because a rejected one would fail the commit.
         self._read_keys: set[tuple[str, bytes]] = set()
-        self._read_spans: list[api.RangeRequest] = []
+        self._read_spans: dict[int, api.RangeRequest] = {}
         self._writes: dict[tuple[str, bytes], Entry | None] = {}
         self._event_items: list[api.TxnItem] = []
         self._publishes: list[PendingPublish] = []
@@ -70,16 +71,17 @@ class AsyncTransaction:
         keyspace, key = name = self._resolve(keyspace), encode_key(key)
         if name in self._writes:
             return self._writes[name]
-        self._read_keys.add(name)
         with self._reading():
             async with self._beginning:
                 if not self._snapshot:  # The first read also chooses the snapshot.
                     txn = api.TxnRequest(keyspace=keyspace, then=[api.Op(range=api.RangeRequest(key=key))])
                     first = await self._session.call(api.KV.Txn, txn, patient=True)
                     self._snapshot = first.revision
+                    self._read_keys.add(name)
                     return next(map(_keys.entry, first.results[0].range.kvs), None)
             request = api.GetRequest(keyspace=keyspace, key=key, revision=self._snapshot, same_keyspace=True)
             response = await self._session.call(api.KV.Get, request, patient=True)
+        self._read_keys.add(name)
         return _keys.entry(response.kv) if response.HasField("kv") else None
 
     async def scan(
@@ -95,11 +97,11 @@ class AsyncTransaction:
         keyspace, (start, end) = self._resolve(keyspace), _keys.span(prefix, start, end)
         # The read set covers only the keys up to the last one that the caller has seen.
         read = api.RangeRequest(keyspace=keyspace, key=start, end=end, to_end=not end)
-        self._read_spans.append(read)
         request = api.ScanRequest(keyspace=keyspace, start=start, end=end, reverse=reverse, same_keyspace=True)
         with self._reading():
             async with aclosing(self._scan_with_own_writes(request)) as entries:
                 async for stored in entries:
+                    self._read_spans[id(read)] = read
                     if entry := self._writes.get((keyspace, stored.key), stored):
                         if reverse:
                             read.key = entry.key
@@ -107,6 +109,7 @@ class AsyncTransaction:
                             read.end, read.to_end = _keys.successor(entry.key), False
                         yield entry
                         read.key, read.end, read.to_end = start, end, not end
+        self._read_spans[id(read)] = read
 
     def put(self, key: Key, value: object, *, keyspace: str | None = None) -> None:
         """Write a key. The value is bytes, text, or any other value as JSON."""
@@ -182,7 +185,7 @@ class AsyncTransaction:
         request.revision = self._snapshot
         keys = (key for keyspace, key in self._writes if keyspace == request.keyspace and key >= request.start)
         own = sorted((key for key in keys if not request.end or key < request.end), reverse=not request.reverse)
-        async with aclosing(_keys.scan(self._session, request)) as entries:
+        async with aclosing(_keys.scan(self._session, request, patient=True)) as entries:
             async for entry in entries:
                 while own and (own[-1] >= entry.key if request.reverse else own[-1] <= entry.key):
                     if (key := own.pop()) != entry.key:
@@ -192,7 +195,8 @@ class AsyncTransaction:
             yield Entry(key, b"")
 
     def _spans(self, keys: set[tuple[str, bytes]]) -> list[api.RangeRequest]:
-        return [api.RangeRequest(keyspace=keyspace, key=key) for keyspace, key in sorted(keys)] + self._read_spans
+        points = [api.RangeRequest(keyspace=keyspace, key=key) for keyspace, key in sorted(keys)]
+        return [*points, *self._read_spans.values()]
 
     async def _commit(self, job: Job | None) -> None:
         items = self._event_items.copy()

@@ -75,8 +75,8 @@ class AsyncWorker:
         self._has_room = asyncio.Event()
         self._stopping = asyncio.get_running_loop().create_future()
         # Extensions have requests of their own, so that they never wait behind results.
-        self._results: Batcher[api.DeliveryUpdate, int] = Batcher(self._send)
-        self._extensions: Batcher[api.DeliveryUpdate, int] = Batcher(self._send)
+        self._results: Batcher[api.DeliveryUpdate, int] = Batcher(self._send, _UPDATE_TIMEOUT)
+        self._extensions: Batcher[api.DeliveryUpdate, int] = Batcher(self._send, _UPDATE_TIMEOUT)
         self._task = asyncio.create_task(self._run())
         on_signal = partial(asyncio.get_running_loop().call_soon_threadsafe, self._request_stop)
         _signals.listeners[on_signal] = self._pid
@@ -260,13 +260,13 @@ class AsyncWorker:
         finally:
             expiry.cancel()
 
-    async def _send(self, updates: Sequence[api.DeliveryUpdate]) -> list[int | AlmanacError]:
+    async def _send(self, updates: Sequence[api.DeliveryUpdate], timeout: float) -> list[int | AlmanacError]:
         request = api.UpdateDeliveriesRequest(topic=self._topic, group=self._group, updates=updates)
         response = await self._session.call(
             api.Events.UpdateDeliveries,
             request,
             Effect.IDEMPOTENT_WRITE,
-            timeout=_UPDATE_TIMEOUT,
+            timeout=timeout,
             first_attempt_timeout=max(self._ack_deadline / 6, _MIN_UPDATE_ATTEMPT_TIMEOUT),
             patient=True,
         )
