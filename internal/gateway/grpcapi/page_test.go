@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // manyGroups are the groups of any topic.
@@ -18,6 +19,8 @@ type manyGroups struct {
 	Groups
 	names []string
 }
+
+func (manyGroups) RetryLimit(*timeline.Policy) uint32 { return 0 }
 
 func (g manyGroups) List(context.Context, string) (list []catalogue.Group, err error) {
 	list = append(list, catalogue.Group{Name: "deleted", Deleted: true})
