@@ -19,7 +19,10 @@ func (g *Gateway) RangeOf(ctx context.Context, p base.PartitionID) (base.RangeID
 	ctx, cancel := g.router.WithTimeout(ctx)
 	defer cancel()
 	rt, err := g.router.Lookup(ctx, keys.Partition(p))
-	return rt.Desc.Range, err
+	if err != nil {
+		return 0, err
+	}
+	return rt.Desc.Range, nil
 }
 
 // Settle applies acks and delivery failures, and returns the outcome of each, in order.

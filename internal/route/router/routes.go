@@ -166,8 +166,10 @@ func (r *Router) Lookup(ctx context.Context, key []byte) (*Route, error) {
 	}
 	q := &Request{Span: base.PointSpan(key), Task: Attempt(func(q *Request) { q.HandleResponse(nil) })}
 	q.lookupOnly = true
-	err := r.Do(ctx, q)
-	return q.route, err
+	if err := r.Do(ctx, q); err != nil {
+		return nil, err // a late response may still be writing q.route
+	}
+	return q.route, nil
 }
 
 // Remember adds a range descriptor to the route cache.
