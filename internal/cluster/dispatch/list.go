@@ -59,11 +59,12 @@ func (p *jobPage) advance(pos base.Position) bool {
 	return !p.cut
 }
 
-// add completes a job with the event at p.After, and appends it. A cancelled event is listed only
-// while it is running, because it then still blocks its ordering key.
+// add completes a job with the event at p.After, and appends it. A cancelled or deleted event is
+// listed only while it is running, because it then still blocks its ordering key.
 func (p *jobPage) add(j wire.Job) error {
 	e, ok, err := timeline.RetriedEvent(p.reader, p.partition(), p.req.Group, p.After)
-	if p.bytesLeft -= e.Weight() + len(j.Error); ok && (p.req.Running || !e.Flags.Withdrawn()) {
+	if p.bytesLeft -= e.Weight() + len(j.Error); p.req.Running || ok && !e.Flags.Withdrawn() {
+		e.Position = p.After
 		j.Partition, j.Event = p.Next, e
 		p.List = append(p.List, j)
 	}
