@@ -29,6 +29,8 @@ type membership struct{ topic, group string }
 
 // receivers holds one subscription for each group that clients poll through this node.
 type receivers struct {
+	known knownGroups
+
 	mu     sync.Mutex
 	groups map[membership]*receiver
 	ended  bool
@@ -170,6 +172,7 @@ func (s *eventsServer) joinPolls(ctx context.Context, m membership, mustExist bo
 	if err != nil {
 		return nil, err
 	}
+	s.receivers.known.put(m, groupIDs{sub.Topic().ID, sub.Group().ID})
 	r := s.receivers.acquire(m, sub)
 	if r == nil || r.Subscription != sub { // the node is stopping, or another poll was faster
 		sub.Close()

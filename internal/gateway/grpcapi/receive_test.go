@@ -145,4 +145,10 @@ func TestSettle(t *testing.T) {
 		&almanacv1.SettleRequest{Topic: "orders", Group: "none"}); status.Code(err) != codes.NotFound {
 		t.Error(err)
 	}
+	r.topics = nil // from now on, every lookup in the catalogue fails
+	resp, err = s.events.Settle(t.Context(),
+		&almanacv1.SettleRequest{Topic: "orders", Group: "g", Settlements: []*almanacv1.Settlement{{Id: good}}})
+	if err != nil || resp.Results[0].Outcome != done {
+		t.Errorf("without the catalogue: %v, %v", resp, err)
+	}
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
-	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -38,10 +37,20 @@ func (s *eventsServer) Settle(ctx context.Context, r *almanacv1.SettleRequest) (
 func (s *eventsServer) UpdateDeliveries(
 	ctx context.Context, r *almanacv1.UpdateDeliveriesRequest,
 ) (*almanacv1.UpdateDeliveriesResponse, error) {
-	x, err := s.newUpdater(ctx, r)
-	if err != nil {
-		return nil, s.status(err)
+	if n := len(r.Updates); n > s.limits.PublishEvents {
+		return nil, s.status(fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
+			n, s.limits.PublishEvents).
+			WithRemedy("ack or nack them in several requests"))
 	}
+	m := membership{r.Topic, r.Group}
+	ids, known := s.receivers.known.get(m)
+	if known = known && ids.issued(r.Updates); !known {
+		var err error
+		if ids, err = s.lookUpGroup(ctx, m); err != nil {
+			return nil, s.status(err)
+		}
+	}
+	x := &updater{s, ids, map[base.Partition]base.RangeID{}, map[updateCallKey]*updateCall{}}
 	resp := &almanacv1.UpdateDeliveriesResponse{Results: make([]*almanacv1.Settled, len(r.Updates))}
 	for i, u := range r.Updates {
 		resp.Results[i] = &almanacv1.Settled{}
@@ -54,14 +63,23 @@ func (s *eventsServer) UpdateDeliveries(
 		calls.Go(func() { x.commit(ctx, key, c) })
 	}
 	calls.Wait()
+	if known && !slices.ContainsFunc(resp.Results, showsGroup) {
+		if _, err := s.lookUpGroup(ctx, m); fault.KindOf(err) == fault.NotFound {
+			return nil, s.status(err)
+		}
+	}
 	return resp, nil
+}
+
+// showsGroup reports whether a result proves that its group still exists.
+func showsGroup(r *almanacv1.Settled) bool {
+	return r.Error == nil && r.Outcome != almanacv1.AckOutcome_ACK_OUTCOME_NOT_FOUND
 }
 
 // updater groups the updates of one request into as few calls to range leaders as possible.
 type updater struct {
 	*eventsServer
-	topic  catalogue.Topic
-	group  base.GroupID
+	groupIDs
 	ranges map[base.Partition]base.RangeID
 	calls  map[updateCallKey]*updateCall
 }
@@ -80,34 +98,13 @@ type updateCall struct {
 	results [][]*almanacv1.Settled // one list for each batch, or one for the claims
 }
 
-func (s *eventsServer) newUpdater(ctx context.Context, r *almanacv1.UpdateDeliveriesRequest) (*updater, error) {
-	if n := len(r.Updates); n > s.limits.PublishEvents {
-		return nil, fault.New(fault.TooLarge, "%d events in one request exceed the limit of %d",
-			n, s.limits.PublishEvents).
-			WithRemedy("ack or nack them in several requests")
-	}
-	topic, err := topicNamed(ctx, s.events, r.Topic)
-	if err != nil {
-		return nil, err
-	}
-	groups, err := s.groups.List(ctx, r.Topic)
-	if err != nil {
-		return nil, err
-	}
-	i := slices.IndexFunc(groups, func(g catalogue.Group) bool { return g.Name == r.Group && !g.Deleted })
-	if i < 0 {
-		return nil, fault.New(fault.NotFound, "topic %q has no group %q", r.Topic, r.Group)
-	}
-	return &updater{s, topic, groups[i].ID, map[base.Partition]base.RangeID{}, map[updateCallKey]*updateCall{}}, nil
-}
-
 // add validates an update, and adds it to a call, which will fill in its result.
 func (x *updater) add(ctx context.Context, u *almanacv1.DeliveryUpdate, result *almanacv1.Settled) error {
 	id, err := apimsg.ParseDeliveryID(u.GetId())
 	if err != nil {
 		return err
 	}
-	if id.Partition.Topic != x.topic.ID || id.Group != x.group {
+	if !x.owns(id) {
 		return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
 			WithRemedy("specify the topic and group from which the event was received")
 	}
@@ -164,7 +161,7 @@ func (x *updater) commit(ctx context.Context, key updateCallKey, c *updateCall) 
 	var err error
 	if c.claims != nil {
 		outcomes, err = x.events.Extend(ctx, &wire.Extend{
-			Topic: x.topic.ID, Group: x.group, Member: wire.Member{ID: key.member, Polls: true}, Claims: c.claims,
+			Topic: x.topic, Group: x.group, Member: wire.Member{ID: key.member, Polls: true}, Claims: c.claims,
 		})
 	} else {
 		outcomes, err = x.events.Settle(ctx, c.batches)
