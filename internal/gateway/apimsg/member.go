@@ -58,6 +58,9 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 		return nil, nil, fault.New(fault.Invalid, "the update has no valid action").
 			WithRemedy("use ack, nack, give_up, snooze, release or extend")
 	}
+	if len(failures) > 0 {
+		failures[0].Member = id.Member
+	}
 	name := strings.ToLower(strings.TrimPrefix(u.Action.String(), "DELIVERY_ACTION_"))
 	switch {
 	case u.DurationMs != 0 && !takesDuration:

@@ -102,6 +102,13 @@ func (a *acker) nack(m *almanacv1.Nack) error {
 	if err != nil {
 		return a.reject(m.GetAckId(), err)
 	}
+	// A client without an ID of its own may nack what it received on another stream.
+	if a.subscriber.choseID {
+		member := a.subscriber.sub.Member().ID
+		for i := range failures {
+			failures[i].Member = member
+		}
+	}
 	a.subscriber.unacked.remove(m.GetPartition(), apimsg.Positions(m.GetPositions()))
 	return a.add(ack{id: m.GetAckId(), batch: timeline.SettleBatch{Generation: m.GetGeneration(), Failures: failures}},
 		m.GetPartition())

@@ -60,7 +60,8 @@ func Serve(
 	sub Subscription,
 ) error {
 	c := &subscriber{Options: o, stream: stream, sub: sub, reportsTaken: open.GetTellsTaken(), sizeLimit: limit}
-	c.unacked.limit, c.awaitsLevel = o.MaxCredits, open.GetMemberId() != 0
+	c.unacked.limit, c.choseID = o.MaxCredits, open.GetMemberId() != 0
+	c.awaitsLevel = c.choseID
 	if !c.reportsTaken {
 		sub.AssumeTaken()
 	}
@@ -121,6 +122,7 @@ type subscriber struct {
 	acks      *acker
 	unacked   unackedSet
 	sizeLimit SizeLimit // used only by the handler's goroutine
+	choseID   bool      // the client has chosen its member ID
 	// awaitsLevel is set if the client must be told once the cluster keeps events.
 	awaitsLevel bool
 

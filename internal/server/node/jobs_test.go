@@ -8,8 +8,12 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -177,5 +181,75 @@ func TestRetryLimitCanBeSetAndRemoved(t *testing.T) {
 		if p.check(r, err); r.GetPolicy().GetRetryLimit() != c.want {
 			t.Errorf("the policy is %v, want a retry limit of %d", r.GetPolicy(), c.want)
 		}
+	}
+}
+
+// After a crash, two members can have deliveries with the same attempt number. The one that has
+// lost the event must not end the other's delivery.
+func TestFailureOfAnotherMemberIsExpired(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+	d := p.deliveries[0]
+	update := func(id string, action almanacv1.DeliveryAction, want almanacv1.AckOutcome) {
+		t.Helper()
+		u := &almanacv1.DeliveryUpdate{Id: id, Action: action}
+		if action == almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND {
+			u.DurationMs = 600_000
+		}
+		r, err := p.events.UpdateDeliveries(p.ctx, &almanacv1.UpdateDeliveriesRequest{
+			Topic: "t", Group: "g", Updates: []*almanacv1.DeliveryUpdate{u},
+		})
+		if p.check(r, err); r.Results[0].Outcome != want {
+			t.Fatalf("%v returned %v, want %v", action, r.Results[0], want)
+		}
+	}
+	const expired = almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED
+	update(d.Id, almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND, almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED)
+
+	other, err := apimsg.ParseDeliveryID(d.Id)
+	p.check(other, err)
+	other.Member++
+	update(other.String(), almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE, expired)
+	update(other.String(), almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP, expired)
+
+	stream, err := p.events.Subscribe(p.ctx)
+	p.check(stream, err)
+	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{
+		Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g", MemberId: other.Member},
+	}}))
+	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{
+		Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{{
+			AckId: 1, Partition: uint32(other.Partition.Partition), Generation: other.Generation,
+			Positions: []*almanacv1.Position{{DueMs: other.Position.DueMS, Sequence: other.Position.Seq}},
+			Attempts:  []uint32{other.Attempt},
+		}}},
+	}}))
+	var results []*almanacv1.AckResult
+	for len(results) == 0 {
+		m, err := stream.Recv()
+		p.check(m, err)
+		results = m.GetAckResults().GetResults()
+	}
+	if got := results[0].Outcomes; len(got) != 1 || got[0] != expired {
+		t.Fatalf("the nack on a stream returned %v", results[0])
+	}
+
+	update(d.Id, almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP, almanacv1.AckOutcome_ACK_OUTCOME_DEAD)
+}
+
+// The node remembers the group of a polled event, but must notice that it is gone.
+func TestAckAfterDeletionIsNotFound(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+	ack := &almanacv1.SettleRequest{
+		Topic: "t", Group: "g", Settlements: []*almanacv1.Settlement{{Id: p.deliveries[0].Id}},
+	}
+	p.check(nil, p.Groups.Delete(p.ctx, "t", "g"))
+	if r, err := p.events.Settle(p.ctx, ack); grpcstatus.Code(err) != codes.NotFound {
+		t.Errorf("without the group: %v, %v", r, err)
+	}
+	p.check(nil, p.Events.DeleteTopic(p.ctx, "t"))
+	if r, err := p.events.Settle(p.ctx, ack); grpcstatus.Code(err) != codes.NotFound {
+		t.Errorf("without the topic: %v, %v", r, err)
 	}
 }

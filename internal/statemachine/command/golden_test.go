@@ -39,7 +39,8 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		if body != nil {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
-				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents")...)
+				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
+				"Failure.Member")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -71,6 +72,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 	encodings["state with a span lock"] = EncodeState(nil, &State{SpanLocks: locked.SpanLocks})
 	encodings["retry of a job"] = mustEncode(t, Header{Kind: KindDeadLetters, SpanEpoch: 1},
 		&timeline.DeadLetterOp{Group: 2, Retry: &base.Position{DueMS: 3, Seq: 4}})
+	nack := &timeline.Settle{Batches: []timeline.SettleBatch{{
+		Partition: part.Partition, Failures: []timeline.Failure{{Kind: timeline.FailureNack, Attempt: 1, Member: 2}},
+	}}}
+	encodings["nack with a member"] = mustEncode(t, SettleHeader(nack), nack)
 	put := new(timeline.ChangeSchedule)
 	fuzztest.Fill(put)
 	put.Op = timeline.PutSchedule

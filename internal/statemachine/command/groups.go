@@ -2,6 +2,7 @@ package command
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -19,7 +20,7 @@ func SettleHeader(s *timeline.Settle) Header {
 	for i := range s.Batches {
 		for _, f := range s.Batches[i].Failures {
 			switch h.Timed = true; {
-			case f.Kind == timeline.FailureSnooze:
+			case f.Kind == timeline.FailureSnooze || f.Member != 0:
 				h.Kind = KindSnooze
 			case f.Kind == timeline.FailureUntaken && h.Kind == KindSettle:
 				h.Kind = KindSettleSparing
@@ -45,7 +46,20 @@ func encodeSettle(s *timeline.Settle) (p parts) {
 			return codec.AppendBytes(b, f.Error)
 		})
 	}
+	if namesMembers(s) { // older nodes cannot decode this part, so it requires KindSnooze
+		for i := range s.Batches {
+			for _, f := range s.Batches[i].Failures {
+				p.body = binary.AppendUvarint(p.body, f.Member)
+			}
+		}
+	}
 	return p
+}
+
+func namesMembers(s *timeline.Settle) bool {
+	return slices.ContainsFunc(s.Batches, func(b timeline.SettleBatch) bool {
+		return slices.ContainsFunc(b.Failures, func(f timeline.Failure) bool { return f.Member != 0 })
+	})
 }
 
 func decodeSettle(d bodyDecoder) (*timeline.Settle, error) {
@@ -63,6 +77,16 @@ func decodeSettle(d bodyDecoder) (*timeline.Settle, error) {
 			f.Position, f.Kind = r.Position(), timeline.FailureKind(r.Byte())
 			f.Attempt, f.DelayMS, f.Error = r.Uint32(), r.Varint(), r.Text()
 		})
+	}
+	if d.Len() > 0 {
+		for _, batch := range s.Batches {
+			for j := range batch.Failures {
+				batch.Failures[j].Member = d.Uvarint()
+			}
+		}
+		if !namesMembers(s) {
+			d.Fail("the optional list of members must name one")
+		}
 	}
 	return s, d.finish()
 }

@@ -47,7 +47,7 @@ const (
 	KindFreeze         Kind = 41
 	KindMerge          Kind = 42
 	KindAbortMerge     Kind = 43
-	KindSnooze         Kind = 44 // like KindSettle, but includes a FailureSnooze
+	KindSnooze         Kind = 44 // like KindSettle, but includes a FailureSnooze or a Failure.Member
 	KindAssign         Kind = 45
 	KindTombstones     Kind = 46
 )

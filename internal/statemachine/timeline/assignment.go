@@ -41,23 +41,28 @@ func (p *partition) assignmentKey(g base.GroupID, pos base.Position) []byte {
 
 // replaced reports whether a later delivery than the one that has failed is assigned to a member.
 // The retry list does not show that if the earlier one ended with its session.
+//
+// The attempt numbers are equal if a leader crashed before it recorded the earlier delivery, so the
+// members are compared too. That does not hold for an untaken delivery, whose assignment can
+// outlive it while the next member gets the same number.
 func (s *settler) replaced(f *Failure) (bool, error) {
-	attempt, err := s.assignedAttempt(f.Position)
-	return attempt > f.Attempt, err
+	a, err := s.assignment(f.Position)
+	otherHolder := a.LeftMS != 0 && f.Member != 0 && a.Member != f.Member
+	return a.Attempt > f.Attempt || a.Attempt == f.Attempt && otherHolder, err
 }
 
-// assignedAttempt returns the attempt number of an event's assignment, or 0 if it has none of the
-// deliveries' generation.
-func (s *settler) assignedAttempt(pos base.Position) (uint32, error) {
+// assignment returns an event's assignment, or the zero value if it has none of the deliveries'
+// generation.
+func (s *settler) assignment(pos base.Position) (Assignment, error) {
 	value, ok, err := s.v.Get(s.p.assignmentKey(s.g.Group, pos))
 	if !ok || err != nil {
-		return 0, err
+		return Assignment{}, err
 	}
 	a, err := decodeAssignment(s.p.id, keys.AppendPosition([]byte{0}, pos), value)
 	if GroupGeneration(a.Generation) != s.g.Generation || !SameRound(RoundOf(s.generation), RoundOf(a.Generation)) {
-		return 0, err
+		return Assignment{}, err
 	}
-	return a.Attempt, err
+	return a, err
 }
 
 // unassignIgnored deletes the assignments of the deliveries whose acks or failures had no effect.
@@ -78,8 +83,8 @@ func (s *settler) unassignIgnored(b *SettleBatch, out []Outcome) error {
 		} else {
 			continue
 		}
-		assigned, err := s.assignedAttempt(pos)
-		if err == nil && assigned != 0 && (attempt == 0 || attempt == assigned) {
+		a, err := s.assignment(pos)
+		if err == nil && a.Attempt != 0 && (attempt == 0 || attempt == a.Attempt) {
 			err = s.v.Delete(s.p.assignmentKey(s.g.Group, pos))
 		}
 		if err != nil {

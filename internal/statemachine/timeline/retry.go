@@ -81,7 +81,8 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		}
 		return Dead, nil
 	// A refused snooze or release would become a missed deadline, and count against the event. The
-	// list can exceed its limit only by the deliveries in flight, because the dispatcher stops there.
+	// list can exceed its limit only by the deliveries in flight, because the dispatcher stops
+	// there.
 	case !listed && !s.hasRoom() && f.Kind != FailureSnooze && (f.Kind != FailureUntaken || !s.longLists):
 		return Full, nil
 	}

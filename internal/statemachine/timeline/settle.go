@@ -75,6 +75,7 @@ type Failure struct {
 	Attempt  uint32 // attempt number of the delivery
 	DelayMS  int64  // delay before the redelivery; for a nack, 0 selects the policy's backoff
 	Error    string // optional error message, at most MaxFailureError bytes
+	Member   uint64 // ID of the member that reports the failure; 0 if it is not known
 }
 
 // MaxFailureError is the maximum length in bytes of a stored Failure.Error. Longer messages are
@@ -430,7 +431,8 @@ func (s *settler) settlePassed() error {
 	outcome := Already
 	switch {
 	case !listed:
-	case !SameRound(RoundOf(s.generation), entry.Round) && !s.prevalidated, w.failure == nil && s.outdated(&w, entry.Deliveries):
+	case !SameRound(RoundOf(s.generation), entry.Round) && !s.prevalidated,
+		w.failure == nil && s.outdated(&w, entry.Deliveries):
 		outcome = Expired
 	case w.failure == nil:
 		outcome = Done
