@@ -31,7 +31,7 @@ func newLink(t *Links, key linkKey) *link {
 		t:     t,
 		key:   key,
 		log:   t.opts.Logger.With("node", key.node, "class", key.class),
-		queue: newQueue(t.opts.Queues[key.class]),
+		queue: newQueue(&t.budgets[key.class]),
 		kick:  make(chan struct{}, 1),
 	}
 }

@@ -18,6 +18,8 @@ type Links struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup // counts the goroutines that may call the handler or the listener
 
+	budgets [classes]budget
+
 	mu      sync.RWMutex
 	closed  bool
 	links   map[linkKey]*link
@@ -45,6 +47,9 @@ func NewLinks(opts Options) (*Links, error) {
 		links:   make(map[linkKey]*link),
 		inbound: make(map[linkKey]*inbound),
 		streams: make(map[*inbound]struct{}),
+	}
+	for class := range t.budgets {
+		t.budgets[class].bounds = opts.Queues[class]
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	return t, nil
@@ -102,6 +107,7 @@ func (t *Links) removeLink(l *link) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	delete(t.links, l.key)
+	l.queue.queues.Add(-1)
 }
 
 // Kick ends the backoff of the links to a node, so that they reconnect immediately. Call it when

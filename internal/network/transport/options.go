@@ -91,8 +91,8 @@ type Listener struct {
 	Received func(from base.NodeID, class Class, messages, bytes int)
 }
 
-// Queues holds one send queue limit for each message class. The limits apply to each peer
-// separately.
+// Queues holds one send queue limit for each message class. The limits apply to each peer.
+// All queues of a class together hold at most three times its limit in bytes.
 type Queues [classes]Bounds
 
 // EachQueue returns queue limits that allow the same number of bytes for every message class.

@@ -2,6 +2,7 @@ package transport
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
@@ -9,8 +10,8 @@ import (
 // queue holds outgoing messages for one peer and one traffic class. It limits their number and
 // their total size. A closed queue rejects all messages.
 type queue struct {
-	bounds Bounds
-	ready  chan struct{} // signals that there may be messages to take
+	*budget
+	ready chan struct{} // signals that there may be messages to take
 
 	mu     sync.Mutex
 	msgs   []wire.Message // the messages before msgs[head] have already been dequeued
@@ -19,14 +20,35 @@ type queue struct {
 	closed bool
 }
 
-func newQueue(b Bounds) *queue { return &queue{bounds: b, ready: make(chan struct{}, 1)} }
+// budget limits the queues of one traffic class. Together they may hold as much as two full queues.
+// Beyond that, each may still use its equal share of one queue, so that stalled peers cannot
+// cut off the others.
+type budget struct {
+	bounds Bounds       // of each queue
+	total  atomic.Int64 // bytes in all queues
+	queues atomic.Int64
+}
+
+// allows reports whether a queue that holds `own` bytes may take `size` more.
+func (b *budget) allows(own, size int) bool {
+	limit := int64(b.bounds.Bytes)
+	if b.total.Load()+int64(size) > 2*limit {
+		limit /= max(b.queues.Load(), 1)
+	}
+	return int64(own+size) <= limit
+}
+
+func newQueue(b *budget) *queue {
+	b.queues.Add(1)
+	return &queue{budget: b, ready: make(chan struct{}, 1)}
+}
 
 // add queues either all of the messages or none of them. The argument `size` is their total size.
 // An empty queue accepts the messages regardless of their size.
 func (q *queue) add(msgs []wire.Message, size int) bool {
 	q.mu.Lock()
 	waiting := len(q.msgs) - q.head
-	full := waiting > 0 && (q.bytes+size > q.bounds.Bytes || waiting+len(msgs) > q.bounds.Count)
+	full := waiting > 0 && (!q.allows(q.bytes, size) || waiting+len(msgs) > q.bounds.Count)
 	if q.closed || full {
 		q.mu.Unlock()
 		return false
@@ -38,6 +60,7 @@ func (q *queue) add(msgs []wire.Message, size int) bool {
 	}
 	q.msgs = append(q.msgs, msgs...)
 	q.bytes += size
+	q.total.Add(int64(size))
 	q.mu.Unlock()
 	if waiting == 0 {
 		q.wake()
@@ -58,6 +81,7 @@ func (q *queue) wake() {
 func (q *queue) take(batch []wire.Message, limit int) (_ []wire.Message, total int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	defer func() { q.total.Add(-int64(total)) }()
 	for ; q.head < len(q.msgs); q.head++ {
 		size := wire.Size(&q.msgs[q.head])
 		if total > 0 && total+size > limit {
@@ -78,6 +102,7 @@ func (q *queue) close() []wire.Message {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	dropped := q.msgs[q.head:]
+	q.total.Add(-int64(q.bytes))
 	q.msgs, q.head, q.bytes, q.closed = nil, 0, 0, true
 	return dropped
 }
