@@ -55,6 +55,12 @@ func (b *calls) begin(m *wire.Call, to base.NodeID, until clock.Mono, done Done)
 	return true
 }
 
+func (b *calls) any() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return len(b.pending) > 0
+}
+
 // take removes and returns the pending call with the given destination and ID, or nil if there is
 // none.
 func (b *calls) take(to base.NodeID, id uint64) *call {

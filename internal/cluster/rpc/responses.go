@@ -58,6 +58,7 @@ func (p *Peers) replier(to base.NodeID, c *wire.Call) Done {
 			p.responses.keep(&response{
 				to: to, class: class, msgs: msgs, bytes: responseOverheadBytes + len(r.Body), until: until,
 			})
+			p.notePending()
 		}
 	}
 }
@@ -96,6 +97,12 @@ func (b *responseQueue) keep(a *response) {
 	}
 	b.list = append(b.list, a)
 	b.bytes += a.bytes
+}
+
+func (b *responseQueue) any() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return len(b.list) > 0
 }
 
 // resend passes the queued responses to the transport again, and drops those whose callers have

@@ -52,11 +52,13 @@ type Peers struct {
 	calls     calls
 	responses responseQueue
 	stop      chan struct{}
+	// wake tells the goroutine of Start that a call or a response may be pending.
+	wake chan struct{}
 }
 
 // New returns a Peers with no handlers registered.
 func New(o Options) *Peers {
-	p := &Peers{opts: o, stop: make(chan struct{})}
+	p := &Peers{opts: o, stop: make(chan struct{}), wake: make(chan struct{}, 1)}
 	p.calls.pending = make(map[uint64]*call)
 	// Start the call IDs at a value derived from the wall clock, so that they exceed all IDs used
 	// before a restart. A delayed response to an old call then cannot match a new call. The start
@@ -73,20 +75,31 @@ func (p *Peers) Handle(m wire.Method, h Handler) { p.handlers[m] = h }
 // received.
 func (p *Peers) HandleReplication(f func(*replication.Message)) { p.replicate = f }
 
-// Start runs a goroutine that calls Expire periodically until Close. The simulator calls Expire
-// directly instead.
+// Start runs a goroutine that calls Expire periodically while calls or responses are pending, until
+// Close. The simulator calls Expire directly instead.
 func (p *Peers) Start() { go p.run() }
 
 func (p *Peers) run() {
-	t := time.NewTicker(50 * time.Millisecond)
-	defer t.Stop()
 	for {
+		var tick <-chan time.Time
+		wake := p.wake
+		if p.calls.any() || p.responses.any() {
+			tick, wake = time.After(50*time.Millisecond), nil
+		}
 		select {
 		case <-p.stop:
 			return
-		case <-t.C:
+		case <-wake:
+		case <-tick:
 			p.Expire()
 		}
+	}
+}
+
+func (p *Peers) notePending() {
+	select {
+	case p.wake <- struct{}{}:
+	default:
 	}
 }
 
@@ -144,6 +157,7 @@ func (p *Peers) call(class transport.Class, to base.NodeID, c *wire.Call, timeou
 		done(nil, fault.New(fault.Stopped, "node %d is shutting down", p.opts.Node))
 		return
 	}
+	p.notePending()
 	if !p.opts.Transport.Send(to, class, msg) && p.calls.take(to, c.ID) != nil {
 		done(nil, notSent(to))
 	}
