@@ -77,12 +77,20 @@ func (m *member) stall(c allocator.Capacity) *fault.Error {
 		WithRemedy("back off and retry; if this persists, check the disk")
 }
 
-// watchDisk reports the state of the disk to the store until ctx is done. It polls frequently, so
+// watchDisk reports the state of the disk to the store until ctx is done. It polls often enough
 // that writes cannot use up the reserved disk space between two polls.
 func (h *heartbeats) watchDisk(ctx context.Context) {
-	every(ctx, 100*time.Millisecond, func() {
-		c := h.capacity()
+	const fastestWrites = 4 << 30 // bytes per second
+	for ctx.Err() == nil {
+		c, pause := h.capacity(), time.Second
 		h.store.Disk().Set(c)
 		h.store.Disk().SetStalled(h.stall(c))
-	})
+		if c.DiskFree < c.Reserve()+fastestWrites || h.node.stores.stalledSince.Load() != nil {
+			pause /= 10
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(pause):
+		}
+	}
 }
