@@ -149,7 +149,7 @@ func (k *Cluster) Routes(ctx context.Context, keyspace string) (list []Route, er
 	for a := (attempts{c: k.c}); ; {
 		s, e := a.reach(ctx, a.server())
 		if e == nil {
-			e = s.followRoutes(ctx, keyspace,
+			e = s.followRoutes(ctx, &almanacv1.RoutesRequest{Keyspace: keyspace},
 				func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
 					for _, r := range known {
 						list = append(list, Route{r, addresses[r.GetLeader()]})

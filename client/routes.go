@@ -5,6 +5,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -19,6 +20,8 @@ const (
 	followDelay = 200 * time.Millisecond
 	// avoidFor is how long calls avoid a node that was unresponsive or failed a call.
 	avoidFor = 30 * time.Second
+	// maxPlaces is the number of keyspaces and topics above which the client follows all routes.
+	maxPlaces = 16
 )
 
 // routes is the client's cached routing table. The client uses it to send each call to the leader
@@ -26,6 +29,10 @@ const (
 // network hop.
 type routes struct {
 	table atomic.Pointer[table] // nil until the first table has arrived
+
+	mu      sync.Mutex
+	used    []place // the keyspaces and topics to follow; at most maxPlaces+1
+	restart func()  // ends the current stream, because it lacks a place; may be nil
 }
 
 // table is one version of the routing table. It holds the cluster's nodes and the ranges of each
@@ -33,6 +40,8 @@ type routes struct {
 type table struct {
 	ranges map[place][]route
 	nodes  map[uint64]*server // by node ID
+	// partial is set if the table covers only the places that are keys of `ranges`.
+	partial bool
 }
 
 // place identifies a keyspace or a topic by name. The routing keys of a topic are its partition
@@ -48,14 +57,41 @@ type route struct {
 
 // in returns the ranges of a keyspace or topic, or nil if the client does not know them.
 func (r *routes) in(p place) []route {
-	t := r.table.Load()
-	if t == nil {
-		return nil
-	}
 	if p == (place{}) {
 		p.keyspace = "default"
 	}
-	return t.ranges[p]
+	if t := r.table.Load(); t != nil {
+		if list, covered := t.ranges[p]; covered || !t.partial {
+			return list
+		}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.used) <= maxPlaces && !slices.Contains(r.used, p) {
+		if r.used = append(r.used, p); r.restart != nil {
+			time.AfterFunc(followDelay, r.restart)
+		}
+	}
+	return nil
+}
+
+// request returns the request for the routes that are in use. If more come into use, `restart` is
+// called.
+func (r *routes) request(restart func()) *almanacv1.RoutesRequest {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.restart = restart; len(r.used) > maxPlaces {
+		return &almanacv1.RoutesRequest{}
+	}
+	only := &almanacv1.RouteOwners{}
+	for _, p := range r.used {
+		if p.topic != "" {
+			only.Topics = append(only.Topics, p.topic)
+		} else {
+			only.Keyspaces = append(only.Keyspaces, p.keyspace)
+		}
+	}
+	return &almanacv1.RoutesRequest{Only: only}
 }
 
 // find returns the range that contains a key, or nil.
@@ -119,10 +155,17 @@ func (c *Client) follow(ctx context.Context) {
 		a, began := attempts{c: c, unreachable: unreachable{notified: true}}, time.Now()
 		s, e := a.reach(ctx, c.current())
 		if e == nil {
-			e = s.followRoutes(ctx, "", func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
-				c.learn(known, addresses)
+			stream, restart := context.WithCancel(ctx)
+			request := c.routes.request(restart)
+			e = s.followRoutes(stream, request, func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
+				c.learn(request.Only, known, addresses)
 				return true
 			})
+			outdated := stream.Err() != nil
+			if restart(); outdated {
+				n--
+				continue
+			}
 			// The node is too old to support the Routes RPC. The client then cannot generate
 			// request IDs either: they contain the cluster's time, which such a node does not
 			// report.
@@ -141,15 +184,14 @@ func (c *Client) follow(ctx context.Context) {
 	}
 }
 
-// followRoutes watches the routes of one keyspace. If `keyspace` is empty, it watches the routes of
-// all ranges. After each change, it passes two maps to the callback f: routes by range ID, and
-// addresses by node ID. It returns nil once f returns false.
+// followRoutes watches the requested routes. After each change, it passes two maps to the callback
+// f: routes by range ID, and addresses by node ID. It returns nil once f returns false.
 func (s *server) followRoutes(
-	ctx context.Context, keyspace string, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
+	ctx context.Context, r *almanacv1.RoutesRequest, f func(map[uint64]*almanacv1.Route, map[uint64]string) bool,
 ) *Error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := almanacv1.NewClusterClient(s.conn).Routes(ctx, &almanacv1.RoutesRequest{Keyspace: keyspace})
+	stream, err := almanacv1.NewClusterClient(s.conn).Routes(ctx, r)
 	if err != nil {
 		return fromStatus(err)
 	}
@@ -176,7 +218,7 @@ func (s *server) followRoutes(
 
 // learn installs a new routing table. It also remembers the cluster's nodes. The client falls back
 // to them if none of its configured endpoints responds.
-func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
+func (c *Client) learn(only *almanacv1.RouteOwners, known map[uint64]*almanacv1.Route, addresses map[uint64]string) {
 	nodes := make(map[uint64]*server)
 	for id, address := range addresses {
 		if s, err := c.server(address); err == nil { // if this fails, calls go to another node
@@ -186,7 +228,13 @@ func (c *Client) learn(known map[uint64]*almanacv1.Route, addresses map[uint64]s
 	c.mu.Lock()
 	c.nodes = slices.Collect(maps.Values(nodes))
 	c.mu.Unlock()
-	t := table{make(map[place][]route), nodes}
+	t := table{make(map[place][]route), nodes, only != nil}
+	for _, name := range only.GetKeyspaces() {
+		t.ranges[place{keyspace: name}] = nil
+	}
+	for _, name := range only.GetTopics() {
+		t.ranges[place{topic: name}] = nil
+	}
 	for _, r := range known {
 		in, to := place{r.GetKeyspace(), r.GetTopic()}, route{
 			r.GetStart(), r.GetEnd(), r.GetPartitions(), nodes[r.GetLeader()], nil,

@@ -3,6 +3,7 @@ package client
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -146,5 +147,28 @@ func TestPartitionerFindsTheOnlyResponsiveLeader(t *testing.T) {
 		if got := p.choose(ranges, 1) % partitions; got != partitions-1 {
 			t.Fatalf("chose partition %d, which has no leader", got)
 		}
+	}
+}
+
+// A client follows only the keyspaces and topics that it uses, unless they are many.
+func TestClientFollowsTheRoutesInUse(t *testing.T) {
+	var r routes
+	restarted := make(chan bool, 2*maxPlaces)
+	restart := func() { restarted <- true }
+	r.in(place{})
+	if got := r.request(restart).GetOnly(); !slices.Equal(got.GetKeyspaces(), []string{"default"}) || got.Topics != nil {
+		t.Errorf("the first request asks for %v", got)
+	}
+	r.table.Store(&table{ranges: map[place][]route{{keyspace: "default"}: nil}, partial: true})
+	r.in(place{topic: "t"})
+	<-restarted
+	if got := r.request(restart).GetOnly(); !slices.Equal(got.GetTopics(), []string{"t"}) || len(got.Keyspaces) != 1 {
+		t.Errorf("the second request asks for %v", got)
+	}
+	for i := range maxPlaces {
+		r.in(place{topic: fmt.Sprint(i)})
+	}
+	if got := r.request(restart).GetOnly(); got != nil {
+		t.Errorf("the third request asks for %v", got)
 	}
 }

@@ -2375,7 +2375,10 @@ type RoutesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Return only the ranges of the keyspace with this name; empty means all ranges, including those
 	// of topics.
-	Keyspace      string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// If set, return only the ranges of these keyspaces and topics. A node then keeps only those
+	// routes up to date, which costs less in a large cluster. Earlier releases ignore this field.
+	Only          *RouteOwners `protobuf:"bytes,2,opt,name=only,proto3" json:"only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2417,6 +2420,68 @@ func (x *RoutesRequest) GetKeyspace() string {
 	return ""
 }
 
+func (x *RoutesRequest) GetOnly() *RouteOwners {
+	if x != nil {
+		return x.Only
+	}
+	return nil
+}
+
+// RouteOwners lists up to 64 keyspaces and topics by name. They need not exist.
+type RouteOwners struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Names of keyspaces.
+	Keyspaces []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	// Names of topics.
+	Topics        []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RouteOwners) Reset() {
+	*x = RouteOwners{}
+	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RouteOwners) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RouteOwners) ProtoMessage() {}
+
+func (x *RouteOwners) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RouteOwners.ProtoReflect.Descriptor instead.
+func (*RouteOwners) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *RouteOwners) GetKeyspaces() []string {
+	if x != nil {
+		return x.Keyspaces
+	}
+	return nil
+}
+
+func (x *RouteOwners) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
 // RoutesResponse is an update to the routing table.
 type RoutesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2435,7 +2500,7 @@ type RoutesResponse struct {
 
 func (x *RoutesResponse) Reset() {
 	*x = RoutesResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2447,7 +2512,7 @@ func (x *RoutesResponse) String() string {
 func (*RoutesResponse) ProtoMessage() {}
 
 func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[30]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2460,7 +2525,7 @@ func (x *RoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoutesResponse.ProtoReflect.Descriptor instead.
 func (*RoutesResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RoutesResponse) GetChanged() []*Route {
@@ -2509,7 +2574,7 @@ type SplitRequest struct {
 
 func (x *SplitRequest) Reset() {
 	*x = SplitRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2521,7 +2586,7 @@ func (x *SplitRequest) String() string {
 func (*SplitRequest) ProtoMessage() {}
 
 func (x *SplitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[31]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2534,7 +2599,7 @@ func (x *SplitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRequest.ProtoReflect.Descriptor instead.
 func (*SplitRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SplitRequest) GetKeyspace() string {
@@ -2580,7 +2645,7 @@ type SplitResponse struct {
 
 func (x *SplitResponse) Reset() {
 	*x = SplitResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2592,7 +2657,7 @@ func (x *SplitResponse) String() string {
 func (*SplitResponse) ProtoMessage() {}
 
 func (x *SplitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[32]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2605,7 +2670,7 @@ func (x *SplitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitResponse.ProtoReflect.Descriptor instead.
 func (*SplitResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SplitResponse) GetRangeId() uint64 {
@@ -2645,7 +2710,7 @@ type MergeRequest struct {
 
 func (x *MergeRequest) Reset() {
 	*x = MergeRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2722,7 @@ func (x *MergeRequest) String() string {
 func (*MergeRequest) ProtoMessage() {}
 
 func (x *MergeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[33]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2735,7 @@ func (x *MergeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRequest.ProtoReflect.Descriptor instead.
 func (*MergeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MergeRequest) GetKeyspace() string {
@@ -2709,7 +2774,7 @@ type MergeResponse struct {
 
 func (x *MergeResponse) Reset() {
 	*x = MergeResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2721,7 +2786,7 @@ func (x *MergeResponse) String() string {
 func (*MergeResponse) ProtoMessage() {}
 
 func (x *MergeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[34]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2734,7 +2799,7 @@ func (x *MergeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeResponse.ProtoReflect.Descriptor instead.
 func (*MergeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MergeResponse) GetRangeId() uint64 {
@@ -2773,7 +2838,7 @@ type MoveRequest struct {
 
 func (x *MoveRequest) Reset() {
 	*x = MoveRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2785,7 +2850,7 @@ func (x *MoveRequest) String() string {
 func (*MoveRequest) ProtoMessage() {}
 
 func (x *MoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[35]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2798,7 +2863,7 @@ func (x *MoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveRequest.ProtoReflect.Descriptor instead.
 func (*MoveRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *MoveRequest) GetRangeId() uint64 {
@@ -2833,7 +2898,7 @@ type MoveResponse struct {
 
 func (x *MoveResponse) Reset() {
 	*x = MoveResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2845,7 +2910,7 @@ func (x *MoveResponse) String() string {
 func (*MoveResponse) ProtoMessage() {}
 
 func (x *MoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[36]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2858,7 +2923,7 @@ func (x *MoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveResponse.ProtoReflect.Descriptor instead.
 func (*MoveResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MoveResponse) GetOperatorId() uint64 {
@@ -2881,7 +2946,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2893,7 +2958,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[37]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2906,7 +2971,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TransferLeaderRequest) GetRangeId() uint64 {
@@ -2932,7 +2997,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2944,7 +3009,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[38]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2957,7 +3022,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 // OperatorsRequest asks for operators.
@@ -2974,7 +3039,7 @@ type OperatorsRequest struct {
 
 func (x *OperatorsRequest) Reset() {
 	*x = OperatorsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3051,7 @@ func (x *OperatorsRequest) String() string {
 func (*OperatorsRequest) ProtoMessage() {}
 
 func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[39]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3064,7 @@ func (x *OperatorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsRequest.ProtoReflect.Descriptor instead.
 func (*OperatorsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *OperatorsRequest) GetAll() bool {
@@ -3029,7 +3094,7 @@ type OperatorsResponse struct {
 
 func (x *OperatorsResponse) Reset() {
 	*x = OperatorsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3041,7 +3106,7 @@ func (x *OperatorsResponse) String() string {
 func (*OperatorsResponse) ProtoMessage() {}
 
 func (x *OperatorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[40]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3054,7 +3119,7 @@ func (x *OperatorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OperatorsResponse.ProtoReflect.Descriptor instead.
 func (*OperatorsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *OperatorsResponse) GetOperators() []*Operator {
@@ -3108,7 +3173,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3120,7 +3185,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[41]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3133,7 +3198,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Operator) GetId() uint64 {
@@ -3224,7 +3289,7 @@ type LocksRequest struct {
 
 func (x *LocksRequest) Reset() {
 	*x = LocksRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3236,7 +3301,7 @@ func (x *LocksRequest) String() string {
 func (*LocksRequest) ProtoMessage() {}
 
 func (x *LocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[42]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3249,7 +3314,7 @@ func (x *LocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocksRequest.ProtoReflect.Descriptor instead.
 func (*LocksRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LocksRequest) GetKeyspace() string {
@@ -3296,7 +3361,7 @@ type LocksResponse struct {
 
 func (x *LocksResponse) Reset() {
 	*x = LocksResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3308,7 +3373,7 @@ func (x *LocksResponse) String() string {
 func (*LocksResponse) ProtoMessage() {}
 
 func (x *LocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[43]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3321,7 +3386,7 @@ func (x *LocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocksResponse.ProtoReflect.Descriptor instead.
 func (*LocksResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LocksResponse) GetLocks() []*Lock {
@@ -3381,7 +3446,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3393,7 +3458,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[44]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3406,7 +3471,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Lock) GetRangeId() uint64 {
@@ -3483,7 +3548,7 @@ type CancelOperatorRequest struct {
 
 func (x *CancelOperatorRequest) Reset() {
 	*x = CancelOperatorRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3495,7 +3560,7 @@ func (x *CancelOperatorRequest) String() string {
 func (*CancelOperatorRequest) ProtoMessage() {}
 
 func (x *CancelOperatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[45]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3508,7 +3573,7 @@ func (x *CancelOperatorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperatorRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperatorRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CancelOperatorRequest) GetId() uint64 {
@@ -3527,7 +3592,7 @@ type CancelOperatorResponse struct {
 
 func (x *CancelOperatorResponse) Reset() {
 	*x = CancelOperatorResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3539,7 +3604,7 @@ func (x *CancelOperatorResponse) String() string {
 func (*CancelOperatorResponse) ProtoMessage() {}
 
 func (x *CancelOperatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[46]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3552,7 +3617,7 @@ func (x *CancelOperatorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperatorResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperatorResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 // ChainsRequest asks for chains. With no filter, all are returned.
@@ -3572,7 +3637,7 @@ type ChainsRequest struct {
 
 func (x *ChainsRequest) Reset() {
 	*x = ChainsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3584,7 +3649,7 @@ func (x *ChainsRequest) String() string {
 func (*ChainsRequest) ProtoMessage() {}
 
 func (x *ChainsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[47]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3597,7 +3662,7 @@ func (x *ChainsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainsRequest.ProtoReflect.Descriptor instead.
 func (*ChainsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ChainsRequest) GetRangeId() uint64 {
@@ -3642,7 +3707,7 @@ type ChainsResponse struct {
 
 func (x *ChainsResponse) Reset() {
 	*x = ChainsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3654,7 +3719,7 @@ func (x *ChainsResponse) String() string {
 func (*ChainsResponse) ProtoMessage() {}
 
 func (x *ChainsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[48]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3667,7 +3732,7 @@ func (x *ChainsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainsResponse.ProtoReflect.Descriptor instead.
 func (*ChainsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ChainsResponse) GetChains() []*Chain {
@@ -3727,7 +3792,7 @@ type Chain struct {
 
 func (x *Chain) Reset() {
 	*x = Chain{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3739,7 +3804,7 @@ func (x *Chain) String() string {
 func (*Chain) ProtoMessage() {}
 
 func (x *Chain) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[49]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3752,7 +3817,7 @@ func (x *Chain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Chain.ProtoReflect.Descriptor instead.
 func (*Chain) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Chain) GetRangeId() uint64 {
@@ -3890,7 +3955,7 @@ type ChainMember struct {
 
 func (x *ChainMember) Reset() {
 	*x = ChainMember{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3902,7 +3967,7 @@ func (x *ChainMember) String() string {
 func (*ChainMember) ProtoMessage() {}
 
 func (x *ChainMember) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[50]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3915,7 +3980,7 @@ func (x *ChainMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainMember.ProtoReflect.Descriptor instead.
 func (*ChainMember) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ChainMember) GetNodeId() uint64 {
@@ -4052,7 +4117,7 @@ type ChangeChainRequest struct {
 
 func (x *ChangeChainRequest) Reset() {
 	*x = ChangeChainRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4064,7 +4129,7 @@ func (x *ChangeChainRequest) String() string {
 func (*ChangeChainRequest) ProtoMessage() {}
 
 func (x *ChangeChainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[51]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4077,7 +4142,7 @@ func (x *ChangeChainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeChainRequest.ProtoReflect.Descriptor instead.
 func (*ChangeChainRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ChangeChainRequest) GetRangeId() uint64 {
@@ -4216,7 +4281,7 @@ type ChainOrder struct {
 
 func (x *ChainOrder) Reset() {
 	*x = ChainOrder{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4228,7 +4293,7 @@ func (x *ChainOrder) String() string {
 func (*ChainOrder) ProtoMessage() {}
 
 func (x *ChainOrder) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[52]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4241,7 +4306,7 @@ func (x *ChainOrder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChainOrder.ProtoReflect.Descriptor instead.
 func (*ChainOrder) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ChainOrder) GetNodeIds() []uint64 {
@@ -4265,7 +4330,7 @@ type ChangeChainResponse struct {
 
 func (x *ChangeChainResponse) Reset() {
 	*x = ChangeChainResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4277,7 +4342,7 @@ func (x *ChangeChainResponse) String() string {
 func (*ChangeChainResponse) ProtoMessage() {}
 
 func (x *ChangeChainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[53]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4290,7 +4355,7 @@ func (x *ChangeChainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeChainResponse.ProtoReflect.Descriptor instead.
 func (*ChangeChainResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ChangeChainResponse) GetChain() *Chain {
@@ -4316,7 +4381,7 @@ type SettingsRequest struct {
 
 func (x *SettingsRequest) Reset() {
 	*x = SettingsRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4328,7 +4393,7 @@ func (x *SettingsRequest) String() string {
 func (*SettingsRequest) ProtoMessage() {}
 
 func (x *SettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[54]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4341,7 +4406,7 @@ func (x *SettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettingsRequest.ProtoReflect.Descriptor instead.
 func (*SettingsRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 // SettingsResponse is the response to SettingsRequest.
@@ -4355,7 +4420,7 @@ type SettingsResponse struct {
 
 func (x *SettingsResponse) Reset() {
 	*x = SettingsResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4367,7 +4432,7 @@ func (x *SettingsResponse) String() string {
 func (*SettingsResponse) ProtoMessage() {}
 
 func (x *SettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[55]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4380,7 +4445,7 @@ func (x *SettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettingsResponse.ProtoReflect.Descriptor instead.
 func (*SettingsResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SettingsResponse) GetSettings() []*Setting {
@@ -4407,7 +4472,7 @@ type Setting struct {
 
 func (x *Setting) Reset() {
 	*x = Setting{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4419,7 +4484,7 @@ func (x *Setting) String() string {
 func (*Setting) ProtoMessage() {}
 
 func (x *Setting) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[56]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4432,7 +4497,7 @@ func (x *Setting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Setting.ProtoReflect.Descriptor instead.
 func (*Setting) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{56}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Setting) GetName() string {
@@ -4476,7 +4541,7 @@ type SetRequest struct {
 
 func (x *SetRequest) Reset() {
 	*x = SetRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4488,7 +4553,7 @@ func (x *SetRequest) String() string {
 func (*SetRequest) ProtoMessage() {}
 
 func (x *SetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[57]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4501,7 +4566,7 @@ func (x *SetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRequest.ProtoReflect.Descriptor instead.
 func (*SetRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetRequest) GetName() string {
@@ -4529,7 +4594,7 @@ type SetResponse struct {
 
 func (x *SetResponse) Reset() {
 	*x = SetResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[58]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4541,7 +4606,7 @@ func (x *SetResponse) String() string {
 func (*SetResponse) ProtoMessage() {}
 
 func (x *SetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[58]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4554,7 +4619,7 @@ func (x *SetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResponse.ProtoReflect.Descriptor instead.
 func (*SetResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{58}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SetResponse) GetSetting() *Setting {
@@ -4573,7 +4638,7 @@ type FinalizeRequest struct {
 
 func (x *FinalizeRequest) Reset() {
 	*x = FinalizeRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[59]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4585,7 +4650,7 @@ func (x *FinalizeRequest) String() string {
 func (*FinalizeRequest) ProtoMessage() {}
 
 func (x *FinalizeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[59]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4598,7 +4663,7 @@ func (x *FinalizeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{59}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 // FinalizeResponse is the response to FinalizeRequest.
@@ -4612,7 +4677,7 @@ type FinalizeResponse struct {
 
 func (x *FinalizeResponse) Reset() {
 	*x = FinalizeResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[60]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4624,7 +4689,7 @@ func (x *FinalizeResponse) String() string {
 func (*FinalizeResponse) ProtoMessage() {}
 
 func (x *FinalizeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[60]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4637,7 +4702,7 @@ func (x *FinalizeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{60}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *FinalizeResponse) GetChanged() bool {
@@ -4659,7 +4724,7 @@ type LevelRequest struct {
 
 func (x *LevelRequest) Reset() {
 	*x = LevelRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[61]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4671,7 +4736,7 @@ func (x *LevelRequest) String() string {
 func (*LevelRequest) ProtoMessage() {}
 
 func (x *LevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[61]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4684,7 +4749,7 @@ func (x *LevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LevelRequest.ProtoReflect.Descriptor instead.
 func (*LevelRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{61}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *LevelRequest) GetAtLeast() uint32 {
@@ -4705,7 +4770,7 @@ type LevelResponse struct {
 
 func (x *LevelResponse) Reset() {
 	*x = LevelResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[62]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4717,7 +4782,7 @@ func (x *LevelResponse) String() string {
 func (*LevelResponse) ProtoMessage() {}
 
 func (x *LevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[62]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4730,7 +4795,7 @@ func (x *LevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LevelResponse.ProtoReflect.Descriptor instead.
 func (*LevelResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{62}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *LevelResponse) GetLevel() uint32 {
@@ -4751,7 +4816,7 @@ type VerifyRequest struct {
 
 func (x *VerifyRequest) Reset() {
 	*x = VerifyRequest{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[63]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4763,7 +4828,7 @@ func (x *VerifyRequest) String() string {
 func (*VerifyRequest) ProtoMessage() {}
 
 func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[63]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4776,7 +4841,7 @@ func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
 func (*VerifyRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{63}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *VerifyRequest) GetId() uint64 {
@@ -4797,7 +4862,7 @@ type VerifyResponse struct {
 
 func (x *VerifyResponse) Reset() {
 	*x = VerifyResponse{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[64]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4809,7 +4874,7 @@ func (x *VerifyResponse) String() string {
 func (*VerifyResponse) ProtoMessage() {}
 
 func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[64]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4822,7 +4887,7 @@ func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
 func (*VerifyResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{64}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *VerifyResponse) GetNodes() []*NodeVerification {
@@ -4854,7 +4919,7 @@ type NodeVerification struct {
 
 func (x *NodeVerification) Reset() {
 	*x = NodeVerification{}
-	mi := &file_almanac_v1_cluster_proto_msgTypes[65]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4866,7 +4931,7 @@ func (x *NodeVerification) String() string {
 func (*NodeVerification) ProtoMessage() {}
 
 func (x *NodeVerification) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_cluster_proto_msgTypes[65]
+	mi := &file_almanac_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4879,7 +4944,7 @@ func (x *NodeVerification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeVerification.ProtoReflect.Descriptor instead.
 func (*NodeVerification) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{65}
+	return file_almanac_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *NodeVerification) GetNodeId() uint64 {
@@ -5117,9 +5182,13 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"live_bytes\x18\x11 \x01(\x04R\tliveBytes\x12\x1b\n" +
 	"\told_bytes\x18\x12 \x01(\x04R\boldBytes\x12\x1a\n" +
-	"\tops_per_s\x18\x13 \x01(\x04R\aopsPerS\"+\n" +
+	"\tops_per_s\x18\x13 \x01(\x04R\aopsPerS\"X\n" +
 	"\rRoutesRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\x95\x01\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
+	"\x04only\x18\x02 \x01(\v2\x17.almanac.v1.RouteOwnersR\x04only\"C\n" +
+	"\vRouteOwners\x12\x1c\n" +
+	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12\x16\n" +
+	"\x06topics\x18\x02 \x03(\tR\x06topics\"\x95\x01\n" +
 	"\x0eRoutesResponse\x12+\n" +
 	"\achanged\x18\x01 \x03(\v2\x11.almanac.v1.RouteR\achanged\x12\x12\n" +
 	"\x04gone\x18\x02 \x03(\x04R\x04gone\x12&\n" +
@@ -5330,7 +5399,7 @@ func file_almanac_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_almanac_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 67)
+var file_almanac_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
 var file_almanac_v1_cluster_proto_goTypes = []any{
 	(OracleState)(0),               // 0: almanac.v1.OracleState
 	(*InitRequest)(nil),            // 1: almanac.v1.InitRequest
@@ -5363,46 +5432,47 @@ var file_almanac_v1_cluster_proto_goTypes = []any{
 	(*RangesResponse)(nil),         // 28: almanac.v1.RangesResponse
 	(*RangeInfo)(nil),              // 29: almanac.v1.RangeInfo
 	(*RoutesRequest)(nil),          // 30: almanac.v1.RoutesRequest
-	(*RoutesResponse)(nil),         // 31: almanac.v1.RoutesResponse
-	(*SplitRequest)(nil),           // 32: almanac.v1.SplitRequest
-	(*SplitResponse)(nil),          // 33: almanac.v1.SplitResponse
-	(*MergeRequest)(nil),           // 34: almanac.v1.MergeRequest
-	(*MergeResponse)(nil),          // 35: almanac.v1.MergeResponse
-	(*MoveRequest)(nil),            // 36: almanac.v1.MoveRequest
-	(*MoveResponse)(nil),           // 37: almanac.v1.MoveResponse
-	(*TransferLeaderRequest)(nil),  // 38: almanac.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 39: almanac.v1.TransferLeaderResponse
-	(*OperatorsRequest)(nil),       // 40: almanac.v1.OperatorsRequest
-	(*OperatorsResponse)(nil),      // 41: almanac.v1.OperatorsResponse
-	(*Operator)(nil),               // 42: almanac.v1.Operator
-	(*LocksRequest)(nil),           // 43: almanac.v1.LocksRequest
-	(*LocksResponse)(nil),          // 44: almanac.v1.LocksResponse
-	(*Lock)(nil),                   // 45: almanac.v1.Lock
-	(*CancelOperatorRequest)(nil),  // 46: almanac.v1.CancelOperatorRequest
-	(*CancelOperatorResponse)(nil), // 47: almanac.v1.CancelOperatorResponse
-	(*ChainsRequest)(nil),          // 48: almanac.v1.ChainsRequest
-	(*ChainsResponse)(nil),         // 49: almanac.v1.ChainsResponse
-	(*Chain)(nil),                  // 50: almanac.v1.Chain
-	(*ChainMember)(nil),            // 51: almanac.v1.ChainMember
-	(*ChangeChainRequest)(nil),     // 52: almanac.v1.ChangeChainRequest
-	(*ChainOrder)(nil),             // 53: almanac.v1.ChainOrder
-	(*ChangeChainResponse)(nil),    // 54: almanac.v1.ChangeChainResponse
-	(*SettingsRequest)(nil),        // 55: almanac.v1.SettingsRequest
-	(*SettingsResponse)(nil),       // 56: almanac.v1.SettingsResponse
-	(*Setting)(nil),                // 57: almanac.v1.Setting
-	(*SetRequest)(nil),             // 58: almanac.v1.SetRequest
-	(*SetResponse)(nil),            // 59: almanac.v1.SetResponse
-	(*FinalizeRequest)(nil),        // 60: almanac.v1.FinalizeRequest
-	(*FinalizeResponse)(nil),       // 61: almanac.v1.FinalizeResponse
-	(*LevelRequest)(nil),           // 62: almanac.v1.LevelRequest
-	(*LevelResponse)(nil),          // 63: almanac.v1.LevelResponse
-	(*VerifyRequest)(nil),          // 64: almanac.v1.VerifyRequest
-	(*VerifyResponse)(nil),         // 65: almanac.v1.VerifyResponse
-	(*NodeVerification)(nil),       // 66: almanac.v1.NodeVerification
-	nil,                            // 67: almanac.v1.NodeOverview.NowEntry
-	(*EventCount)(nil),             // 68: almanac.v1.EventCount
-	(GroupState)(0),                // 69: almanac.v1.GroupState
-	(*Route)(nil),                  // 70: almanac.v1.Route
+	(*RouteOwners)(nil),            // 31: almanac.v1.RouteOwners
+	(*RoutesResponse)(nil),         // 32: almanac.v1.RoutesResponse
+	(*SplitRequest)(nil),           // 33: almanac.v1.SplitRequest
+	(*SplitResponse)(nil),          // 34: almanac.v1.SplitResponse
+	(*MergeRequest)(nil),           // 35: almanac.v1.MergeRequest
+	(*MergeResponse)(nil),          // 36: almanac.v1.MergeResponse
+	(*MoveRequest)(nil),            // 37: almanac.v1.MoveRequest
+	(*MoveResponse)(nil),           // 38: almanac.v1.MoveResponse
+	(*TransferLeaderRequest)(nil),  // 39: almanac.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 40: almanac.v1.TransferLeaderResponse
+	(*OperatorsRequest)(nil),       // 41: almanac.v1.OperatorsRequest
+	(*OperatorsResponse)(nil),      // 42: almanac.v1.OperatorsResponse
+	(*Operator)(nil),               // 43: almanac.v1.Operator
+	(*LocksRequest)(nil),           // 44: almanac.v1.LocksRequest
+	(*LocksResponse)(nil),          // 45: almanac.v1.LocksResponse
+	(*Lock)(nil),                   // 46: almanac.v1.Lock
+	(*CancelOperatorRequest)(nil),  // 47: almanac.v1.CancelOperatorRequest
+	(*CancelOperatorResponse)(nil), // 48: almanac.v1.CancelOperatorResponse
+	(*ChainsRequest)(nil),          // 49: almanac.v1.ChainsRequest
+	(*ChainsResponse)(nil),         // 50: almanac.v1.ChainsResponse
+	(*Chain)(nil),                  // 51: almanac.v1.Chain
+	(*ChainMember)(nil),            // 52: almanac.v1.ChainMember
+	(*ChangeChainRequest)(nil),     // 53: almanac.v1.ChangeChainRequest
+	(*ChainOrder)(nil),             // 54: almanac.v1.ChainOrder
+	(*ChangeChainResponse)(nil),    // 55: almanac.v1.ChangeChainResponse
+	(*SettingsRequest)(nil),        // 56: almanac.v1.SettingsRequest
+	(*SettingsResponse)(nil),       // 57: almanac.v1.SettingsResponse
+	(*Setting)(nil),                // 58: almanac.v1.Setting
+	(*SetRequest)(nil),             // 59: almanac.v1.SetRequest
+	(*SetResponse)(nil),            // 60: almanac.v1.SetResponse
+	(*FinalizeRequest)(nil),        // 61: almanac.v1.FinalizeRequest
+	(*FinalizeResponse)(nil),       // 62: almanac.v1.FinalizeResponse
+	(*LevelRequest)(nil),           // 63: almanac.v1.LevelRequest
+	(*LevelResponse)(nil),          // 64: almanac.v1.LevelResponse
+	(*VerifyRequest)(nil),          // 65: almanac.v1.VerifyRequest
+	(*VerifyResponse)(nil),         // 66: almanac.v1.VerifyResponse
+	(*NodeVerification)(nil),       // 67: almanac.v1.NodeVerification
+	nil,                            // 68: almanac.v1.NodeOverview.NowEntry
+	(*EventCount)(nil),             // 69: almanac.v1.EventCount
+	(GroupState)(0),                // 70: almanac.v1.GroupState
+	(*Route)(nil),                  // 71: almanac.v1.Route
 }
 var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.StatusResponse.oracle:type_name -> almanac.v1.OracleState
@@ -5414,85 +5484,86 @@ var file_almanac_v1_cluster_proto_depIdxs = []int32{
 	13, // 6: almanac.v1.OverviewResponse.groups:type_name -> almanac.v1.GroupOverview
 	14, // 7: almanac.v1.OverviewResponse.series:type_name -> almanac.v1.Series
 	15, // 8: almanac.v1.OverviewResponse.topics:type_name -> almanac.v1.TopicOverview
-	68, // 9: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
-	68, // 10: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
+	69, // 9: almanac.v1.OverviewResponse.due:type_name -> almanac.v1.EventCount
+	69, // 10: almanac.v1.OverviewResponse.pending:type_name -> almanac.v1.EventCount
 	13, // 11: almanac.v1.OverviewResponse.failing_groups:type_name -> almanac.v1.GroupOverview
 	18, // 12: almanac.v1.NodeOverview.node:type_name -> almanac.v1.Node
-	67, // 13: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
-	69, // 14: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
-	68, // 15: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
+	68, // 13: almanac.v1.NodeOverview.now:type_name -> almanac.v1.NodeOverview.NowEntry
+	70, // 14: almanac.v1.GroupOverview.state:type_name -> almanac.v1.GroupState
+	69, // 15: almanac.v1.TopicOverview.pending:type_name -> almanac.v1.EventCount
 	18, // 16: almanac.v1.NodesResponse.nodes:type_name -> almanac.v1.Node
 	18, // 17: almanac.v1.DrainResponse.node:type_name -> almanac.v1.Node
 	18, // 18: almanac.v1.UndrainResponse.node:type_name -> almanac.v1.Node
 	18, // 19: almanac.v1.RemoveResponse.node:type_name -> almanac.v1.Node
 	18, // 20: almanac.v1.LeaveResponse.node:type_name -> almanac.v1.Node
 	29, // 21: almanac.v1.RangesResponse.ranges:type_name -> almanac.v1.RangeInfo
-	70, // 22: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
-	18, // 23: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
-	42, // 24: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
-	45, // 25: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
-	50, // 26: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
-	51, // 27: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
-	53, // 28: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
-	50, // 29: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
-	57, // 30: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
-	57, // 31: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
-	66, // 32: almanac.v1.VerifyResponse.nodes:type_name -> almanac.v1.NodeVerification
-	1,  // 33: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
-	3,  // 34: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
-	5,  // 35: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
-	9,  // 36: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
-	16, // 37: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
-	27, // 38: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
-	30, // 39: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
-	32, // 40: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
-	34, // 41: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
-	19, // 42: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
-	21, // 43: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
-	23, // 44: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
-	25, // 45: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
-	36, // 46: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
-	38, // 47: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
-	40, // 48: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
-	46, // 49: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
-	48, // 50: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
-	52, // 51: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
-	43, // 52: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
-	55, // 53: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
-	58, // 54: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
-	60, // 55: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
-	62, // 56: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
-	64, // 57: almanac.v1.Cluster.Verify:input_type -> almanac.v1.VerifyRequest
-	2,  // 58: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
-	4,  // 59: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
-	6,  // 60: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
-	10, // 61: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
-	17, // 62: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
-	28, // 63: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
-	31, // 64: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
-	33, // 65: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
-	35, // 66: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
-	20, // 67: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
-	22, // 68: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
-	24, // 69: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
-	26, // 70: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
-	37, // 71: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
-	39, // 72: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
-	41, // 73: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
-	47, // 74: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
-	49, // 75: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
-	54, // 76: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
-	44, // 77: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
-	56, // 78: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
-	59, // 79: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
-	61, // 80: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
-	63, // 81: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
-	65, // 82: almanac.v1.Cluster.Verify:output_type -> almanac.v1.VerifyResponse
-	58, // [58:83] is the sub-list for method output_type
-	33, // [33:58] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	31, // 22: almanac.v1.RoutesRequest.only:type_name -> almanac.v1.RouteOwners
+	71, // 23: almanac.v1.RoutesResponse.changed:type_name -> almanac.v1.Route
+	18, // 24: almanac.v1.RoutesResponse.nodes:type_name -> almanac.v1.Node
+	43, // 25: almanac.v1.OperatorsResponse.operators:type_name -> almanac.v1.Operator
+	46, // 26: almanac.v1.LocksResponse.locks:type_name -> almanac.v1.Lock
+	51, // 27: almanac.v1.ChainsResponse.chains:type_name -> almanac.v1.Chain
+	52, // 28: almanac.v1.Chain.members:type_name -> almanac.v1.ChainMember
+	54, // 29: almanac.v1.ChangeChainRequest.reorder:type_name -> almanac.v1.ChainOrder
+	51, // 30: almanac.v1.ChangeChainResponse.chain:type_name -> almanac.v1.Chain
+	58, // 31: almanac.v1.SettingsResponse.settings:type_name -> almanac.v1.Setting
+	58, // 32: almanac.v1.SetResponse.setting:type_name -> almanac.v1.Setting
+	67, // 33: almanac.v1.VerifyResponse.nodes:type_name -> almanac.v1.NodeVerification
+	1,  // 34: almanac.v1.Cluster.Init:input_type -> almanac.v1.InitRequest
+	3,  // 35: almanac.v1.Cluster.Join:input_type -> almanac.v1.JoinRequest
+	5,  // 36: almanac.v1.Cluster.Status:input_type -> almanac.v1.StatusRequest
+	9,  // 37: almanac.v1.Cluster.Overview:input_type -> almanac.v1.OverviewRequest
+	16, // 38: almanac.v1.Cluster.Nodes:input_type -> almanac.v1.NodesRequest
+	27, // 39: almanac.v1.Cluster.Ranges:input_type -> almanac.v1.RangesRequest
+	30, // 40: almanac.v1.Cluster.Routes:input_type -> almanac.v1.RoutesRequest
+	33, // 41: almanac.v1.Cluster.Split:input_type -> almanac.v1.SplitRequest
+	35, // 42: almanac.v1.Cluster.Merge:input_type -> almanac.v1.MergeRequest
+	19, // 43: almanac.v1.Cluster.Drain:input_type -> almanac.v1.DrainRequest
+	21, // 44: almanac.v1.Cluster.Undrain:input_type -> almanac.v1.UndrainRequest
+	23, // 45: almanac.v1.Cluster.Remove:input_type -> almanac.v1.RemoveRequest
+	25, // 46: almanac.v1.Cluster.Leave:input_type -> almanac.v1.LeaveRequest
+	37, // 47: almanac.v1.Cluster.Move:input_type -> almanac.v1.MoveRequest
+	39, // 48: almanac.v1.Cluster.TransferLeader:input_type -> almanac.v1.TransferLeaderRequest
+	41, // 49: almanac.v1.Cluster.Operators:input_type -> almanac.v1.OperatorsRequest
+	47, // 50: almanac.v1.Cluster.CancelOperator:input_type -> almanac.v1.CancelOperatorRequest
+	49, // 51: almanac.v1.Cluster.Chains:input_type -> almanac.v1.ChainsRequest
+	53, // 52: almanac.v1.Cluster.ChangeChain:input_type -> almanac.v1.ChangeChainRequest
+	44, // 53: almanac.v1.Cluster.Locks:input_type -> almanac.v1.LocksRequest
+	56, // 54: almanac.v1.Cluster.Settings:input_type -> almanac.v1.SettingsRequest
+	59, // 55: almanac.v1.Cluster.Set:input_type -> almanac.v1.SetRequest
+	61, // 56: almanac.v1.Cluster.Finalize:input_type -> almanac.v1.FinalizeRequest
+	63, // 57: almanac.v1.Cluster.Level:input_type -> almanac.v1.LevelRequest
+	65, // 58: almanac.v1.Cluster.Verify:input_type -> almanac.v1.VerifyRequest
+	2,  // 59: almanac.v1.Cluster.Init:output_type -> almanac.v1.InitResponse
+	4,  // 60: almanac.v1.Cluster.Join:output_type -> almanac.v1.JoinResponse
+	6,  // 61: almanac.v1.Cluster.Status:output_type -> almanac.v1.StatusResponse
+	10, // 62: almanac.v1.Cluster.Overview:output_type -> almanac.v1.OverviewResponse
+	17, // 63: almanac.v1.Cluster.Nodes:output_type -> almanac.v1.NodesResponse
+	28, // 64: almanac.v1.Cluster.Ranges:output_type -> almanac.v1.RangesResponse
+	32, // 65: almanac.v1.Cluster.Routes:output_type -> almanac.v1.RoutesResponse
+	34, // 66: almanac.v1.Cluster.Split:output_type -> almanac.v1.SplitResponse
+	36, // 67: almanac.v1.Cluster.Merge:output_type -> almanac.v1.MergeResponse
+	20, // 68: almanac.v1.Cluster.Drain:output_type -> almanac.v1.DrainResponse
+	22, // 69: almanac.v1.Cluster.Undrain:output_type -> almanac.v1.UndrainResponse
+	24, // 70: almanac.v1.Cluster.Remove:output_type -> almanac.v1.RemoveResponse
+	26, // 71: almanac.v1.Cluster.Leave:output_type -> almanac.v1.LeaveResponse
+	38, // 72: almanac.v1.Cluster.Move:output_type -> almanac.v1.MoveResponse
+	40, // 73: almanac.v1.Cluster.TransferLeader:output_type -> almanac.v1.TransferLeaderResponse
+	42, // 74: almanac.v1.Cluster.Operators:output_type -> almanac.v1.OperatorsResponse
+	48, // 75: almanac.v1.Cluster.CancelOperator:output_type -> almanac.v1.CancelOperatorResponse
+	50, // 76: almanac.v1.Cluster.Chains:output_type -> almanac.v1.ChainsResponse
+	55, // 77: almanac.v1.Cluster.ChangeChain:output_type -> almanac.v1.ChangeChainResponse
+	45, // 78: almanac.v1.Cluster.Locks:output_type -> almanac.v1.LocksResponse
+	57, // 79: almanac.v1.Cluster.Settings:output_type -> almanac.v1.SettingsResponse
+	60, // 80: almanac.v1.Cluster.Set:output_type -> almanac.v1.SetResponse
+	62, // 81: almanac.v1.Cluster.Finalize:output_type -> almanac.v1.FinalizeResponse
+	64, // 82: almanac.v1.Cluster.Level:output_type -> almanac.v1.LevelResponse
+	66, // 83: almanac.v1.Cluster.Verify:output_type -> almanac.v1.VerifyResponse
+	59, // [59:84] is the sub-list for method output_type
+	34, // [34:59] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_cluster_proto_init() }
@@ -5506,7 +5577,7 @@ func file_almanac_v1_cluster_proto_init() {
 	file_almanac_v1_level_proto_init()
 	file_almanac_v1_cluster_proto_msgTypes[5].OneofWrappers = []any{}
 	file_almanac_v1_cluster_proto_msgTypes[26].OneofWrappers = []any{}
-	file_almanac_v1_cluster_proto_msgTypes[51].OneofWrappers = []any{
+	file_almanac_v1_cluster_proto_msgTypes[52].OneofWrappers = []any{
 		(*ChangeChainRequest_Reorder)(nil),
 		(*ChangeChainRequest_Add)(nil),
 		(*ChangeChainRequest_Remove)(nil),
@@ -5519,7 +5590,7 @@ func file_almanac_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_cluster_proto_rawDesc), len(file_almanac_v1_cluster_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   67,
+			NumMessages:   68,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

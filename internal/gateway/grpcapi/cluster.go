@@ -334,6 +334,15 @@ type leaderReport struct {
 // span `records`, their leaders, and all topics and keyspaces. The argument `limit` is the maximum
 // number of ranges; 0 means no limit.
 func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64) (*view, error) {
+	v, err := s.viewOf(ctx, owners{}, records, limit)
+	if err == nil {
+		v.owners, err = s.owners(ctx)
+	}
+	return v, err
+}
+
+// viewOf is like view, for a caller that already has the topics and keyspaces.
+func (s *clusterServer) viewOf(ctx context.Context, o owners, records base.Span, limit int64) (*view, error) {
 	ranges, err := s.catalogue.Ranges(ctx, records, limit)
 	if err != nil {
 		return nil, err
@@ -350,8 +359,8 @@ func (s *clusterServer) view(ctx context.Context, records base.Span, limit int64
 	for i := range v.reports {
 		v.addLeaders(&v.reports[i])
 	}
-	v.owners, err = s.owners(ctx)
-	return v, err
+	v.owners = o
+	return v, nil
 }
 
 // newView returns a view without reports and owners. The ranges are one page of the catalogue,

@@ -3,6 +3,7 @@ package grpcapi
 import (
 	"context"
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -20,17 +21,18 @@ import (
 func TestRoutesSendsTableThenChanges(t *testing.T) {
 	r := &routes{reports: []wire.NodeReport{{Node: base.NodeDescriptor{Node: 1, Address: "one:7400"}, Alive: true}}}
 	key := func(i int) []byte { return keys.User(base.DefaultKeyspace, fmt.Appendf(nil, "%05d", i)) }
-	for i := range maxRoutesPerResponse + 10 {
+	for i := range maxRoutesPerResponse + 100 { // more than one page
 		r.ranges = append(r.ranges, base.RangeDescriptor{
 			Range: base.RangeID(i + 1), Keyspace: base.DefaultKeyspace, SpanEpoch: 1,
 			Span: base.Span{Start: key(i), End: key(i + 1)},
 		})
 	}
 	s := New(with(r, Options{Node: node{}}))
-	f := routeWatcher{known: make(map[uint64]*almanacv1.Route)}
+	f := routeWatcher{wanted: []routeOwner{everyOwner}, known: make(map[uint64]*almanacv1.Route)}
+	defer s.cluster.table.follow(f.wanted)()
 	follow := func() (got []*almanacv1.RoutesResponse) {
 		t.Helper()
-		s.cluster.table.loadedAt = time.Time{}
+		s.cluster.table.staleAt = time.Time{}
 		list, nodes, err := s.cluster.table.load(t.Context(), s.cluster)
 		if err == nil {
 			err = f.sendChanges(list, nodes, func(m *almanacv1.RoutesResponse) error {
@@ -45,7 +47,7 @@ func TestRoutesSendsTableThenChanges(t *testing.T) {
 	}
 	first := follow()
 	if len(first) != 2 || len(first[0].Changed) != maxRoutesPerResponse || first[0].Complete ||
-		len(first[1].Changed) != 10 ||
+		len(first[1].Changed) != 100 ||
 		!first[1].Complete ||
 		len(first[0].Nodes) != 1 || string(first[0].Changed[1].Start) != "00001" {
 		t.Fatalf("%d responses", len(first))
@@ -68,7 +70,7 @@ func TestRoutesBetweenLongKeys(t *testing.T) {
 	for i := range list {
 		list[i] = &almanacv1.Route{RangeId: uint64(i + 1), Start: make([]byte, 4<<10), End: make([]byte, 4<<10)}
 	}
-	f, got := routeWatcher{known: make(map[uint64]*almanacv1.Route)}, 0
+	f, got := routeWatcher{wanted: []routeOwner{everyOwner}, known: make(map[uint64]*almanacv1.Route)}, 0
 	if err := f.sendChanges(list, nil, func(m *almanacv1.RoutesResponse) error {
 		if got += len(m.Changed); proto.Size(m) > 4<<20 {
 			t.Errorf("a response of %d bytes", proto.Size(m))
@@ -82,7 +84,8 @@ func TestRoutesBetweenLongKeys(t *testing.T) {
 func TestRoutesOfAKeyspace(t *testing.T) {
 	r := &routes{
 		ranges: []base.RangeDescriptor{
-			{Range: 1, Keyspace: base.SystemKeyspace}, {Range: 2, Keyspace: base.DefaultKeyspace},
+			{Range: 1, Keyspace: base.SystemKeyspace, Span: keys.KeyspaceSpan(base.SystemKeyspace)},
+			{Range: 2, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace)},
 		},
 	}
 	cluster := almanacv1.NewClusterClient(serve(t, r, Limits{}))
@@ -111,7 +114,7 @@ func TestRouteTableCachesFailedRefresh(t *testing.T) {
 	s := New(with(r, Options{Node: node{}}))
 	gone, leave := context.WithCancel(t.Context())
 	leave()
-	if _, _, err := s.cluster.table.load(gone, s.cluster); err == nil || !s.cluster.table.loadedAt.IsZero() {
+	if _, _, err := s.cluster.table.load(gone, s.cluster); err == nil || !s.cluster.table.staleAt.IsZero() {
 		t.Errorf("what a caller gets that has gone holds for others: %v", err)
 	}
 	for range 2 {
@@ -120,4 +123,27 @@ func TestRouteTableCachesFailedRefresh(t *testing.T) {
 		}
 		r.broken = nil
 	}
+}
+
+// A node loads only the routes that its clients use, and loads more as soon as a client asks.
+func TestRouteTableHoldsOnlyFollowedRanges(t *testing.T) {
+	r := &routes{ranges: []base.RangeDescriptor{
+		{Range: 1, Keyspace: base.SystemKeyspace, Span: keys.KeyspaceSpan(base.SystemKeyspace)},
+		{Range: 2, Keyspace: base.DefaultKeyspace, Span: keys.KeyspaceSpan(base.DefaultKeyspace)},
+	}}
+	s := New(with(r, Options{Node: node{}})).cluster
+	want := func(ids ...uint64) {
+		t.Helper()
+		list, _, err := s.table.load(t.Context(), s)
+		if !slices.EqualFunc(list, ids, func(r *almanacv1.Route, id uint64) bool { return r.RangeId == id }) || err != nil {
+			t.Errorf("the table has %v, want the ranges %v: %v", list, ids, err)
+		}
+	}
+	s.table.follow([]routeOwner{{keyspace: "default"}, {topic: "missing"}})
+	want(2)
+	stop := s.table.follow([]routeOwner{everyOwner})
+	want(1, 2)
+	stop()
+	s.table.staleAt = time.Time{}
+	want(2)
 }

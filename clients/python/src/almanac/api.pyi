@@ -1305,7 +1305,13 @@ class RangeInfo(Message):
 
 class RoutesRequest(Message):
     keyspace: b.str
-    def __init__(self, *, keyspace: b.str | None = ...) -> None: ...
+    only: RouteOwners
+    def __init__(self, *, keyspace: b.str | None = ..., only: RouteOwners | None = ...) -> None: ...
+
+class RouteOwners(Message):
+    keyspaces: MutableSequence[b.str]
+    topics: MutableSequence[b.str]
+    def __init__(self, *, keyspaces: Iterable[b.str] | None = ..., topics: Iterable[b.str] | None = ...) -> None: ...
 
 class RoutesResponse(Message):
     changed: MutableSequence[Route]

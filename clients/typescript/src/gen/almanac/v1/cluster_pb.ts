@@ -17,7 +17,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file almanac/v1/cluster.proto.
  */
 export const file_almanac_v1_cluster: GenFile = /*@__PURE__*/
-  fileDesc("ChhhbG1hbmFjL3YxL2NsdXN0ZXIucHJvdG8SCmFsbWFuYWMudjEiHQoLSW5pdFJlcXVlc3QSDgoGZXhwZWN0GAEgASgNIjMKDEluaXRSZXNwb25zZRISCgpjbHVzdGVyX2lkGAEgASgJEg8KB25vZGVfaWQYAiABKAQiHAoLSm9pblJlcXVlc3QSDQoFcGVlcnMYASADKAkiMwoMSm9pblJlc3BvbnNlEhIKCmNsdXN0ZXJfaWQYASABKAkSDwoHbm9kZV9pZBgCIAEoBCIPCg1TdGF0dXNSZXF1ZXN0IosDCg5TdGF0dXNSZXNwb25zZRISCgpjbHVzdGVyX2lkGAEgASgJEhMKC25vZGVzX2FsaXZlGAIgASgNEhMKC25vZGVzX3RvdGFsGAMgASgNEg4KBnJhbmdlcxgEIAEoDRIbChNyYW5nZXNfYmVsb3dfdGFyZ2V0GAUgASgNEh0KFXJhbmdlc193aXRob3V0X2xlYWRlchgGIAEoDRInCgZvcmFjbGUYByABKA4yFy5hbG1hbmFjLnYxLk9yYWNsZVN0YXRlEhYKDm9yYWNsZV9ub2RlX2lkGAggASgEEhAKCHJldmlzaW9uGAkgASgEEiQKBG5vZGUYCiABKAsyFi5hbG1hbmFjLnYxLk5vZGVTdGF0dXMSEAoIcHJvYmxlbXMYCyADKAkSGwoObGFzdF9iYWNrdXBfbXMYDCABKANIAIgBARIkCgd1cGdyYWRlGA0gASgLMhMuYWxtYW5hYy52MS5VcGdyYWRlEg4KBmFkdmljZRgOIAMoCUIRCg9fbGFzdF9iYWNrdXBfbXMiRgoHVXBncmFkZRINCgVzdGF0ZRgBIAEoCRIUCgxvbGRfbm9kZV9pZHMYAiADKAQSFgoOZmluYWxpemVfYXRfbXMYAyABKAMipAEKCk5vZGVTdGF0dXMSDwoHbm9kZV9pZBgBIAEoBBIPCgd2ZXJzaW9uGAIgASgJEhEKCXVwdGltZV9tcxgDIAEoAxIRCglyc3NfYnl0ZXMYBCABKAQSEgoKaGVhcF9ieXRlcxgFIAEoBBISCgpkaXNrX2J5dGVzGAYgASgEEhIKCmdvcm91dGluZXMYByABKA0SEgoKcmVjb3ZlcmllcxgIIAEoBCIRCg9PdmVydmlld1JlcXVlc3QiwQMKEE92ZXJ2aWV3UmVzcG9uc2USDwoHbWFkZV9tcxgBIAEoAxIqCgZzdGF0dXMYAiABKAsyGi5hbG1hbmFjLnYxLlN0YXR1c1Jlc3BvbnNlEiUKCHByb2JsZW1zGAMgAygLMhMuYWxtYW5hYy52MS5Qcm9ibGVtEicKBW5vZGVzGAQgAygLMhguYWxtYW5hYy52MS5Ob2RlT3ZlcnZpZXcSKQoGZ3JvdXBzGAUgAygLMhkuYWxtYW5hYy52MS5Hcm91cE92ZXJ2aWV3EiIKBnNlcmllcxgGIAMoCzISLmFsbWFuYWMudjEuU2VyaWVzEhQKDHRvcGljc190b3RhbBgHIAEoDRIpCgZ0b3BpY3MYCCADKAsyGS5hbG1hbmFjLnYxLlRvcGljT3ZlcnZpZXcSIwoDZHVlGAkgAygLMhYuYWxtYW5hYy52MS5FdmVudENvdW50EicKB3BlbmRpbmcYCiADKAsyFi5hbG1hbmFjLnYxLkV2ZW50Q291bnQSDwoHbWlzc2luZxgLIAMoCRIxCg5mYWlsaW5nX2dyb3VwcxgMIAMoCzIZLmFsbWFuYWMudjEuR3JvdXBPdmVydmlldyJaCgdQcm9ibGVtEgwKBHRleHQYASABKAkSEAoIbm9kZV9pZHMYAiADKAQSEQoJcmFuZ2VfaWRzGAMgAygEEg0KBXRvcGljGAQgASgJEg0KBWdyb3VwGAUgASgJIpsBCgxOb2RlT3ZlcnZpZXcSHgoEbm9kZRgBIAEoCzIQLmFsbWFuYWMudjEuTm9kZRIuCgNub3cYAiADKAsyIS5hbG1hbmFjLnYxLk5vZGVPdmVydmlldy5Ob3dFbnRyeRIPCgd3YWl0aW5nGAMgASgEGioKCE5vd0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoAToCOAEiqgEKDUdyb3VwT3ZlcnZpZXcSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSCwoDbGFnGAMgASgEEhEKCW9sZGVzdF9tcxgEIAEoAxIQCghyZXRyeWluZxgFIAEoBBIMCgRkZWFkGAYgASgEEiUKBXN0YXRlGAcgASgOMhYuYWxtYW5hYy52MS5Hcm91cFN0YXRlEhQKDGxhc3RfZGVhZF9tcxgIIAEoAyI5CgZTZXJpZXMSDgoGbWV0cmljGAEgASgJEg8KB3N0ZXBfbXMYAiABKAMSDgoGcG9pbnRzGAMgAygBIpwBCg1Ub3BpY092ZXJ2aWV3EgwKBG5hbWUYASABKAkSJwoHcGVuZGluZxgCIAEoCzIWLmFsbWFuYWMudjEuRXZlbnRDb3VudBINCgVob3VycxgDIAMoBBITCgtuZXh0X2R1ZV9tcxgEIAEoAxIPCgd3YWl0aW5nGAUgASgEEhEKCW9sZGVzdF9tcxgGIAEoAxIMCgRkZWFkGAcgASgEIkgKDE5vZGVzUmVxdWVzdBINCgVhZnRlchgBIAEoBBINCgVsaW1pdBgCIAEoDRIaCgpsYXN0X2tub3duGAMgASgIQgbAtqiaAgAiPwoNTm9kZXNSZXNwb25zZRIfCgVub2RlcxgBIAMoCzIQLmFsbWFuYWMudjEuTm9kZRINCgV0b3RhbBgCIAEoDSLKAgoETm9kZRIPCgdub2RlX2lkGAEgASgEEg8KB2FkZHJlc3MYAiABKAkSFAoMcGVlcl9hZGRyZXNzGAMgASgJEhQKDGh0dHBfYWRkcmVzcxgEIAEoCRIPCgd2ZXJzaW9uGAUgASgJEg0KBWFsaXZlGAYgASgIEg8KB2xlYWRlcnMYByABKA0SEAoIcmVwbGljYXMYCCABKA0SDQoFc3RhdGUYCSABKAkSEAoIbGVhcm5lcnMYCiABKA0SDQoFYnl0ZXMYCyABKAQSEgoKZnJlZV9ieXRlcxgMIAEoBBIOCgZyYW5nZXMYDSABKA0SEAoIbG9jYWxpdHkYDiABKAkSDQoFaGVhZHMYDyABKA0SDQoFdGFpbHMYECABKA0SEgoKZGlza19ieXRlcxgRIAEoBBIZChFkaXNrX3VzZWRfcGVyY2VudBgSIAEoDSI1CgxEcmFpblJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBBIUCgxvbmx5X2xlYWRlcnMYAiABKAgiLwoNRHJhaW5SZXNwb25zZRIeCgRub2RlGAEgASgLMhAuYWxtYW5hYy52MS5Ob2RlIiEKDlVuZHJhaW5SZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiMQoPVW5kcmFpblJlc3BvbnNlEh4KBG5vZGUYASABKAsyEC5hbG1hbmFjLnYxLk5vZGUiIAoNUmVtb3ZlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgEIjAKDlJlbW92ZVJlc3BvbnNlEh4KBG5vZGUYASABKAsyEC5hbG1hbmFjLnYxLk5vZGUiHwoMTGVhdmVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiLwoNTGVhdmVSZXNwb25zZRIeCgRub2RlGAEgASgLMhAuYWxtYW5hYy52MS5Ob2RlIqcBCg1SYW5nZXNSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEg0KBXRvcGljGAIgASgJEhAKA2tleRgDIAEoDEgAiAEBEgwKBHBhZ2UYBCABKAwSDwoHbGFyZ2VzdBgFIAEoDRIRCglyYW5nZV9pZHMYBiADKAQSDQoFbGltaXQYByABKA0SGgoKbGFzdF9rbm93bhgIIAEoCEIGwLaomgIAQgYKBF9rZXkiRQoOUmFuZ2VzUmVzcG9uc2USJQoGcmFuZ2VzGAEgAygLMhUuYWxtYW5hYy52MS5SYW5nZUluZm8SDAoEbmV4dBgCIAEoDCLdAgoJUmFuZ2VJbmZvEhAKCHJhbmdlX2lkGAEgASgEEhAKCGtleXNwYWNlGAIgASgJEg0KBXRvcGljGAMgASgJEg0KBXN0YXJ0GAQgASgMEgsKA2VuZBgFIAEoDBISCgpzcGFuX2Vwb2NoGAYgASgEEhQKDGNvbmZpZ19lcG9jaBgHIAEoBBIQCghwcm90b2NvbBgIIAEoCRIQCghyZXBsaWNhcxgJIAMoBBIOCgZsZWFkZXIYCiABKAQSDQoFYnl0ZXMYCyABKAQSFwoPdGFyZ2V0X3JlcGxpY2FzGAwgASgNEhMKC25leHRfZHVlX21zGA0gASgDEhAKCGxlYXJuZXJzGA4gAygEEgsKA3doeRgPIAMoCRINCgVzdGF0ZRgQIAEoCRISCgpsaXZlX2J5dGVzGBEgASgEEhEKCW9sZF9ieXRlcxgSIAEoBBIRCglvcHNfcGVyX3MYEyABKAQiIQoNUm91dGVzUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCSJ1Cg5Sb3V0ZXNSZXNwb25zZRIiCgdjaGFuZ2VkGAEgAygLMhEuYWxtYW5hYy52MS5Sb3V0ZRIMCgRnb25lGAIgAygEEh8KBW5vZGVzGAMgAygLMhAuYWxtYW5hYy52MS5Ob2RlEhAKCGNvbXBsZXRlGAQgASgIIk8KDFNwbGl0UmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRILCgNrZXkYAiABKAwSDQoFdG9waWMYAyABKAkSEQoJcGFydGl0aW9uGAQgASgNIkYKDVNwbGl0UmVzcG9uc2USEAoIcmFuZ2VfaWQYASABKAQSFAoMbmV3X3JhbmdlX2lkGAIgASgEEg0KBXN0YXJ0GAMgASgMIkYKDE1lcmdlUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRILCgNrZXkYAiABKAwSFwoPbWVyZ2VkX3JhbmdlX2lkGAMgASgEIksKDU1lcmdlUmVzcG9uc2USEAoIcmFuZ2VfaWQYASABKAQSFwoPbWVyZ2VkX3JhbmdlX2lkGAIgASgEEg8KB3BlbmRpbmcYAyABKAkiOQoLTW92ZVJlcXVlc3QSEAoIcmFuZ2VfaWQYASABKAQSDAoEZnJvbRgCIAEoBBIKCgJ0bxgDIAEoBCIjCgxNb3ZlUmVzcG9uc2USEwoLb3BlcmF0b3JfaWQYASABKAQiOgoVVHJhbnNmZXJMZWFkZXJSZXF1ZXN0EhAKCHJhbmdlX2lkGAEgASgEEg8KB25vZGVfaWQYAiABKAQiGAoWVHJhbnNmZXJMZWFkZXJSZXNwb25zZSIuChBPcGVyYXRvcnNSZXF1ZXN0EgsKA2FsbBgBIAEoCBINCgVsaW1pdBgCIAEoDSJLChFPcGVyYXRvcnNSZXNwb25zZRInCglvcGVyYXRvcnMYASADKAsyFC5hbG1hbmFjLnYxLk9wZXJhdG9yEg0KBXRvdGFsGAIgASgNIqQBCghPcGVyYXRvchIKCgJpZBgBIAEoBBIQCghyYW5nZV9pZBgCIAEoBBIMCgRraW5kGAMgASgJEg4KBm9yaWdpbhgEIAEoCRINCgVzdGF0ZRgFIAEoCRINCgVzdGVwcxgGIAMoCRIMCgRzdGVwGAcgASgNEg4KBnJlYXNvbhgIIAEoCRIQCghwcm9ncmVzcxgJIAEoDRIOCgZhZ2VfbXMYCiABKAMiUAoMTG9ja3NSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEg0KBXRvcGljGAIgASgJEhAKCHJhbmdlX2lkGAMgASgEEg0KBWxpbWl0GAQgASgNIlkKDUxvY2tzUmVzcG9uc2USHwoFbG9ja3MYASADKAsyEC5hbG1hbmFjLnYxLkxvY2sSDQoFdG90YWwYAiABKAQSGAoQbWlzc2luZ19ub2RlX2lkcxgDIAMoBCKeAQoETG9jaxIQCghyYW5nZV9pZBgBIAEoBBIMCgRraW5kGAIgASgJEhAKCGtleXNwYWNlGAMgASgJEgsKA2tleRgEIAEoDBIKCgJpZBgFIAEoCRIPCgdoZWxkX21zGAYgASgDEhgKEHByaW1hcnlfcmFuZ2VfaWQYByABKAQSDQoFc3RhdGUYCCABKAkSEQoJd2FpdHNfZm9yGAkgAygEIiMKFUNhbmNlbE9wZXJhdG9yUmVxdWVzdBIKCgJpZBgBIAEoBCIYChZDYW5jZWxPcGVyYXRvclJlc3BvbnNlIlAKDUNoYWluc1JlcXVlc3QSEAoIcmFuZ2VfaWQYASABKAQSEAoIa2V5c3BhY2UYAiABKAkSDAoEcGFnZRgDIAEoDBINCgV0b3BpYxgEIAEoCSJBCg5DaGFpbnNSZXNwb25zZRIhCgZjaGFpbnMYASADKAsyES5hbG1hbmFjLnYxLkNoYWluEgwKBG5leHQYAiABKAwi7QEKBUNoYWluEhAKCHJhbmdlX2lkGAEgASgEEhAKCGtleXNwYWNlGAIgASgJEg0KBWVwb2NoGAMgASgEEgwKBHRlcm0YBCABKAQSEQoJZWZmZWN0aXZlGAUgASgIEg0KBXN0YXRlGAYgASgJEgwKBGhlYWQYByABKAQSDAoEdGFpbBgIIAEoBBITCgt3YWl0aW5nX2ZvchgJIAEoCRIXCg90YXJnZXRfcmVwbGljYXMYCiABKA0SKAoHbWVtYmVycxgLIAMoCzIXLmFsbWFuYWMudjEuQ2hhaW5NZW1iZXISDQoFdG9waWMYDCABKAkihgIKC0NoYWluTWVtYmVyEg8KB25vZGVfaWQYASABKAQSEgoKcmVwbGljYV9pZBgCIAEoBBIMCgRyb2xlGAMgASgJEhAKCHBvc2l0aW9uGAQgASgNEg0KBWVwb2NoGAUgASgEEg4KBmFjdGl2ZRgGIAEoCBIMCgRsYXN0GAcgASgEEg0KBXNhdmVkGAggASgEEg4KBmNvbW1pdBgJIAEoBBIPCgdhcHBsaWVkGAogASgEEg0KBWRpcnR5GAsgASgEEhAKCGxlYXNlX21zGAwgASgDEgsKA3doeRgNIAEoCRIUCgx3cml0ZXNfc2hhcmUYDiABKA0SEQoJbGFnX2J5dGVzGA8gASgEIt0BChJDaGFuZ2VDaGFpblJlcXVlc3QSEAoIcmFuZ2VfaWQYASABKAQSKQoHcmVvcmRlchgCIAEoCzIWLmFsbWFuYWMudjEuQ2hhaW5PcmRlckgAEg0KA2FkZBgDIAEoBEgAEhAKBnJlbW92ZRgEIAEoBEgAEhEKB3JlY292ZXIYBSABKARIABIRCgdkaXNjYXJkGAYgASgESAASGAoQYWNjZXB0X2RhdGFfbG9zcxgHIAEoCBIPCgdkcnlfcnVuGAggASgIEg4KBmFkZF9hdBgJIAEoDUIICgZjaGFuZ2UiHgoKQ2hhaW5PcmRlchIQCghub2RlX2lkcxgBIAMoBCJGChNDaGFuZ2VDaGFpblJlc3BvbnNlEiAKBWNoYWluGAEgASgLMhEuYWxtYW5hYy52MS5DaGFpbhINCgVsb3NlcxgCIAEoCSIRCg9TZXR0aW5nc1JlcXVlc3QiOQoQU2V0dGluZ3NSZXNwb25zZRIlCghzZXR0aW5ncxgBIAMoCzITLmFsbWFuYWMudjEuU2V0dGluZyJICgdTZXR0aW5nEgwKBG5hbWUYASABKAkSDQoFdmFsdWUYAiABKAkSDwoHZGVmYXVsdBgDIAEoCRIPCgdtZWFuaW5nGAQgASgJIikKClNldFJlcXVlc3QSDAoEbmFtZRgBIAEoCRINCgV2YWx1ZRgCIAEoCSIzCgtTZXRSZXNwb25zZRIkCgdzZXR0aW5nGAEgASgLMhMuYWxtYW5hYy52MS5TZXR0aW5nIhEKD0ZpbmFsaXplUmVxdWVzdCIjChBGaW5hbGl6ZVJlc3BvbnNlEg8KB2NoYW5nZWQYASABKAgiIAoMTGV2ZWxSZXF1ZXN0EhAKCGF0X2xlYXN0GAEgASgNIh4KDUxldmVsUmVzcG9uc2USDQoFbGV2ZWwYASABKA0iGwoNVmVyaWZ5UmVxdWVzdBIKCgJpZBgBIAEoBCI9Cg5WZXJpZnlSZXNwb25zZRIrCgVub2RlcxgBIAMoCzIcLmFsbWFuYWMudjEuTm9kZVZlcmlmaWNhdGlvbiKFAQoQTm9kZVZlcmlmaWNhdGlvbhIPCgdub2RlX2lkGAEgASgEEgwKBGRvbmUYAiABKAgSFgoOdmVyaWZpZWRfYnl0ZXMYAyABKAQSEwoLdG90YWxfYnl0ZXMYBCABKAQSFgoOZGFtYWdlZF9yYW5nZXMYBSADKAQSDQoFZXJyb3IYBiABKAkqewoLT3JhY2xlU3RhdGUSHAoYT1JBQ0xFX1NUQVRFX1VOU1BFQ0lGSUVEEAASFgoST1JBQ0xFX1NUQVRFX1JFQURZEAESGAoUT1JBQ0xFX1NUQVRFX1dBSVRJTkcQAhIcChhPUkFDTEVfU1RBVEVfVU5BVkFJTEFCTEUQAzKRDQoHQ2x1c3RlchI5CgRJbml0EhcuYWxtYW5hYy52MS5Jbml0UmVxdWVzdBoYLmFsbWFuYWMudjEuSW5pdFJlc3BvbnNlEjkKBEpvaW4SFy5hbG1hbmFjLnYxLkpvaW5SZXF1ZXN0GhguYWxtYW5hYy52MS5Kb2luUmVzcG9uc2USPwoGU3RhdHVzEhkuYWxtYW5hYy52MS5TdGF0dXNSZXF1ZXN0GhouYWxtYW5hYy52MS5TdGF0dXNSZXNwb25zZRJFCghPdmVydmlldxIbLmFsbWFuYWMudjEuT3ZlcnZpZXdSZXF1ZXN0GhwuYWxtYW5hYy52MS5PdmVydmlld1Jlc3BvbnNlEjwKBU5vZGVzEhguYWxtYW5hYy52MS5Ob2Rlc1JlcXVlc3QaGS5hbG1hbmFjLnYxLk5vZGVzUmVzcG9uc2USPwoGUmFuZ2VzEhkuYWxtYW5hYy52MS5SYW5nZXNSZXF1ZXN0GhouYWxtYW5hYy52MS5SYW5nZXNSZXNwb25zZRJBCgZSb3V0ZXMSGS5hbG1hbmFjLnYxLlJvdXRlc1JlcXVlc3QaGi5hbG1hbmFjLnYxLlJvdXRlc1Jlc3BvbnNlMAESPAoFU3BsaXQSGC5hbG1hbmFjLnYxLlNwbGl0UmVxdWVzdBoZLmFsbWFuYWMudjEuU3BsaXRSZXNwb25zZRI8CgVNZXJnZRIYLmFsbWFuYWMudjEuTWVyZ2VSZXF1ZXN0GhkuYWxtYW5hYy52MS5NZXJnZVJlc3BvbnNlEjwKBURyYWluEhguYWxtYW5hYy52MS5EcmFpblJlcXVlc3QaGS5hbG1hbmFjLnYxLkRyYWluUmVzcG9uc2USQgoHVW5kcmFpbhIaLmFsbWFuYWMudjEuVW5kcmFpblJlcXVlc3QaGy5hbG1hbmFjLnYxLlVuZHJhaW5SZXNwb25zZRI/CgZSZW1vdmUSGS5hbG1hbmFjLnYxLlJlbW92ZVJlcXVlc3QaGi5hbG1hbmFjLnYxLlJlbW92ZVJlc3BvbnNlEjwKBUxlYXZlEhguYWxtYW5hYy52MS5MZWF2ZVJlcXVlc3QaGS5hbG1hbmFjLnYxLkxlYXZlUmVzcG9uc2USOQoETW92ZRIXLmFsbWFuYWMudjEuTW92ZVJlcXVlc3QaGC5hbG1hbmFjLnYxLk1vdmVSZXNwb25zZRJXCg5UcmFuc2ZlckxlYWRlchIhLmFsbWFuYWMudjEuVHJhbnNmZXJMZWFkZXJSZXF1ZXN0GiIuYWxtYW5hYy52MS5UcmFuc2ZlckxlYWRlclJlc3BvbnNlEkgKCU9wZXJhdG9ycxIcLmFsbWFuYWMudjEuT3BlcmF0b3JzUmVxdWVzdBodLmFsbWFuYWMudjEuT3BlcmF0b3JzUmVzcG9uc2USVwoOQ2FuY2VsT3BlcmF0b3ISIS5hbG1hbmFjLnYxLkNhbmNlbE9wZXJhdG9yUmVxdWVzdBoiLmFsbWFuYWMudjEuQ2FuY2VsT3BlcmF0b3JSZXNwb25zZRI/CgZDaGFpbnMSGS5hbG1hbmFjLnYxLkNoYWluc1JlcXVlc3QaGi5hbG1hbmFjLnYxLkNoYWluc1Jlc3BvbnNlEk4KC0NoYW5nZUNoYWluEh4uYWxtYW5hYy52MS5DaGFuZ2VDaGFpblJlcXVlc3QaHy5hbG1hbmFjLnYxLkNoYW5nZUNoYWluUmVzcG9uc2USPAoFTG9ja3MSGC5hbG1hbmFjLnYxLkxvY2tzUmVxdWVzdBoZLmFsbWFuYWMudjEuTG9ja3NSZXNwb25zZRJFCghTZXR0aW5ncxIbLmFsbWFuYWMudjEuU2V0dGluZ3NSZXF1ZXN0GhwuYWxtYW5hYy52MS5TZXR0aW5nc1Jlc3BvbnNlEjYKA1NldBIWLmFsbWFuYWMudjEuU2V0UmVxdWVzdBoXLmFsbWFuYWMudjEuU2V0UmVzcG9uc2USRQoIRmluYWxpemUSGy5hbG1hbmFjLnYxLkZpbmFsaXplUmVxdWVzdBocLmFsbWFuYWMudjEuRmluYWxpemVSZXNwb25zZRI8CgVMZXZlbBIYLmFsbWFuYWMudjEuTGV2ZWxSZXF1ZXN0GhkuYWxtYW5hYy52MS5MZXZlbFJlc3BvbnNlEj8KBlZlcmlmeRIZLmFsbWFuYWMudjEuVmVyaWZ5UmVxdWVzdBoaLmFsbWFuYWMudjEuVmVyaWZ5UmVzcG9uc2VCN1o1Z2l0aHViLmNvbS9hbG1hbmFjZGIvYWxtYW5hYy9hcGkvYWxtYW5hYy92MTthbG1hbmFjdjFiBnByb3RvMw", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_groups, file_almanac_v1_level]);
+  fileDesc("ChhhbG1hbmFjL3YxL2NsdXN0ZXIucHJvdG8SCmFsbWFuYWMudjEiHQoLSW5pdFJlcXVlc3QSDgoGZXhwZWN0GAEgASgNIjMKDEluaXRSZXNwb25zZRISCgpjbHVzdGVyX2lkGAEgASgJEg8KB25vZGVfaWQYAiABKAQiHAoLSm9pblJlcXVlc3QSDQoFcGVlcnMYASADKAkiMwoMSm9pblJlc3BvbnNlEhIKCmNsdXN0ZXJfaWQYASABKAkSDwoHbm9kZV9pZBgCIAEoBCIPCg1TdGF0dXNSZXF1ZXN0IosDCg5TdGF0dXNSZXNwb25zZRISCgpjbHVzdGVyX2lkGAEgASgJEhMKC25vZGVzX2FsaXZlGAIgASgNEhMKC25vZGVzX3RvdGFsGAMgASgNEg4KBnJhbmdlcxgEIAEoDRIbChNyYW5nZXNfYmVsb3dfdGFyZ2V0GAUgASgNEh0KFXJhbmdlc193aXRob3V0X2xlYWRlchgGIAEoDRInCgZvcmFjbGUYByABKA4yFy5hbG1hbmFjLnYxLk9yYWNsZVN0YXRlEhYKDm9yYWNsZV9ub2RlX2lkGAggASgEEhAKCHJldmlzaW9uGAkgASgEEiQKBG5vZGUYCiABKAsyFi5hbG1hbmFjLnYxLk5vZGVTdGF0dXMSEAoIcHJvYmxlbXMYCyADKAkSGwoObGFzdF9iYWNrdXBfbXMYDCABKANIAIgBARIkCgd1cGdyYWRlGA0gASgLMhMuYWxtYW5hYy52MS5VcGdyYWRlEg4KBmFkdmljZRgOIAMoCUIRCg9fbGFzdF9iYWNrdXBfbXMiRgoHVXBncmFkZRINCgVzdGF0ZRgBIAEoCRIUCgxvbGRfbm9kZV9pZHMYAiADKAQSFgoOZmluYWxpemVfYXRfbXMYAyABKAMipAEKCk5vZGVTdGF0dXMSDwoHbm9kZV9pZBgBIAEoBBIPCgd2ZXJzaW9uGAIgASgJEhEKCXVwdGltZV9tcxgDIAEoAxIRCglyc3NfYnl0ZXMYBCABKAQSEgoKaGVhcF9ieXRlcxgFIAEoBBISCgpkaXNrX2J5dGVzGAYgASgEEhIKCmdvcm91dGluZXMYByABKA0SEgoKcmVjb3ZlcmllcxgIIAEoBCIRCg9PdmVydmlld1JlcXVlc3QiwQMKEE92ZXJ2aWV3UmVzcG9uc2USDwoHbWFkZV9tcxgBIAEoAxIqCgZzdGF0dXMYAiABKAsyGi5hbG1hbmFjLnYxLlN0YXR1c1Jlc3BvbnNlEiUKCHByb2JsZW1zGAMgAygLMhMuYWxtYW5hYy52MS5Qcm9ibGVtEicKBW5vZGVzGAQgAygLMhguYWxtYW5hYy52MS5Ob2RlT3ZlcnZpZXcSKQoGZ3JvdXBzGAUgAygLMhkuYWxtYW5hYy52MS5Hcm91cE92ZXJ2aWV3EiIKBnNlcmllcxgGIAMoCzISLmFsbWFuYWMudjEuU2VyaWVzEhQKDHRvcGljc190b3RhbBgHIAEoDRIpCgZ0b3BpY3MYCCADKAsyGS5hbG1hbmFjLnYxLlRvcGljT3ZlcnZpZXcSIwoDZHVlGAkgAygLMhYuYWxtYW5hYy52MS5FdmVudENvdW50EicKB3BlbmRpbmcYCiADKAsyFi5hbG1hbmFjLnYxLkV2ZW50Q291bnQSDwoHbWlzc2luZxgLIAMoCRIxCg5mYWlsaW5nX2dyb3VwcxgMIAMoCzIZLmFsbWFuYWMudjEuR3JvdXBPdmVydmlldyJaCgdQcm9ibGVtEgwKBHRleHQYASABKAkSEAoIbm9kZV9pZHMYAiADKAQSEQoJcmFuZ2VfaWRzGAMgAygEEg0KBXRvcGljGAQgASgJEg0KBWdyb3VwGAUgASgJIpsBCgxOb2RlT3ZlcnZpZXcSHgoEbm9kZRgBIAEoCzIQLmFsbWFuYWMudjEuTm9kZRIuCgNub3cYAiADKAsyIS5hbG1hbmFjLnYxLk5vZGVPdmVydmlldy5Ob3dFbnRyeRIPCgd3YWl0aW5nGAMgASgEGioKCE5vd0VudHJ5EgsKA2tleRgBIAEoCRINCgV2YWx1ZRgCIAEoAToCOAEiqgEKDUdyb3VwT3ZlcnZpZXcSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSCwoDbGFnGAMgASgEEhEKCW9sZGVzdF9tcxgEIAEoAxIQCghyZXRyeWluZxgFIAEoBBIMCgRkZWFkGAYgASgEEiUKBXN0YXRlGAcgASgOMhYuYWxtYW5hYy52MS5Hcm91cFN0YXRlEhQKDGxhc3RfZGVhZF9tcxgIIAEoAyI5CgZTZXJpZXMSDgoGbWV0cmljGAEgASgJEg8KB3N0ZXBfbXMYAiABKAMSDgoGcG9pbnRzGAMgAygBIpwBCg1Ub3BpY092ZXJ2aWV3EgwKBG5hbWUYASABKAkSJwoHcGVuZGluZxgCIAEoCzIWLmFsbWFuYWMudjEuRXZlbnRDb3VudBINCgVob3VycxgDIAMoBBITCgtuZXh0X2R1ZV9tcxgEIAEoAxIPCgd3YWl0aW5nGAUgASgEEhEKCW9sZGVzdF9tcxgGIAEoAxIMCgRkZWFkGAcgASgEIkgKDE5vZGVzUmVxdWVzdBINCgVhZnRlchgBIAEoBBINCgVsaW1pdBgCIAEoDRIaCgpsYXN0X2tub3duGAMgASgIQgbAtqiaAgAiPwoNTm9kZXNSZXNwb25zZRIfCgVub2RlcxgBIAMoCzIQLmFsbWFuYWMudjEuTm9kZRINCgV0b3RhbBgCIAEoDSLKAgoETm9kZRIPCgdub2RlX2lkGAEgASgEEg8KB2FkZHJlc3MYAiABKAkSFAoMcGVlcl9hZGRyZXNzGAMgASgJEhQKDGh0dHBfYWRkcmVzcxgEIAEoCRIPCgd2ZXJzaW9uGAUgASgJEg0KBWFsaXZlGAYgASgIEg8KB2xlYWRlcnMYByABKA0SEAoIcmVwbGljYXMYCCABKA0SDQoFc3RhdGUYCSABKAkSEAoIbGVhcm5lcnMYCiABKA0SDQoFYnl0ZXMYCyABKAQSEgoKZnJlZV9ieXRlcxgMIAEoBBIOCgZyYW5nZXMYDSABKA0SEAoIbG9jYWxpdHkYDiABKAkSDQoFaGVhZHMYDyABKA0SDQoFdGFpbHMYECABKA0SEgoKZGlza19ieXRlcxgRIAEoBBIZChFkaXNrX3VzZWRfcGVyY2VudBgSIAEoDSI1CgxEcmFpblJlcXVlc3QSDwoHbm9kZV9pZBgBIAEoBBIUCgxvbmx5X2xlYWRlcnMYAiABKAgiLwoNRHJhaW5SZXNwb25zZRIeCgRub2RlGAEgASgLMhAuYWxtYW5hYy52MS5Ob2RlIiEKDlVuZHJhaW5SZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiMQoPVW5kcmFpblJlc3BvbnNlEh4KBG5vZGUYASABKAsyEC5hbG1hbmFjLnYxLk5vZGUiIAoNUmVtb3ZlUmVxdWVzdBIPCgdub2RlX2lkGAEgASgEIjAKDlJlbW92ZVJlc3BvbnNlEh4KBG5vZGUYASABKAsyEC5hbG1hbmFjLnYxLk5vZGUiHwoMTGVhdmVSZXF1ZXN0Eg8KB25vZGVfaWQYASABKAQiLwoNTGVhdmVSZXNwb25zZRIeCgRub2RlGAEgASgLMhAuYWxtYW5hYy52MS5Ob2RlIqcBCg1SYW5nZXNSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEg0KBXRvcGljGAIgASgJEhAKA2tleRgDIAEoDEgAiAEBEgwKBHBhZ2UYBCABKAwSDwoHbGFyZ2VzdBgFIAEoDRIRCglyYW5nZV9pZHMYBiADKAQSDQoFbGltaXQYByABKA0SGgoKbGFzdF9rbm93bhgIIAEoCEIGwLaomgIAQgYKBF9rZXkiRQoOUmFuZ2VzUmVzcG9uc2USJQoGcmFuZ2VzGAEgAygLMhUuYWxtYW5hYy52MS5SYW5nZUluZm8SDAoEbmV4dBgCIAEoDCLdAgoJUmFuZ2VJbmZvEhAKCHJhbmdlX2lkGAEgASgEEhAKCGtleXNwYWNlGAIgASgJEg0KBXRvcGljGAMgASgJEg0KBXN0YXJ0GAQgASgMEgsKA2VuZBgFIAEoDBISCgpzcGFuX2Vwb2NoGAYgASgEEhQKDGNvbmZpZ19lcG9jaBgHIAEoBBIQCghwcm90b2NvbBgIIAEoCRIQCghyZXBsaWNhcxgJIAMoBBIOCgZsZWFkZXIYCiABKAQSDQoFYnl0ZXMYCyABKAQSFwoPdGFyZ2V0X3JlcGxpY2FzGAwgASgNEhMKC25leHRfZHVlX21zGA0gASgDEhAKCGxlYXJuZXJzGA4gAygEEgsKA3doeRgPIAMoCRINCgVzdGF0ZRgQIAEoCRISCgpsaXZlX2J5dGVzGBEgASgEEhEKCW9sZF9ieXRlcxgSIAEoBBIRCglvcHNfcGVyX3MYEyABKAQiSAoNUm91dGVzUmVxdWVzdBIQCghrZXlzcGFjZRgBIAEoCRIlCgRvbmx5GAIgASgLMhcuYWxtYW5hYy52MS5Sb3V0ZU93bmVycyIwCgtSb3V0ZU93bmVycxIRCglrZXlzcGFjZXMYASADKAkSDgoGdG9waWNzGAIgAygJInUKDlJvdXRlc1Jlc3BvbnNlEiIKB2NoYW5nZWQYASADKAsyES5hbG1hbmFjLnYxLlJvdXRlEgwKBGdvbmUYAiADKAQSHwoFbm9kZXMYAyADKAsyEC5hbG1hbmFjLnYxLk5vZGUSEAoIY29tcGxldGUYBCABKAgiTwoMU3BsaXRSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgsKA2tleRgCIAEoDBINCgV0b3BpYxgDIAEoCRIRCglwYXJ0aXRpb24YBCABKA0iRgoNU3BsaXRSZXNwb25zZRIQCghyYW5nZV9pZBgBIAEoBBIUCgxuZXdfcmFuZ2VfaWQYAiABKAQSDQoFc3RhcnQYAyABKAwiRgoMTWVyZ2VSZXF1ZXN0EhAKCGtleXNwYWNlGAEgASgJEgsKA2tleRgCIAEoDBIXCg9tZXJnZWRfcmFuZ2VfaWQYAyABKAQiSwoNTWVyZ2VSZXNwb25zZRIQCghyYW5nZV9pZBgBIAEoBBIXCg9tZXJnZWRfcmFuZ2VfaWQYAiABKAQSDwoHcGVuZGluZxgDIAEoCSI5CgtNb3ZlUmVxdWVzdBIQCghyYW5nZV9pZBgBIAEoBBIMCgRmcm9tGAIgASgEEgoKAnRvGAMgASgEIiMKDE1vdmVSZXNwb25zZRITCgtvcGVyYXRvcl9pZBgBIAEoBCI6ChVUcmFuc2ZlckxlYWRlclJlcXVlc3QSEAoIcmFuZ2VfaWQYASABKAQSDwoHbm9kZV9pZBgCIAEoBCIYChZUcmFuc2ZlckxlYWRlclJlc3BvbnNlIi4KEE9wZXJhdG9yc1JlcXVlc3QSCwoDYWxsGAEgASgIEg0KBWxpbWl0GAIgASgNIksKEU9wZXJhdG9yc1Jlc3BvbnNlEicKCW9wZXJhdG9ycxgBIAMoCzIULmFsbWFuYWMudjEuT3BlcmF0b3ISDQoFdG90YWwYAiABKA0ipAEKCE9wZXJhdG9yEgoKAmlkGAEgASgEEhAKCHJhbmdlX2lkGAIgASgEEgwKBGtpbmQYAyABKAkSDgoGb3JpZ2luGAQgASgJEg0KBXN0YXRlGAUgASgJEg0KBXN0ZXBzGAYgAygJEgwKBHN0ZXAYByABKA0SDgoGcmVhc29uGAggASgJEhAKCHByb2dyZXNzGAkgASgNEg4KBmFnZV9tcxgKIAEoAyJQCgxMb2Nrc1JlcXVlc3QSEAoIa2V5c3BhY2UYASABKAkSDQoFdG9waWMYAiABKAkSEAoIcmFuZ2VfaWQYAyABKAQSDQoFbGltaXQYBCABKA0iWQoNTG9ja3NSZXNwb25zZRIfCgVsb2NrcxgBIAMoCzIQLmFsbWFuYWMudjEuTG9jaxINCgV0b3RhbBgCIAEoBBIYChBtaXNzaW5nX25vZGVfaWRzGAMgAygEIp4BCgRMb2NrEhAKCHJhbmdlX2lkGAEgASgEEgwKBGtpbmQYAiABKAkSEAoIa2V5c3BhY2UYAyABKAkSCwoDa2V5GAQgASgMEgoKAmlkGAUgASgJEg8KB2hlbGRfbXMYBiABKAMSGAoQcHJpbWFyeV9yYW5nZV9pZBgHIAEoBBINCgVzdGF0ZRgIIAEoCRIRCgl3YWl0c19mb3IYCSADKAQiIwoVQ2FuY2VsT3BlcmF0b3JSZXF1ZXN0EgoKAmlkGAEgASgEIhgKFkNhbmNlbE9wZXJhdG9yUmVzcG9uc2UiUAoNQ2hhaW5zUmVxdWVzdBIQCghyYW5nZV9pZBgBIAEoBBIQCghrZXlzcGFjZRgCIAEoCRIMCgRwYWdlGAMgASgMEg0KBXRvcGljGAQgASgJIkEKDkNoYWluc1Jlc3BvbnNlEiEKBmNoYWlucxgBIAMoCzIRLmFsbWFuYWMudjEuQ2hhaW4SDAoEbmV4dBgCIAEoDCLtAQoFQ2hhaW4SEAoIcmFuZ2VfaWQYASABKAQSEAoIa2V5c3BhY2UYAiABKAkSDQoFZXBvY2gYAyABKAQSDAoEdGVybRgEIAEoBBIRCgllZmZlY3RpdmUYBSABKAgSDQoFc3RhdGUYBiABKAkSDAoEaGVhZBgHIAEoBBIMCgR0YWlsGAggASgEEhMKC3dhaXRpbmdfZm9yGAkgASgJEhcKD3RhcmdldF9yZXBsaWNhcxgKIAEoDRIoCgdtZW1iZXJzGAsgAygLMhcuYWxtYW5hYy52MS5DaGFpbk1lbWJlchINCgV0b3BpYxgMIAEoCSKGAgoLQ2hhaW5NZW1iZXISDwoHbm9kZV9pZBgBIAEoBBISCgpyZXBsaWNhX2lkGAIgASgEEgwKBHJvbGUYAyABKAkSEAoIcG9zaXRpb24YBCABKA0SDQoFZXBvY2gYBSABKAQSDgoGYWN0aXZlGAYgASgIEgwKBGxhc3QYByABKAQSDQoFc2F2ZWQYCCABKAQSDgoGY29tbWl0GAkgASgEEg8KB2FwcGxpZWQYCiABKAQSDQoFZGlydHkYCyABKAQSEAoIbGVhc2VfbXMYDCABKAMSCwoDd2h5GA0gASgJEhQKDHdyaXRlc19zaGFyZRgOIAEoDRIRCglsYWdfYnl0ZXMYDyABKAQi3QEKEkNoYW5nZUNoYWluUmVxdWVzdBIQCghyYW5nZV9pZBgBIAEoBBIpCgdyZW9yZGVyGAIgASgLMhYuYWxtYW5hYy52MS5DaGFpbk9yZGVySAASDQoDYWRkGAMgASgESAASEAoGcmVtb3ZlGAQgASgESAASEQoHcmVjb3ZlchgFIAEoBEgAEhEKB2Rpc2NhcmQYBiABKARIABIYChBhY2NlcHRfZGF0YV9sb3NzGAcgASgIEg8KB2RyeV9ydW4YCCABKAgSDgoGYWRkX2F0GAkgASgNQggKBmNoYW5nZSIeCgpDaGFpbk9yZGVyEhAKCG5vZGVfaWRzGAEgAygEIkYKE0NoYW5nZUNoYWluUmVzcG9uc2USIAoFY2hhaW4YASABKAsyES5hbG1hbmFjLnYxLkNoYWluEg0KBWxvc2VzGAIgASgJIhEKD1NldHRpbmdzUmVxdWVzdCI5ChBTZXR0aW5nc1Jlc3BvbnNlEiUKCHNldHRpbmdzGAEgAygLMhMuYWxtYW5hYy52MS5TZXR0aW5nIkgKB1NldHRpbmcSDAoEbmFtZRgBIAEoCRINCgV2YWx1ZRgCIAEoCRIPCgdkZWZhdWx0GAMgASgJEg8KB21lYW5pbmcYBCABKAkiKQoKU2V0UmVxdWVzdBIMCgRuYW1lGAEgASgJEg0KBXZhbHVlGAIgASgJIjMKC1NldFJlc3BvbnNlEiQKB3NldHRpbmcYASABKAsyEy5hbG1hbmFjLnYxLlNldHRpbmciEQoPRmluYWxpemVSZXF1ZXN0IiMKEEZpbmFsaXplUmVzcG9uc2USDwoHY2hhbmdlZBgBIAEoCCIgCgxMZXZlbFJlcXVlc3QSEAoIYXRfbGVhc3QYASABKA0iHgoNTGV2ZWxSZXNwb25zZRINCgVsZXZlbBgBIAEoDSIbCg1WZXJpZnlSZXF1ZXN0EgoKAmlkGAEgASgEIj0KDlZlcmlmeVJlc3BvbnNlEisKBW5vZGVzGAEgAygLMhwuYWxtYW5hYy52MS5Ob2RlVmVyaWZpY2F0aW9uIoUBChBOb2RlVmVyaWZpY2F0aW9uEg8KB25vZGVfaWQYASABKAQSDAoEZG9uZRgCIAEoCBIWCg52ZXJpZmllZF9ieXRlcxgDIAEoBBITCgt0b3RhbF9ieXRlcxgEIAEoBBIWCg5kYW1hZ2VkX3JhbmdlcxgFIAMoBBINCgVlcnJvchgGIAEoCSp7CgtPcmFjbGVTdGF0ZRIcChhPUkFDTEVfU1RBVEVfVU5TUEVDSUZJRUQQABIWChJPUkFDTEVfU1RBVEVfUkVBRFkQARIYChRPUkFDTEVfU1RBVEVfV0FJVElORxACEhwKGE9SQUNMRV9TVEFURV9VTkFWQUlMQUJMRRADMpENCgdDbHVzdGVyEjkKBEluaXQSFy5hbG1hbmFjLnYxLkluaXRSZXF1ZXN0GhguYWxtYW5hYy52MS5Jbml0UmVzcG9uc2USOQoESm9pbhIXLmFsbWFuYWMudjEuSm9pblJlcXVlc3QaGC5hbG1hbmFjLnYxLkpvaW5SZXNwb25zZRI/CgZTdGF0dXMSGS5hbG1hbmFjLnYxLlN0YXR1c1JlcXVlc3QaGi5hbG1hbmFjLnYxLlN0YXR1c1Jlc3BvbnNlEkUKCE92ZXJ2aWV3EhsuYWxtYW5hYy52MS5PdmVydmlld1JlcXVlc3QaHC5hbG1hbmFjLnYxLk92ZXJ2aWV3UmVzcG9uc2USPAoFTm9kZXMSGC5hbG1hbmFjLnYxLk5vZGVzUmVxdWVzdBoZLmFsbWFuYWMudjEuTm9kZXNSZXNwb25zZRI/CgZSYW5nZXMSGS5hbG1hbmFjLnYxLlJhbmdlc1JlcXVlc3QaGi5hbG1hbmFjLnYxLlJhbmdlc1Jlc3BvbnNlEkEKBlJvdXRlcxIZLmFsbWFuYWMudjEuUm91dGVzUmVxdWVzdBoaLmFsbWFuYWMudjEuUm91dGVzUmVzcG9uc2UwARI8CgVTcGxpdBIYLmFsbWFuYWMudjEuU3BsaXRSZXF1ZXN0GhkuYWxtYW5hYy52MS5TcGxpdFJlc3BvbnNlEjwKBU1lcmdlEhguYWxtYW5hYy52MS5NZXJnZVJlcXVlc3QaGS5hbG1hbmFjLnYxLk1lcmdlUmVzcG9uc2USPAoFRHJhaW4SGC5hbG1hbmFjLnYxLkRyYWluUmVxdWVzdBoZLmFsbWFuYWMudjEuRHJhaW5SZXNwb25zZRJCCgdVbmRyYWluEhouYWxtYW5hYy52MS5VbmRyYWluUmVxdWVzdBobLmFsbWFuYWMudjEuVW5kcmFpblJlc3BvbnNlEj8KBlJlbW92ZRIZLmFsbWFuYWMudjEuUmVtb3ZlUmVxdWVzdBoaLmFsbWFuYWMudjEuUmVtb3ZlUmVzcG9uc2USPAoFTGVhdmUSGC5hbG1hbmFjLnYxLkxlYXZlUmVxdWVzdBoZLmFsbWFuYWMudjEuTGVhdmVSZXNwb25zZRI5CgRNb3ZlEhcuYWxtYW5hYy52MS5Nb3ZlUmVxdWVzdBoYLmFsbWFuYWMudjEuTW92ZVJlc3BvbnNlElcKDlRyYW5zZmVyTGVhZGVyEiEuYWxtYW5hYy52MS5UcmFuc2ZlckxlYWRlclJlcXVlc3QaIi5hbG1hbmFjLnYxLlRyYW5zZmVyTGVhZGVyUmVzcG9uc2USSAoJT3BlcmF0b3JzEhwuYWxtYW5hYy52MS5PcGVyYXRvcnNSZXF1ZXN0Gh0uYWxtYW5hYy52MS5PcGVyYXRvcnNSZXNwb25zZRJXCg5DYW5jZWxPcGVyYXRvchIhLmFsbWFuYWMudjEuQ2FuY2VsT3BlcmF0b3JSZXF1ZXN0GiIuYWxtYW5hYy52MS5DYW5jZWxPcGVyYXRvclJlc3BvbnNlEj8KBkNoYWlucxIZLmFsbWFuYWMudjEuQ2hhaW5zUmVxdWVzdBoaLmFsbWFuYWMudjEuQ2hhaW5zUmVzcG9uc2USTgoLQ2hhbmdlQ2hhaW4SHi5hbG1hbmFjLnYxLkNoYW5nZUNoYWluUmVxdWVzdBofLmFsbWFuYWMudjEuQ2hhbmdlQ2hhaW5SZXNwb25zZRI8CgVMb2NrcxIYLmFsbWFuYWMudjEuTG9ja3NSZXF1ZXN0GhkuYWxtYW5hYy52MS5Mb2Nrc1Jlc3BvbnNlEkUKCFNldHRpbmdzEhsuYWxtYW5hYy52MS5TZXR0aW5nc1JlcXVlc3QaHC5hbG1hbmFjLnYxLlNldHRpbmdzUmVzcG9uc2USNgoDU2V0EhYuYWxtYW5hYy52MS5TZXRSZXF1ZXN0GhcuYWxtYW5hYy52MS5TZXRSZXNwb25zZRJFCghGaW5hbGl6ZRIbLmFsbWFuYWMudjEuRmluYWxpemVSZXF1ZXN0GhwuYWxtYW5hYy52MS5GaW5hbGl6ZVJlc3BvbnNlEjwKBUxldmVsEhguYWxtYW5hYy52MS5MZXZlbFJlcXVlc3QaGS5hbG1hbmFjLnYxLkxldmVsUmVzcG9uc2USPwoGVmVyaWZ5EhkuYWxtYW5hYy52MS5WZXJpZnlSZXF1ZXN0GhouYWxtYW5hYy52MS5WZXJpZnlSZXNwb25zZUI3WjVnaXRodWIuY29tL2FsbWFuYWNkYi9hbG1hbmFjL2FwaS9hbG1hbmFjL3YxO2FsbWFuYWN2MWIGcHJvdG8z", [file_almanac_v1_error, file_almanac_v1_events, file_almanac_v1_groups, file_almanac_v1_level]);
 
 /**
  * InitRequest asks a node to bootstrap a new cluster.
@@ -1399,6 +1399,14 @@ export type RoutesRequest = Message<"almanac.v1.RoutesRequest"> & {
    * @generated from field: string keyspace = 1;
    */
   keyspace: string;
+
+  /**
+   * If set, return only the ranges of these keyspaces and topics. A node then keeps only those
+   * routes up to date, which costs less in a large cluster. Earlier releases ignore this field.
+   *
+   * @generated from field: almanac.v1.RouteOwners only = 2;
+   */
+  only?: RouteOwners | undefined;
 };
 
 /**
@@ -1407,6 +1415,34 @@ export type RoutesRequest = Message<"almanac.v1.RoutesRequest"> & {
  */
 export const RoutesRequestSchema: GenMessage<RoutesRequest> = /*@__PURE__*/
   messageDesc(file_almanac_v1_cluster, 29);
+
+/**
+ * RouteOwners lists up to 64 keyspaces and topics by name. They need not exist.
+ *
+ * @generated from message almanac.v1.RouteOwners
+ */
+export type RouteOwners = Message<"almanac.v1.RouteOwners"> & {
+  /**
+   * Names of keyspaces.
+   *
+   * @generated from field: repeated string keyspaces = 1;
+   */
+  keyspaces: string[];
+
+  /**
+   * Names of topics.
+   *
+   * @generated from field: repeated string topics = 2;
+   */
+  topics: string[];
+};
+
+/**
+ * Describes the message almanac.v1.RouteOwners.
+ * Use `create(RouteOwnersSchema)` to create a new message.
+ */
+export const RouteOwnersSchema: GenMessage<RouteOwners> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_cluster, 30);
 
 /**
  * RoutesResponse is an update to the routing table.
@@ -1449,7 +1485,7 @@ export type RoutesResponse = Message<"almanac.v1.RoutesResponse"> & {
  * Use `create(RoutesResponseSchema)` to create a new message.
  */
 export const RoutesResponseSchema: GenMessage<RoutesResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 30);
+  messageDesc(file_almanac_v1_cluster, 31);
 
 /**
  * SplitRequest names the first key of the new range, or its first partition.
@@ -1492,7 +1528,7 @@ export type SplitRequest = Message<"almanac.v1.SplitRequest"> & {
  * Use `create(SplitRequestSchema)` to create a new message.
  */
 export const SplitRequestSchema: GenMessage<SplitRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 31);
+  messageDesc(file_almanac_v1_cluster, 32);
 
 /**
  * SplitResponse is the response to SplitRequest.
@@ -1527,7 +1563,7 @@ export type SplitResponse = Message<"almanac.v1.SplitResponse"> & {
  * Use `create(SplitResponseSchema)` to create a new message.
  */
 export const SplitResponseSchema: GenMessage<SplitResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 32);
+  messageDesc(file_almanac_v1_cluster, 33);
 
 /**
  * MergeRequest names the boundary to remove.
@@ -1563,7 +1599,7 @@ export type MergeRequest = Message<"almanac.v1.MergeRequest"> & {
  * Use `create(MergeRequestSchema)` to create a new message.
  */
 export const MergeRequestSchema: GenMessage<MergeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 33);
+  messageDesc(file_almanac_v1_cluster, 34);
 
 /**
  * MergeResponse is the response to MergeRequest.
@@ -1598,7 +1634,7 @@ export type MergeResponse = Message<"almanac.v1.MergeResponse"> & {
  * Use `create(MergeResponseSchema)` to create a new message.
  */
 export const MergeResponseSchema: GenMessage<MergeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 34);
+  messageDesc(file_almanac_v1_cluster, 35);
 
 /**
  * MoveRequest specifies which replica to move, and its destination.
@@ -1633,7 +1669,7 @@ export type MoveRequest = Message<"almanac.v1.MoveRequest"> & {
  * Use `create(MoveRequestSchema)` to create a new message.
  */
 export const MoveRequestSchema: GenMessage<MoveRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 35);
+  messageDesc(file_almanac_v1_cluster, 36);
 
 /**
  * MoveResponse is the response to MoveRequest.
@@ -1654,7 +1690,7 @@ export type MoveResponse = Message<"almanac.v1.MoveResponse"> & {
  * Use `create(MoveResponseSchema)` to create a new message.
  */
 export const MoveResponseSchema: GenMessage<MoveResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 36);
+  messageDesc(file_almanac_v1_cluster, 37);
 
 /**
  * TransferLeaderRequest names a range and its new leader.
@@ -1682,7 +1718,7 @@ export type TransferLeaderRequest = Message<"almanac.v1.TransferLeaderRequest"> 
  * Use `create(TransferLeaderRequestSchema)` to create a new message.
  */
 export const TransferLeaderRequestSchema: GenMessage<TransferLeaderRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 37);
+  messageDesc(file_almanac_v1_cluster, 38);
 
 /**
  * TransferLeaderResponse is the response to TransferLeaderRequest.
@@ -1697,7 +1733,7 @@ export type TransferLeaderResponse = Message<"almanac.v1.TransferLeaderResponse"
  * Use `create(TransferLeaderResponseSchema)` to create a new message.
  */
 export const TransferLeaderResponseSchema: GenMessage<TransferLeaderResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 38);
+  messageDesc(file_almanac_v1_cluster, 39);
 
 /**
  * OperatorsRequest asks for operators.
@@ -1726,7 +1762,7 @@ export type OperatorsRequest = Message<"almanac.v1.OperatorsRequest"> & {
  * Use `create(OperatorsRequestSchema)` to create a new message.
  */
 export const OperatorsRequestSchema: GenMessage<OperatorsRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 39);
+  messageDesc(file_almanac_v1_cluster, 40);
 
 /**
  * OperatorsResponse is the response to OperatorsRequest.
@@ -1754,7 +1790,7 @@ export type OperatorsResponse = Message<"almanac.v1.OperatorsResponse"> & {
  * Use `create(OperatorsResponseSchema)` to create a new message.
  */
 export const OperatorsResponseSchema: GenMessage<OperatorsResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 40);
+  messageDesc(file_almanac_v1_cluster, 41);
 
 /**
  * Operator is a multi-step change to the replicas of a range. A range has at most one operator.
@@ -1846,7 +1882,7 @@ export type Operator = Message<"almanac.v1.Operator"> & {
  * Use `create(OperatorSchema)` to create a new message.
  */
 export const OperatorSchema: GenMessage<Operator> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 41);
+  messageDesc(file_almanac_v1_cluster, 42);
 
 /**
  * LocksRequest selects locks. Without a keyspace, topic or range, it selects all locks.
@@ -1889,7 +1925,7 @@ export type LocksRequest = Message<"almanac.v1.LocksRequest"> & {
  * Use `create(LocksRequestSchema)` to create a new message.
  */
 export const LocksRequestSchema: GenMessage<LocksRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 42);
+  messageDesc(file_almanac_v1_cluster, 43);
 
 /**
  * LocksResponse is the response to LocksRequest.
@@ -1925,7 +1961,7 @@ export type LocksResponse = Message<"almanac.v1.LocksResponse"> & {
  * Use `create(LocksResponseSchema)` to create a new message.
  */
 export const LocksResponseSchema: GenMessage<LocksResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 43);
+  messageDesc(file_almanac_v1_cluster, 44);
 
 /**
  * Lock describes a lock that a transaction holds during two-phase commit. Reads and writes of the
@@ -2011,7 +2047,7 @@ export type Lock = Message<"almanac.v1.Lock"> & {
  * Use `create(LockSchema)` to create a new message.
  */
 export const LockSchema: GenMessage<Lock> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 44);
+  messageDesc(file_almanac_v1_cluster, 45);
 
 /**
  * CancelOperatorRequest names the operator to cancel.
@@ -2032,7 +2068,7 @@ export type CancelOperatorRequest = Message<"almanac.v1.CancelOperatorRequest"> 
  * Use `create(CancelOperatorRequestSchema)` to create a new message.
  */
 export const CancelOperatorRequestSchema: GenMessage<CancelOperatorRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 45);
+  messageDesc(file_almanac_v1_cluster, 46);
 
 /**
  * CancelOperatorResponse is the response to CancelOperatorRequest.
@@ -2047,7 +2083,7 @@ export type CancelOperatorResponse = Message<"almanac.v1.CancelOperatorResponse"
  * Use `create(CancelOperatorResponseSchema)` to create a new message.
  */
 export const CancelOperatorResponseSchema: GenMessage<CancelOperatorResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 46);
+  messageDesc(file_almanac_v1_cluster, 47);
 
 /**
  * ChainsRequest asks for chains. With no filter, all are returned.
@@ -2089,7 +2125,7 @@ export type ChainsRequest = Message<"almanac.v1.ChainsRequest"> & {
  * Use `create(ChainsRequestSchema)` to create a new message.
  */
 export const ChainsRequestSchema: GenMessage<ChainsRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 47);
+  messageDesc(file_almanac_v1_cluster, 48);
 
 /**
  * ChainsResponse is the response to ChainsRequest.
@@ -2118,7 +2154,7 @@ export type ChainsResponse = Message<"almanac.v1.ChainsResponse"> & {
  * Use `create(ChainsResponseSchema)` to create a new message.
  */
 export const ChainsResponseSchema: GenMessage<ChainsResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 48);
+  messageDesc(file_almanac_v1_cluster, 49);
 
 /**
  * Chain is a range that uses chain replication (CRAQ).
@@ -2226,7 +2262,7 @@ export type Chain = Message<"almanac.v1.Chain"> & {
  * Use `create(ChainSchema)` to create a new message.
  */
 export const ChainSchema: GenMessage<Chain> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 49);
+  messageDesc(file_almanac_v1_cluster, 50);
 
 /**
  * ChainMember is a replica in a chain. The numeric fields hold the values from the latest report of
@@ -2357,7 +2393,7 @@ export type ChainMember = Message<"almanac.v1.ChainMember"> & {
  * Use `create(ChainMemberSchema)` to create a new message.
  */
 export const ChainMemberSchema: GenMessage<ChainMember> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 50);
+  messageDesc(file_almanac_v1_cluster, 51);
 
 /**
  * ChangeChainRequest describes a change to a chain.
@@ -2453,7 +2489,7 @@ export type ChangeChainRequest = Message<"almanac.v1.ChangeChainRequest"> & {
  * Use `create(ChangeChainRequestSchema)` to create a new message.
  */
 export const ChangeChainRequestSchema: GenMessage<ChangeChainRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 51);
+  messageDesc(file_almanac_v1_cluster, 52);
 
 /**
  * ChainOrder is an order of a chain's replicas.
@@ -2475,7 +2511,7 @@ export type ChainOrder = Message<"almanac.v1.ChainOrder"> & {
  * Use `create(ChainOrderSchema)` to create a new message.
  */
 export const ChainOrderSchema: GenMessage<ChainOrder> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 52);
+  messageDesc(file_almanac_v1_cluster, 53);
 
 /**
  * ChangeChainResponse is the response to ChangeChainRequest.
@@ -2504,7 +2540,7 @@ export type ChangeChainResponse = Message<"almanac.v1.ChangeChainResponse"> & {
  * Use `create(ChangeChainResponseSchema)` to create a new message.
  */
 export const ChangeChainResponseSchema: GenMessage<ChangeChainResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 53);
+  messageDesc(file_almanac_v1_cluster, 54);
 
 /**
  * SettingsRequest asks for the settings.
@@ -2519,7 +2555,7 @@ export type SettingsRequest = Message<"almanac.v1.SettingsRequest"> & {
  * Use `create(SettingsRequestSchema)` to create a new message.
  */
 export const SettingsRequestSchema: GenMessage<SettingsRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 54);
+  messageDesc(file_almanac_v1_cluster, 55);
 
 /**
  * SettingsResponse is the response to SettingsRequest.
@@ -2540,7 +2576,7 @@ export type SettingsResponse = Message<"almanac.v1.SettingsResponse"> & {
  * Use `create(SettingsResponseSchema)` to create a new message.
  */
 export const SettingsResponseSchema: GenMessage<SettingsResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 55);
+  messageDesc(file_almanac_v1_cluster, 56);
 
 /**
  * Setting is a cluster-wide setting.
@@ -2582,7 +2618,7 @@ export type Setting = Message<"almanac.v1.Setting"> & {
  * Use `create(SettingSchema)` to create a new message.
  */
 export const SettingSchema: GenMessage<Setting> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 56);
+  messageDesc(file_almanac_v1_cluster, 57);
 
 /**
  * SetRequest changes a setting.
@@ -2610,7 +2646,7 @@ export type SetRequest = Message<"almanac.v1.SetRequest"> & {
  * Use `create(SetRequestSchema)` to create a new message.
  */
 export const SetRequestSchema: GenMessage<SetRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 57);
+  messageDesc(file_almanac_v1_cluster, 58);
 
 /**
  * SetResponse is the response to SetRequest.
@@ -2631,7 +2667,7 @@ export type SetResponse = Message<"almanac.v1.SetResponse"> & {
  * Use `create(SetResponseSchema)` to create a new message.
  */
 export const SetResponseSchema: GenMessage<SetResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 58);
+  messageDesc(file_almanac_v1_cluster, 59);
 
 /**
  * FinalizeRequest asks to finalize the upgrade.
@@ -2646,7 +2682,7 @@ export type FinalizeRequest = Message<"almanac.v1.FinalizeRequest"> & {
  * Use `create(FinalizeRequestSchema)` to create a new message.
  */
 export const FinalizeRequestSchema: GenMessage<FinalizeRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 59);
+  messageDesc(file_almanac_v1_cluster, 60);
 
 /**
  * FinalizeResponse is the response to FinalizeRequest.
@@ -2667,7 +2703,7 @@ export type FinalizeResponse = Message<"almanac.v1.FinalizeResponse"> & {
  * Use `create(FinalizeResponseSchema)` to create a new message.
  */
 export const FinalizeResponseSchema: GenMessage<FinalizeResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 60);
+  messageDesc(file_almanac_v1_cluster, 61);
 
 /**
  * LevelRequest asks for the cluster's feature level.
@@ -2689,7 +2725,7 @@ export type LevelRequest = Message<"almanac.v1.LevelRequest"> & {
  * Use `create(LevelRequestSchema)` to create a new message.
  */
 export const LevelRequestSchema: GenMessage<LevelRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 61);
+  messageDesc(file_almanac_v1_cluster, 62);
 
 /**
  * LevelResponse is the response to LevelRequest.
@@ -2710,7 +2746,7 @@ export type LevelResponse = Message<"almanac.v1.LevelResponse"> & {
  * Use `create(LevelResponseSchema)` to create a new message.
  */
 export const LevelResponseSchema: GenMessage<LevelResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 62);
+  messageDesc(file_almanac_v1_cluster, 63);
 
 /**
  * VerifyRequest starts or polls a verification.
@@ -2731,7 +2767,7 @@ export type VerifyRequest = Message<"almanac.v1.VerifyRequest"> & {
  * Use `create(VerifyRequestSchema)` to create a new message.
  */
 export const VerifyRequestSchema: GenMessage<VerifyRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 63);
+  messageDesc(file_almanac_v1_cluster, 64);
 
 /**
  * VerifyResponse is the response to VerifyRequest.
@@ -2752,7 +2788,7 @@ export type VerifyResponse = Message<"almanac.v1.VerifyResponse"> & {
  * Use `create(VerifyResponseSchema)` to create a new message.
  */
 export const VerifyResponseSchema: GenMessage<VerifyResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 64);
+  messageDesc(file_almanac_v1_cluster, 65);
 
 /**
  * NodeVerification is one node's progress in a verification. A node that finds corruption exits,
@@ -2809,7 +2845,7 @@ export type NodeVerification = Message<"almanac.v1.NodeVerification"> & {
  * Use `create(NodeVerificationSchema)` to create a new message.
  */
 export const NodeVerificationSchema: GenMessage<NodeVerification> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_cluster, 65);
+  messageDesc(file_almanac_v1_cluster, 66);
 
 /**
  * OracleState reports whether the timestamp oracle is issuing timestamps.
