@@ -38,6 +38,7 @@ type View struct {
 
 	small    map[base.RangeID]smallPair // by the ID of the right range
 	swaps    map[base.RangeID]pendingSwap
+	calmAt   clock.Mono // see calmDelay
 	nextSwap clock.Mono // when the loads will reflect the last swap
 
 	lowDisk, silent []base.NodeID // see WithoutRoom

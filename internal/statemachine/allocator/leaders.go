@@ -80,7 +80,7 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		if h == p.oracle {
 			slack--
 		}
-		fewer := !p.NoRebalance && d.Range != base.SystemRange && from.leaders-h.leaders > slack
+		fewer := p.balances() && d.Range != base.SystemRange && from.leaders-h.leaders > slack
 		comes := h.at.In(prefers)
 		if !ordered && from.mayLead && (home && !comes || home == comes && !fewer) {
 			continue

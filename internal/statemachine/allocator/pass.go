@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -56,10 +57,11 @@ type host struct {
 	at          base.Locality
 	around      []base.Locality // the wider failure domains that contain the node's locality
 	alive       bool
-	leaveReason string // why replicas should move off this node; empty if they can stay
-	mayLead     bool   // it is eligible to receive range leadership
-	crowded     bool   // its disk is crowded, and another node has room
-	incoming    int64  // bytes of the replicas that are moving to it
+	heardFrom   base.Incarnation // the process that has reported in this term; zero if none has
+	leaveReason string           // why replicas should move off this node; empty if they can stay
+	mayLead     bool             // it is eligible to receive range leadership
+	crowded     bool             // its disk is crowded, and another node has room
+	incoming    int64            // bytes of the replicas that are moving to it
 	replicas    int
 	arriving    int // number of replicas on this node that are still catching up
 	leaders     int // number of ranges that it leads, excluding the system range
@@ -78,9 +80,13 @@ func (v *View) Pass(now clock.Mono) *Pass {
 	nodes, total := v.Catalogue.Nodes.All(), 0
 	for _, n := range nodes {
 		h := v.host(n, now)
-		if was := v.lastHosts[n.Node]; was != nil && (was.leaveReason != h.leaveReason || was.mayLead != h.mayLead) {
+		was := v.lastHosts[n.Node]
+		if was != nil && (was.leaveReason != h.leaveReason || was.mayLead != h.mayLead) {
 			v.markNodeDirty(n.Node)
 			v.nodesChanged = true
+		}
+		if was != nil && h.alive && !was.alive && was.heardFrom == h.heardFrom {
+			v.calmAt = now.Add(calmDelay)
 		}
 		if p.hosts[n.Node] = h; !v.drained(n.Node) && n.Peer != "" {
 			p.stayingNodes++
@@ -142,6 +148,9 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 		mayLead:  v.mayLead(id, now),
 		replicas: v.tallies[id].replicas,
 	}
+	if heard := v.Nodes[id]; heard != nil {
+		h.heardFrom = heard.Process
+	}
 	if h.alive {
 		h.leaders = v.Nodes[id].leaders
 	}
@@ -153,6 +162,13 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	}
 	return h
 }
+
+// calmDelay is how long balancing pauses after a node has counted as dead although it kept running.
+// That is a sign of overload, which moves would make worse.
+const calmDelay = 20 * time.Second
+
+// balances reports whether the pass may move replicas or leaders only to even out their numbers.
+func (p *Pass) balances() bool { return !p.NoRebalance && p.now >= p.calmAt }
 
 // NextTimeout returns the earliest time at which a live node will count as dead, unless another
 // heartbeat arrives from it. Read leases need no separate timeout, because a node's lease expires

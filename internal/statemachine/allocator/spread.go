@@ -17,7 +17,7 @@ import (
 // which adds a learner on a better node. The second result is the reason for the move. A later
 // planning pass promotes the learner and removes one voter.
 func (p *Pass) spread(d *base.RangeDescriptor, _ Replica) ([]base.ReplicaDescriptor, string) {
-	if len(p.spares) == 0 || p.NoRebalance || p.stayingNodes < 3 || p.Catalogue.MergeOf(d.Range) != nil {
+	if len(p.spares) == 0 || !p.balances() || p.stayingNodes < 3 || p.Catalogue.MergeOf(d.Range) != nil {
 		return nil, ""
 	}
 	hosts, cause := p.voters(d), "its replicas can be spread over more failure domains"

@@ -300,3 +300,24 @@ func TestNewTermKeepsRequestedMoves(t *testing.T) {
 		t.Errorf("node 2 is silent, but the order stands")
 	}
 }
+
+func TestBalancingPausesAfterALiveNodeHasCountedAsDead(t *testing.T) {
+	for _, restarted := range []bool{false, true} {
+		v := sleepingView(t, 30) // node 1 leads all ranges
+		v.Nodes[3].LastHeard = 0
+		v.Pass(minute)
+		if v.Nodes[3].LastHeard = minute; restarted {
+			v.Nodes[3].Process.Starts++
+		}
+		if moves := len(v.Pass(minute).Leaders()) > 0; moves != restarted {
+			t.Errorf("restarted: %v, but leaders move: %v", restarted, moves)
+		}
+		later := minute.Add(calmDelay)
+		for _, n := range v.Nodes {
+			n.LastHeard = later
+		}
+		if len(v.Pass(later).Leaders()) == 0 {
+			t.Errorf("restarted: %v, and balancing does not resume", restarted)
+		}
+	}
+}

@@ -15,6 +15,8 @@ import (
 type Hosts struct {
 	Nodes    []*catalogue.Node
 	Replicas int
+	// held counts the replicas of each node, and led the ranges that it leads among the new ones.
+	held, led map[base.NodeID]int
 }
 
 // Complete reports whether the placement service knows reliably which nodes are alive. That is the
@@ -59,10 +61,12 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	}
 	alive = v.withRoom(alive, n, now)
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
-	// Order the nodes so that neighbours in the list are in different failure domains. Each range
-	// starts picking nodes at a different offset in the list, so the load is spread evenly.
-	nodes, _ := farthest(alive, len(alive))
-	return Hosts{nodes, n}, nil
+	h := Hosts{Replicas: n, held: make(map[base.NodeID]int), led: make(map[base.NodeID]int)}
+	h.Nodes, _ = farthest(alive, len(alive)) // neighbours in the list are in different failure domains
+	for _, d := range alive {
+		h.held[d.Node] = v.tallies[d.Node].replicas
+	}
+	return h, nil
 }
 
 // Ranges divides a new topic's partitions among ranges. It creates one range per node, or one per
@@ -95,16 +99,21 @@ func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.Range
 	return ranges
 }
 
-// place creates the descriptor of a new range, and spreads its replicas over as many failure
-// domains as possible. It rotates the preferred leader, so that consecutive ranges are led by
-// different nodes.
+// place creates the descriptor of a new range. It spreads the replicas over as many failure domains
+// as possible, and prefers the nodes with the fewest replicas, so that rebalancing has nothing to
+// correct. Ties go to a different node for each range.
 func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *catalogue.Counters) base.RangeDescriptor {
 	first := int(c.Range) % len(h.Nodes)
-	nodes, _ := farthest(slices.Concat(h.Nodes[first:], h.Nodes[:first]), h.Replicas)
+	nodes := slices.Concat(h.Nodes[first:], h.Nodes[:first])
+	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int { return h.held[a.Node] - h.held[b.Node] })
+	nodes, _ = farthest(nodes, h.Replicas)
+	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int { return h.led[a.Node] - h.led[b.Node] })
 	on := make([]base.NodeID, len(nodes))
 	for i, n := range nodes {
 		on[i] = n.Node
+		h.held[n.Node]++
 	}
+	h.led[on[0]]++ // the first replica campaigns
 	d := catalogue.NewRange(c.Range, span, ks, t, on)
 	c.Range++
 	return d

@@ -94,7 +94,7 @@ func TestTopicRanges(t *testing.T) {
 	for _, x := range []struct{ partitions, nodes, ranges int }{
 		{1, 3, 1}, {2, 3, 2}, {3, 3, 3}, {16, 3, 3}, {5, 4, 4}, {4096, 1, 1},
 	} {
-		h := Hosts{Replicas: min(3, x.nodes)}
+		h := Hosts{Replicas: min(3, x.nodes), held: map[base.NodeID]int{}, led: map[base.NodeID]int{}}
 		for i := range x.nodes {
 			h.Nodes = append(h.Nodes, &catalogue.Node{NodeDescriptor: base.NodeDescriptor{Node: base.NodeID(i + 1)}})
 		}
@@ -115,6 +115,27 @@ func TestTopicRanges(t *testing.T) {
 		}
 		if len(first) != x.ranges {
 			t.Errorf("%+v: led by %v", x, first)
+		}
+	}
+}
+
+// The ranges of a topic cover only some nodes of a large cluster, which must not unbalance it.
+func TestNewRangesNeedNoRebalancing(t *testing.T) {
+	var all []base.NodeID
+	for id := range base.NodeID(100) {
+		all = append(all, id+1)
+	}
+	v, c := view(t, len(all), all...), catalogue.Counters{Range: 10}
+	for i, partitions := range []uint32{100, 64, 7, 64} {
+		h, err := v.Hosts(0, catalogue.Domains{}, minute)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, d := range h.Ranges(&catalogue.Topic{ID: base.TopicID(i + 1), Partitions: partitions}, &c) {
+			v.hold(t, d)
+		}
+		if steps := v.settle(t, all...); steps > 0 {
+			t.Errorf("topic %d: placement has made %d changes", i+1, steps)
 		}
 	}
 }
