@@ -132,6 +132,11 @@ type cluster struct {
 	elected       map[uint64]time.Duration // by term: the first instant with that leader
 	violation     string
 
+	sleepy bool          // idle leaders are allowed to sleep
+	slept  bool          // a quorum has slept during the chaos
+	duty   time.Duration // the global time of the leader's next duty; 0 if it has none
+	sent   int           // number of messages
+
 	afterRestart func(*Machine) // planted bugs
 	everyTurn    func(*Machine)
 }
@@ -366,6 +371,7 @@ func (c *cluster) send(out []replication.Outgoing) {
 		if msg.Snapshot != nil && c.slowSnapshots {
 			continue
 		}
+		c.sent++
 		lost := c.cut[[2]base.ReplicaID{msg.From, msg.To}]
 		d := c.latency()
 		if lost = lost || d < 0; !lost {
@@ -407,6 +413,13 @@ func (c *cluster) step() {
 		}
 		if now := c.clock(p); now >= p.nextTick {
 			p.machine.Notice(now, replication.Tick{})
+			if c.sleepy && p.machine.Status().Idle {
+				var n replication.Sleep
+				if c.duty > c.now {
+					n.Until = now.Add(c.duty - c.now)
+				}
+				p.machine.Notice(now, n)
+			}
 			p.nextTick = max(p.nextTick.Add(testTick), now) // never caught up
 		}
 		c.turn(p, noCrash)

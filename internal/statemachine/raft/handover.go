@@ -1,6 +1,8 @@
 package raft
 
 import (
+	"cmp"
+
 	etcdraft "go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/tracker"
 
@@ -45,7 +47,8 @@ func (m *Machine) successor(wanted base.ReplicaID) (best base.ReplicaID) {
 	match := uint64(0)
 	// RecentActive alone is not enough, because the Raft library clears it at every quorum check.
 	// So also count a follower as active if it has recently acknowledged an append or heartbeat.
-	activeSince := max(0, m.now.Add(-m.voteLease.length))
+	// The time of a sleep does not count.
+	activeSince := max(0, cmp.Or(m.sleep.since, m.now).Add(-m.voteLease.length))
 	m.node.WithProgress(func(n uint64, typ etcdraft.ProgressType, pr tracker.Progress) {
 		id := base.ReplicaID(n)
 		switch {

@@ -162,21 +162,27 @@ func (m *Machine) leased() bool {
 func (m *Machine) Confirm(now, since clock.Mono, byRound bool) bool {
 	m.at(now)
 	r := &m.rounds
-	switch {
-	case !m.status.IsLeader:
+	if !m.status.IsLeader {
 		return false
+	}
+	switch m.wake(); {
 	case !byRound && m.leased():
 		return true
 	case r.quorum != 0 && r.quorum >= since:
 		return true
 	case r.begun == 0 || r.quorum >= r.begun:
 		r.begun = now
-		// Set From to mark the message as local, because the Raft library accepts MsgBeat only from
-		// a local sender.
-		_ = m.node.Step(&pb.Message{Type: pb.MsgBeat.Enum(), From: new(etcdraft.LocalAppendThread)})
-		m.observe()
+		m.beat()
 	}
 	return false
+}
+
+// beat makes the leader send a round of heartbeats.
+func (m *Machine) beat() {
+	// Set From to mark the message as local, because the Raft library accepts MsgBeat only from a
+	// local sender.
+	_ = m.node.Step(&pb.Message{Type: pb.MsgBeat.Enum(), From: new(etcdraft.LocalAppendThread)})
+	m.observe()
 }
 
 // Reads decides how to serve a read of the newest versions, which arrived at the time `since`. The
@@ -192,6 +198,7 @@ func (m *Machine) Reads(now, since clock.Mono) replication.Reads {
 	case m.status.IsLeader || m.Status().Campaigning:
 		return replication.Reads{Way: replication.ReadLater}
 	}
+	m.wakeGroup() // the read may have come here because the leader does not respond
 	if leader := cmp.Or(m.status.Leader, m.status.Successor); leader != 0 {
 		return replication.Reads{Way: replication.ReadElsewhere, Replica: leader}
 	}

@@ -43,6 +43,7 @@ type Machine struct {
 	voteLease  voteLease
 	succession succession
 	handover   handover
+	sleep      sleep
 	// timeoutNow holds a pending MsgTimeoutNow, with which the leader asks this replica to take
 	// over. The Raft library ignores that message while membership changes are unapplied, so
 	// Machine.Applied passes it to the library again.
@@ -175,11 +176,19 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 	switch n := n.(type) {
 	case replication.Tick:
 		m.tick()
+	case replication.Sleep:
+		m.fallAsleep(n.Until)
+	case replication.Wake:
+		if m.sleep.asleep {
+			m.wakeGroup()
+		}
 	case replication.Campaign:
+		m.wakeGroup()
 		m.campaignTicksLeft = campaignRetryTicks
 		m.campaign()
 	case replication.HandOver:
 		m.handOver(n.To)
+		m.wakeGroup()
 	case replication.Retire:
 		m.retired = true
 	case replication.Awaited:
@@ -197,6 +206,13 @@ func (m *Machine) Notice(now clock.Mono, n replication.Notice) {
 }
 
 func (m *Machine) tick() {
+	if m.sleep.asleep {
+		m.storage.recent.Forget()
+		return
+	}
+	if m.sleep.idleTicks++; !m.status.IsLeader {
+		m.sleep.idleTicks = 0
+	}
 	m.deferredTicks++
 	if m.withheld() {
 		// The replica has just restarted and must not campaign yet. The tick stays in
@@ -277,6 +293,7 @@ func (m *Machine) Propose(t base.EntryType, data []byte) (base.LogMark, error) {
 		}
 		s.changed = m.status.LastIndex + 1
 	}
+	m.wake()
 	m.status.Pending = true
 	m.status.LastIndex++
 	m.status.LastTerm = m.status.Term
@@ -317,7 +334,10 @@ func (m *Machine) Status() replication.Status {
 	s := m.status
 	s.Epoch, s.Campaigning, s.ReadyAt = m.storage.members.Epoch, m.campaignTicksLeft > 0 &&
 		s.Leader == 0, m.notices.until
-	s.Pending = s.Pending || m.notices.due(m.now)
+	s.Pending = s.Pending || m.notices.due(m.now) || m.sleep.rousing
+	if s.Quiescent, s.Asleep, s.Idle = m.sleep.asleep, m.sleep.asleep, m.idle(); s.ReadyAt == 0 {
+		s.ReadyAt = m.sleep.alarm
+	}
 	return s
 }
 

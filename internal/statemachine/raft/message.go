@@ -17,7 +17,9 @@ type body struct {
 	// commit is the sender's commit index, but at most the last index that the receiver has in its
 	// log.
 	commit uint64
-	hint   uint64 // in a rejection of an append, the highest index at which the logs may match
+	// In a rejection of an append, hint is the highest index at which the logs may match. If
+	// `sleeps` is set, it is the length of the sleep in nanoseconds, or 0 if that has no limit.
+	hint uint64
 	// round is a time on the leader's monotonic clock, from which leader leases are measured. 0
 	// means none.
 	//
@@ -29,6 +31,7 @@ type body struct {
 	// declines tells the leader that the sender would not accept a leadership transfer now. The
 	// sender sets it in responses if it has just restarted or its node is shutting down.
 	declines bool
+	sleeps   bool // this heartbeat is the leader's last one before it sleeps
 }
 
 // Flags of an encoded body. The values are sent on the wire; never renumber them.
@@ -36,6 +39,7 @@ const (
 	isReject = 1 << iota
 	isTransfer
 	isDeclining
+	isSleeping
 	knownFlags = 1<<iota - 1
 )
 
@@ -43,16 +47,8 @@ const (
 const maxBody = 2 + 4*binary.MaxVarintLen64
 
 func (b *body) append(to []byte) []byte {
-	flags := byte(0)
-	if b.reject {
-		flags |= isReject
-	}
-	if b.transfer {
-		flags |= isTransfer
-	}
-	if b.declines {
-		flags |= isDeclining
-	}
+	flags := codec.Flag(isReject, b.reject) | codec.Flag(isTransfer, b.transfer) |
+		codec.Flag(isDeclining, b.declines) | codec.Flag(isSleeping, b.sleeps)
 	to = append(to, byte(b.kind), flags)
 	for _, n := range [...]uint64{b.term, b.commit, b.hint, uint64(b.round)} {
 		to = binary.AppendUvarint(to, n)
@@ -66,6 +62,7 @@ func (b *body) decode(from []byte) bool {
 	b.kind = pb.MessageType(r.Byte())
 	flags := r.Byte()
 	b.reject, b.transfer, b.declines = flags&isReject != 0, flags&isTransfer != 0, flags&isDeclining != 0
+	b.sleeps = flags&isSleeping != 0
 	b.term, b.commit, b.hint, b.round = r.Uvarint(), r.Uvarint(), r.Uvarint(), clock.Mono(r.Uvarint())
 	return flags <= knownFlags && r.End("a Raft message") == nil
 }

@@ -32,6 +32,9 @@ type applying struct {
 // the leader lease from those send times.
 func (m *Machine) Ready(now clock.Mono) (out replication.Ready, ok bool) {
 	m.at(now)
+	if m.sleep.alarm != 0 && m.sleep.alarm <= m.now {
+		m.wakeGroup()
+	}
 	if !m.status.Pending {
 		m.release(&out)
 		return out, len(out.Early) > 0
@@ -140,8 +143,9 @@ func (m *Machine) messages(rd *etcdraft.Ready, out *replication.Ready) {
 }
 
 // release adds delayed commit notices to `out` once they are due. A commit notice is a message that
-// only tells a follower the new commit index.
+// only tells a follower the new commit index. It also adds the messages that wake the group.
 func (m *Machine) release(out *replication.Ready) {
+	m.rouse(out)
 	for _, msg := range m.notices.release(m.now) {
 		// The follower may have been removed while the notice was delayed.
 		if _, member := m.storage.members.Member(base.ReplicaID(msg.GetTo())); member {
@@ -182,6 +186,9 @@ func (m *Machine) message(in *pb.Message) replication.Outgoing {
 		if current && m.status.IsLeader {
 			m.rounds.sent = max(m.rounds.sent, m.now)
 			own.round = m.now
+			if own.kind == pb.MsgHeartbeat {
+				m.sleep.announce(m.now, &own)
+			}
 		}
 	case pb.MsgAppResp, pb.MsgHeartbeatResp:
 		if current && m.status.Leader == to {

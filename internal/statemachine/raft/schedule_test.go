@@ -8,6 +8,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -41,6 +42,13 @@ func chaos(c *cluster, d time.Duration) {
 	}
 	var rounds []pendingRound
 	for end := c.now + d; c.now < end && c.violation == ""; {
+		// A sleepy group has no requests in every other second, and no new faults until it sleeps.
+		resting := c.sleepy && c.now/time.Second%2 == 1
+		if resting && c.sleepers() < 2 {
+			c.step()
+			continue
+		}
+		c.slept = c.slept || resting
 		for _, p := range c.peers {
 			if p.gone {
 				continue
@@ -54,7 +62,7 @@ func chaos(c *cluster, d time.Duration) {
 			if c.members && rng.IntN(100) == 0 {
 				c.destroyFormer(p)
 			}
-			if st := p.machine.Status(); st.IsLeader && p.paused <= c.now {
+			if st := p.machine.Status(); st.IsLeader && p.paused <= c.now && !resting {
 				if rng.IntN(4) == 0 {
 					_, _ = c.propose(p, fmt.Sprintf("%d at %v", p.id, c.now))
 				}
@@ -182,6 +190,34 @@ func TestRandomSchedules(t *testing.T) {
 	t.Logf("%d entries, %d terms", commands, terms)
 	if !t.Failed() && (commands < 50*seeds || terms < 4*seeds) {
 		t.Errorf("schedules too tame: %d entries, %d terms", commands, terms)
+	}
+}
+
+// Sleep changes nothing about leases and confirmations, whatever faults a sleeping group meets.
+func TestRandomSchedulesWithSleep(t *testing.T) {
+	tier.ReplayOnFailure(t)
+	seeds, slept := tier.Size(t, 10, 100), 0
+	for seed := range seeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			cryptotest.SetGlobalRandom(t, uint64(seed))
+			c := newCluster(t, uint64(seed), 3+2*(seed%2)).startAll()
+			c.sleepy = true
+			if chaos(c, 8*time.Second); c.violation != "" {
+				t.Fatal(c.violation)
+			}
+			if c.sleepy = false; c.slept {
+				slept++
+			}
+			for _, p := range c.peers {
+				if p.machine != nil {
+					c.notify(p.id, replication.Wake{})
+				}
+			}
+			settle(c)
+		})
+	}
+	if !t.Failed() && slept < seeds/2 {
+		t.Errorf("only %d of %d groups have slept", slept, seeds)
 	}
 }
 

@@ -30,7 +30,7 @@ func (m *Machine) Step(now clock.Mono, msg replication.Message) error {
 	if err := m.check(&got); err != nil {
 		return err
 	}
-	if m.mustIgnore(&got) {
+	if m.wakeFor(&got); got.kind == kindWake || m.mustIgnore(&got) {
 		return nil
 	}
 	m.flush()
@@ -83,6 +83,9 @@ func (m *Machine) afterStep(msg *received) {
 	switch msg.kind {
 	case pb.MsgApp, pb.MsgHeartbeat:
 		if m.status.Leader == msg.From && msg.round > 0 {
+			if msg.sleeps && msg.round > m.rounds.handled {
+				m.sleep.follow(m.now, &msg.body)
+			}
 			m.rounds.handled = max(m.rounds.handled, msg.round)
 			m.voteLease.until = m.now.Add(m.voteLease.length)
 			m.succession = succession{} // there is a live leader, so drop the plan to replace it
@@ -94,6 +97,9 @@ func (m *Machine) afterStep(msg *received) {
 		if m.status.IsLeader {
 			m.rounds.echo(msg.From, msg.round)
 			m.rounds.setDeclined(msg.From, msg.declines)
+			if m.sleep.asleep && m.status.Pending { // a silent follower is back, and lacks entries
+				m.wake()
+			}
 		}
 	}
 }
@@ -117,7 +123,8 @@ func (m *Machine) check(msg *received) error {
 		msg.Prev.Term >= limit || msg.Prev.Index >= limit || msg.hint >= limit || msg.commit >= limit || msg.round < 0:
 		return msg.errInvalid(fault.Corrupt, "has an index, term or round number that is out of bounds")
 	}
-	if len(msg.Entries) > 0 && msg.kind != pb.MsgApp || msg.Snapshot != nil && msg.kind != pb.MsgSnap {
+	if len(msg.Entries) > 0 && msg.kind != pb.MsgApp || msg.Snapshot != nil && msg.kind != pb.MsgSnap ||
+		msg.sleeps && msg.kind != pb.MsgHeartbeat {
 		return msg.errInvalid(fault.Corrupt, "has a payload that does not match its type")
 	}
 	switch msg.kind {
@@ -133,7 +140,7 @@ func (m *Machine) check(msg *received) error {
 		if m.status.IsLeader && msg.term == m.status.Term && msg.round > m.rounds.sent {
 			return msg.errInvalid(fault.Corrupt, "acknowledges a heartbeat round that was never sent")
 		}
-	case pb.MsgVote, pb.MsgVoteResp, pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgTimeoutNow:
+	case pb.MsgVote, pb.MsgVoteResp, pb.MsgPreVote, pb.MsgPreVoteResp, pb.MsgTimeoutNow, kindWake:
 	default:
 		return msg.errInvalid(fault.Invalid, "is of an unknown type")
 	}

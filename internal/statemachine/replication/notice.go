@@ -1,6 +1,9 @@
 package replication
 
-import "github.com/almanacdb/almanac/internal/core/base"
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
+)
 
 // Notice is an input that a replication state machine receives from its host. The host is the code
 // that performs the I/O. Messages from other replicas are not notices. A state machine ignores
@@ -25,6 +28,13 @@ type Retire struct{}
 // PeerGone signals that the process of another replica appears to have exited. It is a hint and may
 // be wrong.
 type PeerGone struct{ Replica base.ReplicaID }
+
+// Sleep allows a leader whose Status is Idle to make its group sleep. Until is when the host will
+// next need the group, or 0 if only a request can cause that.
+type Sleep struct{ Until clock.Mono }
+
+// Wake ends the sleep of a replica and of its group.
+type Wake struct{}
 
 // SnapshotSent reports the result of sending a snapshot to another replica.
 type SnapshotSent struct {
@@ -54,3 +64,5 @@ func (HandOver) notice()     {}
 func (Retire) notice()       {}
 func (PeerGone) notice()     {}
 func (SnapshotSent) notice() {}
+func (Sleep) notice()        {}
+func (Wake) notice()         {}

@@ -30,6 +30,8 @@ type Status struct {
 	Applied   uint64
 	Pending   bool       // a call of Ready would return work
 	Quiescent bool       // the replica is idle: ticks have no effect until it receives some other input
+	Asleep    bool       // the replica has accepted the notice Sleep, or follows a leader that has
+	Idle      bool       // the replica is a Raft leader that might accept the notice Sleep
 	ReadyAt   clock.Mono // when to call Ready for work that was postponed; 0 if there is no such work
 
 	// The remaining fields describe a replica under chain replication, mainly for the placement
