@@ -157,8 +157,8 @@ func (c *Client) follow(ctx context.Context) {
 		if e == nil {
 			stream, restart := context.WithCancel(ctx)
 			request := c.routes.request(restart)
-			e = s.followRoutes(stream, request, func(known map[uint64]*almanacv1.Route, addresses map[uint64]string) bool {
-				c.learn(request.Only, known, addresses)
+			e = s.followRoutes(stream, request, func(known map[uint64]*almanacv1.Route, nodes map[uint64]string) bool {
+				c.learn(request.Only, known, nodes)
 				return true
 			})
 			outdated := stream.Err() != nil

@@ -93,6 +93,7 @@ func (r *Reporter) Report() *wire.Heartbeat {
 			SpanEpoch:   d.SpanEpoch,
 			NextDueMS:   v.NextDueMS,
 			Next:        v.Next,
+			Asleep:      v.Asleep,
 			Active:      v.Place.Active,
 			Effective:   v.Place.Effective,
 			Saved:       v.Place.Saved,
@@ -154,7 +155,9 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		r.reported = nil
 	}
 	r.catalogueAsOf = reply.AsOf
-	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas}
+	cluster := store.Cluster{
+		Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas, Supervised: true,
+	}
 	if reply.Lease {
 		cluster.Lease = &store.Lease{
 			Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply),
@@ -182,6 +185,9 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	}
 	for _, m := range reply.Transfer {
 		r.Store.TransferLeadership(m.Range, m.To)
+	}
+	for _, id := range reply.Wake {
+		r.Store.Wake(id)
 	}
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }

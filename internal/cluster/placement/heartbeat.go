@@ -87,8 +87,9 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 		// service has written its new descriptor. Run the planner now to keep that pause short.
 		t.planner.scheduleAt(t.now)
 	}
-	reply.Transfer = t.transfers[from]
+	reply.Transfer, reply.Wake = t.transfers[from], t.wakes[from]
 	delete(t.transfers, from)
+	delete(t.wakes, from)
 	for _, m := range reply.Transfer {
 		t.view.Moved[m.Range] = allocator.Moved{To: m.To, At: t.now}
 	}

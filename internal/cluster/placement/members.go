@@ -48,7 +48,7 @@ func (t *planner) plan() {
 	t.raiseLevel()
 	pass := t.view.Pass(t.now)
 	t.operators.watch(pass.Operators())
-	t.transfers = pass.Leaders()
+	t.transfers, t.wakes = pass.Leaders(), pass.Wakes()
 	t.changeMembers(pass.Members())
 	steps := pass.Chains()
 	t.opts.Observe.ChainsUnavailable(allocator.Unavailable(steps))

@@ -37,6 +37,7 @@ type term struct {
 	splitting map[base.RangeID]bool // ranges whose split is not fully recorded in the catalogue yet
 	// leadership transfers to request from each node in its next heartbeat response
 	transfers   map[base.NodeID][]allocator.Transfer
+	wakes       map[base.NodeID][]base.RangeID // likewise, the replicas to wake
 	permissions map[base.NodeID]permissionsReport
 	sweepAt     clock.Mono   // time of the next cleanup of dropped ranges
 	swept       base.RangeID // the next cleanup of dropped ranges resumes after this range

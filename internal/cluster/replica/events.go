@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
 // partitionsOf returns the topic partitions that a range stores.
@@ -178,6 +179,9 @@ func (s *SessionOpen) deliver(r *Replica, now clock.Mono) {
 	case l.splitting():
 		r.hold(s)
 	default:
+		if r.status.Asleep && !r.supervised() { // placement cannot wake a deposed leader
+			r.machine.Notice(now, replication.Wake{})
+		}
 		s.Done(l.refreshSession(now, s))
 	}
 }

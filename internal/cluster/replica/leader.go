@@ -146,6 +146,9 @@ func (r *Replica) leaderFor(q Item) *leaderState {
 	// candidate.
 	if !r.status.IsLeader {
 		if now := r.switching.status(); !now.IsLeader && !now.Campaigning {
+			if now.Asleep { // the request may have come here because the leader does not respond
+				r.machine.Notice(0, replication.Wake{})
+			}
 			q.Reject(r.notLeader())
 			return nil
 		}

@@ -183,6 +183,9 @@ type Options struct {
 	Watches *admission.Pool
 	// LowDisk reports whether the node has too little disk space to accept new data. It may be nil.
 	LowDisk func() bool
+	// Supervised reports whether placement hears from the node, and wakes sleeping Raft groups. If
+	// it is nil, the range never sleeps.
+	Supervised func() bool
 	// TimeJumps is set on a development node; see command.Local.
 	TimeJumps bool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds
@@ -295,8 +298,9 @@ func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 // hasWork reports whether the replica may have work to do after a tick or a message. For an idle
 // range, the result is usually false, so the worker can skip the replica.
 func (r *Replica) hasWork() bool {
-	return r.machine.Status().Pending || r.trunc.due || r.leader != nil && r.leader.hasWork() ||
-		len(r.held)+len(r.newest)+len(r.waits)+len(r.applier.queue) > 0
+	st := r.machine.Status()
+	return st.Pending || st.Asleep != r.status.Asleep || r.trunc.due ||
+		r.leader != nil && r.leader.hasWork() || len(r.held)+len(r.newest)+len(r.waits)+len(r.applier.queue) > 0
 }
 
 // Tick implements scheduler.Replica.
@@ -317,6 +321,7 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	r.leaseTimers.startUndated(now)
 	if r.leader != nil {
 		r.leader.tick(now)
+		r.leader.offerSleep(now)
 	}
 	r.trunc.due = r.ticks%8 == 0 && r.trunc.worthwhile(r)
 	return r.hasWork()
@@ -345,12 +350,15 @@ func (r *Replica) Wake(now clock.Mono) clock.Mono {
 	if r.broken {
 		return 0
 	}
-	l := r.leader
-	if l == nil {
+	if r.leader == nil {
 		return r.status.ReadyAt
 	}
-	at := earliest(r.status.ReadyAt, l.holdEnds(), l.lazy.deadline, l.nextDuty(now), l.nextDispatchAt(now),
-		l.fetches.retryAt)
+	return earliest(r.status.ReadyAt, r.leader.nextWake(now))
+}
+
+// nextWake returns when the leader next has something to do, or 0 for never.
+func (l *leaderState) nextWake(now clock.Mono) clock.Mono {
+	at := earliest(l.holdEnds(), l.lazy.deadline, l.nextDuty(now), l.nextDispatchAt(now), l.fetches.retryAt)
 	if l.oracle != nil {
 		at = earliest(at, l.oracle.oracle.NextWake(now))
 	}

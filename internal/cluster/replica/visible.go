@@ -26,6 +26,7 @@ type Visible struct {
 	Level         uint32      // the range's feature level
 	IsLeader      bool
 	Serving       bool
+	Asleep        bool // the Raft group hibernates
 	// this chain replica was stopped (fenced) and applies no entries; reads must go to another
 	// replica
 	Fenced     bool
@@ -126,6 +127,7 @@ func (r *Replica) publish() {
 		Fenced:        r.status.Fenced,
 		CommitNode:    r.state.Descriptor.NodeOf(r.status.Commits),
 		Serving:       r.leader != nil,
+		Asleep:        r.status.Asleep,
 		PendingWrites: len(r.appended.list),
 		KeyLeases:     len(r.leaseTimers.byID),
 		Clean:         &r.clean,
@@ -176,6 +178,7 @@ func (r *Replica) publish() {
 			r.machine.Notice(0, replication.Awaited{Index: v.Applied.Index})
 		}
 		r.env.Changed(r.id, old.Serving != v.Serving || old.Next != v.Next || old.Place.Epoch != v.Place.Epoch ||
-			old.Place.Active != v.Place.Active || old.Place.Effective != v.Place.Effective)
+			old.Place.Active != v.Place.Active || old.Place.Effective != v.Place.Effective ||
+			old.GroupsIndex != v.GroupsIndex)
 	}
 }

@@ -12,13 +12,17 @@ import (
 // node uses it to leave idle ranges out of its heartbeats to the placement service.
 type ChangeSet struct {
 	Urgent chan struct{} // signalled when the placement service should learn of a change at once
+	// Leaders is signalled by the same changes, which include those of leaders and consumer groups.
+	Leaders chan struct{}
 
 	mu     sync.Mutex
 	ranges map[base.RangeID]bool
 }
 
 func newChangeSet() ChangeSet {
-	return ChangeSet{Urgent: make(chan struct{}, 1), ranges: make(map[base.RangeID]bool)}
+	return ChangeSet{
+		Urgent: make(chan struct{}, 1), Leaders: make(chan struct{}, 1), ranges: make(map[base.RangeID]bool),
+	}
 }
 
 func (n *ChangeSet) add(r base.RangeID, urgent bool) {
@@ -28,9 +32,11 @@ func (n *ChangeSet) add(r base.RangeID, urgent bool) {
 	if !urgent {
 		return
 	}
-	select {
-	case n.Urgent <- struct{}{}:
-	default:
+	for _, signal := range [...]chan struct{}{n.Urgent, n.Leaders} {
+		select {
+		case signal <- struct{}{}:
+		default:
+		}
 	}
 }
 

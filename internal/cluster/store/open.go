@@ -55,6 +55,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		MaxQueued:        s.opts.Limits.MaxQueued,
 		Unsaved:          s.unsaved(d.Range),
 		Watches:          s.opts.Watches,
+		Supervised:       s.supervised,
 		TimeJumps:        s.opts.TimeJumps,
 		LowDisk:          func() bool { return s.noRoom(d.Range) != nil },
 	}

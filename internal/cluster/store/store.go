@@ -187,13 +187,14 @@ type Store struct {
 
 	sendPermits atomic.Pointer[func(*wire.Permits)] // see RoutePermits
 
-	begun    clock.Mono // approximately when the process started
-	started  atomic.Bool
-	features replica.Features
-	informed atomic.Bool // a heartbeat response has named the feature level
-	lease    nodeLease
-	reads    reads
-	scans    *semaphore.Weighted
+	begun     clock.Mono // approximately when the process started
+	started   atomic.Bool
+	features  replica.Features
+	informed  atomic.Bool  // a heartbeat response has named the feature level
+	learnedAt atomic.Int64 // when the last heartbeat response arrived, as a clock.Mono
+	lease     nodeLease
+	reads     reads
+	scans     *semaphore.Weighted
 
 	spans        spanTable
 	damaged      damagedReplicas
@@ -285,6 +286,7 @@ type Cluster struct {
 	SnapshotRate uint64       // snapshot rate limit in bytes per second, per node and direction; 0 means none
 	Lease        *Lease       // a new lease for this node; nil if none was granted
 	Quotas       *wire.Quotas // nil means no change
+	Supervised   bool         // the sender wakes sleeping Raft groups that need it
 }
 
 // Learn applies the cluster settings from a heartbeat response. It is called once a second, so it
@@ -292,6 +294,9 @@ type Cluster struct {
 func (s *Store) Learn(c Cluster) {
 	if s.features.Raise(c.Level); c.Level > 0 {
 		s.informed.Store(true)
+	}
+	if c.Supervised {
+		s.learnedAt.Store(int64(s.opts.Clock.Mono()))
 	}
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy()
@@ -303,6 +308,16 @@ func (s *Store) Learn(c Cluster) {
 	if c.Lease != nil {
 		s.lease.last.Store(c.Lease)
 	}
+}
+
+// contactTimeout is how long after a heartbeat response a node assumes that placement hears from
+// it.
+const contactTimeout = 3 * time.Second
+
+// supervised implements replica.Options.Supervised.
+func (s *Store) supervised() bool {
+	at := clock.Mono(s.learnedAt.Load())
+	return s.Level() >= command.SleepLevel && at != 0 && s.opts.Clock.Coarse().Sub(at) < contactTimeout
 }
 
 // Level returns the feature level that all nodes of the cluster support, as far as this node knows.
@@ -517,6 +532,9 @@ func elsewhere(v *replica.Visible, node base.NodeID, role base.Role) bool {
 func (s *Store) TransferLeadership(r base.RangeID, to base.ReplicaID) {
 	_ = s.Post(r, replica.Transfer{To: to, Prepared: true})
 }
+
+// Wake asks the local replica of a range to wake its Raft group.
+func (s *Store) Wake(r base.RangeID) { _ = s.Post(r, replica.Wake{}) }
 
 // PeerGone reports that the process of node n appears to have exited. Local replicas whose leader
 // is on n then need not wait for the election timeout.

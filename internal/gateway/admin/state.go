@@ -126,6 +126,7 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	ch.put(rangesHeld, float64(sum.held))
 	ch.put(rangesLed, float64(sum.led))
 	ch.put(rangesServing, float64(sum.serving))
+	ch.put(rangesAsleep, float64(sum.asleep))
 	ch.put(rangesApplyLag, float64(sum.applyLag))
 	ch.put(rangesUncommitted, float64(sum.uncommitted))
 	ch.put(historyBytes, float64(sum.old))
@@ -202,6 +203,7 @@ func (s state) collectBacklogs(ch sink, m Member, load *dispatch.Load) {
 // summary aggregates the status of all replicas on a node.
 type summary struct {
 	held, led, serving    int
+	asleep                int
 	applyLag, uncommitted uint64                // in log entries; the maximum over all replicas
 	dirty                 int                   // log entries that chain replicas have not applied yet
 	roles                 [base.RoleOut + 1]int // number of chain replicas in each role
@@ -244,6 +246,9 @@ func summarize(replicas []*replica.Visible, nowMS int64) (s summary) {
 				role = base.RoleOut
 			}
 			s.roles[role]++
+		}
+		if v.Asleep {
+			s.asleep++
 		}
 		if v.Oracle != nil {
 			s.oracle = v.Oracle

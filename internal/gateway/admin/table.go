@@ -115,6 +115,8 @@ var (
 	rangesServing = read("almanac_ranges_serving", gauge, "ranges", nil,
 		"Ranges that this node leads and is ready to serve. The value is normally equal to `almanac_ranges_led`, but "+
 			"is briefly lower after an election.")
+	rangesAsleep = read("almanac_ranges_asleep", gauge, "ranges", nil,
+		"Ranges whose replica on this node hibernates, because its Raft group is idle.")
 	rangesLeaderless = read("almanac_ranges_without_leader", gauge, "ranges", nil,
 		"Ranges that have a replica on this node but no known leader. Writes to these ranges through this node "+
 			"cannot succeed.")

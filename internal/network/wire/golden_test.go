@@ -27,7 +27,8 @@ var level4 = []string{
 var level5 = []string{
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
-	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep",
+	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
+	"HeartbeatReply.Wake",
 }
 
 // flow are the fields that feature level 5 added for flow limits.

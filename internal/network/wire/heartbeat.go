@@ -88,6 +88,8 @@ type HeartbeatReply struct {
 	// LowDisk lists the live nodes that are low on disk space. If there is any, Silent lists the
 	// nodes that send no heartbeats. Both need command.ProtobufLevel.
 	LowDisk, Silent []base.NodeID
+	// Wake lists sleeping replicas that must wake. It needs command.SleepLevel.
+	Wake []base.RangeID
 }
 
 // Quotas lists the keyspaces that have reached their quotas.

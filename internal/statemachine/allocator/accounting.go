@@ -165,7 +165,7 @@ func (v *View) Report(from base.NodeID, full bool, replicas []Replica, gone []ba
 		v.usage.ranges[r.Range].keyspace.endRound()
 		v.nodesChanged = v.nodesChanged || r.IsLeader != was.IsLeader
 		if r.IsLeader && v.Split != 0 && r.Bytes > v.Split || r.Active != was.Active || r.WaitsFor != 0 ||
-			r.Next != 0 || v.SplitLoad != 0 && r.Load >= v.SplitLoad/4 {
+			r.Asleep && !was.Asleep || r.Next != 0 || v.SplitLoad != 0 && r.Load >= v.SplitLoad/4 {
 			v.dirty[r.Range] = true
 		}
 	}

@@ -127,6 +127,8 @@ type Replica struct {
 	// Restoring is set while a backup is being restored into the range. It needs
 	// command.MergeLevel.
 	Restoring bool
+	// Asleep is set while the replica of a Raft group hibernates. It needs command.SleepLevel.
+	Asleep bool
 
 	// The remaining fields are set only for chain replicas.
 

@@ -143,6 +143,9 @@ const ProtobufLevel = 5
 // timeline.Policy.RetryLimitSet.
 const FlowLevel = 5
 
+// SleepLevel is the feature level from which idle Raft groups hibernate.
+const SleepLevel = 5
+
 // RepairLevel is the feature level from which nodes verify their files and repair single replicas.
 const RepairLevel = 5
 

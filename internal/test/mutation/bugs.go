@@ -624,5 +624,22 @@ const (
 	// Flow limits: a leader sends a delivery that counts against a limit before it records it.
 	LimitedDeliveryUnrecorded
 
+	// Hibernation: a follower does not wake for its leader's next duty.
+	FollowerWithoutAlarm
+	// Hibernation: a woken follower does not wake the other members.
+	FollowerWakesAlone
+	// Hibernation: a follower sleeps through another's campaign.
+	CampaignWakesNobody
+	// Hibernation: a delayed heartbeat puts a follower back to sleep.
+	OldHeartbeatSleeps
+	// Hibernation: placement does not wake a leader whose follower lags behind.
+	LaggardSleeps
+	// Hibernation: placement does not wake a range that has no leader.
+	LeaderlessRangeSleeps
+	// Hibernation: a leader that is cut off from placement sleeps through refreshes.
+	CutOffLeaderSleeps
+	// Hibernation: a follower redirects a request without waking up.
+	RedirectWakesNobody
+
 	bugCount // the number of bugs; must be last
 )

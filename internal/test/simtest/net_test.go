@@ -143,6 +143,9 @@ func (p *port) Send(to base.NodeID, class transport.Class, msgs ...wire.Message)
 	ok := true
 	for i := range msgs {
 		m := msgs[i].Replication
+		if m.Range != base.SystemRange {
+			p.n.w.dataMessages++
+		}
 		p.n.point("send " + replicationName(m) + " " + rangeNames[m.Range])
 		ok = e.Send(to, class, msgs[i]) && ok
 	}

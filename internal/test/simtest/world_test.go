@@ -58,6 +58,7 @@ type Config struct {
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
 	SchedulesOnly bool
+	Sleeps        bool   // the cluster has the feature level at which Raft groups hibernate, whatever the seed
 	Dir           string // directory for the drawing of a history that is not linearizable
 	// Trace receives every line of the trace. If it is nil, only the last lines are kept.
 	Trace func(string)
@@ -65,17 +66,19 @@ type Config struct {
 
 // World is a simulated cluster with everything around it. It belongs to one goroutine.
 type World struct {
-	cfg      Config
-	rng      *rand.Rand    // for decisions of the simulator
-	now      *clock.Manual // true time; nodes have their own clocks
-	repl     *simnet.Network
-	calls    *simnet.Network
-	lost     map[[2]base.NodeID]bool // pairs of nodes of which the first will soon hear that the connection broke
-	nodes    []*node
-	ranges   []base.RangeDescriptor                // as the replicas that know most describe them
-	past     base.RangeDescriptor                  // the last range that was split, before that
-	splits   int                                   // asked for
-	absorbed map[base.RangeID]base.RangeDescriptor // by their left neighbours
+	cfg   Config
+	rng   *rand.Rand    // for decisions of the simulator
+	now   *clock.Manual // true time; nodes have their own clocks
+	repl  *simnet.Network
+	calls *simnet.Network
+	lost  map[[2]base.NodeID]bool // pairs of nodes of which the first will soon hear that the connection broke
+	nodes []*node
+	// dataMessages counts the replication messages of all ranges but the system range.
+	dataMessages int
+	ranges       []base.RangeDescriptor                // as the replicas that know most describe them
+	past         base.RangeDescriptor                  // the last range that was split, before that
+	splits       int                                   // asked for
+	absorbed     map[base.RangeID]base.RangeDescriptor // by their left neighbours
 
 	catalogued bool // the catalogue has its first records
 	replacing  bool // a node joins, and then another one leaves
