@@ -47,6 +47,7 @@ type Pusher struct {
 
 	mu      sync.Mutex
 	members map[groupKey]*member
+	ended   chan struct{} // signalled when a member has been removed
 }
 
 type groupKey struct {
@@ -74,7 +75,8 @@ type leadership struct {
 }
 
 const (
-	// checkInterval is how often a node checks its own replicas for changes of leaders and groups.
+	// checkInterval is the shortest time between two checks of a node's replicas for changes of
+	// leaders and groups.
 	checkInterval = 200 * time.Millisecond
 	// reloadInterval is how often a node reads the groups from the catalogue without such a change.
 	// This covers a change whose gateway crashed before it could update the partitions.
@@ -88,6 +90,7 @@ const (
 // New returns a Pusher, and registers its RPC handler.
 func New(o Options) *Pusher {
 	p := &Pusher{opts: o, budget: newBudget(o.Memory), members: make(map[groupKey]*member)}
+	p.ended = make(chan struct{}, 1)
 	p.poster = newPoster(&p.opts.Network, o.Version)
 	o.Peers.Handle(wire.MethodPushStatus, p.handleStatus)
 	return p
@@ -128,24 +131,34 @@ func (p *Pusher) Run(ctx context.Context) {
 		abort()
 		p.poster.close()
 	}()
-	ticker := time.NewTicker(checkInterval)
-	defer ticker.Stop()
 	var loadedFor map[base.TopicID]leadership
 	var loadedAt time.Time
 	var wanted map[groupKey]assignment
 	for {
+		// No signal tells of the finalization of an upgrade.
+		retry := p.opts.Store.Level() < command.WebhookPrefixLevel
 		led := p.leaderships()
-		if !maps.Equal(led, loadedFor) || time.Since(loadedAt) > reloadInterval {
+		if !maps.Equal(led, loadedFor) || time.Since(loadedAt) >= reloadInterval {
 			// While the catalogue is unavailable, the senders continue with their last settings.
-			if loaded, err := p.load(ctx, led); err == nil {
+			loaded, err := p.load(ctx, led)
+			if retry = retry || err != nil; err == nil {
 				wanted, loadedFor, loadedAt = loaded, led, time.Now()
 			}
 		}
 		p.reconcile(ctx, requests, &senders, led, wanted)
+		pause := time.After(checkInterval)
+		if !retry {
+			select {
+			case <-ctx.Done():
+			case <-p.opts.Store.Changes().Leaders:
+			case <-p.ended:
+			case <-time.After(reloadInterval - time.Since(loadedAt)):
+			}
+		}
 		select {
 		case <-ctx.Done():
 			return
-		case <-ticker.C:
+		case <-pause:
 		}
 	}
 }
@@ -228,6 +241,10 @@ func (p *Pusher) reconcile(
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			delete(p.members, key)
+			select {
+			case p.ended <- struct{}{}:
+			default:
+			}
 		})
 	}
 }
