@@ -25,13 +25,15 @@ const (
 	deadCollector system = "Almanac, unresponsive collector"
 	withAccess    system = "Almanac, access control"
 	withLimits    system = "Almanac, limits not reached"
+	fiveNodes     system = "Almanac, 5 nodes"
+	hundredNodes  system = "Almanac, 100 nodes"
 	earlier       system = "before" // Almanac, built from the commit of -against
 	etcd          system = "etcd"
 	nats          system = "NATS"
 	river         system = "River" // on PostgreSQL
 )
 
-// nodes is the number of nodes in every cluster.
+// nodes is the number of nodes in a cluster, unless the name of its system has another.
 const nodes = 3
 
 // programs are the paths of the binaries.
@@ -108,6 +110,7 @@ func (p programs) versions(ctx context.Context) ([]string, error) {
 type cluster struct {
 	system    system
 	dir       string
+	size      int                   // number of nodes
 	args      []string              // additional flags for Almanac nodes
 	local     *localcluster.Cluster // nil for other systems than Almanac
 	nodes     []*localcluster.Process
@@ -119,11 +122,15 @@ type cluster struct {
 
 // start starts a new cluster and waits until it serves requests.
 func (p programs) start(ctx context.Context, s system, dir string) (*cluster, error) {
-	c := &cluster{system: s, dir: dir}
+	c := &cluster{system: s, dir: dir, size: nodes}
 	lay, ready := c.layOutAlmanac, c.formAlmanac
 	switch s {
 	case earlier:
 		p.almanac = p.earlier
+	case fiveNodes:
+		c.size = 5
+	case hundredNodes:
+		c.size = 100
 	case byGRPC:
 		c.args = []string{"--peer-transport", "grpc"}
 	case byHTTP:

@@ -64,7 +64,7 @@ func (c *cluster) measureIdle(ctx context.Context, during time.Duration) (figure
 	took := time.Since(start).Seconds()
 	maxBytes, err := c.maxResidentMemory()
 	return figures{
-		"cpu":      (cpu[1] - cpu[0]) / took / nodes,
+		"cpu":      (cpu[1] - cpu[0]) / took / float64(len(c.nodes)),
 		"messages": (messages[1] - messages[0]) / took,
 		"memory":   float64(maxBytes),
 	}, err

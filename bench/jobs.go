@@ -100,15 +100,15 @@ func (c *cluster) jobQueue(
 }
 
 // work starts four workers, which together run up to `concurrency` jobs at a time.
-func (q *jobQueue) work(concurrency int, job func(context.Context)) {
+func (q *jobQueue) work(concurrency int, job func(context.Context, *client.Event)) {
 	o := client.WorkOptions{
 		SubscribeOptions: client.SubscribeOptions{Topic: q.topic, Group: jobGroup},
 		Concurrency:      concurrency / 4, StopTimeout: time.Millisecond,
 	}
 	for range 4 {
 		q.workers.Go(func() error {
-			return q.Events.Work(q.ctx, o, func(ctx context.Context, _ *client.Event) error {
-				job(ctx)
+			return q.Events.Work(q.ctx, o, func(ctx context.Context, e *client.Event) error {
+				job(ctx, e)
 				return ctx.Err()
 			})
 		})
@@ -152,7 +152,7 @@ func longJobsMeasure() measure {
 		defer q.stop()
 		var started atomic.Int64
 		began := time.Now()
-		q.work(2*longJobs, func(ctx context.Context) { // spare capacity lets a duplicate run
+		q.work(2*longJobs, func(ctx context.Context, _ *client.Event) { // spare capacity lets a duplicate run
 			started.Add(1)
 			<-ctx.Done()
 		})
@@ -192,7 +192,7 @@ func deliveryOutageMeasure() measure {
 				return ctx.Err()
 			}
 		})
-		q.work(4, func(context.Context) {
+		q.work(4, func(context.Context, *client.Event) {
 			select {
 			case delivered <- struct{}{}:
 			default:
@@ -221,7 +221,7 @@ func slotsMeasure(partitions int, length time.Duration) measure {
 		}
 		defer q.stop()
 		var busy atomic.Int64 // the total time of all finished jobs
-		q.work(2*slots, func(ctx context.Context) {
+		q.work(2*slots, func(ctx context.Context, _ *client.Event) {
 			began := time.Now()
 			pause(ctx, length)
 			busy.Add(int64(time.Since(began)))
@@ -247,7 +247,7 @@ func drainMeasure(name string, policy *almanacv1.GroupPolicy) measure {
 		}
 		defer q.stop()
 		var started atomic.Int64
-		q.work(2000, func(context.Context) { started.Add(1) })
+		q.work(2000, func(context.Context, *client.Event) { started.Add(1) })
 		if err := q.await(&started, 1); err != nil {
 			return nil, err
 		}

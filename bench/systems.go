@@ -20,9 +20,11 @@ import (
 // acknowledges a write after a quorum has fsynced it. All other settings are the defaults.
 
 func (c *cluster) layOutAlmanac(p programs) error {
-	l, err := localcluster.New(localcluster.Options{
-		Binary: p.almanac, Dir: c.dir, Nodes: nodes, Memory: "512MiB", Args: c.args,
-	})
+	o := localcluster.Options{Binary: p.almanac, Dir: c.dir, Nodes: c.size, Memory: "512MiB", Args: c.args}
+	if c.size > nodes {
+		o.Memory, o.Zones = "128MiB", zones
+	}
+	l, err := localcluster.New(o)
 	if err != nil {
 		return err
 	}
@@ -53,7 +55,7 @@ func (c *cluster) formAlmanac(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
-	if err := c.awaitAlmanac(ctx); err != nil {
+	if err := c.awaitAlmanac(ctx); err != nil || c.size > nodes {
 		return err
 	}
 	// Within seconds, placement moves the first range's leader to the node of the timestamp oracle,
@@ -78,7 +80,7 @@ func (c *cluster) awaitAlmanac(ctx context.Context) error {
 	}
 	defer func() { _ = a.Close() }()
 	return until(ctx, func(ctx context.Context) error {
-		if err := checkHealthy(ctx, a); err != nil {
+		if err := c.checkHealthy(ctx, a); err != nil {
 			return err
 		}
 		_, err := a.KV.Put(ctx, []byte("ready"), nil)
@@ -88,12 +90,12 @@ func (c *cluster) awaitAlmanac(ctx context.Context) error {
 
 // checkHealthy returns an error unless all nodes are alive and every range has a leader and all its
 // replicas.
-func checkHealthy(ctx context.Context, a *client.Client) error {
+func (c *cluster) checkHealthy(ctx context.Context, a *client.Client) error {
 	s, err := a.Cluster.Status(ctx)
 	if err != nil {
 		return err
 	}
-	if s.GetNodesAlive() != nodes || s.GetRangesWithoutLeader() > 0 || s.GetRangesBelowTarget() > 0 {
+	if int(s.GetNodesAlive()) != c.size || s.GetRangesWithoutLeader() > 0 || s.GetRangesBelowTarget() > 0 {
 		return fmt.Errorf("%d nodes are alive, %d of %d ranges have no leader, %d are under-replicated: %v",
 			s.GetNodesAlive(),
 			s.GetRangesWithoutLeader(), s.GetRanges(), s.GetRangesBelowTarget(), s.GetProblems())

@@ -28,6 +28,7 @@ func newPlan() *plan {
 	p.failovers()
 	p.pressure()
 	p.idleRanges()
+	p.scale()
 	p.merges()
 	p.chains()
 	p.outages()
@@ -250,11 +251,11 @@ func (p *plan) pressure() {
 }
 
 func (p *plan) idleRanges() {
-	const many, beside = 1500, 600
+	const many, beside = scaleRanges, 600
 	ph := phase{name: "idle", once: true}
 	ours := ph.add(idleMeasure(many, "raft"))
 	title := thousands(many) + " idle ranges: "
-	p.row("idle", title+"CPU of each node, as a share of a core", share, ours.as("cpu"), ref{}, atMost(0.1))
+	p.row("idle", title+"CPU of each node, as a share of a core", share, ours.as("cpu"), ref{}, atMost(0.05))
 	p.row("idle", title+"memory of the largest node, above an empty node", memory, ours.as("memory"), ref{},
 		atMost(many*25<<10))
 	p.phases = append(p.phases, ph)

@@ -24,6 +24,7 @@ type Options struct {
 	Nodes  int      // default 3
 	Memory string   // --memory of each node; default 512MiB
 	Args   []string // additional flags for every node
+	Zones  int      // if set, the nodes are assigned to this many zones in turn
 	// BasePort is the client port of the first node. That node uses BasePort+1 for peers and
 	// BasePort+2 for HTTP. The second node starts at BasePort+10, and so on. If BasePort is 0 or
 	// one of the ports is in use, New chooses free ports.
@@ -218,6 +219,9 @@ func (n *Node) command() (program string, args []string) {
 	// Even an empty --join overrides ALMANAC_JOIN, which may name one of the user's real clusters.
 	args = []string{"start", "--data-dir", n.Dir, "--listen", n.Address, "--peer", n.Peer, "--http", n.HTTP,
 		"--memory", n.cluster.opts.Memory, "--join", strings.Join(peers, ",")}
+	if zones := n.cluster.opts.Zones; zones > 0 {
+		args = append(args, "--locality", fmt.Sprintf("zone=z%d", (n.Index-1)%zones+1))
+	}
 	return n.cluster.opts.Binary, append(args, n.cluster.opts.Args...)
 }
 

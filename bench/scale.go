@@ -1,0 +1,222 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+)
+
+const (
+	// scaleRanges is the number of idle ranges in the workloads idle and scale.
+	scaleRanges       = 10_000
+	rangesPerKeyspace = 1000
+	// zones is the number of zones in a cluster of more than three nodes.
+	zones = 3
+)
+
+func (p *plan) scale() {
+	ph := phase{name: "scale", once: true}
+	small, large := ph.add(scaleMeasure(fiveNodes)), ph.add(scaleMeasure(hundredNodes))
+	row := func(title string, u unit, figure string, t target) {
+		p.row("scale", "100 nodes vs. 5: "+title, u, large.as(figure), small.as(figure), t)
+	}
+	row("CPU of the empty cluster, in cores", share, "empty", noTarget)
+	row("time until "+thousands(scaleRanges)+" new ranges are healthy", seconds, "created", atMost(120))
+	row("CPU while they are idle, in cores", share, "idle", atMost(0.6))
+	row("replicas that placement has moved meanwhile", count, "moves", noTarget)
+	row("first put to a sleeping range, median above that to one that is awake", seconds, "waking", atMost(0.002))
+	row("puts to one range, 64 clients", perSecond, "rate", ratioAtLeast(0.5))
+	row("lateness of timers in 8 partitions, p99", seconds, "p99", atMost(0.05))
+	row("highest lateness in 64 sleeping partitions after kill -9 of a node", seconds, "node", atMost(5))
+	row("the same after kill -9 of a zone", seconds, "zone", noTarget)
+	p.phases = append(p.phases, ph)
+}
+
+// scaleMeasure takes a cluster through the stages of the workload scale. It fails if an event is
+// lost or early.
+func scaleMeasure(s system) measure {
+	run := func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+		all := c.endpoints
+		c.endpoints = []string{all[0], all[1], all[3]} // clients avoid the last zone, which is killed
+		r := &scaleRun{bench: b, cluster: c, found: figures{}}
+		for _, stage := range []func(context.Context) error{r.idle, r.waking, r.load, r.kills} {
+			if err := stage(ctx); err != nil {
+				return nil, err
+			}
+			b.logf("    so far: %s", r.found)
+		}
+		return r.found, nil
+	}
+	return measure{system: s, name: "scale", run: run}
+}
+
+type scaleRun struct {
+	bench *bench
+	*cluster
+	found figures
+}
+
+func (r *scaleRun) idle(ctx context.Context) error {
+	cores := func(figure string) error {
+		pause(ctx, r.bench.idle)
+		f, err := r.measureIdle(ctx, r.bench.idle)
+		r.found[figure] = f["cpu"] * float64(len(r.nodes))
+		return err
+	}
+	if err := cores("empty"); err != nil {
+		return err
+	}
+	began := time.Now()
+	if err := r.idleKeyspaces(ctx); err != nil {
+		return err
+	}
+	r.found["created"] = time.Since(began).Seconds()
+	if err := cores("idle"); err != nil {
+		return err
+	}
+	db, err := client.Open(ctx, client.Options{Endpoints: r.endpoints})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = db.Close() }()
+	ranges, err := db.Cluster.Ranges(ctx, "", "")
+	r.found["moves"] = 0
+	for _, g := range ranges {
+		if g.GetKeyspace() != "default" && g.GetKeyspace() != "system" {
+			r.found["moves"] += float64(g.GetConfigEpoch()-1) / 4 // a move takes four changes of the members
+		}
+	}
+	return err
+}
+
+func idleKeyspace(n int) string { return fmt.Sprintf("idle-%d", n) }
+
+// idleKeyspaces creates scaleRanges ranges, and waits until the cluster is healthy.
+func (c *cluster) idleKeyspaces(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Minute)
+	defer cancel()
+	db, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = db.Close() }()
+	for n := range scaleRanges / rangesPerKeyspace {
+		if err := until(ctx, func(ctx context.Context) error {
+			_, err := db.Keyspaces.Create(ctx,
+				&almanacv1.KeyspacesCreateRequest{Name: idleKeyspace(n), Ranges: rangesPerKeyspace, IfNotExists: true})
+			return err
+		}); err != nil {
+			return err
+		}
+	}
+	for ; ; pause(ctx, time.Second) { // each check visits all ranges
+		if err := c.checkHealthy(ctx, db); err == nil || ctx.Err() != nil {
+			return err
+		}
+	}
+}
+
+// waking writes twice to each of a hundred sleeping ranges.
+func (r *scaleRun) waking(ctx context.Context) error {
+	db, err := client.Open(ctx, client.Options{Endpoints: r.endpoints})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = db.Close() }()
+	keys := db.WithKeyspace(idleKeyspace(0))
+	var took [2]sample
+	for i := range 100 {
+		key := []byte{byte(2 * i)}
+		// A read at one node leaves the range asleep, and fills the gateway's caches.
+		_, _ = keys.Get(ctx, key, client.Local())
+		for n := range took {
+			began := time.Now()
+			if _, err := keys.Put(ctx, key, nil); err != nil {
+				return err
+			}
+			took[n] = append(took[n], time.Since(began).Seconds())
+			pause(ctx, 10*time.Millisecond)
+		}
+	}
+	r.found["waking"] = took[0].median() - took[1].median()
+	return nil
+}
+
+func (r *scaleRun) load(ctx context.Context) error {
+	puts, err := putMeasure(r.system, ownAPI, everywhere, 64).run(ctx, r.bench, r.cluster)
+	if err != nil {
+		return err
+	}
+	late, err := r.fire(ctx, 8, nil)
+	if err == nil {
+		r.found["rate"], r.found["p99"] = puts["rate"], late[len(late)*99/100]
+	}
+	return err
+}
+
+// kills kills first one node of the last zone, and then the others, while events wait in sleeping
+// ranges.
+func (r *scaleRun) kills(ctx context.Context) error {
+	for i, what := range []string{"node", "zone"} {
+		late, err := r.fire(ctx, 64, func() {
+			for n := zones - 1; n < len(r.nodes) && (i > 0 || n < zones); n += zones {
+				r.nodes[n].Kill()
+			}
+		})
+		if err != nil {
+			return err
+		}
+		r.found[what] = slices.Max(late)
+	}
+	return nil
+}
+
+// fire publishes events that fall due over 5 s, and returns their sorted lateness in seconds. They
+// wait long enough for their ranges to fall asleep. The fault, if any, comes 1.5 s before the first
+// of them, while the ranges still sleep.
+func (r *scaleRun) fire(ctx context.Context, partitions int, fault func()) (sample, error) {
+	const events = 2000
+	q, err := r.jobQueue(ctx, partitions, 0, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer q.stop()
+	var mu sync.Mutex
+	var received atomic.Int64
+	late := make(sample, events)
+	q.work(events, func(_ context.Context, e *client.Event) {
+		i, _ := strconv.Atoi(string(e.OrderingKey))
+		mu.Lock()
+		defer mu.Unlock()
+		if late[i] == 0 {
+			late[i] = cmp.Or(e.Lateness(), 1).Seconds()
+			received.Add(1)
+		}
+	})
+	first, list := time.Now().Add(10*time.Second), make([]client.NewEvent, events)
+	for i := range list {
+		list[i].OrderingKey, list[i].Due = []byte(strconv.Itoa(i)), first.Add(lateOver*time.Duration(i)/events)
+	}
+	if _, err := q.Events.Publish(ctx, q.topic, list...); err != nil {
+		return nil, err
+	}
+	if fault != nil && pause(ctx, time.Until(first)-1500*time.Millisecond) {
+		fault()
+	}
+	if err := q.await(&received, events); err != nil {
+		return nil, err
+	}
+	if slices.Sort(late); late[0] < 0 {
+		return nil, errors.New("an event was early")
+	}
+	return late, nil
+}
