@@ -9,6 +9,7 @@ package oracleclient
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/oracle"
@@ -38,6 +39,7 @@ type Options struct {
 type Fetcher struct {
 	opts     Options
 	requests coalesce.Queue[struct{}, request]
+	received atomic.Uint64 // the highest timestamp that a fetch has begun with
 
 	mu       sync.Mutex
 	hint     base.NodeID // the likely leader: the last node that responded or that an error named
@@ -87,6 +89,10 @@ func (f *Fetcher) FetchTimestamps(n int, done func(first base.Timestamp, err err
 		f.fetch()
 	}
 }
+
+// Issued reports whether this node has proof that the oracle has reached a timestamp (K5). The
+// extrapolated OracleTime is no such proof, because a failover can set the oracle's clock back.
+func (f *Fetcher) Issued(ts base.Timestamp) bool { return uint64(ts) <= f.received.Load() }
 
 // OracleAnchor returns this node's cached reading of the timestamp oracle's clock, in ms since
 // 1970. It also returns the local time at which the reading arrived. If there is no reading yet,
@@ -227,6 +233,7 @@ func (f *Fetcher) handleResponse(
 		f.client, f.number = uint64(m.First), 0
 	}
 	f.anchor(m.First.Millis(), began)
+	f.received.Store(max(f.received.Load(), uint64(m.First)))
 	return (m.First + base.TimestampStep - 1) / base.TimestampStep * base.TimestampStep, nil
 }
 

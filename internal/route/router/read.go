@@ -60,7 +60,7 @@ func (r *Router) Read(ctx context.Context, req wire.ReadRequest) (wire.ReadReply
 			"key history is not available until all nodes report that they support it").
 			WithRemedy("retry shortly; if the error persists, upgrade all nodes to this version")
 	}
-	if req.At != 0 {
+	if !r.store.Timestamps().Issued(req.At) {
 		fresh, err := r.FreshTimestamp(ctx)
 		if err == nil && req.At > fresh {
 			err = futureRevision(req.At, fresh)

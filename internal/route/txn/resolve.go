@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/network/spans"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -19,10 +20,9 @@ const (
 	maxResolvesInFlight = 4
 	// maxResolveBatch is the maximum number of outcomes in one Resolve command.
 	maxResolveBatch = 32
-	// cleanupInterval is how often a node asks ranges to delete the transaction records of finished
-	// transactions. No client waits for these deletions, so the node collects them and sends them
-	// in batches.
-	cleanupInterval = 50 * time.Millisecond
+	// cleanupDelay is how long the deletion of a finished transaction's record waits for a Resolve
+	// command that it can join.
+	cleanupDelay = 50 * time.Millisecond
 )
 
 // resolution delivers a transaction's outcome (commit or abort) to the ranges that hold its locks,
@@ -40,14 +40,44 @@ type resolution struct {
 	rest    []base.Span // spans in later ranges, to which the outcome must still be sent
 }
 
+// resolutionQueue queues the outcomes of transactions for each range, so that one Resolve command
+// can carry several outcomes.
+type resolutionQueue = coalesce.Queue[base.RangeID, *resolution]
+
 // resolve sends a transaction's outcome (commit or abort) to the ranges that hold its locks.
 func (t *Transactions) resolve(e *resolution) {
-	if e.Last {
-		now := time.Duration(t.store.Clock().Coarse())
-		t.run.AfterFunc(cleanupInterval-now%cleanupInterval, func() { t.enqueueResolution(e) })
+	rt, ok := t.router.CachedRoute(e.First())
+	if !ok || !e.Last {
+		t.enqueueResolution(e)
 		return
 	}
-	t.enqueueResolution(e)
+	to := rt.Desc.Range
+	t.mu.Lock()
+	waiting, armed := t.cleanups[to]
+	t.cleanups[to] = append(waiting, e)
+	t.mu.Unlock()
+	if !armed {
+		t.run.AfterFunc(cleanupDelay, func() {
+			t.mu.Lock()
+			left := t.cleanups[to]
+			delete(t.cleanups, to)
+			t.mu.Unlock()
+			for list := range slices.Chunk(left, maxResolveBatch) {
+				t.sendResolve(list, func() {})
+			}
+		})
+	}
+}
+
+// withCleanups adds the deletions of records that are waiting for a range to a batch of outcomes.
+func (t *Transactions) withCleanups(to base.RangeID, list []*resolution) []*resolution {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if waiting := t.cleanups[to]; len(waiting) > 0 {
+		n := min(len(waiting), maxResolveBatch)
+		list, t.cleanups[to] = slices.Concat(list, waiting[:n]), waiting[n:]
+	}
+	return list
 }
 
 // enqueueResolution queues a transaction's outcome for the range that holds the key e.First(). A
@@ -58,16 +88,20 @@ func (t *Transactions) enqueueResolution(e *resolution) {
 		t.sendResolve([]*resolution{e}, func() {}) // the range is unknown, so this outcome cannot join a batch
 		return
 	}
-	if t.resolutions.Add(rt.Desc.Range, e) {
-		t.sendNextResolve(rt.Desc.Range)
+	q := &t.resolutions
+	if e.lazy {
+		q = &t.lazyResolutions
+	}
+	if q.Add(rt.Desc.Range, e) {
+		t.sendNextResolve(q, rt.Desc.Range)
 	}
 }
 
 // sendNextResolve sends the transaction outcomes that are queued for one range. It sends one batch
 // at a time, until the queue is empty.
-func (t *Transactions) sendNextResolve(to base.RangeID) {
-	if list := t.resolutions.Take(to); list != nil {
-		t.sendResolve(list, func() { t.run.Background(func() { t.sendNextResolve(to) }) })
+func (t *Transactions) sendNextResolve(q *resolutionQueue, to base.RangeID) {
+	if list := q.Take(to); list != nil {
+		t.sendResolve(t.withCleanups(to, list), func() { t.run.Background(func() { t.sendNextResolve(q, to) }) })
 	}
 }
 

@@ -21,7 +21,6 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/core/observe"
-	"github.com/almanacdb/almanac/internal/network/coalesce"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -58,9 +57,9 @@ type Transactions struct {
 	wait       func(work func(Ranges)) // see Options.Waiting
 	background *background
 	maxListed  int64 // see Options.MaxListedKeys
-	// resolutions queues the outcomes of transactions for each range, so that one Resolve command
-	// can carry several outcomes.
-	resolutions coalesce.Queue[base.RangeID, *resolution]
+
+	resolutions     resolutionQueue
+	lazyResolutions resolutionQueue // no client waits for these, so each range gets one batch at a time
 
 	recovered atomic.Uint64 // number of recoveries that committed or aborted a transaction
 
@@ -70,6 +69,9 @@ type Transactions struct {
 	deciding     map[base.RangeID]bool     // ranges whose event guards are being evaluated; see Decide
 	stalled      map[base.RangeID]error    // the last error that delayed the evaluation of event guards, by range
 	releases     releases
+	// cleanups holds the deletions of records that wait for a Resolve command. A range has an entry
+	// while its timer runs.
+	cleanups map[base.RangeID][]*resolution
 }
 
 // New returns the transaction service of a node.
@@ -91,6 +93,7 @@ func New(o Options) *Transactions {
 		coordinating: make(map[base.Attempt]struct{}),
 		deciding:     make(map[base.RangeID]bool),
 		stalled:      make(map[base.RangeID]error),
+		cleanups:     make(map[base.RangeID][]*resolution),
 		releases:     releases{known: make(map[string]bool), down: make(map[base.RangeID]bool)},
 	}
 	if t.wait == nil {
@@ -99,6 +102,7 @@ func New(o Options) *Transactions {
 	o.Peers.Handle(wire.MethodCoordinates, t.handleCoordinates)
 	t.resolutions.Senders, t.resolutions.Limit, t.resolutions.Weigh = maxResolvesInFlight, maxResolveBatch,
 		func(*resolution) int { return 1 }
+	t.lazyResolutions.Limit, t.lazyResolutions.Weigh = maxResolveBatch, t.resolutions.Weigh
 	return t
 }
 

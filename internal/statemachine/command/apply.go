@@ -1,8 +1,8 @@
 package command
 
 import (
+	"bytes"
 	"cmp"
-	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -92,7 +92,7 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	}
 	a := application{Header: c.Header, Local: l, view: v, state: st}
 	if st.HasLocks() {
-		a.spans = slices.Concat(c.Reads, c.Writes)
+		a.spans = c.touched()
 	}
 	res, err := k.apply(a, c.Body)
 	if err != nil {
@@ -106,6 +106,20 @@ func Apply(v storage.View, st *State, env []byte, l Local) (Result, error) {
 	}
 	res.Timestamp, res.Clock = cmp.Or(res.Timestamp, c.Timestamp), st.Clock
 	return res, nil
+}
+
+// touched returns the spans that the command may read or write. Each costs a lookup of locks, so it
+// omits the writes that repeat the reads in the same order, as those of a prewrite do.
+func (c *Command) touched() []base.Span {
+	spans, reads := append(make([]base.Span, 0, len(c.Reads)+len(c.Writes)), c.Reads...), c.Reads
+	for _, w := range c.Writes {
+		if len(reads) > 0 && bytes.Equal(w.Start, reads[0].Start) && bytes.Equal(w.End, reads[0].End) {
+			reads = reads[1:]
+		} else {
+			spans = append(spans, w)
+		}
+	}
+	return spans
 }
 
 func reject(st *State, f *fault.Error) Result {
