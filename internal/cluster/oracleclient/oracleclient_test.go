@@ -191,3 +191,15 @@ func TestNewRequestIDsAreUniqueAndNotInFuture(t *testing.T) {
 		t.Errorf("%v follows %v, and the oracle is at %v", id, last, behind)
 	}
 }
+
+// Only a timestamp that the oracle has sent proves that it was reached. Passing time does not.
+func TestFetcherKnowsOnlyReceivedTimestampsAsIssued(t *testing.T) {
+	now, at := clock.NewManual(0), base.TimestampAt(1000)
+	f := New(Options{Node: 1, Clock: now})
+	if _, err := f.handleResponse(1, 0, (&wire.TimestampsReply{First: at}).Append(nil), nil); err != nil {
+		t.Fatal(err)
+	}
+	if now.Advance(time.Second); !f.Issued(at) || f.Issued(at+base.TimestampStep) {
+		t.Errorf("issued: %v; the next one: %v", f.Issued(at), f.Issued(at+base.TimestampStep))
+	}
+}

@@ -66,6 +66,7 @@ type FoundChanges struct {
 	// MustScan is set if the replica's buffer does not reach back far enough. Page then has only
 	// its End, and the caller must find the versions in the store.
 	MustScan bool
+	Deleting bool     // the feed waits for the tombstones of a large delete
 	View     *Visible // the state of the replica to which the response applies
 }
 
@@ -104,8 +105,8 @@ func (r *Replica) findChanges(q *FindChanges, mayWait bool) bool {
 	}
 	found := FoundChanges{View: r.Visible()}
 	closed := found.View.ClosedTimestamp
-	if l := found.View.SpanLocks.Unwritten(); l != nil {
-		closed = min(closed, l.At-1) // the tombstones are the changes of a large delete
+	if l := found.View.SpanLocks.Within(q.Span).Unwritten(); l != nil {
+		closed, found.Deleting = min(closed, l.At-1), true // the tombstones are the changes of a large delete
 	}
 	end := feed.Later(q.From, feed.After(closed))
 	if q.From.Before(end) {

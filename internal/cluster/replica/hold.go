@@ -45,6 +45,8 @@ func (h *Hold) deliver(r *Replica, now clock.Mono) {
 		h.Reject(fault.New(fault.Unavailable, "range %d is being restored from a backup", r.id).OnRange(r.id))
 	case r.state.Frozen():
 		h.Reject(fault.New(fault.Busy, "range %d is being merged into its neighbour", r.id).OnRange(r.id))
+	case r.state.SpanLocks.Unwritten() != nil: // it would outlast the pause, for which all ranges would wait
+		h.Reject(fault.New(fault.Busy, "range %d is writing the tombstones of a large delete", r.id).OnRange(r.id))
 	case r.holds():
 		h.Reject(fault.New(fault.Busy, "cannot pause range %d for a backup: its writes are already paused for a "+
 			"leadership transfer or another backup",

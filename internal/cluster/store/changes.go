@@ -40,6 +40,7 @@ func (s *Store) ReadChanges(c ChangesCall, done func(wire.Changes, error)) {
 				fail(err)
 				return
 			}
+			reply.More = reply.More || found.Deleting
 			done(reply, nil)
 		})
 	}}

@@ -138,7 +138,7 @@ func (s *transactionsServer) updateOf(
 	if opCount > mvcc.MaxOps {
 		return nil, nil, fault.New(fault.TooLarge, "the transaction changes %d keys and events, but the limit is %d",
 			opCount, mvcc.MaxOps).
-			WithRemedy("split it into several transactions")
+			WithRemedy("split it into several transactions; `almanac kv del` and KV.Delete delete spans of any size")
 	}
 	return u, eventItems, mvcc.ValidateUpdate(u)
 }

@@ -45,7 +45,10 @@ func (x *ChangesRequest) Decode(b []byte) error {
 type Changes struct {
 	List []feed.Change // ordered by position
 	Next feed.Position // List has every change from the requested position up to, but excluding, Next
-	More bool          // the size limit ended the reply before the closed timestamp
+	// More is set if the reply ends before the closed timestamp. The cause is the size limit, or a
+	// large delete whose tombstones are still being written. Only the latter can leave Next at the
+	// requested position.
+	More bool
 	// Oldest is set, and the other fields are not, if the requested changes have been compacted. It
 	// is the oldest revision at which a new watch can start.
 	Oldest base.Timestamp

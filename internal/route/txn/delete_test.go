@@ -8,6 +8,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/route/watch"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/test/poll"
@@ -73,6 +74,9 @@ func TestLargeDeleteIsAtomicAndTakesEffectOnce(t *testing.T) {
 				res.Ops[0].Deleted != 1 {
 				t.Errorf("another delete returned %+v, %v", res, err)
 			}
+			if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, deleteK()); err != nil {
+				t.Error("a delete without live keys:", err)
+			}
 			poll.True(t, "the ranges have written all tombstones", func() bool {
 				live := uint64(0)
 				for i, d := range c.Ranges {
@@ -121,11 +125,31 @@ func TestLargeDeleteIsOneRevisionForWatches(t *testing.T) {
 	}
 }
 
+// Keys that were deleted earlier do not subject a small delete to the limit on ranges.
+func TestDeleteOfFewKeysIgnoresTombstones(t *testing.T) {
+	var splitKeys []string
+	for i := range txn.MaxRanges + 1 {
+		splitKeys = append(splitKeys, fmt.Sprintf("kx%03d", i))
+	}
+	c := filled(t, splitKeys...)
+	_, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, deleteK())
+	if f := fault.As(err); f == nil || f.Kind != fault.TooLarge || !strings.Contains(f.Remedy, "almanac kv del KEY END") {
+		t.Fatal("a large delete in too many ranges:", err)
+	}
+	most := mvcc.Op{Kind: mvcc.OpDelete, Span: base.Span{Start: logical("k00001"), End: logical("kx")}}
+	if _, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, mvcc.OneOp(most)); err != nil {
+		t.Fatal(err)
+	}
+	if res, _, err := c.Txns[0].Txn(t.Context(), base.RequestAttempt{}, deleteK()); err != nil || res.Ops[0].Deleted != 1 {
+		t.Errorf("%+v, %v", res, err)
+	}
+}
+
 // The keys that a delete must return are limited only by the memory of a request.
 func TestLargeDeleteReturnsPreviousKeysIfTheyFit(t *testing.T) {
-	c, del := filled(t, "k00100"), deleteK()
+	c, del := filled(t), deleteK()
 	del.Then[0].PrevKV = true
-	small := admission.With(t.Context(), (&admission.MemoryLimiter{Bytes: admission.NewPool(256 << 10)}).Begin())
+	small := admission.With(t.Context(), (&admission.MemoryLimiter{Bytes: admission.NewPool(4 << 20)}).Begin())
 	_, _, err := c.Txns[0].Txn(small, base.RequestAttempt{}, del)
 	if f := fault.As(err); f == nil || f.Kind != fault.TooLarge || !strings.Contains(f.Remedy, "without prev_kv") {
 		t.Errorf("with little memory: %v", err)

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	// maxResolvesInFlight is the maximum number of Resolve commands in flight to one range.
-	// Outcomes that arrive while the limit is reached are batched into the next command.
+	// maxResolvesInFlight is the maximum number of Resolve commands in flight to one range for
+	// which a client waits. Outcomes that arrive at the limit are batched into the next command.
 	maxResolvesInFlight = 4
 	// maxResolveBatch is the maximum number of outcomes in one Resolve command.
 	maxResolveBatch = 32

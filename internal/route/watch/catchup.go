@@ -272,8 +272,9 @@ func (p *part) received(reply *wire.Changes, err error) {
 		for i := range reply.List {
 			p.add(&sharedChange{source: &reply.List[i]})
 		}
+		more := reply.More && p.next.Before(reply.Next) // the reader does the waiting for a large delete
 		p.next, p.isNew = feed.Later(p.next, reply.Next), false
-		if w.stream.account(); p.discard() || reply.More || len(p.queue) > 0 && w.full() || !h.join(p) {
+		if w.stream.account(); p.discard() || more || len(p.queue) > 0 && w.full() || !h.join(p) {
 			p.catchUp()
 		}
 		w.refresh()

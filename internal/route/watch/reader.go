@@ -190,7 +190,9 @@ func (r *reader) received(req *wire.ChangesRequest, reply *wire.Changes, err err
 			r.closeDelay, r.heldAt = minCloseDelay, 0
 		} else if req.Close {
 			r.closeDelay, r.heldAt = min(2*r.closeDelay, maxCloseDelay), cmp.Or(r.heldAt, now)
-			if r.exhausted && now.Sub(r.heldAt) >= StallTimeout {
+			if reply.More && r.exhausted { // a large delete is writing its tombstones, which is no stall
+				r.heldAt = 0
+			} else if r.exhausted && now.Sub(r.heldAt) >= StallTimeout {
 				r.heldAt = now
 				r.stall()
 			}

@@ -198,6 +198,10 @@ func (a *application) load(l *Load) error {
 // restore.
 func (a *application) clearRange() error {
 	st := a.state
+	if !st.SpanLocks.Empty() {
+		return fault.New(fault.Locked, "cannot restore the backup while a large delete is in progress in the target").
+			WithRemedy("retry shortly")
+	}
 	if !st.Restoring() {
 		used, err := a.used()
 		if err != nil {
@@ -230,7 +234,7 @@ func (a *application) clearRange() error {
 func (a *application) used() (bool, error) {
 	span := a.state.Descriptor.Span
 	keysLeft, err := mvcc.Range(a.view, span, mvcc.RangeOptions{Limit: 1, KeysOnly: true}, nil)
-	if err != nil || len(keysLeft.KVs) > 0 || a.state.HasLocks() {
+	if err != nil || len(keysLeft.KVs) > 0 || a.state.Locks > 0 {
 		return true, err
 	}
 	lower, upper := keys.FamilySpan(keys.FamilyPartition, span)

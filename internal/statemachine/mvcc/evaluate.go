@@ -28,6 +28,7 @@ type Evaluation struct {
 	steps   []step
 	readSet []base.Span // the spans that were read to evaluate the compares
 	seen    map[*Compare][]KeyValue
+	listed  []KeyValue // if not nil, the keys of all deleted spans, without their values
 }
 
 // step is one operation that the transaction will run, together with a pointer to where its result
@@ -229,6 +230,9 @@ func Exceeds(read Reads, spans []base.Span, limit int64, quick bool) (bool, erro
 	return limit < 0, err
 }
 
+// maxListedBytes limits the memory that wholeSpans spends on keys that it may not need.
+const maxListedBytes = 2 << 20
+
 // wholeSpans returns the spans that the transaction deletes, if they hold too many keys to list.
 func (e *Evaluation) wholeSpans(read Reads) (spans []base.Span, err error) {
 	limit := cmp.Or(e.MaxListed, MaxOps)
@@ -242,14 +246,29 @@ func (e *Evaluation) wholeSpans(read Reads) (spans []base.Span, err error) {
 	if spans == nil {
 		return nil, nil
 	}
-	spans = base.Union(spans)
-	switch many, err := Exceeds(read, spans, max(limit, 0), e.MaxListed != 0); {
+	spans, limit = base.Union(spans), max(limit, 0)
+	switch many, err := Exceeds(read, spans, limit, e.MaxListed != 0); {
 	case err != nil || !many:
 		return nil, err
 	case e.MaxListed == 0:
 		return nil, errTooMany()
 	}
-	return spans, nil
+	// Most of the keys may be deleted already. Scanning them is slow, so `find` reuses the result.
+	listed := []KeyValue{}
+	for _, span := range spans {
+		op := readOp(span, false)
+		op.Range.NoCount, op.Range.Limit = true, limit+1-int64(len(listed))
+		op.Range.Bytes = maxListedBytes / int64(len(spans))
+		found, err := read([]Op{op})
+		if err != nil {
+			return nil, err
+		}
+		if listed = append(listed, found[0].KVs...); found[0].More || int64(len(listed)) > limit {
+			return spans, nil
+		}
+	}
+	e.listed = listed
+	return nil, nil
 }
 
 // find reads the existing keys that the transaction's writes depend on. It returns one result for
@@ -261,6 +280,11 @@ func (e *Evaluation) find(read Reads, whole bool) ([]*RangeResult, error) {
 	var of []int
 	for i := range e.steps {
 		s := &e.steps[i]
+		if e.listed != nil && s.DeletesSpan() && !s.PrevKV {
+			outside := func(kv KeyValue) bool { return !s.Span.ContainsKey(kv.Key) }
+			found[i] = &RangeResult{KVs: slices.DeleteFunc(slices.Clone(e.listed), outside)}
+			continue
+		}
 		// A put with a lease needs no data, but must conflict with the end of its lease.
 		if s.Kind == OpDelete && !empty(s.Span) && (!whole || s.PrevKV || s.Span.IsPoint()) ||
 			s.Kind == OpPut && (s.IgnoreValue || s.IgnoreLease || s.PrevKV || s.Lease != 0) {
