@@ -13,7 +13,8 @@ import (
 
 // WithVersionCache wraps e in a cache that holds the newest MVCC version of each recently used key.
 // A cache hit saves a seek. The parameter `bytes` is the approximate size of the cache. If it is 0
-// or less, WithVersionCache returns e unchanged.
+// or less, WithVersionCache returns e unchanged. An eighth of it goes to a cache of locks and
+// transaction records; see txnCache.
 //
 // The caller must make all writes through the returned engine. Each version that it writes must be
 // newer than all existing versions of the same key.
@@ -25,17 +26,18 @@ func WithVersionCache(e Engine, bytes int) Engine {
 	if bytes <= 0 {
 		return e
 	}
-	h := &versionCache{limit: bytes / len(versionCache{}.shards) / 2}
+	h := &versionCache{limit: (bytes - bytes/8) / len(versionCache{}.shards) / 2}
 	for i := range h.shards {
 		h.shards[i].young = make(map[string]*cachedVersion)
 	}
-	return &cachedEngine{e, h}
+	return &cachedEngine{e, h, &txnCache{engine: e, limit: bytes / 8}}
 }
 
 // cachedEngine is an Engine with a version cache.
 type cachedEngine struct {
 	Engine
 	cache *versionCache
+	txns  *txnCache
 }
 
 // versionCache maps each key to its newest MVCC version. Lookups use the key without its version
@@ -264,7 +266,7 @@ func (e *cachedEngine) Learn(t storage.HeadTicket, prefix, suffix, value []byte)
 
 // NewBatch implements Engine.
 func (e *cachedEngine) NewBatch(indexed bool) Batch {
-	return &cachedBatch{Batch: e.Engine.NewBatch(indexed), cache: e.cache}
+	return &cachedBatch{Batch: e.Engine.NewBatch(indexed), cache: e.cache, txns: e.txns}
 }
 
 // Ingest implements Engine.
@@ -275,6 +277,7 @@ func (e *cachedEngine) Ingest(lower, upper []byte, names ...string) error {
 	}
 	err := e.Engine.Ingest(lower, upper, names...)
 	e.cache.endBatch(touched, err == nil)
+	e.txns.update(txnWrites{unknown: true})
 	return err
 }
 
@@ -283,6 +286,9 @@ type cachedBatch struct {
 	Batch
 	cache   *versionCache
 	touched uint16 // bit set of the shards that the batch has changed
+
+	txns      *txnCache
+	txnWrites txnWrites
 }
 
 // Head implements storage.VersionCache. A version that is read through a batch must not be cached.
@@ -301,6 +307,9 @@ func (b *cachedBatch) Forget(lower, upper []byte) { b.cache.invalidateSpan(lower
 
 // Set implements storage.View.
 func (b *cachedBatch) Set(key, value []byte) error {
+	if isTxnKey(key) {
+		b.txnWrites.set(key, append([]byte{}, value...))
+	}
 	b.cache.set(key, value, &b.touched)
 	return b.Batch.Set(key, value)
 }
@@ -312,14 +321,19 @@ type coldBatch struct{ *cachedBatch }
 
 // Set implements storage.View.
 func (b coldBatch) Set(key, value []byte) error {
-	if n := keys.Split(key); n < len(key) {
-		b.cache.invalidate(key[:n], key[n:], &b.touched)
+	n := keys.Split(key)
+	if n == len(key) { // not a version
+		return b.cachedBatch.Set(key, value)
 	}
+	b.cache.invalidate(key[:n], key[n:], &b.touched)
 	return b.Batch.Set(key, value)
 }
 
 // Delete implements storage.View.
 func (b *cachedBatch) Delete(key []byte) error {
+	if isTxnKey(key) {
+		b.txnWrites.set(key, nil)
+	}
 	if n := keys.Split(key); n < len(key) {
 		b.cache.invalidate(key[:n], key[n:], &b.touched)
 	}
@@ -332,6 +346,9 @@ func (b *cachedBatch) DeleteRange(lower, upper []byte) error {
 		bytes.Compare(upper, []byte{byte(keys.FamilyVersion)}) > 0 {
 		b.cache.invalidateSpan(lower, upper, &b.touched)
 	}
+	if bytes.Compare(lower, txnUpper) < 0 && bytes.Compare(upper, txnLower) > 0 {
+		b.txnWrites.unknown = true
+	}
 	return b.Batch.DeleteRange(lower, upper)
 }
 
@@ -339,7 +356,9 @@ func (b *cachedBatch) DeleteRange(lower, upper []byte) error {
 func (b *cachedBatch) Commit(sync bool) error {
 	err := b.Batch.Commit(sync)
 	b.cache.endBatch(b.touched, err == nil)
-	b.touched = 0
+	b.txnWrites.unknown = b.txnWrites.unknown || err != nil
+	b.txns.update(b.txnWrites)
+	b.touched, b.txnWrites = 0, txnWrites{}
 	return err
 }
 
