@@ -124,6 +124,10 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 	})
 }
 
+// Excuse tells the dispatcher that the system range is unavailable. Members may need that range to
+// reconnect, to be authorized or to nack, so none loses an event until SessionTimeout from now.
+func (d *Dispatcher) Excuse(now clock.Mono) { d.excusedUntil = now.Add(d.opts.SessionTimeout) }
+
 // Expire ends every delivery that has missed its ack deadline. It also ends every session that was
 // not refreshed in time.
 func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
@@ -140,6 +144,12 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 				d.dropIfIdle(l)
 			}
 		}
+	}
+	if now < d.excusedUntil {
+		for _, s := range d.sessions {
+			d.recordOld(now, s)
+		}
+		return
 	}
 	for _, del := range d.expiry.due(now) {
 		if del.queued() {

@@ -85,6 +85,7 @@ type Dispatcher struct {
 	changed       []eventRef // the events whose assignments the next Recording must update
 	waiting       []func()   // called when that Recording is committed
 	lastRecording *Recording // the latest Recording, while it is in flight
+	excusedUntil  clock.Mono // see Excuse
 	yieldingUntil clock.Mono // until then, all deliveries are recorded before they are sent
 
 	limits limits

@@ -166,3 +166,19 @@ func TestDeadlineDoesNotStartAgainUnderALeaderWithoutTime(t *testing.T) {
 		t.Error("the delivery has outlived its deadline")
 	}
 }
+
+func TestMemberKeepsItsEventWhileTheSystemRangeIsDown(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 1000})
+	f.due(0, 1)
+	f.openAs(1, wire.Member{ID: 5}, 1)
+	f.send()
+	f.tell(1, SessionUpdate{Granted: 1, Taken: 1})
+	outageEnd := f.now.Add(time.Minute)
+	f.d.Excuse(outageEnd)
+	if f.d.Expire(outageEnd.Add(5*time.Second), func(Batch) {}); f.inFlight() != 1 {
+		t.Error("the member has lost its event before it could reconnect")
+	}
+	if f.d.Expire(outageEnd.Add(7*time.Second), func(Batch) {}); f.inFlight() != 0 {
+		t.Error("the member has kept its event although it has not returned")
+	}
+}

@@ -155,9 +155,7 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		r.reported = nil
 	}
 	r.catalogueAsOf = reply.AsOf
-	cluster := store.Cluster{
-		Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas, Supervised: true,
-	}
+	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas}
 	if reply.Lease {
 		cluster.Lease = &store.Lease{
 			Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply),

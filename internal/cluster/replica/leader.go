@@ -230,6 +230,9 @@ func (l *leaderState) tick(now clock.Mono) {
 	l.reservations.Expire(now)
 	l.resumeLockWaiters(now)
 	if l.events != nil {
+		if inContact := l.r.opts.InContact; inContact != nil && !inContact() {
+			l.events.Excuse(now)
+		}
 		l.events.Expire(now, l.r.emit)
 		l.proposeDispatchReports(now)
 	}

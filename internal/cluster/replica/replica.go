@@ -183,9 +183,9 @@ type Options struct {
 	Watches *admission.Pool
 	// LowDisk reports whether the node has too little disk space to accept new data. It may be nil.
 	LowDisk func() bool
-	// Supervised reports whether placement hears from the node, and wakes sleeping Raft groups. If
-	// it is nil, the range never sleeps.
-	Supervised func() bool
+	// InContact reports whether the node's heartbeats reach placement, and thus the system range.
+	// It is nil if the node sends none; the range then never sleeps.
+	InContact func() bool
 	// TimeJumps is set on a development node; see command.Local.
 	TimeJumps bool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds

@@ -55,9 +55,11 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		MaxQueued:        s.opts.Limits.MaxQueued,
 		Unsaved:          s.unsaved(d.Range),
 		Watches:          s.opts.Watches,
-		Supervised:       s.supervised,
 		TimeJumps:        s.opts.TimeJumps,
 		LowDisk:          func() bool { return s.noRoom(d.Range) != nil },
+	}
+	if s.opts.Supervised {
+		o.InContact = s.inContact
 	}
 	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)

@@ -57,6 +57,7 @@ type Options struct {
 	Oracle        oracle.Options
 	Dispatch      dispatch.Options
 	Machines      Machines
+	Supervised    bool         // the node sends heartbeats to placement, and passes the responses to Learn
 	TimeJumps     bool         // set on a development node; see Store.Jump
 	DiskFull      *fault.Error // replaces the error for a full disk; may be nil
 	// KeepEntries is how many applied log entries a replica keeps for slow followers. 0 means 4096,
@@ -286,7 +287,6 @@ type Cluster struct {
 	SnapshotRate uint64       // snapshot rate limit in bytes per second, per node and direction; 0 means none
 	Lease        *Lease       // a new lease for this node; nil if none was granted
 	Quotas       *wire.Quotas // nil means no change
-	Supervised   bool         // the sender wakes sleeping Raft groups that need it
 }
 
 // Learn applies the cluster settings from a heartbeat response. It is called once a second, so it
@@ -295,9 +295,7 @@ func (s *Store) Learn(c Cluster) {
 	if s.features.Raise(c.Level); c.Level > 0 {
 		s.informed.Store(true)
 	}
-	if c.Supervised {
-		s.learnedAt.Store(int64(s.opts.Clock.Mono()))
-	}
+	s.learnedAt.Store(int64(s.opts.Clock.Mono()))
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy()
 	s.backups.Tidy()
@@ -314,10 +312,10 @@ func (s *Store) Learn(c Cluster) {
 // it.
 const contactTimeout = 3 * time.Second
 
-// supervised implements replica.Options.Supervised.
-func (s *Store) supervised() bool {
+// inContact implements replica.Options.InContact.
+func (s *Store) inContact() bool {
 	at := clock.Mono(s.learnedAt.Load())
-	return s.Level() >= command.SleepLevel && at != 0 && s.opts.Clock.Coarse().Sub(at) < contactTimeout
+	return at != 0 && s.opts.Clock.Coarse().Sub(at) < contactTimeout
 }
 
 // Level returns the feature level that all nodes of the cluster support, as far as this node knows.

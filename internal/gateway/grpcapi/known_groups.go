@@ -31,8 +31,8 @@ func (g groupIDs) issued(updates []*almanacv1.DeliveryUpdate) bool {
 }
 
 // knownGroups remembers the IDs of the groups that clients have polled or settled through this
-// node. A topic's leader keeps ack deadlines running while the catalogue is unavailable, so workers
-// must be able to extend and ack without it. An outdated entry can only reach a deleted group.
+// node. Extensions and acks then need no read from the catalogue, and work while it is
+// unavailable. An outdated entry can only reach a deleted group.
 type knownGroups struct {
 	mu  sync.Mutex
 	ids map[membership]groupIDs

@@ -395,6 +395,7 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Dispatch:      dispatch.Options{Memory: n.memory.dispatch, TimerResolution: o.TimerResolution},
 		Limits:        store.Limits{VersionCacheBytes: int(n.memory.versionCache), Scans: n.memory.scans},
 		Machines:      store.Machines{base.ProtocolRaft: n.raft, base.ProtocolChain: n.chain},
+		Supervised:    true,
 		TimeJumps:     o.Development != nil,
 		DiskFull:      o.Development.fullError(),
 		Proposals:     n.memory.proposals,

@@ -6,12 +6,16 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
@@ -205,4 +209,47 @@ func TestLongJobsSurviveAFrozenGateway(t *testing.T) {
 	proctest.Pause(ctx, 11*time.Second) // an election, and the time after which a leader gives up
 	frozen.Resume()
 	c.Healthy(3)
+}
+
+// A member cannot open a stream while the system range is down, so the topic's leader must wait.
+func TestLongJobsSurviveAnOutageOfTheSystemRange(t *testing.T) {
+	t.Parallel()
+	c := start(t, 3)
+	ctx, stop := context.WithCancel(t.Context())
+	finish, finishJobs := context.WithCancel(ctx)
+	l := &longJobs{c: c, finish: finish, runs: map[string]int{}}
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	defer stop()
+	defer finishJobs()
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	must(c.Client.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1, Replicas: 1}))
+	must(c.Client.Groups.Create(ctx, &almanacv1.GroupsCreateRequest{
+		Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{AckDeadlineMs: new(int64(300_000))},
+	}))
+	must(c.Client.Events.Publish(ctx, "t", client.NewEvent{MessageID: "job"}))
+	ranges, err := c.Client.Cluster.Ranges(ctx, "", "t")
+	must(ranges, err)
+	survivor := c.Leader(base.RangeID(ranges[0].GetRangeId()))
+	others := slices.DeleteFunc(slices.Clone(c.Nodes), func(n *localcluster.Node) bool { return n == survivor })
+	through := c.NewClient(client.Options{Endpoints: []string{others[0].Address}})
+	workers.Go(func() { l.work(ctx, through, "t", "g") })
+	l.await(1)
+	rival := c.NewClient(client.Options{Endpoints: []string{survivor.Address}})
+	workers.Go(func() { l.work(ctx, rival, "t", "g") })
+	proctest.Pause(ctx, 4*time.Second) // the guarantee starts here
+	for _, n := range others {
+		n.Pause() // the member notices that only once the system range has lost its lease
+	}
+	proctest.Pause(ctx, 12*time.Second)
+	for _, n := range others {
+		n.Resume()
+	}
+	c.Healthy(3)
+	proctest.Pause(ctx, 7*time.Second) // the time after which a leader gives up
 }

@@ -196,8 +196,8 @@ func (n *node) open() error {
 			return raft.New(o)
 		}, base.ProtocolChain: n.w.chain},
 		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick,
-		ElectionTicks: electionTicks,
-		Workers:       1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.net,
+		ElectionTicks: electionTicks, Supervised: true,
+		Workers: 1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.net,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
 		Dispatch:    n.w.dispatchOptions(),
 		Unsaved:     admission.NewPool(int64(n.w.unsaved)),
