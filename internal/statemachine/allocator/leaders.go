@@ -29,6 +29,9 @@ const (
 	// transferInterval is the minimum time between two leadership transfer requests for a range. It
 	// does not apply when a user requests a different target.
 	transferInterval = 10 * time.Second
+	// maxTransfers is the number of incomplete transfers at which the balancing of leaders waits.
+	// Each one wakes a range, and thousands at once time out and leave a new imbalance.
+	maxTransfers = 64
 )
 
 // Leaders returns the leadership transfers to make, keyed by the current leader's node. The
@@ -80,7 +83,8 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		if h == p.oracle {
 			slack--
 		}
-		fewer := p.balances() && d.Range != base.SystemRange && from.leaders-h.leaders > slack
+		fewer := p.balances() && p.transfers < maxTransfers && d.Range != base.SystemRange &&
+			from.leaders-h.leaders > slack
 		comes := h.at.In(prefers)
 		if !ordered && from.mayLead && (home && !comes || home == comes && !fewer) {
 			continue

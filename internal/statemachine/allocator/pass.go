@@ -35,7 +35,8 @@ type Pass struct {
 	minNearness map[replicaShape]int64 // caches the results of bestNearness
 	searched    int                    // number of ranges for which diversityMove has searched all nodes
 
-	oracle *host // the node that leads the system range; nil if unknown
+	oracle    *host // the node that leads the system range; nil if unknown
+	transfers int   // leadership transfers that were requested and have not completed
 
 	// The replica counts of two nodes can differ by up to `slack` without causing a rebalance.
 	// slackLeaders is the same tolerance for leader counts.
@@ -208,6 +209,9 @@ func (p *Pass) countTransfer(id base.RangeID, from, to *host) {
 	if id == base.SystemRange {
 		p.oracle = to
 		return
+	}
+	if from != to {
+		p.transfers++
 	}
 	from.leaders--
 	to.leaders++

@@ -321,3 +321,21 @@ func TestBalancingPausesAfterALiveNodeHasCountedAsDead(t *testing.T) {
 		}
 	}
 }
+
+func TestBalancingWaitsForIncompleteTransfers(t *testing.T) {
+	v := sleepingView(t, 6*maxTransfers) // node 1 leads all ranges
+	first := v.Pass(minute).Leaders()[1]
+	v.Moved = make(map[base.RangeID]Moved)
+	for _, x := range first {
+		v.Moved[x.Range] = Moved{To: x.To, At: minute}
+	}
+	if next := v.Pass(minute).Leaders()[1]; len(first) != maxTransfers || len(next) != 0 {
+		t.Fatalf("two passes request %d and %d transfers", len(first), len(next))
+	}
+	done := first[0]
+	v.set(1, Replica{Range: done.Range, Replica: 1, Term: 8, Last: 10})
+	v.set(base.NodeID(done.To), Replica{Range: done.Range, Replica: done.To, IsLeader: true, Term: 8, Last: 10})
+	if next := v.Pass(minute).Leaders()[1]; len(next) != 1 {
+		t.Errorf("one transfer has completed, and a pass requests %d", len(next))
+	}
+}
