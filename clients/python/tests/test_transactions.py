@@ -70,6 +70,18 @@ def test_transaction_reserves_keys_after_two_conflicts(almanac, proxy, proxied, 
     assert (release.request_id, release.end) == (commits[2], True)
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+def test_transaction_reserves_whole_scans_after_three_conflicts(almanac, proxy, proxied, name, reverse):
+    start, key, end = (f"{name}/{letter}".encode() for letter in "amz")
+    almanac.put(key, "x")
+    proxy.script("Commit", *[lambda *_: (400, b'{"reason": "conflict"}')] * 3)
+    proxied.transaction(lambda tx: tx.delete(next(tx.scan(start=start, end=end, reverse=reverse)).key))
+    turns = [turn for turn in map(api.TurnRequest.FromString, proxy.bodies("Turn")) if not turn.end]
+    part = (key, end) if reverse else (start, key + b"\0")
+    assert [(span.key, span.end) for turn in turns for span in turn.spans if span.end] == [part, (start, end)]
+    assert [(span.key, span.end) for span in api.CommitRequest.FromString(proxy.bodies("Commit")[-1]).reads] == [part]
+
+
 def test_transaction_runs_again_if_it_catches_an_outdated_read(proxy, proxied, name):
     def function(tx):
         try:

@@ -55,7 +55,9 @@ export async function transact<T>(
   for (let conflicts = 0; ; conflicts++) {
     const tx = new TransactionRun(connection, keyspace, options);
     try {
-      if (previous && first && conflicts >= conflictsBeforeReserving) await tx.reserve(previous, first.id);
+      if (previous && first && conflicts >= conflictsBeforeReserving) {
+        await tx.reserve(previous, first.id, conflicts > conflictsBeforeReserving);
+      }
       const result = await body(tx);
       await tx.commit();
       return result;
@@ -80,6 +82,8 @@ export class TransactionRun implements Transaction {
   readonly #policy: Policy;
   /** Only reads with a result are recorded, because a rejected one would fail the commit. */
   readonly #reads = new Map<string | Read, Read>();
+  /** The span that each scan requested, if `#reads` holds only a part of it. */
+  readonly #wholeSpans = new Map<Read, Read>();
   readonly #writes = new Map<string, Write>();
   readonly #eventItems: Item[] = [];
   readonly #publishes: { outcome: PublishOutcome | undefined }[] = [];
@@ -140,7 +144,10 @@ export class TransactionRun implements Transaction {
       throw this.#noteConflict(error);
     } finally {
       // If the caller has left its loop early, changes to the rest of the span are no conflict.
-      if (stoppedAt) Object.assign(read, reverse ? { key: stoppedAt } : { end: successor(stoppedAt), toEnd: false });
+      if (stoppedAt) {
+        this.#wholeSpans.set(read, { ...read });
+        Object.assign(read, reverse ? { key: stoppedAt } : { end: successor(stoppedAt), toEnd: false });
+      }
     }
   }
 
@@ -173,10 +180,12 @@ export class TransactionRun implements Transaction {
 
   /**
    * Reserves the keys that the previous run used. If that fails, this run proceeds optimistically.
+   * `wide` reserves each scan's whole span, because this run may scan further than the previous one.
    */
-  async reserve(previous: TransactionRun, first: RequestId): Promise<void> {
+  async reserve(previous: TransactionRun, first: RequestId, wide: boolean): Promise<void> {
     const writes = [...previous.#writes].map(([id, { keyspace, key }]) => [id, { keyspace, key }] as const);
-    const spans = [...new Map<string | Read, Read>([...previous.#reads, ...writes]).values()];
+    const widened = wide ? previous.#wholeSpans : [];
+    const spans = [...new Map<string | Read, Read>([...previous.#reads, ...widened, ...writes]).values()];
     this.#reservation = { requestId: this.#connection.session.ids.next(), first, spans };
     const turn = this.#connection.call(Transactions.method.turn, this.#reservation, this.#policy);
     await this.#takeSnapshot(turn.then(({ snapshot }) => snapshot)).catch(() => {});

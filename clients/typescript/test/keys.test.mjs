@@ -2,7 +2,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Almanac } from "@almanacdb/client";
 import { Keyspaces } from "@almanacdb/client/api/keyspaces";
-import { clientThrough, collect, sharedNode } from "./support.mjs";
+import { TurnRequestSchema } from "@almanacdb/client/api/kv";
+import { fromBinary } from "@bufbuild/protobuf";
+import { clientThrough, collect, rejection, sharedNode } from "./support.mjs";
 
 const node = sharedNode();
 
@@ -123,6 +125,26 @@ test("a transaction reserves its keys after two conflicts", async (t) => {
     tx.put("hot", "mine");
   });
   assert.deepEqual(methods, ["Level", "Txn", "Commit", "Txn", "Commit", "Turn", "Get", "Commit", "Turn"]);
+});
+
+test("a transaction reserves the whole span of a scan after three conflicts", async (t) => {
+  for (const [reverse, part] of [
+    [false, "head/ head/m\0"],
+    [true, "head/m head0"],
+  ]) {
+    await node.client.put("head/m", "x");
+    const spans = [];
+    let commits = 0;
+    const client = await clientThrough(t, node, ({ method, body, forward }) => {
+      const turn = method === "Turn" && fromBinary(TurnRequestSchema, body);
+      if (turn && !turn.end) spans.push(`${Buffer.from(turn.spans[0].key)} ${Buffer.from(turn.spans[0].end)}`);
+      return method === "Commit" && ++commits <= 3 ? rejection("conflict") : forward();
+    });
+    await client.transaction(async (tx) => {
+      for await (const entry of tx.scan({ prefix: "head/" }, { reverse })) return tx.delete(entry.key);
+    });
+    assert.deepEqual(spans, [part, "head/ head0"]);
+  }
 });
 
 test("the client's keyspace applies to keys, transactions and guards", async (t) => {

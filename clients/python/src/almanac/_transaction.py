@@ -1,6 +1,7 @@
 """Serializable transactions with optimistic concurrency control."""
 
 import asyncio
+import copy
 import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
@@ -59,6 +60,7 @@ class AsyncTransaction:
         # Only reads with a result are recorded, because a rejected one would fail the commit.
         self._read_keys: set[tuple[str, bytes]] = set()
         self._read_spans: dict[int, api.RangeRequest] = {}
+        self._whole_spans: dict[int, api.RangeRequest] = {}
         self._writes: dict[tuple[str, bytes], Entry | None] = {}
         self._event_items: list[api.TxnItem] = []
         self._publishes: list[PendingPublish] = []
@@ -97,6 +99,7 @@ class AsyncTransaction:
         keyspace, (start, end) = self._resolve(keyspace), _keys.span(prefix, start, end)
         # The read set covers only the keys up to the last one that the caller has seen.
         read = api.RangeRequest(keyspace=keyspace, key=start, end=end, to_end=not end)
+        self._whole_spans[id(read)] = copy.copy(read)
         request = api.ScanRequest(keyspace=keyspace, start=start, end=end, reverse=reverse, same_keyspace=True)
         with self._reading():
             async with aclosing(self._scan_with_own_writes(request)) as entries:
@@ -194,9 +197,9 @@ class AsyncTransaction:
         for key in reversed(own):
             yield Entry(key, b"")
 
-    def _spans(self, keys: set[tuple[str, bytes]]) -> list[api.RangeRequest]:
+    def _spans(self, keys: set[tuple[str, bytes]], *, wide: bool = False) -> list[api.RangeRequest]:
         points = [api.RangeRequest(keyspace=keyspace, key=key) for keyspace, key in sorted(keys)]
-        return [*points, *self._read_spans.values()]
+        return points + [self._whole_spans[scan] if wide else read for scan, read in self._read_spans.items()]
 
     async def _commit(self, job: Job | None) -> None:
         items = self._event_items.copy()
@@ -272,7 +275,8 @@ async def run(
             if not tx._outdated or (time.monotonic() > deadline and conflicts >= _CONFLICTS_BEFORE_RESERVING):
                 raise
         first = first if first.number else tx._request_id
-        touched = tx._spans(tx._read_keys | tx._writes.keys())
+        # If a reservation was not enough, the next attempt may again scan further than this one.
+        touched = tx._spans(tx._read_keys | tx._writes.keys(), wide=conflicts >= _CONFLICTS_BEFORE_RESERVING)
         await asyncio.sleep(backoff(conflicts))
         conflicts += 1
 
