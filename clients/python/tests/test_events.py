@@ -5,6 +5,7 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
 from almanac import AlmanacError, AsyncAlmanac, NewEvent, api, quote
+from almanac._session import Session
 from almanac.testing import DevNode
 
 
@@ -21,6 +22,19 @@ def test_concurrent_publishes_share_a_request(almanac, proxy, topic):
     results = publish_together(proxy.endpoint, topic, *[{}] * 50)
     assert len(proxy.bodies("Publish")) == 1
     assert [almanac.get_event(topic, result.ref).json() for result in results] == list(range(50))
+
+
+def test_listing_closes_its_stream(monkeypatch, node, topic):
+    stream, streams = Session.stream, []
+    monkeypatch.setattr(Session, "stream", lambda *args: streams.append(stream(*args)) or streams[-1])
+
+    async def main():
+        async with AsyncAlmanac(node.endpoint) as almanac:
+            await almanac.publish(topic, delay=3600)
+            assert len([event async for event in almanac.list_events(topic)]) == 1
+            assert [each.ag_frame for each in streams] == [None]
+
+    asyncio.run(main())
 
 
 def test_invalid_event_fails_only_its_caller(almanac, node, topic):

@@ -4,6 +4,7 @@ import asyncio
 import copy
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from contextvars import Context
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -378,12 +379,13 @@ class AsyncAlmanac:
             ordering_key=encode_key(key),
         )
         request = api.EventsListRequest(topic=topic, filter=selection)
-        async for chunk in self._session.stream(api.Events.List, request):
-            for event in chunk.events:
-                yield _events.decode_event(event)
-            if not chunk.token:
-                return
-            request.token = chunk.token
+        async with aclosing(self._session.stream(api.Events.List, request)) as chunks:
+            async for chunk in chunks:
+                for event in chunk.events:
+                    yield _events.decode_event(event)
+                if not chunk.token:
+                    return
+                request.token = chunk.token
 
     # Schedules
 
