@@ -48,7 +48,7 @@ export interface Handle {
   readonly handle: string;
 }
 
-/** Identifies an event by its ID and ordering key, or by a result of `publish` or `listEvents`. */
+/** An event's ID and ordering key, a job, or a result of `publish` or `listEvents`. */
 export type EventRef = { readonly id: string; readonly key?: Key | undefined } | Handle;
 
 export type PublishOutcome = "published" | "duplicate" | "replaced";

@@ -1,11 +1,17 @@
 import { invalid } from "./errors.js";
-import { EventData } from "./events.js";
+import { EventData, formatHandle, type Handle } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
 import { parseTraceparent, type SpanContext } from "./trace.js";
 import { type Duration, millis } from "./values.js";
 
 /** An event that a worker has received. `T` is the type of `json()`, which is not checked. */
-export class Job<T = unknown> extends EventData<T> {
+export class Job<T = unknown> extends EventData<T> implements Handle {
+  readonly partition: number;
+  /**
+   * With `partition`, it is the same in every attempt, and so is an idempotency key. After a
+   * reschedule, it identifies the same event as `Published.handle`, but is not equal to it.
+   */
+  readonly handle: string;
   /** The number of this delivery, starting at 1. Snoozing and releasing also raise it. */
   readonly attempt: number;
   /** The number of earlier deliveries that failed or missed their deadline. */
@@ -15,6 +21,8 @@ export class Job<T = unknown> extends EventData<T> {
   /** @internal */
   constructor(delivery: Delivery, abort: AbortController) {
     super(delivery);
+    this.partition = delivery.partition;
+    this.handle = formatHandle(delivery.position);
     this.attempt = delivery.attempt;
     this.failures = delivery.failures;
     this.#abort = abort;

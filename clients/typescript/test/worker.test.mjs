@@ -31,6 +31,15 @@ async function nextJob(topic) {
   return job.promise.finally(() => worker.stop());
 }
 
+test("a job without an ID identifies its event", async () => {
+  await node.client.createTopic("anonymous", { partitions: 4 });
+  await node.client.createGroup("anonymous", "g");
+  const { partition, handle } = await node.client.publish("anonymous", "x", { key: "k" });
+  const job = await nextJob("anonymous");
+  assert.deepEqual([job.partition, job.handle], [partition, handle]);
+  assert.equal((await node.client.getEvent("anonymous", job)).text(), "x");
+});
+
 test("a handler's result acks, retries, snoozes or dead-letters its job", async () => {
   await prepare("results", ["ok", "error", "snooze", "give up"], { maxAttempts: 2 });
   const runs = [];
