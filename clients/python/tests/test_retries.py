@@ -9,6 +9,8 @@ import pytest
 
 from almanac import Almanac, AlmanacError, AsyncAlmanac, NewEvent, UnknownOutcomeError, api
 from almanac._batch import Batcher
+from almanac._errors import NotSentError
+from almanac._http import Connections
 
 
 def lose_response(_, forward):
@@ -52,6 +54,27 @@ def test_error_claims_only_what_is_known(proxy, proxied, name, faults, reason):
     assert (error.reason, isinstance(error, UnknownOutcomeError)) == (reason, reason == "unknown_outcome")
     assert error.remedy
     assert error.retry_after == (timedelta(milliseconds=5) if reason == "rate_limited" else None)
+
+
+def test_write_gets_a_new_request_id_only_until_it_is_sent(monkeypatch, proxy, proxied, name):
+    post, numbers = Connections.post, []
+
+    def refuse_first_and_third(self, node, path, headers, body, timeout):
+        if path == api.KV.Put.path:
+            numbers.append(api.PutRequest.FromString(body).request_id.number)
+            if len(numbers) in {1, 3}:
+                raise NotSentError("unavailable", "cannot connect")
+        return post(self, node, path, headers, body, timeout)
+
+    monkeypatch.setattr(Connections, "post", refuse_first_and_third)
+    proxy.script("Put", lose_response)
+    proxied.put(name, "x", if_absent=True)
+    assert [numbers.index(number) for number in numbers] == [0, 1, 1, 1]
+
+
+def test_timeout_may_be_very_long(node, name):
+    with Almanac(node.endpoint, timeout=timedelta(days=365)) as almanac:
+        almanac.put(name, "x")
 
 
 def test_administrative_change_is_not_repeated(proxy, proxied, topic):

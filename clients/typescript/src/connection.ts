@@ -65,11 +65,12 @@ export class Connection {
     policy: Policy,
     check?: (response: MessageShape<O>, uncertain: boolean) => void,
   ): Promise<MessageShape<O>> {
-    const request = { ...create(method.input, init) } as MessageShape<I> & { requestId?: RequestId };
+    const request = { ...create(method.input, init) } as MessageShape<I> & { requestId?: RequestId | undefined };
     const needsId = policy.kind !== "read" && "requestId" in method.input.field;
     const call = new Call(this, policy, needsId || policy.kind !== "write");
     for (;;) {
       const attempt = call.begin(false);
+      const earlierId = request.requestId;
       try {
         await this.session.prepare(attempt);
         if (needsId) request.requestId = { ...(request.requestId ?? this.session.ids.next()), again: call.uncertain };
@@ -78,6 +79,8 @@ export class Connection {
         check?.(response, call.uncertain);
         return response;
       } catch (failure) {
+        // An ID that no node has seen is discarded, because it could expire during the outage.
+        if (failure instanceof Failure && failure.outcome === "not sent") request.requestId = earlierId;
         await call.retryAfter(attempt, failure);
       } finally {
         call.end();

@@ -25,6 +25,23 @@ async function faulty(t, faults) {
   return { client, bodies };
 }
 
+test("a write gets a new request ID only until it has been sent", async (t) => {
+  const { fetch } = globalThis;
+  const syscalls = ["connect", "read", "connect"];
+  const numbers = [];
+  t.mock.method(globalThis, "fetch", async (url, init) => {
+    const syscall =
+      url.endsWith("/Put") && syscalls[numbers.push(fromBinary(PutRequestSchema, init.body).requestId.number) - 1];
+    if (syscall) throw new TypeError("fetch failed", { cause: Object.assign(new Error("injected"), { syscall }) });
+    return fetch(url, init);
+  });
+  await node.client.put("unsent", "v");
+  assert.deepEqual(
+    numbers.map((number) => numbers.indexOf(number)),
+    [0, 1, 1, 1],
+  );
+});
+
 test("a write follows the retry table", async (t) => {
   for (const [faults, reason, again] of [
     [[reject("busy"), reject("locked"), reject("unavailable")], undefined, [false, false, false, false]],

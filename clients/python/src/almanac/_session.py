@@ -29,6 +29,8 @@ _SLOTS, _MAX_SLOT_TIME = 128, 0.25
 # These calls wait for long, or must not wait behind others, so they need no slot.
 _UNLIMITED = {api.Events.Receive.path, api.Events.UpdateDeliveries.path, api.Transactions.Turn.path}
 _MIN_ATTEMPT_TIMEOUT = 1.0
+# A node rejects a Connect-Timeout-Ms of more than ten digits.
+_MAX_ATTEMPT_TIMEOUT = 3600.0
 _MAX_SETUP_TIMEOUT = 5.0
 # A node reports the progress of an idle watch at this interval.
 _PROGRESS_INTERVAL = 5.0
@@ -122,14 +124,17 @@ class Session:
             share = (
                 first_attempt_timeout * (1 + retry.failures / 2) if first_attempt_timeout else _share(timeout, effect)
             )
+            needs_id = request_id is not None and not request_id.number
             try:
                 async with nullcontext() if method.path in _UNLIMITED else self._slot():
-                    await self._prepare(retry, share, needs_time=request_id is not None and not request_id.number)
+                    await self._prepare(retry, share, needs_time=needs_id)
                     if request_id is not None:
                         self._ids.assign(request_id)
                         request_id.again |= retry.ambiguous is not None
                     response = await self._attempt(method, request, min(retry.remaining, share + wait))
             except AlmanacError as error:
+                if request_id is not None and needs_id and isinstance(error, NotSentError):
+                    request_id.Clear()  # No node has seen this ID, and it could expire during the outage.
                 on_failure(error)
                 await self._recover(retry, error)
             else:
@@ -250,6 +255,7 @@ class Session:
     async def _attempt(self, method: Method[Request, Response], request: Request, timeout: float) -> Response:
         if timeout <= 0:
             raise NotSentError("deadline_exceeded", "the call timed out before it was sent")
+        timeout = min(timeout, _MAX_ATTEMPT_TIMEOUT)
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
         async with self._post(method.path, request, headers, timeout + min(timeout / 5, _RESPONSE_DELAY)) as response:
             body = await response.aread()
