@@ -26,7 +26,7 @@ func TestBenchHelpShowsOnlyOwnFlags(t *testing.T) {
 	for work, own := range map[string]string{
 		"kv":    "api consistency duration hot keyspace op",
 		"txn":   "api duration ids keyspace shape",
-		"event": "duration groups hold ids members nack-percent op ordered",
+		"event": "duration groups hold ids members nack-percent op ordered time-ordered-ids",
 		"timer": "due-in groups hold ids members nack-percent ordered over pending",
 	} {
 		want := slices.Sorted(strings.FieldsSeq(common + own))
