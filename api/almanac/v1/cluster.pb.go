@@ -5182,10 +5182,10 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"live_bytes\x18\x11 \x01(\x04R\tliveBytes\x12\x1b\n" +
 	"\told_bytes\x18\x12 \x01(\x04R\boldBytes\x12\x1a\n" +
-	"\tops_per_s\x18\x13 \x01(\x04R\aopsPerS\"X\n" +
+	"\tops_per_s\x18\x13 \x01(\x04R\aopsPerS\"`\n" +
 	"\rRoutesRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
-	"\x04only\x18\x02 \x01(\v2\x17.almanac.v1.RouteOwnersR\x04only\"C\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x123\n" +
+	"\x04only\x18\x02 \x01(\v2\x17.almanac.v1.RouteOwnersB\x06\xc0\xb6\xa8\x9a\x02\x00R\x04only\"C\n" +
 	"\vRouteOwners\x12\x1c\n" +
 	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12\x16\n" +
 	"\x06topics\x18\x02 \x03(\tR\x06topics\"\x95\x01\n" +
