@@ -25,7 +25,7 @@ import (
 // mutations leave it out, because it would move leaders there.
 func (n *node) openPlacement() {
 	n.placement = nil
-	if c := &n.w.cfg; c.Small && !n.w.chained() && !c.Merges || c.Mutation != nil && !c.Mutation.placed && !c.Grow {
+	if !n.w.hasPlacement() {
 		return
 	}
 	n.placement = placement.New(placement.Options{
@@ -233,4 +233,10 @@ func (w *World) followed() bool {
 			bytes.Equal(a.Span.End, b.Span.End) &&
 			a.ConfigEpoch == b.ConfigEpoch && slices.Equal(a.Replicas, b.Replicas)
 	})
+}
+
+// hasPlacement reports whether the nodes run the placement service.
+func (w *World) hasPlacement() bool {
+	c := &w.cfg
+	return (!c.Small || w.chained() || c.Merges) && (c.Mutation == nil || c.Mutation.placed || c.Grow)
 }

@@ -196,7 +196,7 @@ func (n *node) open() error {
 			return raft.New(o)
 		}, base.ProtocolChain: n.w.chain},
 		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick,
-		ElectionTicks: electionTicks, Supervised: true,
+		ElectionTicks: electionTicks, Supervised: n.w.hasPlacement(),
 		Workers: 1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.net,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
 		Dispatch:    n.w.dispatchOptions(),
