@@ -27,11 +27,21 @@ func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
 	return wakes
 }
 
-// inStep reports whether a range has a leader, and its members on live nodes have the leader's term
-// and log.
+// inStep reports whether a range has a leader and a quorum, and its members on live nodes have the
+// leader's term and log. A leader without a quorum must step down, so that the loss is reported.
 func (p *Pass) inStep(s visitedRange) bool {
-	return s.leader.IsLeader && !slices.ContainsFunc(s.Replicas, func(m base.ReplicaDescriptor) bool {
+	majority := 0
+	for _, m := range s.Replicas {
 		r, h := p.replica(m.Node, s.Range), p.hosts[m.Node]
-		return h != nil && h.alive && (r.Term != s.leader.Term || r.Last != s.leader.Last)
-	})
+		alive := h != nil && h.alive
+		switch {
+		case alive && (r.Term != s.leader.Term || r.Last != s.leader.Last):
+			return false
+		case m.Role.IsNewVoter() && alive:
+			majority++
+		case m.Role.IsNewVoter():
+			majority--
+		}
+	}
+	return s.leader.IsLeader && majority > 0
 }

@@ -31,6 +31,7 @@ func TestWakes(t *testing.T) {
 		"healthy":          {func(*View) {}, nil},
 		"a dead follower":  {func(v *View) { v.Nodes[2].LastHeard = 0 }, nil},
 		"a dead leader":    {func(v *View) { v.Nodes[1].LastHeard = 0 }, []base.NodeID{2, 3}},
+		"a lost quorum":    {func(v *View) { v.Nodes[2].LastHeard, v.Nodes[3].LastHeard = 0, 0 }, []base.NodeID{1}},
 		"a missing member": {func(v *View) { v.Report(3, false, nil, []base.RangeID{10}) }, []base.NodeID{1, 2}},
 		"a lagging member": {func(v *View) {
 			v.set(3, Replica{Range: 10, Replica: 3, Term: 7, Last: 8})
