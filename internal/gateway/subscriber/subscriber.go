@@ -9,6 +9,7 @@ import (
 	"io"
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -125,6 +126,9 @@ type subscriber struct {
 	choseID   bool      // the client has chosen its member ID
 	// awaitsLevel is set if the client must be told once the cluster keeps events.
 	awaitsLevel bool
+	// pingUnconfirmed is set if the last ping got no response. That tells the client to move to
+	// another node, whose claims may reach a leader only after this stream has ended.
+	pingUnconfirmed atomic.Bool
 
 	sending sync.Mutex
 	ended   bool // the handler is about to return; guarded by the mutex c.sending
@@ -168,7 +172,7 @@ func (c *subscriber) run(credits uint32) error {
 	if !left && !lapsed && c.stream.Context().Err() != nil {
 		c.markFirstUnackedTaken()
 	}
-	if !left && (lapsed || c.Stopping.Err() != nil) { // the member has not ended the stream
+	if !left && (lapsed || c.Stopping.Err() != nil || c.pingUnconfirmed.Load()) { // the member will return
 		c.sub.Detach()
 	} else {
 		c.sub.Close()
@@ -228,7 +232,8 @@ func (c *subscriber) receive() error {
 				return err
 			}
 		case *almanacv1.SubscribeRequest_Ping:
-			if c.sub.InContact() {
+			inContact := c.sub.InContact()
+			if c.pingUnconfirmed.Store(!inContact); inContact {
 				// If this fails, so does the next Recv.
 				_ = c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: r.Ping}})
 			}
