@@ -117,8 +117,11 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	if err := stream.Send(s.restart()); err != nil && !errors.Is(err, io.EOF) {
 		return fromStatus(err)
 	}
-	first, err := stream.Recv()
-	if err != nil {
+	var first *almanacv1.SubscribeResponse
+	if silent = s.awaitOpening(func() { first, err = stream.Recv() }); silent {
+		s.abandoned = append(s.abandoned, cancel)
+		return silentNode()
+	} else if err != nil {
 		return fromStatus(err)
 	}
 	opened := first.GetOpened()

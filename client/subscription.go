@@ -129,6 +129,7 @@ type Subscription struct {
 	keepsEvents            bool     // see almanacv1.SubscribeOpened
 	pingDue, pingConfirmed bool     // see watch
 	abandoned              []func() // closes the streams that the subscription has left; used only by its goroutine
+	silentOpenings         int      // see awaitOpening; used only by the subscription's goroutine
 	draining               bool     // the application takes no further events
 	reporting              bool     // a timer will set reportDue
 	reportDue              bool     // the server must be told how many events the application has taken

@@ -29,6 +29,34 @@ func silentNode() *Error {
 	}
 }
 
+// awaitOpening runs the function that receives a stream's first response. While the application has
+// events, it returns true if that takes too long, because a node can freeze with its connection
+// intact. The limit grows with each such stream, so that a slow cluster is reached in the end.
+func (s *Subscription) awaitOpening(receive func()) (silent bool) {
+	var limit <-chan time.Time
+	s.mu.Lock()
+	if s.watched() {
+		limit = time.After(pingTimeout + time.Duration(s.silentOpenings)*pingInterval)
+	}
+	s.mu.Unlock()
+	received := make(chan struct{})
+	go func() {
+		defer close(received)
+		receive()
+	}()
+	select {
+	case <-received:
+		s.silentOpenings = 0
+		return false
+	case <-limit:
+		s.silentOpenings++
+		return true
+	}
+}
+
+// watched reports whether the member has events that it could lose. The caller must hold s.mu.
+func (s *Subscription) watched() bool { return s.keepsEvents && len(s.inbox.held)+len(s.unsettled) > 0 }
+
 // watch pings the node of the current stream. It returns true when the node has failed, and false
 // when ctx ends.
 func (s *Subscription) watch(ctx context.Context) (silent bool) {
@@ -43,7 +71,7 @@ func (s *Subscription) watch(ctx context.Context) (silent bool) {
 		case <-ticker.C:
 		}
 		s.mu.Lock()
-		watched := s.keepsEvents && len(s.inbox.held)+len(s.unsettled) > 0
+		watched := s.watched()
 		if !watched || s.pingConfirmed {
 			unconfirmed = 0
 		}

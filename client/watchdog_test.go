@@ -1,0 +1,58 @@
+package client
+
+import (
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// freezingEvents delivers one event on the first stream, and confirms no ping. It never opens the
+// second stream, and reports the claims of the third.
+type freezingEvents struct {
+	almanacv1.UnimplementedEventsServer
+	claimed chan int
+}
+
+func (f *freezingEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
+	m, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	switch open := m.GetOpen(); open.GetReconnects() {
+	case 0:
+		_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
+			Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, AckTimeoutMs: 600_000},
+		}})
+		_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
+			Deliveries: &almanacv1.Deliveries{Events: []*almanacv1.Delivery{{Attempt: 1}}},
+		}})
+	case 2:
+		f.claimed <- len(open.GetHeld())
+	}
+	<-stream.Context().Done()
+	return nil
+}
+
+func TestMemberLeavesANodeThatDoesNotOpenItsStream(t *testing.T) {
+	t.Parallel()
+	f := &freezingEvents{claimed: make(chan int, 1)}
+	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterEventsServer(s, f) })
+	sub, err := c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := sub.Next(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	select {
+	case n := <-f.claimed:
+		if n != 1 {
+			t.Errorf("the third stream claims %d events", n)
+		}
+	case <-time.After(time.Minute):
+		t.Error("the client still waits for its second stream")
+	}
+}
