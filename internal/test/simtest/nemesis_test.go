@@ -324,6 +324,16 @@ func (w *World) settle() {
 			n.diskGoesOn()
 		}
 	}
+	if w.cfg.Limited { // the group's rate sets a minimum time for its backlog
+		backlog := 0
+		for k := range w.load.events.owed {
+			if k.group == groups[0] {
+				backlog++
+			}
+		}
+		w.tracef("the limited group has a backlog of %d events", backlog)
+		w.runUntil(w.mono().Add(time.Duration(backlog)*time.Second/groupRate), w.load.settled)
+	}
 	w.await(w.load.settled, func() string { return "the cluster did not recover: " + w.load.unsettled() })
 	w.await(func() bool { return w.unrepaired() == "" },
 		func() string { return "the cluster did not recover: " + w.unrepaired() })
