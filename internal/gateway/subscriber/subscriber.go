@@ -63,6 +63,7 @@ func Serve(
 	c := &subscriber{Options: o, stream: stream, sub: sub, reportsTaken: open.GetTellsTaken(), sizeLimit: limit}
 	c.unacked.limit, c.choseID = o.MaxCredits, open.GetMemberId() != 0
 	c.awaitsLevel = c.choseID
+	c.pingUnconfirmed.Store(len(open.GetHeld()) > 0) // the client may have given up waiting for this stream
 	if !c.reportsTaken {
 		sub.AssumeTaken()
 	}
@@ -126,8 +127,8 @@ type subscriber struct {
 	choseID   bool      // the client has chosen its member ID
 	// awaitsLevel is set if the client must be told once the cluster keeps events.
 	awaitsLevel bool
-	// pingUnconfirmed is set if the last ping got no response. That tells the client to move to
-	// another node, whose claims may reach a leader only after this stream has ended.
+	// pingUnconfirmed is set if the client has events, and its last ping got no response. It then
+	// moves to another node, whose claims may reach a leader only after this stream has ended.
 	pingUnconfirmed atomic.Bool
 
 	sending sync.Mutex
