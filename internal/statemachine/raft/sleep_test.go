@@ -105,7 +105,7 @@ func TestOneWokenFollowerSufficesToReplaceALeader(t *testing.T) {
 		c = sleeping(t, seed, 0)
 		c.crash(c.peer(1))
 		if c.told(1, time.Second); c.sleepers() != 2 {
-			t.Fatal("the report of the leader's exit has woken a group that nobody needs")
+			t.Fatal("the report of the leader's exit has woken a group without requests or duties")
 		}
 		c.notify(3, replication.Wake{})
 		gone += c.awaitLeader()

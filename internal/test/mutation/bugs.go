@@ -629,7 +629,7 @@ const (
 	// Hibernation: a woken follower does not wake the other members.
 	FollowerWakesAlone
 	// Hibernation: a follower sleeps through another's campaign.
-	CampaignWakesNobody
+	SleepsThroughCampaign
 	// Hibernation: a delayed heartbeat puts a follower back to sleep.
 	OldHeartbeatSleeps
 	// Hibernation: placement does not wake a leader whose follower lags behind.
@@ -639,7 +639,7 @@ const (
 	// Hibernation: a leader that is cut off from placement sleeps through refreshes.
 	CutOffLeaderSleeps
 	// Hibernation: a follower redirects a request without waking up.
-	RedirectWakesNobody
+	SleepsThroughRedirect
 
 	bugCount // the number of bugs; must be last
 )

@@ -79,7 +79,7 @@ func (s *sleeper) publish(dueMS int64) {
 	s.await(func() bool { return pending == 0 }, func() string { return "a publish has no result" })
 }
 
-// grantLease grants a key lease that nobody renews.
+// grantLease grants a key lease and lets it expire.
 func (s *sleeper) grantLease(id int64, ttl time.Duration) {
 	granted := false
 	var grant func()

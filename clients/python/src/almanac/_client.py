@@ -519,7 +519,7 @@ class AsyncAlmanac:
     async def _wait_for(self, worker: AsyncWorker) -> None:
         """Wait for a worker, and for the others that the same signal has stopped.
 
-        Raise the error of any worker for which nobody else waits.
+        Raise the error of any worker that no other caller awaits.
         """
         state = self._state
         worker._observers += 1
