@@ -125,6 +125,7 @@ func constants(tree *Tree, dir, prefix string) (list []string) {
 // compile. It may be indented there as the body of a function.
 func TestCodeOfPagesCompiles(t *testing.T) {
 	for page, source := range map[string]string{
+		"README.md":                       "almanactest/readme_test.go",
 		"docs/developing/flow-control.md": "almanactest/flow_test.go",
 		"docs/developing/go-client.md":    "client/example_test.go",
 		"docs/developing/transactions.md": "client/recipes_test.go",
