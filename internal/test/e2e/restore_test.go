@@ -224,7 +224,7 @@ func TestBackupDrill(t *testing.T) {
 	drill := func(c *cluster, section string) string { // runs the first commands of a section as they stand there
 		t.Helper()
 		_, rest, found := strings.Cut(string(page), "\n## "+section+"\n")
-		_, rest, _ = strings.Cut(rest, "\n```\n")
+		_, rest, _ = strings.Cut(rest, "\n```sh\n")
 		commands, _, _ := strings.Cut(rest, "```")
 		if !found || !strings.HasPrefix(commands, "almanac ") {
 			t.Fatalf("%q has no commands", section)
@@ -244,6 +244,7 @@ func TestBackupDrill(t *testing.T) {
 	c.ok("role", "add", "staff", "view")
 	c.ok("user", "add", "ann", "--role", "staff")
 	c.ok("backup", "create", dir)
+	c.ok("topic", "delete", "reminders", "--yes")
 	drill(c, "Restore a deleted topic")
 	c.ok("event", "publish", "reminders", "new")
 	if out := c.ok("event", "subscribe", "reminders", "--group", "mail", "--count",
