@@ -99,12 +99,12 @@ func TestGuardRequiresReadPermission(t *testing.T) {
 		{Key: []byte("salary/c"), End: []byte("z"), Target: almanacv1.Compare_TARGET_VALUE,
 			Relation: almanacv1.Compare_RELATION_EQUAL},
 	}}
-	_, err := events.Publish(s.as("root"),
+	published, err := events.Publish(s.as("root"),
 		&almanacv1.PublishRequest{Topic: "mail", Atomic: true, Events: []*almanacv1.NewEvent{
 			{MessageId: "guarded", DelayMs: 1e7, OnlyIf: onlyIf}, {MessageId: "plain", DelayMs: 2e7},
 		}})
-	if err != nil {
-		t.Fatal(err)
+	if err != nil || published.GetResults()[0].GetError() != nil {
+		t.Fatal(published, err)
 	}
 	for user, want := range map[string]codes.Code{
 		"outsider": codes.PermissionDenied, "partial": codes.PermissionDenied, "reader": codes.OK,
