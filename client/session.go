@@ -23,7 +23,6 @@ const stableStreamAge = 5 * time.Second
 // run keeps the subscription connected until the caller closes it or an error ends it.
 func (s *Subscription) run(ctx context.Context) {
 	defer close(s.done)
-	defer func() { s.closeAbandoned(0) }()
 	a := attempts{c: s.c}
 	for n := 0; ; n++ {
 		server, e := a.reach(ctx, a.server())
@@ -104,12 +103,7 @@ func (s *Subscription) fail(e *Error) {
 // an error.
 func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	ctx, cancel := context.WithCancel(ctx)
-	silent := false
-	defer func() {
-		if !silent {
-			cancel()
-		}
-	}()
+	defer cancel()
 	stream, err := almanacv1.NewEventsClient(server.conn).Subscribe(ctx)
 	if err != nil {
 		return fromStatus(err).with(notSent)
@@ -117,9 +111,9 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	if err := stream.Send(s.restart()); err != nil && !errors.Is(err, io.EOF) {
 		return fromStatus(err)
 	}
-	var first *almanacv1.SubscribeResponse
-	if silent = s.awaitOpening(func() { first, err = stream.Recv() }); silent {
-		s.abandoned = append(s.abandoned, cancel)
+	stopWaiting := s.limitOpening(cancel)
+	first, err := stream.Recv()
+	if silent := stopWaiting(); silent {
 		return silentNode()
 	} else if err != nil {
 		return fromStatus(err)
@@ -148,34 +142,21 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 	if !s.joinedBefore() {
 		close(s.opened)
 	}
-	s.closeAbandoned(handoverDelay)
 
-	// The goroutines of a stream that is abandoned stay blocked until it is closed.
-	current, leave := context.WithCancel(ctx)
-	defer leave()
 	var running sync.WaitGroup
 	var e *Error
-	running.Go(func() { s.send(current, stream) })
+	running.Go(func() { s.send(ctx, stream) })
 	running.Go(func() {
-		e = s.receive(current, stream)
-		leave()
+		e = s.receive(ctx, stream)
+		cancel()
 	})
 	s.wakeSender()
-	if silent = s.watch(current); !silent {
-		cancel()
-		running.Wait()
-		return e
+	silent := s.watch(ctx)
+	cancel()
+	if running.Wait(); silent {
+		return silentNode()
 	}
-	s.abandoned = append(s.abandoned, func() { cancel(); running.Wait() })
-	return silentNode()
-}
-
-// closeAbandoned closes the streams that the subscription has left, after a delay.
-func (s *Subscription) closeAbandoned(delay time.Duration) {
-	for _, closeStream := range s.abandoned {
-		time.AfterFunc(delay, closeStream)
-	}
-	s.abandoned = nil
+	return e
 }
 
 // adopt takes over the settings that the server has reported. The caller must hold s.mu.
@@ -199,6 +180,7 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	defer s.mu.Unlock()
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
+	s.pong = nil
 	clear(s.extending)
 	for id, batch := range s.inFlight {
 		delete(s.inFlight, id)
@@ -374,7 +356,7 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 	case *almanacv1.SubscribeResponse_Opened:
 		s.adopt(r.Opened)
 	case *almanacv1.SubscribeResponse_Pong:
-		s.pingConfirmed = true
+		s.pong, s.pongIsNew = r.Pong, true
 	case *almanacv1.SubscribeResponse_Notice:
 		s.notice = fromProto(r.Notice)
 	case *almanacv1.SubscribeResponse_Deliveries:

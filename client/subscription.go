@@ -124,15 +124,15 @@ type Subscription struct {
 	streamErr *Error // the error that explains why the subscription currently has no stream
 	notice    *Error // why the server last said it is not delivering events; cleared by the next delivery
 
-	memberID               uint64   // identifies this member across its streams
-	streams                uint32   // number of streams opened so far
-	keepsEvents            bool     // see almanacv1.SubscribeOpened
-	pingDue, pingConfirmed bool     // see watch
-	abandoned              []func() // closes the streams that the subscription has left; used only by its goroutine
-	silentOpenings         int      // see awaitOpening; used only by the subscription's goroutine
-	draining               bool     // the application takes no further events
-	reporting              bool     // a timer will set reportDue
-	reportDue              bool     // the server must be told how many events the application has taken
+	memberID           uint64                   // identifies this member across its streams
+	streams            uint32                   // number of streams opened so far
+	keepsEvents        bool                     // see almanacv1.SubscribeOpened
+	pingDue, pongIsNew bool                     // see watch
+	pong               *almanacv1.SubscribePing // the latest one on the current stream
+	silentOpenings     int                      // see limitOpening; used only by the subscription's goroutine
+	draining           bool                     // the application takes no further events
+	reporting          bool                     // a timer will set reportDue
+	reportDue          bool                     // the server must be told how many events the application has taken
 
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
 }

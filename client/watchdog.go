@@ -8,18 +8,14 @@ import (
 )
 
 // A member loses its events if their leaders hear nothing of it for 6 s. A node that freezes, loses
-// power or is cut off from the leaders does not break its streams. While the application has
-// events, the client therefore pings its node, and moves to another one in time to claim them
-// there.
+// power or is cut off from the leaders does not break its streams. The client therefore pings
+// its node. If the application has events, it moves to another node in time to claim them there.
 
 const (
 	pingInterval = 500 * time.Millisecond
-	// pingTimeout is how long a node may fail to confirm that it reaches the leaders.
+	// pingTimeout is how long the client stays with a node after a pong. The node relies on it; see
+	// almanacv1.SubscribePing.
 	pingTimeout = 2 * time.Second
-	// handoverDelay is how long an abandoned stream stays open after its successor has opened. A
-	// node that still works returns a stream's events to the group when the stream ends, so the
-	// claims must arrive first.
-	handoverDelay = 3 * time.Second
 )
 
 // silentNode returns the error of a stream whose node has confirmed no ping for pingTimeout.
@@ -29,28 +25,22 @@ func silentNode() *Error {
 	}
 }
 
-// awaitOpening runs the function that receives a stream's first response. While the application has
-// events, it returns true if that takes too long, because a node can freeze with its connection
-// intact. The limit grows with each such stream, so that a slow cluster is reached in the end.
-func (s *Subscription) awaitOpening(receive func()) (silent bool) {
-	var limit <-chan time.Time
+// limitOpening cancels a stream whose first response takes too long while the application has
+// events, because a node can freeze with its connection intact. The limit grows with each such
+// stream, so that a slow cluster is reached in the end. The returned function ends the wait, and
+// reports whether the stream was cancelled.
+func (s *Subscription) limitOpening(cancel func()) (stop func() (silent bool)) {
 	s.mu.Lock()
-	if s.watched() {
-		limit = time.After(pingTimeout + time.Duration(s.silentOpenings)*pingInterval)
+	defer s.mu.Unlock()
+	if !s.watched() {
+		return func() bool { return false }
 	}
-	s.mu.Unlock()
-	received := make(chan struct{})
-	go func() {
-		defer close(received)
-		receive()
-	}()
-	select {
-	case <-received:
-		s.silentOpenings = 0
-		return false
-	case <-limit:
-		s.silentOpenings++
-		return true
+	limit := time.AfterFunc(pingTimeout+time.Duration(s.silentOpenings)*pingInterval, cancel)
+	return func() bool {
+		if s.silentOpenings++; limit.Stop() {
+			s.silentOpenings = 0
+		}
+		return s.silentOpenings > 0
 	}
 }
 
@@ -61,21 +51,19 @@ func (s *Subscription) watched() bool { return s.keepsEvents && len(s.inbox.held
 // when ctx ends.
 func (s *Subscription) watch(ctx context.Context) (silent bool) {
 	s.c.followSoon() // discovers the other nodes
-	ticker := time.NewTicker(pingInterval)
-	defer ticker.Stop()
-	// Ticks are counted instead of time, so that a pause of this process does not condemn the node.
-	for unconfirmed := 0; time.Duration(unconfirmed)*pingInterval <= pingTimeout; unconfirmed++ {
+	// Counting intervals, not time, keeps a pause of this process from condemning the node.
+	for unconfirmed := pingInterval; !silent; unconfirmed += pingInterval {
 		select {
 		case <-ctx.Done():
 			return false
-		case <-ticker.C:
+		case <-time.After(pingInterval):
 		}
 		s.mu.Lock()
-		watched := s.watched()
-		if !watched || s.pingConfirmed {
+		if !s.watched() || s.pongIsNew {
 			unconfirmed = 0
 		}
-		if s.pingDue, s.pingConfirmed = watched, false; watched {
+		silent = unconfirmed >= pingTimeout // a further ping could echo a late pong, and so promise to stay
+		if s.pingDue, s.pongIsNew = s.keepsEvents && !silent, false; s.pingDue {
 			s.wakeSender()
 		}
 		s.mu.Unlock()
@@ -89,5 +77,6 @@ func (s *Subscription) outgoingPing() []*almanacv1.SubscribeRequest {
 		return nil
 	}
 	s.pingDue = false
-	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Ping{Ping: &almanacv1.SubscribePing{}}}}
+	ping := &almanacv1.SubscribePing{Token: s.pong.GetToken()}
+	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Ping{Ping: ping}}}
 }

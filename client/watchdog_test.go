@@ -56,3 +56,50 @@ func TestMemberLeavesANodeThatDoesNotOpenItsStream(t *testing.T) {
 		t.Error("the client still waits for its second stream")
 	}
 }
+
+// echoingEvents responds to pings, and reports the first token that one of them carries.
+type echoingEvents struct {
+	almanacv1.UnimplementedEventsServer
+	echoed chan uint64
+}
+
+func (f *echoingEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
+	for {
+		m, err := stream.Recv()
+		switch {
+		case err != nil:
+			return nil
+		case m.GetOpen() != nil:
+			_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
+				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true},
+			}})
+		case m.GetPing().GetToken() != 0:
+			select {
+			case f.echoed <- m.GetPing().GetToken():
+			default:
+			}
+		case m.GetPing() != nil:
+			_ = stream.Send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{
+				Pong: &almanacv1.SubscribePing{Token: 7},
+			}})
+		}
+	}
+}
+
+// Otherwise the node could not tell a crash during the member's first job from a move.
+func TestIdleMemberEchoesPongs(t *testing.T) {
+	t.Parallel()
+	f := &echoingEvents{echoed: make(chan uint64, 1)}
+	c := openService(t, func(s *grpc.Server) { almanacv1.RegisterEventsServer(s, f) })
+	if _, err := c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g"}); err != nil {
+		t.Fatal(err)
+	}
+	select {
+	case token := <-f.echoed:
+		if token != 7 {
+			t.Errorf("the client echoed %d", token)
+		}
+	case <-time.After(time.Minute):
+		t.Error("the client has echoed no pong")
+	}
+}

@@ -2269,11 +2269,14 @@ func (*SubscribeRequest_Extend) isSubscribeRequest_Request() {}
 func (*SubscribeRequest_Ping) isSubscribeRequest_Request() {}
 
 // SubscribePing checks that the member's claims to its events are in good hands. The node responds
-// only while it reaches the leaders of the topic. A client that has events should ping twice a
-// second, and reconnect through another node after 2 s without a response. It should keep the old
-// stream open for a few seconds more, because a node returns the events of a stream that breaks.
+// only while it reaches the leaders of the topic. A client with a member_id should ping twice a
+// second. If it has events, it should reconnect through another node 2 s after the last pong, and
+// no earlier. The node treats a stream that breaks within that time as a crash of the client, and
+// returns its events to the group at once. Otherwise the member has 6 s to claim them.
 type SubscribePing struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In a pong, an opaque number. In a ping, the number from the stream's latest pong, or 0.
+	Token         uint64 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2308,6 +2311,13 @@ func (*SubscribePing) Descriptor() ([]byte, []int) {
 	return file_almanac_v1_events_proto_rawDescGZIP(), []int{18}
 }
 
+func (x *SubscribePing) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
 // SubscribeOpen joins a consumer group. The group is created if it does not exist.
 type SubscribeOpen struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2334,6 +2344,7 @@ type SubscribeOpen struct {
 	Member string `protobuf:"bytes,8,opt,name=member,proto3" json:"member,omitempty"`
 	// A random number other than 0 that the client uses for all streams of one subscription. It lets
 	// the member keep its events if its node stops or crashes, provided that it reconnects within 6 s.
+	// See also SubscribePing.
 	MemberId uint64 `protobuf:"varint,9,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The number of streams that the client has opened before with this member_id.
 	Reconnects uint32 `protobuf:"varint,10,opt,name=reconnects,proto3" json:"reconnects,omitempty"`
@@ -5859,8 +5870,9 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05nacks\x18\x04 \x01(\v2\x1a.almanac.v1.SubscribeNacksH\x00R\x05nacks\x125\n" +
 	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extend\x127\n" +
 	"\x04ping\x18\x06 \x01(\v2\x19.almanac.v1.SubscribePingB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x04pingB\t\n" +
-	"\arequest\"\x0f\n" +
-	"\rSubscribePing\"\x9f\x03\n" +
+	"\arequest\"-\n" +
+	"\rSubscribePing\x12\x1c\n" +
+	"\x05token\x18\x01 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\x05token\"\x9f\x03\n" +
 	"\rSubscribeOpen\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +

@@ -439,9 +439,6 @@ type subscription struct {
 	failure chan error
 	closed  chan struct{}
 
-	cutOff   bool // it does not reach its leaders
-	detached bool // valid once it is closed
-
 	mu     sync.Mutex
 	credit int
 	most   int // highest number of credits so far
@@ -473,11 +470,10 @@ func (s *subscription) AssumeTaken() {
 func (s *subscription) Pause() wire.Pause { return wire.NotPaused }
 
 func (s *subscription) Detach() {
-	s.detached = true
 	s.Close()
 }
 
-func (s *subscription) InContact() bool { return !s.cutOff }
+func (s *subscription) InContact() bool { return true }
 
 func (s *subscription) Limited() bool { return false }
 

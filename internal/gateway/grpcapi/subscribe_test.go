@@ -305,24 +305,6 @@ func TestBrokenSubscriptionClosesAtOnce(t *testing.T) {
 	<-sub.closed
 }
 
-// A client that gets no pong moves to another node, so the end of this stream releases nothing.
-func TestStreamWithAnUnconfirmedPingDetaches(t *testing.T) {
-	for _, cutOff := range []bool{false, true} {
-		sub := newSubscription(4)
-		sub.cutOff = cutOff
-		s := openSubscription(t, withSubscription(sub), Limits{}, 1)
-		s.receive()
-		s.send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Ping{Ping: &almanacv1.SubscribePing{}}})
-		s.send(acks(ackOf(1, 9, 0))) // its rejection shows that the node has read the ping
-		for s.receive().GetAckResults() == nil {
-		}
-		s.cancel()
-		if <-sub.closed; sub.detached != cutOff {
-			t.Errorf("cut off: %v, but detached: %v", cutOff, sub.detached)
-		}
-	}
-}
-
 func TestSubscribeFailures(t *testing.T) {
 	open := func(t *testing.T, r *routes, first *almanacv1.SubscribeRequest) error {
 		stream, err := almanacv1.NewEventsClient(serve(t, r, Limits{})).Subscribe(testContext(t))

@@ -9,7 +9,6 @@ import (
 	"io"
 	"math"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -62,8 +61,7 @@ func Serve(
 ) error {
 	c := &subscriber{Options: o, stream: stream, sub: sub, reportsTaken: open.GetTellsTaken(), sizeLimit: limit}
 	c.unacked.limit, c.choseID = o.MaxCredits, open.GetMemberId() != 0
-	c.awaitsLevel = c.choseID
-	c.pingUnconfirmed.Store(len(open.GetHeld()) > 0) // the client may have given up waiting for this stream
+	c.awaitsLevel, c.lease = c.choseID, newLease(len(open.GetHeld()) > 0)
 	if !c.reportsTaken {
 		sub.AssumeTaken()
 	}
@@ -127,9 +125,7 @@ type subscriber struct {
 	choseID   bool      // the client has chosen its member ID
 	// awaitsLevel is set if the client must be told once the cluster keeps events.
 	awaitsLevel bool
-	// pingUnconfirmed is set if the client has events, and its last ping got no response. It then
-	// moves to another node, whose claims may reach a leader only after this stream has ended.
-	pingUnconfirmed atomic.Bool
+	lease       *lease
 
 	sending sync.Mutex
 	ended   bool // the handler is about to return; guarded by the mutex c.sending
@@ -169,11 +165,12 @@ func (c *subscriber) run(credits uint32) error {
 	if left || fault.KindOf(received) == fault.Stopped {
 		c.acks.finish()
 	}
-	lapsed := auth.Lapsed(c.stream.Context())
-	if !left && !lapsed && c.stream.Context().Err() != nil {
+	mayReturn := auth.Lapsed(c.stream.Context()) || c.Stopping.Err() != nil ||
+		c.choseID && c.keepsEvents() && c.lease.expired()
+	if !left && !mayReturn && c.stream.Context().Err() != nil {
 		c.markFirstUnackedTaken()
 	}
-	if !left && (lapsed || c.Stopping.Err() != nil || c.pingUnconfirmed.Load()) { // the member will return
+	if !left && mayReturn {
 		c.sub.Detach()
 	} else {
 		c.sub.Close()
@@ -233,10 +230,9 @@ func (c *subscriber) receive() error {
 				return err
 			}
 		case *almanacv1.SubscribeRequest_Ping:
-			inContact := c.sub.InContact()
-			if c.pingUnconfirmed.Store(!inContact); inContact {
+			if pong := c.lease.renew(r.Ping); c.sub.InContact() {
 				// If this fails, so does the next Recv.
-				_ = c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: r.Ping}})
+				_ = c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: pong}})
 			}
 		default:
 			return fault.New(fault.Invalid,

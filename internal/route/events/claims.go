@@ -59,7 +59,7 @@ func (s *Subscription) InContact() bool {
 	defer s.mu.Unlock()
 	now := s.gateway.store.Clock().Mono()
 	return !slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool {
-		return now.Sub(l.respondedAt) > sessionRefresh*3/2
+		return l.respondedAt == 0 || now.Sub(l.respondedAt) > sessionRefresh*3/2
 	})
 }
 

@@ -33,7 +33,7 @@ type rangeSubscription struct {
 	held         int              // number of deliveries in sub.queue that came from this range
 	memory       memoryState      // whether there is memory to buffer deliveries
 	unrecorded   []passedDelivery // the deliveries that a new session must claim, oldest first
-	respondedAt  clock.Mono       // when a leader last responded, or the subscription began
+	respondedAt  clock.Mono       // when a leader last responded, or 0
 	lastTurn     uint64           // sub.passed after this range's latest delivery
 	sessionState
 }

@@ -199,7 +199,7 @@ func (g *Gateway) subscribe(
 
 // startRange adds a rangeSubscription and starts its goroutine. The caller holds mu.
 func (s *Subscription) startRange(l *rangeSubscription) {
-	s.ranges, l.respondedAt = append(s.ranges, l), s.gateway.store.Clock().Mono()
+	s.ranges = append(s.ranges, l)
 	s.done.Go(func() { l.run(s.running) })
 }
 

@@ -601,7 +601,8 @@ class SubscribeRequest(Message):
     def __init__(self, *, open: SubscribeOpen | None = ..., credit: SubscribeCredit | None = ..., acks: SubscribeAcks | None = ..., nacks: SubscribeNacks | None = ..., extend: SubscribeExtend | None = ..., ping: SubscribePing | None = ...) -> None: ...
 
 class SubscribePing(Message):
-    def __init__(self) -> None: ...
+    token: b.int
+    def __init__(self, *, token: b.int | None = ...) -> None: ...
 
 class SubscribeOpen(Message):
     topic: b.str
