@@ -4,7 +4,6 @@ import { readFileSync, writeFileSync } from "node:fs";
 
 const examples = [...readFileSync("README.md", "utf8").matchAll(/^```ts\n(.*?)^```/gms)].map(([, code]) => code);
 const prologue = `
-async function sendReminder(_order: number): Promise<void> {}
 async function sendMail(_to: string, _signal: AbortSignal): Promise<Response> { return new Response(); }
 `;
 const epilogue = `await almanac.close();\n`;
