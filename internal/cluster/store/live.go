@@ -13,7 +13,7 @@ import (
 const countTimeout = 5 * time.Second
 
 // liveCounter counts the live bytes of the ranges that this node leads. Live bytes are the size of
-// the keys and their newest values. A range must be counted when it is new and after a split. The
+// the keys and their newest values. A range must be counted after a split or a restore. The
 // counter works in the background, on one range at a time.
 type liveCounter struct {
 	busy   sync.Mutex // locked while a range is being counted

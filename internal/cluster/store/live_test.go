@@ -41,3 +41,11 @@ func TestLiveBytesAreCountedAfterARestore(t *testing.T) {
 		return m.store.Replica(base.DefaultRange).Counted
 	})
 }
+
+// A count is a command, and the counts of thousands of new ranges would wake one after another.
+func TestLiveBytesOfANewRangeNeedNoCount(t *testing.T) {
+	c := newCluster(t, 1, nil)
+	c.found()
+	c.put("a", "1")
+	poll.True(t, "the size of the key", func() bool { return c.members[0].store.Replica(base.DefaultRange).Live > 0 })
+}

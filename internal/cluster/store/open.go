@@ -150,7 +150,10 @@ func (s *Store) CreateReplica(d base.RangeDescriptor, asOf base.Timestamp) error
 				"replica was removed since",
 			d.Range).OnRange(d.Range)
 	}
-	st := &command.State{Descriptor: d, Replica: own.Replica, Applied: command.FirstMark, OldEpoch: d.SpanEpoch}
+	// The range is empty, so its sizes are known without a count, which would wake it.
+	st := &command.State{
+		Descriptor: d, Replica: own.Replica, Applied: command.FirstMark, LiveEpoch: d.SpanEpoch, OldEpoch: d.SpanEpoch,
+	}
 	hs := replication.HardState{Term: command.FirstMark.Term, Commit: command.FirstMark.Index}
 	log := s.opts.Log.Log(d.Range)
 	b := s.opts.Log.NewBatch()
