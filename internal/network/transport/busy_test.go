@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
@@ -47,6 +48,12 @@ func TestLinkSurvivesPeerWithZeroWindow(t *testing.T) {
 		t.Fatal(err)
 	}
 	<-connected
+	watch := links.link(linkKey{2, ClassCalls}).watch
+	poll.True(t, "the end of the polls of an idle connection", func() bool {
+		watch.mu.Lock()
+		defer watch.mu.Unlock()
+		return !watch.polling
+	})
 	began := time.Now()
 	for range 30 { // more than the kernels keep between them
 		links.Send(2, ClassCalls, call(1, strings.Repeat("x", 1<<20)))

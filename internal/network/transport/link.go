@@ -24,6 +24,7 @@ type link struct {
 	batch []wire.Message
 	buf   []byte      // reused for each frame
 	stall *time.Timer // write timeout for the current frame; closes the connection when it fires
+	watch *zeroWindowWatch
 }
 
 func newLink(t *Links, key linkKey) *link {
@@ -138,7 +139,8 @@ func (l *link) session(addr string) (uptime time.Duration, err error) {
 		return 0, err
 	}
 	keepAlive(conn)
-	defer watchZeroWindow(conn, l.t.opts.Stall)()
+	l.watch = watchZeroWindow(conn, l.t.opts.Stall)
+	defer l.watch.stop()
 	start := time.Now()
 	l.log.Info("connected to peer", "address", addr, "over", l.t.opts.Carrier)
 	l.t.opts.Listener.Connected(l.key.node, l.key.class)
@@ -231,6 +233,7 @@ func (l *link) send(stream io.Writer) error {
 	}
 	defer clear(l.batch)
 	l.buf = appendFrame(l.buf[:0], l.batch)
+	l.watch.sending()
 	l.stall.Reset(l.t.opts.Stall)
 	_, err := stream.Write(l.buf)
 	if !l.stall.Stop() { // the timer has fired and closed the connection, even if the write succeeded

@@ -12,7 +12,7 @@ func breakStalled(fd uintptr, after time.Duration) {
 	_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_RXT_CONNDROPTIME, int(after.Seconds()))
 }
 
-// busy always returns false on macOS. On Linux, it detects a peer that is alive but has a
+// sendState always returns false on macOS. On Linux, it detects a peer that is alive but has a
 // full receive window, so that breakStalled can give that peer a longer timeout. macOS
 // never applies the timeout to such a peer.
-func busy(uintptr) bool { return false }
+func sendState(uintptr) (unsent, zeroWindow bool) { return false, false }

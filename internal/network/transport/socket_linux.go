@@ -13,8 +13,9 @@ func breakStalled(fd uintptr, after time.Duration) {
 	_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(after.Milliseconds()))
 }
 
-// busy reports whether data is waiting because the peer advertises a zero receive window.
-func busy(fd uintptr) bool {
+// sendState reports whether data is waiting to be sent, and whether the peer advertises a zero
+// receive window.
+func sendState(fd uintptr) (unsent, zeroWindow bool) {
 	i, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
-	return err == nil && i.Snd_wnd == 0 && i.Notsent_bytes > 0
+	return err == nil && i.Notsent_bytes > 0, err == nil && i.Snd_wnd == 0
 }

@@ -9,6 +9,6 @@ import "time"
 
 func breakStalled(uintptr, time.Duration) {}
 
-func busy(uintptr) bool { return false }
+func sendState(uintptr) (unsent, zeroWindow bool) { return false, false }
 
 func refused(error) bool { return false }
