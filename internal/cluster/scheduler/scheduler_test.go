@@ -703,3 +703,20 @@ func TestStopMayPanicToo(t *testing.T) {
 	b.wants("1 collect", "fatal", "1 stop", "2 stop", "3 stop")
 	b.w.Close()
 }
+
+func TestQuiescentReplicasTickTogether(t *testing.T) {
+	b := newBench(t, Options{})
+	for id := range base.RangeID(2) {
+		f := b.add(id + 1)
+		f.idle, f.rests, f.quiet = true, true, true
+		b.settle()
+		b.clock.Advance(b.w.opts.Tick)
+		b.w.Iterate()
+	}
+	for b.trace = nil; len(b.trace) == 0; b.w.Iterate() {
+		b.clock.Advance(b.w.opts.Tick)
+	}
+	if len(b.trace) != 2 {
+		t.Errorf("the first rare tick runs %v, want both replicas", b.trace)
+	}
+}

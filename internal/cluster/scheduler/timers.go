@@ -46,11 +46,11 @@ func (w *Worker) nextPhase() time.Duration {
 
 // setTick schedules a replica's next tick after now. Missed ticks are skipped.
 func (w *Worker) setTick(m *member, now clock.Mono) {
-	since := (time.Duration(now) - m.phase) % w.opts.Tick
-	next := w.opts.Tick - since
-	if m.quiescent {
-		next += (quiescentTickIntervals - 1) * w.opts.Tick
+	interval, phase := w.opts.Tick, m.phase
+	if m.quiescent { // a group's rare ticks coincide too, so that an idle worker seldom wakes
+		interval, phase = interval*quiescentTickIntervals, phase*quiescentTickIntervals
 	}
+	next := interval - (time.Duration(now)+interval-phase)%interval
 	m.tick = w.timers.Add(now.Add(next), timer{m, true})
 }
 
