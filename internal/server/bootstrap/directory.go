@@ -16,6 +16,8 @@ import (
 type Directory struct {
 	mu    sync.RWMutex
 	nodes map[base.NodeID]base.NodeDescriptor
+	// sorted caches the result of List, which every heartbeat needs. A change sets it to nil.
+	sorted []base.NodeDescriptor
 	// members is the placement service's latest list of nodes, or nil if none has arrived. The map
 	// `nodes` also keeps removed nodes, so that placement can tell them to exit.
 	members map[base.NodeID]bool
@@ -44,7 +46,7 @@ func (d *Directory) Learn(list []base.NodeDescriptor) (moved []base.NodeID) {
 		if ok && old.Peer != n.Peer {
 			moved = append(moved, n.Node)
 		}
-		d.nodes[n.Node] = n
+		d.set(n)
 	}
 	return moved
 }
@@ -72,18 +74,28 @@ func (d *Directory) Meet(n base.NodeDescriptor, elsewhere bool) error {
 		return fault.New(fault.Unavailable, "another process is currently running as node %d", n.Node)
 	}
 	if ok {
-		d.nodes[n.Node] = n
+		d.set(n)
 	}
 	return nil
 }
 
-// List returns all nodes, sorted by ID.
+// set stores a descriptor. The caller must hold mu.
+func (d *Directory) set(n base.NodeDescriptor) {
+	if d.nodes[n.Node] != n {
+		d.nodes[n.Node], d.sorted = n, nil
+	}
+}
+
+// List returns all nodes, sorted by ID. The caller must not modify the list.
 func (d *Directory) List() []base.NodeDescriptor {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	return slices.SortedFunc(maps.Values(d.nodes), func(a, b base.NodeDescriptor) int {
-		return cmp.Compare(a.Node, b.Node)
-	})
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.sorted == nil {
+		d.sorted = slices.SortedFunc(maps.Values(d.nodes), func(a, b base.NodeDescriptor) int {
+			return cmp.Compare(a.Node, b.Node)
+		})
+	}
+	return slices.Clip(d.sorted)
 }
 
 // SetMembers records the placement service's list of all nodes. It ignores an empty list, which
@@ -102,7 +114,7 @@ func (d *Directory) SetMembers(list []base.NodeDescriptor) {
 
 // Members is like List, but omits the nodes that are known to have been removed.
 func (d *Directory) Members() []base.NodeDescriptor {
-	list := d.List()
+	list := slices.Clone(d.List())
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	return slices.DeleteFunc(list, func(n base.NodeDescriptor) bool { return d.members != nil && !d.members[n.Node] })

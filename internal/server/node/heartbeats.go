@@ -44,16 +44,22 @@ func newHeartbeats(m *member) *heartbeats {
 
 // run sends heartbeats until ctx is done.
 func (h *heartbeats) run(ctx context.Context) {
-	every(ctx, heartbeatInterval/6, func() {
+	for ctx.Err() == nil {
+		spacing := time.Duration(len(h.directory.List())) * time.Millisecond
+		earliest := time.Now().Add(max(heartbeatInterval/6, spacing))
 		if err := h.beat(ctx); err != nil && ctx.Err() == nil {
 			h.node.opts.Logger.Debug("heartbeat failed", "err", err)
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(max(heartbeatInterval, time.Duration(len(h.directory.List()))*time.Millisecond)):
-		case <-h.store.Changes().Urgent: // report an urgent change without waiting
+		case <-time.After(max(heartbeatInterval, spacing)):
+		case <-h.store.Changes().Urgent: // report an urgent change early
+			select {
+			case <-ctx.Done():
+			case <-time.After(time.Until(earliest)):
+			}
 		}
-	})
+	}
 }
 
 func (h *heartbeats) beat(ctx context.Context) error {
