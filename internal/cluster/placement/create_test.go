@@ -5,6 +5,8 @@ import (
 	"log/slog"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
@@ -48,4 +50,45 @@ func TestCreateTopicRetriesBusyNodeWithoutWarning(t *testing.T) {
 	if text := in(p, warnings.String); text != "" {
 		t.Errorf("placement logged %s", text)
 	}
+}
+
+// A large keyspace is created a few ranges at a time, and does not hold back a small topic.
+func TestCreationIsPaced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := &swallow{}
+		p := leadOver(t, net)
+		stuck(t, p, time.Second) // adds two nodes that never respond, and three ranges
+		large := &wire.CreateKeyspace{Name: "large", Replicas: 3, Protocol: base.ProtocolRaft}
+		for i := range 2*maxCreating - 1 {
+			large.Cuts = append(large.Cuts, []byte{byte(i + 1)})
+		}
+		started := func() int {
+			synctest.Wait()
+			ranges := map[base.RangeID]bool{}
+			for _, s := range net.calls(wire.MethodReplicaCreate) {
+				ranges[s.call.Range] = true
+			}
+			return len(ranges) - 3
+		}
+		ended := p.doFor(time.Second, &wire.PlacementRequest{CreateKeyspace: large})
+		time.Sleep(100 * time.Millisecond)
+		if n := started(); n != maxCreating/2 {
+			t.Errorf("placement has started %d ranges, want half of its limit of %d", n, maxCreating)
+		}
+		if _, err := p.do(&wire.PlacementRequest{
+			CreateTopic: &wire.CreateTopic{Name: "small", Partitions: 1, Replicas: 3},
+		}); err != nil {
+			t.Fatal(err)
+		}
+		if n := in(p, func() int { return len(p.term.view.Queued) }); n == 0 || started() != 2*maxCreating+1-n {
+			t.Errorf("after the topic, %d ranges have started and %d are queued", started(), n)
+		}
+		if reply, err := ended(); err != nil || reply.Pending == "" {
+			t.Errorf("the response is %+v, %v; want one that names pending ranges", reply, err)
+		}
+		time.Sleep(time.Minute)
+		if n := in(p, func() int { return p.term.creations }); n != 0 || started() != 2*maxCreating+1 {
+			t.Errorf("in the end, %d ranges have started and %d creations are running", started(), n)
+		}
+	})
 }

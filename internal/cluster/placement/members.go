@@ -48,7 +48,10 @@ func (t *planner) plan() {
 	t.raiseLevel()
 	pass := t.view.Pass(t.now)
 	t.operators.watch(pass.Operators())
-	t.transfers, t.wakes = pass.Leaders(), pass.Wakes()
+	t.transfers = pass.Leaders()
+	for node, ranges := range pass.Wakes() { // several passes may precede the node's next heartbeat
+		t.wakes[node] = append(t.wakes[node], ranges...)
+	}
 	t.changeMembers(pass.Members())
 	steps := pass.Chains()
 	t.opts.Observe.ChainsUnavailable(allocator.Unavailable(steps))

@@ -30,13 +30,12 @@ func (t *owners) addOwner(
 		ops = append(ops, put(catalogue.RangeKey(d.Span), catalogue.RangeTable.Encode(&d)))
 	}
 	reply.Created = true
-	t.write(ops, func(asOf base.Timestamp, err error) {
+	t.write(ops, func(_ base.Timestamp, err error) {
 		if err != nil {
 			r.respond(nil, err)
 			return
 		}
-		until := r.waitDeadline(t.now)
-		t.createRanges(ranges, asOf, until, func(led int) {
+		t.createRanges(ranges, r.waitDeadline(t.now), func(led int) {
 			if led < len(ranges) {
 				reply.Pending = fmt.Sprintf("%d of its %d ranges have no leader yet", len(ranges)-led, len(ranges))
 			}

@@ -55,6 +55,8 @@ type Placement struct {
 	now    clock.Mono // the time at which the event loop began its current iteration
 	timers *clock.Wheel[func()]
 	term   *term // nil unless this node knows that it leads the system range
+
+	ticking bool // a tick is scheduled
 }
 
 const (
@@ -77,7 +79,7 @@ func New(o Options) *Placement {
 	p := &Placement{opts: o, now: now, box: newMailbox(), timers: clock.NewWheel[func()](resolution, now)}
 	p.handle(wire.MethodHeartbeat, false, (*term).heartbeat)
 	p.handle(wire.MethodPlacement, true, (*term).request)
-	p.after(0, p.tick)
+	p.startTicks()
 	return p
 }
 
@@ -100,18 +102,31 @@ func (p *Placement) Iterate() clock.Mono {
 		f()
 	}
 	p.timers.Advance(p.now, func(f func()) { f() })
-	next, _ := p.timers.NextDeadline() // a timer always exists, because tick reschedules itself
-	return next
+	if next, ok := p.timers.NextDeadline(); ok {
+		return next
+	}
+	return p.now.Add(time.Hour)
 }
 
 // after schedules f to run on the event loop after d.
 func (p *Placement) after(d time.Duration, f func()) { p.timers.Add(p.now.Add(d), f) }
 
+// startTicks starts the periodic checks, unless they are running. They stop on a node without a
+// replica of the system range, and resume with its first term.
+func (p *Placement) startTicks() {
+	if !p.ticking {
+		p.ticking = true
+		p.after(0, p.tick)
+	}
+}
+
 func (p *Placement) tick() {
 	if t, err := p.lead(); err == nil {
 		t.tick()
 	}
-	p.after(tickInterval, p.tick)
+	if p.ticking = p.opts.Store.Replica(base.SystemRange) != nil; p.ticking {
+		p.after(tickInterval, p.tick)
+	}
 }
 
 // lead returns the placement service's state for the system range's current Raft term. It fails
@@ -140,6 +155,7 @@ func (p *Placement) lead() (*term, error) {
 	}
 	if v != nil && v.Serving {
 		p.begin(v.Term)
+		p.startTicks()
 	}
 	return nil, err
 }

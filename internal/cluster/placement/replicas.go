@@ -6,7 +6,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
@@ -22,10 +21,6 @@ const (
 	nodeWaitTimeout = 5 * time.Second
 	// replicaTimeout bounds one call that creates or destroys a replica.
 	replicaTimeout = 3 * time.Second
-	// preferredLeaderTimeout limits how long a new range delays its first election while the
-	// preferred leader's replica is still being created. The timeout starts once a majority of the
-	// replicas exists.
-	preferredLeaderTimeout = 200 * time.Millisecond
 	// pollInterval is how long the placement service waits before it retries a call to a replica or
 	// rechecks a condition.
 	pollInterval = 10 * time.Millisecond
@@ -46,25 +41,18 @@ func (r *request) waitDeadline(since clock.Mono) clock.Mono {
 	return until
 }
 
-// createRanges creates the replicas of new ranges, which were added to the catalogue at the
-// timestamp `asOf`. It waits until all the ranges have leaders, but not past the deadline `until`.
-// It then passes the number of ranges that have a leader to the callback `done`.
-func (t *term) createRanges(ranges []base.RangeDescriptor, asOf base.Timestamp, until clock.Mono, done func(led int)) {
-	count := counter{left: len(ranges), done: done}
-	for i := range ranges {
-		d := &ranges[i]
-		t.create(d, asOf)
-		t.awaitLeader(d, until, count.add)
-	}
-}
-
 // awaitLeader waits asynchronously for a range to serve requests, and then calls done(true). If the
 // deadline `until` passes first, it calls done(false).
 func (t *term) awaitLeader(d *base.RangeDescriptor, until clock.Mono, done func(ok bool)) {
 	one := func(base.ReplicaDescriptor) bool { return true }
 	t.callReplicas(d, one, until, func(r base.ReplicaDescriptor, done func(error)) {
-		t.call(r.Node, wire.MethodReadIndex, d.Range, (&wire.ReadIndex{Newest: true}).Append(nil), time.Second, done)
+		t.confirmLeader(d.Range, r.Node, done)
 	}, done)
+}
+
+// confirmLeader succeeds if a node leads a range, or wins the election that it has started.
+func (t *term) confirmLeader(id base.RangeID, on base.NodeID, done func(error)) {
+	t.call(on, wire.MethodReadIndex, id, (&wire.ReadIndex{Newest: true}).Append(nil), time.Second, done)
 }
 
 // destroy asks nodes to destroy their replicas of deleted ranges, and waits at most until the given
@@ -113,55 +101,6 @@ func (c *counter) add(ok bool) {
 	if c.left--; c.left == 0 {
 		c.done(c.ok)
 	}
-}
-
-// create asks the assigned nodes to create the replicas of a new range. Once a majority has done
-// so, create asks one replica to campaign for leadership. It prefers the first replica in the
-// descriptor, and waits up to preferredLeaderTimeout for that replica to be created.
-func (t *term) create(d *base.RangeDescriptor, asOf base.Timestamp) {
-	order := func(to base.NodeID, campaign bool, done func(error)) {
-		t.createOn(to, &wire.ReplicaCreate{Descriptor: *d, Campaign: campaign, AsOf: asOf},
-			t.now.Add(replicaTimeout), done)
-	}
-	first := d.Replicas[0].Node
-	var have []base.NodeID
-	responses, wanted, campaigned := 0, t.view.Alive(first, t.now), false
-	elect := func() {
-		if campaigned || len(have) == 0 || responses < len(d.Replicas) && (wanted || len(have) <= len(d.Replicas)/2) {
-			return
-		}
-		campaigned = true
-		i := slices.IndexFunc(d.Replicas, func(r base.ReplicaDescriptor) bool { return slices.Contains(have, r.Node) })
-		order(d.Replicas[i].Node, true, func(error) {})
-	}
-	for _, r := range d.Replicas {
-		order(r.Node, false, func(err error) {
-			responses++
-			wanted = wanted && r.Node != first
-			if err != nil {
-				t.opts.Logger.Warn("cannot create a replica yet", "range", d.Range, "node", r.Node, "err", err)
-			} else if have = append(have, r.Node); len(have) == len(d.Replicas)/2+1 {
-				t.after(preferredLeaderTimeout, func() {
-					wanted = false
-					elect()
-				})
-			}
-			elect()
-		})
-	}
-}
-
-// createOn asks one node to create a replica. The node may already be creating that replica,
-// because a heartbeat response told it to. It then returns Busy, and createOn retries until the
-// deadline.
-func (t *term) createOn(to base.NodeID, order *wire.ReplicaCreate, until clock.Mono, done func(error)) {
-	t.call(to, wire.MethodReplicaCreate, order.Descriptor.Range, t.encode(order), replicaTimeout, func(err error) {
-		if fault.KindOf(err) == fault.Busy && t.now < until {
-			t.after(pollInterval, func() { t.createOn(to, order, until, done) })
-			return
-		}
-		done(err)
-	})
 }
 
 // callReplicas calls all replicas of a range in parallel, and retries each failed call after

@@ -33,6 +33,7 @@ type term struct {
 	view      *allocator.View
 	waiting   []*request
 	writing   bool                  // a catalogue write is in flight, so queued requests must wait
+	creations int                   // topics and keyspaces whose ranges are being created
 	changing  map[base.RangeID]bool // ranges with a membership or protocol change in flight
 	splitting map[base.RangeID]bool // ranges whose split is not fully recorded in the catalogue yet
 	// leadership transfers to request from each node in its next heartbeat response
@@ -75,6 +76,7 @@ func (p *Placement) begin(number uint64) {
 		view:        allocator.NewView(p.now, p.opts.DeadAfter),
 		changing:    make(map[base.RangeID]bool),
 		splitting:   make(map[base.RangeID]bool),
+		wakes:       make(map[base.NodeID][]base.RangeID),
 		permissions: make(map[base.NodeID]permissionsReport),
 	}
 	t.planner.term = t

@@ -211,7 +211,7 @@ func TestReplicasAreCreatedInParallel(t *testing.T) {
 	p.beat(2)
 	d := catalogue.NewRange(9, base.Span{Start: []byte{0xff}, End: []byte{0xff, 1}}, 0, 1, []base.NodeID{2, 3, 1})
 	in(p, func() bool {
-		p.term.create(&d, 1)
+		p.term.create(&d, func(error) {})
 		return true
 	})
 	asked := func(campaign bool) (nodes []base.NodeID) {

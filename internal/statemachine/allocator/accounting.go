@@ -44,6 +44,7 @@ func NewView(since clock.Mono, deadAfter time.Duration) *View {
 		Nodes:     make(map[base.NodeID]*Node),
 		Moved:     make(map[base.RangeID]Moved),
 		Reported:  make(map[base.RangeID]*base.RangeDescriptor),
+		Queued:    make(map[base.RangeID]base.NodeID),
 		Leases:    NewLeases(LeaseLength, since),
 		Pasts:     make(ChainPasts),
 		Switching: make(map[base.RangeID]ProtocolChange),

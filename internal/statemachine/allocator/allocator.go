@@ -29,6 +29,9 @@ type View struct {
 	// Reported holds the descriptors that range leaders have reported but that are not in the
 	// catalogue yet. The catalogue either lacks these ranges or has older descriptors for them.
 	Reported map[base.RangeID]*base.RangeDescriptor
+	// Queued holds the new ranges whose creation the placement service has not started yet, each
+	// with the node that will lead it.
+	Queued map[base.RangeID]base.NodeID
 	// Leases tracks the node leases granted in this term. While a node holds a lease, its chain
 	// replicas may serve reads locally.
 	Leases *Leases
@@ -40,6 +43,8 @@ type View struct {
 	swaps    map[base.RangeID]pendingSwap
 	calmAt   clock.Mono // see calmDelay
 	nextSwap clock.Mono // when the loads will reflect the last swap
+
+	lastWoken base.RangeID // see Pass.Wakes
 
 	lowDisk, silent []base.NodeID // see WithoutRoom
 

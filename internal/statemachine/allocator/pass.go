@@ -169,7 +169,8 @@ func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 const calmDelay = 20 * time.Second
 
 // balances reports whether the pass may move replicas or leaders only to even out their numbers.
-func (p *Pass) balances() bool { return !p.NoRebalance && p.now >= p.calmAt }
+// The numbers of leaders mean little while ranges are being created.
+func (p *Pass) balances() bool { return !p.NoRebalance && p.now >= p.calmAt && len(p.Queued) == 0 }
 
 // NextTimeout returns the earliest time at which a live node will count as dead, unless another
 // heartbeat arrives from it. Read leases need no separate timeout, because a node's lease expires

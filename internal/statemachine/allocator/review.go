@@ -27,10 +27,14 @@ type Review struct {
 	Except []base.RangeID
 }
 
+// maxCreates limits the empty replicas that one heartbeat response creates. Each takes an fsync,
+// and delays the node's next heartbeat.
+const maxCreates = 32
+
 // Review compares the replicas that a node has reported with the catalogue. It checks only the
 // ranges in Node.needsReview.
 func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
-	node := v.Nodes[from]
+	node, created := v.Nodes[from], 0
 	for _, id := range slices.Sorted(maps.Keys(node.needsReview)) {
 		held, holds := v.replica(from, id), node.holds[id]
 		d, own := v.Catalogue.Range(id), base.ReplicaDescriptor{}
@@ -58,7 +62,9 @@ func (v *View) Review(from base.NodeID, now clock.Mono) (r Review) {
 		// The node creates a missing replica only if it is one of the range's initial replicas. A
 		// replica that is added later gets its state from the range's leader instead.
 		case !holds && own.Replica != 0 && d.ConfigEpoch == 1 && !v.Lost(own):
-			r.Create = append(r.Create, *d)
+			if v.Queued[id] == 0 && created < maxCreates {
+				r.Create, created = append(r.Create, *d), created+1
+			}
 		// Send the chain's descriptor to the node. If the node has a replica, that replica installs
 		// the new configuration. Otherwise the node creates an empty replica.
 		case chain && own.Replica != 0 && !v.Lost(own) && held.ConfigEpoch != d.ConfigEpoch:

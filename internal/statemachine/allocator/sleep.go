@@ -6,21 +6,34 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 )
 
-// maxWakes limits the replicas that one heartbeat response wakes, so that the elections after the
-// loss of a node leave time for the ranges that are in use.
-const maxWakes = 256
+// maxWakes limits the ranges that one pass wakes in the whole cluster. A woken range exchanges
+// heartbeats for seconds, and those after the loss of a zone must leave time for the ranges that
+// are in use.
+const maxWakes = 64
 
 // Wakes returns, by node, the sleeping replicas that must wake. A sleeping Raft group notices
 // neither that it has lost its leader, nor that a member has come back.
+//
+// The ranges take turns by ID, so that those that need waking again and again starve no others.
 func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
-	wakes, informed := make(map[base.NodeID][]base.RangeID), p.Complete(p.now)
+	sleeps := func(r report) bool { return r.Asleep && p.Alive(r.node, p.now) }
+	var due []base.RangeID
 	for _, s := range slices.Concat(p.busy, p.steady) {
-		for _, r := range p.reports.of(s.Range) {
-			if !r.Asleep || !p.Alive(r.node, p.now) || p.inStep(s) {
-				continue
-			}
-			if p.dirty[s.Range] = true; informed && len(wakes[r.node]) < maxWakes {
-				wakes[r.node] = append(wakes[r.node], s.Range)
+		if slices.ContainsFunc(p.reports.of(s.Range), sleeps) && !p.inStep(s) {
+			p.dirty[s.Range], due = true, append(due, s.Range)
+		}
+	}
+	if !p.Complete(p.now) {
+		return nil
+	}
+	slices.Sort(due)
+	first, _ := slices.BinarySearch(due, p.lastWoken+1)
+	wakes := make(map[base.NodeID][]base.RangeID)
+	for i := range min(len(due), maxWakes) {
+		p.lastWoken = due[(first+i)%len(due)]
+		for _, r := range p.reports.of(p.lastWoken) {
+			if sleeps(r) {
+				wakes[r.node] = append(wakes[r.node], r.Range)
 			}
 		}
 	}

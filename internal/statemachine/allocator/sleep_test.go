@@ -53,7 +53,7 @@ func TestWakesArePaced(t *testing.T) {
 	v := sleepingView(t, maxWakes+10)
 	v.Nodes[1].LastHeard, v.scanLimit = 0, 1
 	first := v.Pass(minute).Wakes()[2]
-	for _, id := range first {
+	for _, id := range first { // node 3 still reports these ranges as asleep
 		v.set(2, Replica{Range: id, Replica: 2, Term: 7, Last: 9})
 	}
 	if rest := v.Pass(minute).Wakes()[2]; len(first) != maxWakes || len(rest) != 10 {

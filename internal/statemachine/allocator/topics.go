@@ -15,8 +15,9 @@ import (
 type Hosts struct {
 	Nodes    []*catalogue.Node
 	Replicas int
-	// held counts the replicas of each node, and led the ranges that it leads among the new ones.
-	held, led map[base.NodeID]int
+	// held counts the replicas of each node. Of the ranges that it leads, led counts the new ones,
+	// and ledBefore the others.
+	held, led, ledBefore map[base.NodeID]int
 }
 
 // Complete reports whether the placement service knows reliably which nodes are alive. That is the
@@ -61,10 +62,19 @@ func (v *View) Hosts(replicas int, domains catalogue.Domains, now clock.Mono) (H
 	}
 	alive = v.withRoom(alive, n, now)
 	alive = append(alive, dead[:min(len(dead), max(0, n-len(alive)))]...)
-	h := Hosts{Replicas: n, held: make(map[base.NodeID]int), led: make(map[base.NodeID]int)}
+	h := Hosts{Replicas: n, held: map[base.NodeID]int{}, led: map[base.NodeID]int{}, ledBefore: map[base.NodeID]int{}}
 	h.Nodes, _ = farthest(alive, len(alive)) // neighbours in the list are in different failure domains
 	for _, d := range alive {
 		h.held[d.Node] = v.tallies[d.Node].replicas
+		if heard := v.Nodes[d.Node]; heard != nil {
+			h.ledBefore[d.Node] = heard.leaders
+		}
+	}
+	if oracle := v.Leader(base.SystemRange, now); oracle != 0 {
+		h.ledBefore[oracle]-- // balancing does not count the system range
+	}
+	for _, leader := range v.Queued {
+		h.ledBefore[leader]++
 	}
 	return h, nil
 }
@@ -107,7 +117,9 @@ func (h Hosts) place(span base.Span, ks base.KeyspaceID, t base.TopicID, c *cata
 	nodes := slices.Concat(h.Nodes[first:], h.Nodes[:first])
 	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int { return h.held[a.Node] - h.held[b.Node] })
 	nodes, _ = farthest(nodes, h.Replicas)
-	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int { return h.led[a.Node] - h.led[b.Node] })
+	slices.SortStableFunc(nodes, func(a, b *catalogue.Node) int {
+		return cmp.Or(h.led[a.Node]-h.led[b.Node], h.ledBefore[a.Node]-h.ledBefore[b.Node])
+	})
 	on := make([]base.NodeID, len(nodes))
 	for i, n := range nodes {
 		on[i] = n.Node
