@@ -110,11 +110,8 @@ func (c *cluster) idleKeyspaces(ctx context.Context) error {
 	}
 	defer func() { _ = db.Close() }()
 	for n := range scaleRanges / rangesPerKeyspace {
-		if err := until(ctx, func(ctx context.Context) error {
-			_, err := db.Keyspaces.Create(ctx,
-				&almanacv1.KeyspacesCreateRequest{Name: idleKeyspace(n), Ranges: rangesPerKeyspace, IfNotExists: true})
-			return err
-		}); err != nil {
+		if _, err := db.Keyspaces.Create(ctx,
+			&almanacv1.KeyspacesCreateRequest{Name: idleKeyspace(n), Ranges: rangesPerKeyspace}); err != nil {
 			return err
 		}
 	}
