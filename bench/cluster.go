@@ -36,6 +36,10 @@ const (
 // nodes is the number of nodes in a cluster, unless the name of its system has another.
 const nodes = 3
 
+// maxFounders limits the nodes that form a cluster, because each of them polls all others until
+// then. Further nodes start afterwards.
+const maxFounders = 5
+
 // programs are the paths of the binaries.
 type programs struct {
 	almanac, earlier, etcd, nats string
@@ -149,7 +153,7 @@ func (p programs) start(ctx context.Context, s system, dir string) (*cluster, er
 	if err := lay(p); err != nil {
 		return nil, err
 	}
-	for _, n := range c.nodes {
+	for _, n := range c.nodes[:min(len(c.nodes), maxFounders)] {
 		if err := n.Start(); err != nil {
 			c.stop()
 			return nil, err

@@ -22,7 +22,7 @@ import (
 func (c *cluster) layOutAlmanac(p programs) error {
 	o := localcluster.Options{Binary: p.almanac, Dir: c.dir, Nodes: c.size, Memory: "512MiB", Args: c.args}
 	if c.size > nodes {
-		o.Memory, o.Zones = "128MiB", zones
+		o.Memory, o.Zones, o.Founders = "128MiB", zones, maxFounders
 	}
 	l, err := localcluster.New(o)
 	if err != nil {
@@ -44,7 +44,7 @@ func (c *cluster) adopt(n *localcluster.Node) {
 
 // formAlmanac initializes a cluster from the running nodes and waits until it is ready.
 func (c *cluster) formAlmanac(ctx context.Context) error {
-	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
+	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints[:min(c.size, maxFounders)]})
 	if err != nil {
 		return err
 	}
@@ -54,6 +54,11 @@ func (c *cluster) formAlmanac(ctx context.Context) error {
 		return err
 	}); err != nil {
 		return err
+	}
+	for _, n := range c.nodes[min(c.size, maxFounders):] {
+		if err := n.Start(); err != nil {
+			return err
+		}
 	}
 	if err := c.awaitAlmanac(ctx); err != nil || c.size > nodes {
 		return err
@@ -74,7 +79,7 @@ func (c *cluster) formAlmanac(ctx context.Context) error {
 
 // awaitAlmanac waits until the cluster is healthy and accepts writes.
 func (c *cluster) awaitAlmanac(ctx context.Context) error {
-	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints})
+	a, err := client.Open(ctx, client.Options{Endpoints: c.endpoints[:min(c.size, maxFounders)]})
 	if err != nil {
 		return err
 	}

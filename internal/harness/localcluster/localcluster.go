@@ -25,6 +25,8 @@ type Options struct {
 	Memory string   // --memory of each node; default 512MiB
 	Args   []string // additional flags for every node
 	Zones  int      // if set, the nodes are assigned to this many zones in turn
+	// Founders, if set, limits --join to that many nodes. The others join after the initialization.
+	Founders int
 	// BasePort is the client port of the first node. That node uses BasePort+1 for peers and
 	// BasePort+2 for HTTP. The second node starts at BasePort+10, and so on. If BasePort is 0 or
 	// one of the ports is in use, New chooses free ports.
@@ -212,7 +214,7 @@ func (c *Cluster) KillAll() {
 func (n *Node) command() (program string, args []string) {
 	var peers []string
 	if len(n.cluster.Nodes) > 1 {
-		for _, m := range n.cluster.Nodes {
+		for _, m := range n.cluster.Nodes[:cmp.Or(n.cluster.opts.Founders, len(n.cluster.Nodes))] {
 			peers = append(peers, m.Peer)
 		}
 	}
