@@ -60,9 +60,12 @@ func TestTransfersSurviveCoordinatorKill(t *testing.T) {
 		return ada, till, err
 	}
 
-	// All clients of the first node have it coordinate.
+	// The client starts with its first endpoint, which therefore coordinates. It needs the others,
+	// because it may not have discovered them before the kill.
 	coordinator, ctx := c.Nodes[0], poll.Context(t, time.Minute)
-	through := c.NewClient(client.Options{Endpoints: []string{coordinator.Address}, Timeout: time.Minute})
+	through := c.NewClient(client.Options{
+		Endpoints: []string{coordinator.Address, c.Nodes[1].Address, c.Nodes[2].Address}, Timeout: time.Minute,
+	})
 	paid, dead := atomic.Int64{}, make(chan struct{})
 	var payers sync.WaitGroup
 	for range 2 {
