@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"runtime"
 	"slices"
 	"sync"
@@ -178,6 +179,9 @@ func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if !s.joinedBefore() { // a node checks the policy only for a member's first stream
+		s.memberID, s.streams = rand.Uint64()|1, 0
+	}
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
 	s.pong = nil

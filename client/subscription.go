@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -172,7 +171,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 		},
 		unsettled: map[eventID]settling{},
 		waiting:   map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
-		settled: make(chan struct{}), extending: map[uint64][]extension{}, memberID: rand.Uint64() | 1,
+		settled: make(chan struct{}), extending: map[uint64][]extension{},
 	}
 	ctx, stop := e.c.withTimeout(ctx)
 	defer stop()

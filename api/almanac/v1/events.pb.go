@@ -2335,7 +2335,7 @@ type SubscribeOpen struct {
 	// server sends the event.
 	TellsTaken bool `protobuf:"varint,5,opt,name=tells_taken,json=tellsTaken,proto3" json:"tells_taken,omitempty"`
 	// The policy to use if the group is created. If the group already exists, every field that is set
-	// here must match its policy.
+	// here must match its policy, unless `reconnects` is above 0.
 	Policy *GroupPolicy `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Equivalent to policy.mode.
 	Mode GroupMode `protobuf:"varint,7,opt,name=mode,proto3,enum=almanac.v1.GroupMode" json:"mode,omitempty"`

@@ -119,7 +119,8 @@ func (g *Gateway) subscribeTo(
 	if err != nil {
 		return nil, err
 	}
-	if err := as.Policy.CheckMatches(&joined.Policy); err != nil {
+	// A member that has joined before stays in the group, even if the policy was altered since.
+	if err := as.Policy.CheckMatches(&joined.Policy); err != nil && who.Reconnects == 0 {
 		return nil, err
 	}
 	ranges, err := g.byRange(ctx, &t)

@@ -253,3 +253,22 @@ func TestAckAfterDeletionIsNotFound(t *testing.T) {
 		t.Errorf("without the topic: %v, %v", r, err)
 	}
 }
+
+// A member whose reconnect failed would lose its running jobs.
+func TestMemberReconnectsAfterThePolicyWasAltered(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
+	for reconnects, want := range []bool{false, true} {
+		stream, err := p.events.Subscribe(p.ctx)
+		p.check(stream, err)
+		p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{
+			Open: &almanacv1.SubscribeOpen{
+				Topic: "t", Group: "g", MemberId: 1, Reconnects: uint32(reconnects),
+				Policy: &almanacv1.GroupPolicy{AckDeadlineMs: new(int64(60_000))},
+			},
+		}}))
+		if m, err := stream.Recv(); (m.GetOpened() != nil) != want {
+			t.Errorf("after %d reconnects with another policy: %v, %v", reconnects, m, err)
+		}
+	}
+}

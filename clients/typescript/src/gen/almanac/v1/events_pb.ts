@@ -1098,7 +1098,7 @@ export type SubscribeOpen = Message<"almanac.v1.SubscribeOpen"> & {
 
   /**
    * The policy to use if the group is created. If the group already exists, every field that is set
-   * here must match its policy.
+   * here must match its policy, unless `reconnects` is above 0.
    *
    * @generated from field: almanac.v1.GroupPolicy policy = 6;
    */
