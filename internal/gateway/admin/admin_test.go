@@ -29,9 +29,12 @@ var _ Member = struct {
 	*events.Surveys
 	*watch.Hub
 	scrubber
+	catchUp
 }{}
 
 type scrubber interface{ LastScrub() int64 }
+
+type catchUp interface{ CaughtUp(context.Context) error }
 
 const wallMS = 1_763_683_200_000
 
@@ -45,6 +48,7 @@ type cluster struct {
 	backlogs []events.Backlog
 	reads    store.Reads
 	readable error
+	caughtUp error
 }
 
 func newCluster(replicas ...*replica.Visible) *cluster {
@@ -74,6 +78,8 @@ func (c *cluster) OpenEvents(_ base.RangeID, fn func(store.OpenEvent) bool) erro
 	}
 	return nil
 }
+
+func (c *cluster) CaughtUp(context.Context) error { return c.caughtUp }
 
 func (c *cluster) Readable(context.Context, *base.RangeDescriptor) error { return c.readable }
 

@@ -29,3 +29,20 @@ func TestReadyWithLaggingReplica(t *testing.T) {
 		t.Errorf("the replica has caught up: %d %s", code, body)
 	}
 }
+
+func TestReadyWaitsForCatchUpOnlyOnRequest(t *testing.T) {
+	c := newCluster(replicaOf(7, 2))
+	c.caughtUp = fault.New(fault.Unavailable, "range 7 is behind")
+	s := New(Options{})
+	s.SetMember(c)
+	if code, body := get(t, s, "/readyz"); code != 200 {
+		t.Errorf("without the parameter: %d %s", code, body)
+	}
+	if code, body := get(t, s, "/readyz?caught-up"); code != 503 || !strings.Contains(body, "range 7 is behind") {
+		t.Errorf("while the node is behind: %d %s", code, body)
+	}
+	c.caughtUp = nil
+	if code, body := get(t, s, "/readyz?caught-up"); code != 200 {
+		t.Errorf("after the node has caught up: %d %s", code, body)
+	}
+}

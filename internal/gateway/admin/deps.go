@@ -49,6 +49,9 @@ type Member interface {
 	// Readable tries to read from a range through this node, and returns nil on success. A replica
 	// on any node may serve the read.
 	Readable(ctx context.Context, of *base.RangeDescriptor) error
+	// CaughtUp returns an error until each replica of this node has caught up once since the node
+	// started.
+	CaughtUp(ctx context.Context) error
 	// Backlogs summarizes the partitions that this node leads. The result `pending` is the number
 	// of events that are not due yet. The result `groups` lists the backlogs of the consumer groups
 	// with the highest lag. Its last element is the total of all other groups.

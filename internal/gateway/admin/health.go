@@ -19,6 +19,8 @@ const (
 	oracleTimeout = time.Second
 	// readTimeout is how long a readiness check waits for a read that another node must serve.
 	readTimeout = time.Second
+	// catchUpTimeout is how long one readiness check compares this node's replicas with the others.
+	catchUpTimeout = 2 * time.Second
 	// maxListedRanges is the maximum number of range IDs in one "not ready" message.
 	maxListedRanges = 10
 )
@@ -59,9 +61,18 @@ func (s *Server) disk() (c allocator.Capacity) {
 	return c
 }
 
-// readyz is the readiness check. It responds with 200 if requests to this node can succeed.
+// readyz is the readiness check. It responds with 200 if requests to this node can succeed. With
+// the parameter caught-up, the node must also have caught up since it started.
 func (s *Server) readyz(w http.ResponseWriter, r *http.Request) {
-	if reasons := s.notReadyReasons(r.Context()); len(reasons) > 0 {
+	reasons := s.notReadyReasons(r.Context())
+	if len(reasons) == 0 && r.URL.Query().Has("caught-up") {
+		ctx, cancel := context.WithTimeout(r.Context(), catchUpTimeout)
+		defer cancel()
+		if err := s.joined().CaughtUp(ctx); err != nil {
+			reasons = []string{"this node has not caught up since it started: " + explain(err)}
+		}
+	}
+	if len(reasons) > 0 {
 		writeText(w, http.StatusServiceUnavailable, reasons...)
 		return
 	}

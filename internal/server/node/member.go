@@ -196,7 +196,8 @@ func (m *member) start(ctx context.Context) error {
 		*events.Surveys
 		*watch.Hub
 		*scrub.Scrubber
-	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches, m.scrubber})
+		*catchUp
+	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches, m.scrubber, m.newCatchUp()})
 	h := newHeartbeats(m)
 	// Do not cancel heartbeats together with ctx. The placement service must keep receiving them
 	// while the node shuts down.
