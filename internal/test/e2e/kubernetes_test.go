@@ -87,6 +87,9 @@ func (s *apiServer) open(ctx context.Context, request, body string) (*http.Respo
 		return nil, err
 	}
 	r.Header = http.Header{"Authorization": {"Bearer secret"}, "Content-Type": {"application/json"}}
+	if method == http.MethodPatch {
+		r.Header.Set("Content-Type", "application/merge-patch+json")
+	}
 	return s.client.Do(r)
 }
 
