@@ -1,11 +1,11 @@
 # `goreleaser release --snapshot --clean` builds the archives and Debian packages into dist/.
+# ops/package/build adds the other files of a release.
 version: 2
 project_name: almanac
 
 before:
   hooks:
-    - mkdir -p bin/completions
-    - sh -c 'for shell in bash zsh fish; do go run -trimpath ./cmd/almanac completion $shell >bin/completions/almanac.$shell || exit; done'
+    - ops/package/prepare {{ .Version }}
 
 env: [CGO_ENABLED=0]
 
@@ -20,6 +20,7 @@ archives:
   - files:
       - LICENSE
       - README.md
+      - {src: bin/THIRD_PARTY_LICENSES, strip_parent: true}
       - {src: bin/completions/*, dst: completions, strip_parent: true}
     format_overrides:
       - {goos: windows, formats: [zip]}
@@ -29,11 +30,16 @@ checksum:
 
 snapshot:
   # Later commits must sort higher, or apt would take an upgrade for a downgrade.
-  version_template: "0.0.{{ .CommitTimestamp }}+{{ .ShortCommit }}"
+  version_template: >-
+    {{ if or .Major .Minor }}{{ .RawVersion }}+{{ .CommitTimestamp }}
+    {{- else }}0.0.{{ .CommitTimestamp }}+{{ .ShortCommit }}{{ end }}
 
 nfpms:
   - formats: [deb]
-    description: Distributed key-value store with a built-in event scheduler
+    description: |-
+      Distributed key-value store with a built-in event scheduler
+      Almanac replicates keys and scheduled events over a cluster of nodes. One
+      transaction can change both. This package has the server and its command line.
     maintainer: The Almanac authors
     license: Apache-2.0
     section: database
@@ -45,7 +51,8 @@ nfpms:
       - {src: bin/completions/almanac.bash, dst: /usr/share/bash-completion/completions/almanac}
       - {src: bin/completions/almanac.zsh, dst: /usr/share/zsh/vendor-completions/_almanac}
       - {src: bin/completions/almanac.fish, dst: /usr/share/fish/vendor_completions.d/almanac.fish}
-      - {src: LICENSE, dst: /usr/share/doc/almanac/copyright}
+      - {src: ops/package/copyright, dst: /usr/share/doc/almanac/copyright}
+      - {src: bin/*.gz, dst: /usr/share/doc/almanac/}
     scripts:
       postinstall: ops/package/postinst
       preremove: ops/package/prerm
