@@ -144,14 +144,20 @@ func (k *kubelet) call(ctx context.Context, request, body string, to any) error 
 	return json.Unmarshal(text, to)
 }
 
+// report fails the test with an error, unless the test has ended: a pod may be starting while its
+// network is removed.
+func (k *kubelet) report(err error) {
+	if err != nil && k.Context().Err() == nil {
+		k.Error(err)
+	}
+}
+
 // background runs a program until the end of the test.
 func (k *kubelet) background(name, program string, args ...string) *localcluster.Process {
 	p := &localcluster.Process{
 		LogPath: filepath.Join(k.dir, name+".log"), Command: func() (string, []string) { return program, args },
 	}
-	if err := p.Start(); err != nil {
-		k.Error(err)
-	}
+	k.report(p.Start())
 	k.Cleanup(func() {
 		if p.Kill(); k.Failed() {
 			k.Logf("%s: %s", name, p.LogTail(1000))
@@ -163,14 +169,13 @@ func (k *kubelet) background(name, program string, args ...string) *localcluster
 // newNetwork returns the ID of a process that holds a new network namespace.
 func (k *kubelet) newNetwork() string {
 	p := k.background("network", "unshare", "--net", "sleep", "infinity")
-	for p.Running() {
+	for p.Running() && proctest.Pause(k.Context(), time.Millisecond) {
 		// The namespace exists once unshare has become sleep.
 		if name, _ := os.ReadFile(fmt.Sprintf("/proc/%d/comm", p.PID())); string(name) == "sleep\n" {
 			return fmt.Sprint(p.PID())
 		}
-		time.Sleep(time.Millisecond)
 	}
-	k.Error("cannot create a network namespace; this test needs root")
+	k.report(errors.New("cannot create a network namespace; this test needs root"))
 	return "0"
 }
 
@@ -216,15 +221,12 @@ func (k *kubelet) updateDNS(ctx context.Context) error {
 // runPod runs a pod until ctx is done, and then deletes it.
 func (k *kubelet) runPod(ctx context.Context, box *sandbox) {
 	box.network = k.newNetwork()
-	err := errors.Join(
+	k.report(errors.Join(
 		k.shell(k.network, fmt.Sprintf(
 			"ip link add v%s type veth peer eth0 netns %[1]s; ip link set v%[1]s master pods up", box.network)),
 		k.shell(box.network, fmt.Sprintf("ip address add %s/24 dev eth0; ip link set eth0 up; ip link set lo up; "+
 			"mkdir -m 755 %s; cd %[2]s; mkdir -m 755 etc proc; ln %s almanac || cp %[3]s .; "+
-			"echo nameserver 198.51.100.1 >etc/resolv.conf", box.address, box.root, binary)))
-	if err != nil {
-		k.Error(err)
-	}
+			"echo nameserver 198.51.100.1 >etc/resolv.conf", box.address, box.root, binary))))
 	for k.prepareVolumes(ctx, box) != nil && proctest.Pause(ctx, time.Second) { // a secret may not exist yet
 	}
 	k.running.Store(box.Metadata.Name, box)
@@ -246,9 +248,8 @@ func (k *kubelet) runPod(ctx context.Context, box *sandbox) {
 // insist sends a request about a pod that may no longer exist.
 func (k *kubelet) insist(request, body string) {
 	err := k.call(k.Context(), request, body, nil)
-	if text := fmt.Sprint(err); err != nil && k.Context().Err() == nil &&
-		!strings.Contains(text, "404 Not Found") && !strings.Contains(text, "409 Conflict") {
-		k.Error(err)
+	if text := fmt.Sprint(err); !strings.Contains(text, "404 Not Found") && !strings.Contains(text, "409 Conflict") {
+		k.report(err)
 	}
 }
 
