@@ -207,6 +207,7 @@ func Exits(t *Tree) []Violation {
 
 // sleepsAllowed lists the test files that may call time.Sleep, each with its reason.
 var sleepsAllowed = map[string]string{
+	"internal/cluster/placement/create_test.go": "it advances the fake clock of package synctest",
 	"internal/gateway/etcd/lease_test.go":       "it advances the fake clock of package synctest",
 	"internal/gateway/etcd/watch_test.go":       "it advances the fake clock of package synctest",
 	"internal/gateway/subscriber/lease_test.go": "it advances the fake clock of package synctest",
