@@ -169,7 +169,7 @@ func (m *memory) manageHeap(ctx context.Context) {
 	every(ctx, heapCheckInterval, func() {
 		m.limitGo()
 		now := heapState()
-		if p := gcPercent(now.live, uint64(m.budget/10)); !gogcSet && p != percent {
+		if p := gcPercent(now.live, m.garbageHeadroom()); !gogcSet && p != percent {
 			percent = p
 			debug.SetGCPercent(p)
 		}
@@ -183,6 +183,12 @@ func (m *memory) manageHeap(ctx context.Context) {
 			debug.FreeOSMemory()
 		}
 	})
+}
+
+// garbageHeadroom returns how much garbage may accumulate between two collections. The budget has a
+// tenth to spare, but beyond 64 MiB, the page faults cost more than the saved collections.
+func (m *memory) garbageHeadroom() uint64 {
+	return uint64(max(min(m.budget/10, 64<<20), m.budget/32))
 }
 
 // gcPercent returns the GOGC value for a live heap of the given size. The value lets about
