@@ -410,3 +410,31 @@ func TestRequestsWaitForLocks(t *testing.T) {
 		}
 	})
 }
+
+// A read that has waited for a lock until its deadline reports the lock, even if its last attempt
+// timed out. A timeout of an attempt that had enough time replaces the lock as the cause.
+func TestShortenedAttemptDoesNotHideLock(t *testing.T) {
+	for lockedFor, want := range map[time.Duration]fault.Kind{
+		4500 * time.Millisecond: fault.Locked, time.Second: fault.Deadline,
+	} {
+		bubble(t, func(t *testing.T, p *played) {
+			span := base.PointSpan(keys.Partition(base.PartitionID{Topic: 1}))
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			defer cancel()
+			const attemptDuration = 250 * time.Millisecond
+			var elapsed time.Duration
+			err := p.r.Do(ctx, &Request{Span: span, Task: Attempt(func(q *Request) {
+				kind := fault.Deadline
+				if elapsed < lockedFor {
+					kind = fault.Locked
+				}
+				elapsed += attemptDuration
+				p.r.store.Clock().(*clock.Manual).Advance(attemptDuration)
+				q.HandleResponse(fault.New(kind, "the attempt failed"))
+			})})
+			if fault.KindOf(err) != want {
+				t.Errorf("after a lock of %v, the read failed with %v, want %v", lockedFor, err, want)
+			}
+		})
+	}
+}

@@ -441,7 +441,12 @@ func (q *Request) retryAfterLock(cause error) {
 // scheduleAttempt starts another attempt after the delay d, which it varies randomly. If atOnce is
 // true, it starts the attempt immediately.
 func (q *Request) scheduleAttempt(d time.Duration, atOnce bool, cause error) {
-	q.lastErr = cause
+	// The last attempts before the deadline time out because they have too little time, which says
+	// nothing about the range. They must not hide the lock that used up the time.
+	shortened := q.deadline.Sub(q.sentAt) < q.router.opts.Attempt
+	if !shortened || fault.KindOf(cause) != fault.Deadline || !blockedByTxn(q.lastErr) {
+		q.lastErr = cause
+	}
 	d = min(d, maxPause)
 	d = min(d/2+q.router.opts.Random(d), q.deadline.Sub(q.router.store.Clock().Mono()))
 	switch {
