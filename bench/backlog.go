@@ -41,10 +41,16 @@ func (p *plan) backlog() {
 	p.row("backlog", scheduling+", all vs. the first tenth", perSecond, ours.as("scheduled"), ours.as("first"),
 		ratioAtLeast(0.75))
 	p.row("backlog", burst+" vs. fresh events", perSecond, ours.as("burst rate"), ours.as("fresh"), ratioAtLeast(0.8))
-	p.row("backlog", fmt.Sprintf("lateness of %s events/s while the backlog grows at half speed, p99",
-		thousands(steadyRate)), seconds, ours.as("late p99"), ref{}, atMost(0.040))
-	p.row("backlog", "the same lateness vs. a program that sleeps and relays a message beside the same load", seconds,
-		ours.as("late p99"), ours.as("relay p99"), noTarget)
+	p.phases = append(p.phases, ph)
+
+	ph = phase{name: "lateness beside a backlog", once: true, alternate: true}
+	ours = ph.add(backlogLatenessMeasure())
+	title := fmt.Sprintf("lateness of %s events/s while a backlog grows at half speed, vs. sleeping and relaying, ",
+		thousands(steadyRate))
+	p.row("backlog-lateness", title+"p50", seconds, ours.as("late p50"), ours.as("relay p50"), noTarget)
+	p.row("backlog-lateness", title+"p99", seconds, ours.as("late p99"), ours.as("relay p99"), atMost(0.040))
+	p.row("backlog-lateness", "scheduling that backlog at full speed", perSecond, ours.as("scheduled"), ref{}, noTarget)
+	p.row("backlog-lateness", "events in that backlog", count, ours.as("backlog"), ref{}, noTarget)
 	p.phases = append(p.phases, ph)
 
 	ph = phase{name: "outbox"}
@@ -109,13 +115,28 @@ func backlogMeasure(s system) measure {
 		}
 		f["first"], f["backlog"] = first.PerSecond(), float64(first.Ops+rest.Ops)
 		f["scheduled"] = f["backlog"] / (first.Elapsed + rest.Elapsed).Seconds()
-		if t, ok := q.(topicQueue); ok {
-			if err := t.latenessBeside(ctx, scattered, f["scheduled"]/2, f); err != nil {
-				return nil, err
-			}
-		}
 		return f, b.burst(ctx, q, f, max(first.Quantile(100), rest.Quantile(100)))
 	}}
+}
+
+// backlogLatenessMeasure fills a topic at full speed, and then measures the lateness of other
+// events while the compactions of that backlog are still running.
+func backlogLatenessMeasure() measure {
+	return measure{system: almanac, name: "lateness",
+		run: func(ctx context.Context, b *bench, c *cluster) (figures, error) {
+			q, err := c.queue(ctx, "backlog")
+			if err != nil {
+				return nil, err
+			}
+			defer q.close()
+			scattered := q.schedule(workload.ScatteredTimes(time.Now().Add(time.Hour), backlogOver))
+			t, err := fill(ctx, scattered, b.backlog, b.backlogTime)
+			if err != nil {
+				return nil, err
+			}
+			f := figures{"backlog": float64(t.Ops), "scheduled": t.PerSecond()}
+			return f, q.(topicQueue).latenessBeside(ctx, scattered, t.PerSecond()/2, f)
+		}}
 }
 
 // fill sends requests until they have scheduled count events, or until the limit has passed.
@@ -183,7 +204,7 @@ func (q topicQueue) consume(ctx context.Context, count int64, deadline time.Time
 
 func (q topicQueue) close() { q.done() }
 
-// latenessBeside adds to f the p99 lateness of events that fall due at a steady rate, and that of
+// latenessBeside adds to f the lateness of events that fall due at a steady rate, and that of
 // relayLateness. Meanwhile, the requests r add events to the same topic at the given rate.
 func (q topicQueue) latenessBeside(ctx context.Context, r func(int) workload.Request, rate float64, f figures) error {
 	filling, stop := context.WithCancel(ctx)
@@ -219,6 +240,7 @@ func (q topicQueue) latenessBeside(ctx context.Context, r func(int) workload.Req
 	if lost := fired.Missing + fired.Rejected + fired.Errors; lost > 0 {
 		return fmt.Errorf("%d events were not delivered", lost)
 	}
+	f["late p50"], f["relay p50"] = fired.Quantile(50).Seconds(), relayed.Quantile(50).Seconds()
 	f["late p99"], f["relay p99"] = fired.Quantile(99).Seconds(), relayed.Quantile(99).Seconds()
 	return nil
 }
