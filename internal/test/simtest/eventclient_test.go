@@ -537,7 +537,7 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 				w.after(w.backoff(), func() { m.refuse(id, d, kind, true) })
 				return
 			}
-			w.tracef("group %d refuses %s: %d", m.group, id, res.Outcomes[0])
+			w.tracef("group %d refuses attempt %d of %s: %d", m.group, d.Attempt, id, res.Outcomes[0])
 			m.worker.answered(d, res.Outcomes[0])
 			switch o := res.Outcomes[0]; {
 			case o == timeline.Locked:
@@ -551,8 +551,10 @@ func (m *member) refuse(id string, d *wire.Delivery, kind timeline.FailureKind, 
 				// quicker, it comes again.
 				w.load.events.settled(id, m.group)
 			case o == timeline.Retrying && kind == timeline.FailureNack, o == timeline.Already:
-			case o == timeline.Expired && m.group != groups[0]:
-				m.expired(d, again)
+			case o == timeline.Expired:
+				// No client resets the first group, so there only a later delivery makes a refusal
+				// expire, and the event is not settled.
+				m.expired(d, again && m.group != groups[0])
 			default:
 				w.violated("a refusal of %s by group %d, which was delivered, was answered %d", id, m.group, o)
 			}
