@@ -66,11 +66,14 @@ type scaleRun struct {
 }
 
 func (r *scaleRun) idle(ctx context.Context) error {
+	// Unlike measureIdle, this reads no metrics, which would cost more than the idle nodes do.
 	cores := func(figure string) error {
 		pause(ctx, r.bench.idle)
-		f, err := r.measureIdle(ctx, r.bench.idle)
-		r.found[figure] = f["cpu"] * float64(len(r.nodes))
-		return err
+		before, err1 := r.cpu()
+		pause(ctx, r.bench.idle)
+		after, err2 := r.cpu()
+		r.found[figure] = (after - before).Seconds() / r.bench.idle.Seconds()
+		return cmp.Or(err1, err2)
 	}
 	if err := cores("empty"); err != nil {
 		return err

@@ -22,7 +22,10 @@ import (
 func (c *cluster) layOutAlmanac(p programs) error {
 	o := localcluster.Options{Binary: p.almanac, Dir: c.dir, Nodes: c.size, Memory: "512MiB", Args: c.args}
 	if c.size > nodes {
-		o.Memory, o.Zones, o.Founders = "128MiB", zones, maxFounders
+		o.Zones, o.Founders = zones, maxFounders
+	}
+	if c.system == hundredNodes { // five nodes need more, because each of them has 6,000 replicas
+		o.Memory = "128MiB"
 	}
 	l, err := localcluster.New(o)
 	if err != nil {
