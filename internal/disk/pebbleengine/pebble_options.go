@@ -179,6 +179,7 @@ func (p *Pebble) pebbleOptions(o Options) *pebble.Options {
 		po.L0StopWritesThreshold = math.MaxInt
 	}
 	po.BlockPropertyCollectors = []func() pebble.BlockPropertyCollector{newTimestampCollector, newOwnerCollector}
+	po.Experimental.CompactionScheduler = &compactionSlots{}
 	po.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	po.Experimental.EnableColumnarBlocks = func() bool { return true }
 	po.Experimental.L0CompactionConcurrency = l0SecondCompaction
