@@ -92,6 +92,22 @@ func TestWakingKeepsTheLeader(t *testing.T) {
 	}
 }
 
+// A leader that is cut off gets no response that would wake it. It must step down nevertheless, so
+// that its requests fail and go to another replica.
+func TestLeaderWakesBeforeItsMessagesArrive(t *testing.T) {
+	for name, request := range map[string]func(*cluster, *peer){
+		"a proposal":     func(c *cluster, l *peer) { _, _ = c.propose(l, "x") },
+		"a confirmation": func(c *cluster, l *peer) { l.machine.Confirm(c.clock(l), c.clock(l), false) },
+	} {
+		c := sleeping(t, 1, 0)
+		c.isolate(1)
+		request(c, c.peer(1))
+		if c.run(3 * testTimeout); c.peer(1).machine.Status().IsLeader {
+			t.Errorf("the leader has slept through %s", name)
+		}
+	}
+}
+
 func TestOneWokenFollowerSufficesToReplaceALeader(t *testing.T) {
 	var frozen, gone time.Duration
 	const seeds = 50

@@ -640,6 +640,14 @@ const (
 	CutOffLeaderSleeps
 	// Hibernation: a follower redirects a request without waking up.
 	SleepsThroughRedirect
+	// Hibernation: a leader appends a proposal without waking up.
+	SleepsThroughProposal
+	// Hibernation: a leader confirms its leadership without waking up.
+	SleepsThroughConfirm
+	// Hibernation: a follower passes a read on without waking up.
+	SleepsThroughRead
+	// Hibernation: a node ignores placement's instruction to wake a range.
+	WakeInstructionIgnored
 
 	bugCount // the number of bugs; must be last
 )
