@@ -90,7 +90,7 @@ func (l *partitionDispatcher) enqueue(it *item) {
 
 func (l *partitionDispatcher) addToRest(q *keyQueue, it *item) {
 	if l.mayForget(it) {
-		l.forget(it)
+		l.leaveOnDisk(it)
 		q.spill(it.pos)
 		return
 	}

@@ -215,7 +215,10 @@ func (m *model) delivered(s *modelSession, p base.PartitionID, pos base.Position
 	m.inTurn(k, pos)
 	if attempt == 1 && !l.back[pos] {
 		l.last = pos
-		m.fresh[k] = true
+		// The window limits reading. A group with a limit per key may have read the event long ago.
+		if k.group != 1 || !m.limited {
+			m.fresh[k] = true
+		}
 	}
 	m.out[p][pos] = true
 	delete(l.back, pos)
@@ -460,6 +463,9 @@ func (m *model) Nack(t *rapid.T) {
 				Generation: l.generation, Failures: []timeline.Failure{
 					{Position: pos, Kind: timeline.FailureNack, Attempt: l.attempts[pos]},
 				}}}}
+			if f := &s.Batches[0].Failures[0]; rapid.Bool().Draw(t, "snooze") {
+				f.Kind, f.DelayMS = timeline.FailureSnooze, rapid.SampledFrom([]int64{0, 100}).Draw(t, "delay")
+			}
 			if out := m.fail(s); out[0] == timeline.Full || out[0] == timeline.Already {
 				t.Fatalf("a nack of %v of %v was answered %d", pos, k, out[0])
 			}
@@ -753,7 +759,7 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *partitionDis
 		}
 	}
 	_, marked := l.retries[pos]
-	if marked && (dl.retriesUnread || dl.group.Indexed) && len(places) == 0 {
+	if marked && (dl.retriesUnread || dl.group.Indexed && m.findable(k, dl, pos)) && len(places) == 0 {
 		places = append(places, "in the list that is yet to be read")
 	}
 	if marked = marked && dl.skipMarks; pos.Compare(dl.scan) > 0 && !marked { // the scan will pass over its mark
@@ -770,6 +776,24 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *partitionDis
 	case len(places) != 1:
 		t.Fatalf("%v of %v (clock %d) is %v", pos, k, m.clockMS, places)
 	}
+}
+
+// findable reports whether the dispatcher will find an untracked entry of an indexed retry list in
+// time, in one of the three ways that spill.go names.
+func (m *model) findable(k laneKey, dl *partitionDispatcher, pos base.Position) bool {
+	e, _, err := timeline.ReadRetry(m.e, k.part, k.group, pos)
+	must(m.t, err)
+	follows := timeline.RetryTurn{NotBeforeMS: e.NotBeforeMS, Position: pos}.Compare(dl.loaded) > 0
+	if follows && dl.nextLoadMS <= e.NotBeforeMS && dl.busy {
+		return true
+	}
+	if q := dl.keyQueues[e.KeyHash]; q != nil && q.spilled && q.from.Compare(pos) <= 0 &&
+		(q.refilling || q.used >= dl.slotsPerKey()) && (!follows || dl.ordered()) {
+		return true
+	}
+	return dl.ordered() && e.KeyHash != 0 && slices.ContainsFunc(m.events[k.part], func(o base.Position) bool {
+		return o.Compare(pos) < 0 && m.keys[k.part][o] == m.keys[k.part][pos] && !m.lanes[k].settled[o]
+	})
 }
 
 // drain closes all sessions, opens new ones, and acks everything until nothing is left. No

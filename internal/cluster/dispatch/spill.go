@@ -46,10 +46,17 @@ func (l *partitionDispatcher) leaveToLoader(it *item) bool {
 		}
 		delete(l.keyQueues, it.key)
 	}
-	l.forget(it)
-	l.nextLoadMS = min(l.nextLoadMS, it.notBeforeMS)
-	l.markBusy()
+	l.leaveOnDisk(it)
 	return true
+}
+
+// leaveOnDisk forgets an item whose event must still be delivered. If its entry follows `loaded`,
+// refill passes over it, so loadDue must run at the entry's retry time.
+func (l *partitionDispatcher) leaveOnDisk(it *item) {
+	if l.forget(it); it.retryTurn().Compare(l.loaded) > 0 {
+		l.nextLoadMS = min(l.nextLoadMS, it.notBeforeMS)
+		l.markBusy()
+	}
 }
 
 // rewind makes loadDue read the entries again that follow a turn.

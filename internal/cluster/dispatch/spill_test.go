@@ -191,6 +191,28 @@ func TestSnoozedEventsWaitOnDisk(t *testing.T) {
 	}
 }
 
+// An event that comes back at once does not wait for the end of the other events' backoff.
+func TestEventComesBackBesideALongBackoff(t *testing.T) {
+	for _, p := range append(keyedPolicies, timeline.Policy{}) {
+		w := newWorker(t, p)
+		for i := range 100 {
+			w.keyed(fmt.Sprint(i))
+			w.answer(&w.ask(1)[0], time.Hour)
+		}
+		w.keyed("a")
+		d := w.ask(1)[0]
+		w.nowMS += 1000
+		w.ask(0)
+		w.settle(&timeline.Settle{Batches: []timeline.SettleBatch{{
+			Partition: d.Partition, Group: 1, Generation: d.Generation,
+			Failures: []timeline.Failure{{Position: d.Event.Position, Kind: timeline.FailureSnooze, Attempt: d.Attempt}},
+		}}})
+		if got := keysOf(w.drain()); got != "a" {
+			t.Errorf("%+v: got the keys %q", p, got)
+		}
+	}
+}
+
 func TestRetryLimitStopsALongList(t *testing.T) {
 	w := newWorker(t, timeline.Policy{RetryLimit: 100, KeyInFlight: 1})
 	w.keyed(append(slices.Repeat([]string{"a"}, 200), "b")...)
