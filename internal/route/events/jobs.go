@@ -191,12 +191,13 @@ func (g Groups) Retry(ctx context.Context, topic, name string, ref *Ref) error {
 		switch {
 		case why == "":
 			pos, ok = stored.Position, true
-		case why == isRunning:
-			ok = false
-		case !ok: // a job can outlive its event, and the record of its message ID
+		case ok:
+			ok = why != isRunning
+		default: // a job can outlive its event, and a newer event can have the same message ID
 			if pos, ok, err = g.searchJob(ctx, t, at, ref); err != nil {
 				return err
 			}
+			ok = ok && !(why == isRunning && pos == stored.Position)
 		}
 		if ok {
 			if ok, err = g.retryAt(ctx, at, pos); ok || err != nil {

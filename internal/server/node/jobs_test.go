@@ -152,6 +152,21 @@ func TestLateAckReportsDeadLetter(t *testing.T) {
 	}
 }
 
+func TestRetryFindsDeadJobBesideRunningOneWithItsID(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))})
+	ref := client.EventRef{MessageID: "0"}
+	p.settle(&almanacv1.Settlement{Id: p.deliveries[0].GetId(), Error: new("no")})
+	p.check(p.Events.Publish(p.ctx, "t", client.NewEvent{MessageID: "0", Replace: true}))
+	for running := 0; running == 0; {
+		r, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g", Max: 1})
+		p.check(r, err)
+		running = len(r.GetEvents())
+	}
+	p.check(nil, p.Jobs.Retry(p.ctx, "t", "g", ref))
+	p.wantJobs(&almanacv1.JobsListRequest{State: almanacv1.JobState_JOB_STATE_DEAD}, nil)
+}
+
 func TestTransactionReportsAckOfDeadLetter(t *testing.T) {
 	t.Parallel()
 	p := startPolled(t, 0, 0, &almanacv1.GroupPolicy{})
