@@ -60,7 +60,7 @@ func (c *catchUp) CaughtUp(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if err := c.checkPage(ranges, reply.Reports); err != nil {
+		if err := c.checkPage(ctx, records, ranges, reply.Reports); err != nil {
 			return err
 		}
 		c.done = len(ranges) < catchUpPage
@@ -69,26 +69,43 @@ func (c *catchUp) CaughtUp(ctx context.Context) error {
 }
 
 // checkPage advances c.passed up to the first range that this node must still wait for.
-func (c *catchUp) checkPage(ranges []base.RangeDescriptor, nodes []wire.NodeReport) error {
+func (c *catchUp) checkPage(
+	ctx context.Context, records base.Span, ranges []base.RangeDescriptor, list []wire.NodeReport,
+) error {
+	anyShort, err := c.underReplicated(ctx, records)
+	if err != nil {
+		return err
+	}
 	self := c.self()
+	nodes := make(map[base.NodeID]*wire.NodeReport)
 	reports := make(map[base.RangeID][]allocator.Replica)
-	here := make(map[base.NodeID]bool) // this node, and any that it has replaced at its address
-	for i := range nodes {
-		n := &nodes[i]
-		here[n.Node.Node] = n.Node.Node == self.Node || n.Node.Peer == self.Peer
-		for _, r := range n.Heartbeat.Replicas {
+	for i := range list {
+		nodes[list[i].Node.Node] = &list[i]
+		for _, r := range list[i].Heartbeat.Replicas {
 			reports[r.Range] = append(reports[r.Range], r)
 		}
 	}
 	for i := range ranges {
 		d := &ranges[i]
-		for _, r := range d.Replicas {
-			if !here[r.Node] || r.Role == base.RoleOrphan {
-				continue
-			}
-			lost := r.Node != self.Node || r.Instance != self.Instance
-			if reason := c.waitsFor(d, r, lost, reports[d.Range]); reason != "" {
+		own, member := d.ReplicaOn(self.Node)
+		intact := member && own.Instance == self.Instance && own.Role != base.RoleOrphan
+		if intact {
+			if reason := c.waitsFor(d, own, reports[d.Range]); reason != "" {
 				return fmt.Errorf("range %d %s", d.Range, reason)
+			}
+		}
+		// The catalogue does not record which node has replaced another, so a node waits for every
+		// missing replica that it could receive itself.
+		if !intact || !own.Role.Settled() {
+			missing, repairable := findLost(d, self, nodes)
+			// A range may drop a lost replica before it adds the new one.
+			if repairable && !missing && !member && anyShort {
+				if missing, err = c.underReplicated(ctx, base.PointSpan(catalogue.RangeKey(d.Span))); err != nil {
+					return err
+				}
+			}
+			if repairable && missing {
+				return fmt.Errorf("range %d is missing a replica", d.Range)
 			}
 		}
 		c.passed = d.Span.End
@@ -96,11 +113,35 @@ func (c *catchUp) checkPage(ranges []base.RangeDescriptor, nodes []wire.NodeRepo
 	return nil
 }
 
-// waitsFor returns why the replica r cannot stand in for another replica yet, or "" if it can.
-// `lost` means that r was in a data directory or a store that no longer exists.
-func (c *catchUp) waitsFor(
-	d *base.RangeDescriptor, r base.ReplicaDescriptor, lost bool, reports []allocator.Replica,
-) string {
+// underReplicated reports whether any range with the given catalogue records has too few replicas.
+func (c *catchUp) underReplicated(ctx context.Context, records base.Span) (bool, error) {
+	reply, err := c.catalogue.CallPlacement(ctx, &wire.PlacementRequest{Survey: true, Of: records})
+	return err == nil && reply.Survey.UnderReplicated.Count > 0, err
+}
+
+// findLost reports whether a range lists a replica whose data no longer exists, and whether enough
+// replicas remain to add a new one. It does not ask for a leader, because the lost replica may have
+// been the leader until a moment ago.
+func findLost(
+	d *base.RangeDescriptor, self base.NodeDescriptor, nodes map[base.NodeID]*wire.NodeReport,
+) (lost, repairable bool) {
+	gone := make(map[base.ReplicaID]bool)
+	for _, r := range d.Replicas {
+		switch n := nodes[r.Node]; {
+		case r.Role == base.RoleOrphan:
+		case r.Node == self.Node && r.Instance != self.Instance,
+			n != nil && n.Node.Peer == "": // a new node has taken over its address
+			gone[r.Replica], lost = true, true
+		case n == nil || n.Status.State == allocator.Down || r.Instance != 0 && r.Instance != n.Node.Instance:
+			gone[r.Replica] = true
+		}
+	}
+	return lost, d.Survives(gone)
+}
+
+// waitsFor returns why this node's replica r cannot stand in for another replica yet, or "" if it
+// can.
+func (c *catchUp) waitsFor(d *base.RangeDescriptor, r base.ReplicaDescriptor, reports []allocator.Replica) string {
 	commit, led := uint64(0), false
 	for _, m := range d.Replicas {
 		for i := range reports {
@@ -110,9 +151,9 @@ func (c *catchUp) waitsFor(
 		}
 	}
 	switch v := c.store.Replica(d.Range); {
-	case lost || v == nil && slices.Contains(c.store.Damaged(), d.Range):
+	case v == nil && slices.Contains(c.store.Damaged(), d.Range):
 		if led { // otherwise no replica can repair it, and the node would never become ready
-			return "has not replaced its lost replica"
+			return "has not repaired its damaged replica"
 		}
 	case v == nil || v.Replica != r.Replica || !r.Role.Reads():
 		return "is still being copied to this node"

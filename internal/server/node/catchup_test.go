@@ -17,12 +17,13 @@ import (
 )
 
 // catchingUp is the cluster as node 1 sees it. Node 2 leads every range, and has committed 100
-// entries in each. Node 3 had node 1's address before.
+// entries in each. Node 3 has been replaced, nodes 4 and 5 are up, and node 6 is down.
 type catchingUp struct {
 	ranges  []base.RangeDescriptor
 	reports []allocator.Replica
 	local   map[base.RangeID]*replica.Visible
 	damaged []base.RangeID
+	short   base.RangeID // a range with too few replicas
 }
 
 func newCatchingUp(ranges int) (*catchingUp, *catchUp) {
@@ -31,6 +32,7 @@ func newCatchingUp(ranges int) (*catchingUp, *catchUp) {
 		c.ranges = append(c.ranges, base.RangeDescriptor{
 			Range: id, Span: base.Span{End: fmt.Appendf(nil, "%05d", id)}, Replicas: []base.ReplicaDescriptor{
 				{Node: 1, Replica: 1, Role: base.RoleVoter}, {Node: 2, Replica: 2, Role: base.RoleVoter},
+				{Node: 5, Replica: 3, Role: base.RoleVoter},
 			},
 		})
 		c.reports = append(c.reports, allocator.Replica{Range: id, Replica: 2, IsLeader: true, Commit: 100})
@@ -54,15 +56,25 @@ func (c *catchingUp) Ranges(_ context.Context, in base.Span, limit int64) (page 
 
 func (c *catchingUp) CallPlacement(_ context.Context, r *wire.PlacementRequest) (*wire.PlacementReply, error) {
 	var selected wire.Heartbeat
+	var survey allocator.Survey
 	for i, d := range c.ranges {
 		if r.Of.Contains(base.PointSpan(catalogue.RangeKey(d.Span))) {
 			selected.Replicas = append(selected.Replicas, c.reports[i])
+			if d.Range == c.short {
+				survey.UnderReplicated.Count++
+			}
 		}
+	}
+	if r.Survey {
+		return &wire.PlacementReply{Survey: &survey}, nil
 	}
 	return &wire.PlacementReply{Reports: []wire.NodeReport{
 		{Node: base.NodeDescriptor{Node: 1, Peer: "a"}},
 		{Node: base.NodeDescriptor{Node: 2, Peer: "b"}, Heartbeat: selected},
-		{Node: base.NodeDescriptor{Node: 3, Peer: "a"}},
+		{Node: base.NodeDescriptor{Node: 3}, Status: allocator.Status{State: allocator.Down}},
+		{Node: base.NodeDescriptor{Node: 4, Peer: "d"}},
+		{Node: base.NodeDescriptor{Node: 5, Peer: "e"}},
+		{Node: base.NodeDescriptor{Node: 6, Peer: "f"}, Status: allocator.Status{State: allocator.Down}},
 	}}, nil
 }
 
@@ -81,8 +93,16 @@ func TestCatchUpWaitsForEachKindOfLag(t *testing.T) {
 		{"orphan", "", func(_ *catchingUp, r own) { r.Role = base.RoleOrphan }},
 		{"no report", "not reported a leader", func(c *catchingUp, _ own) { c.reports[0] = allocator.Replica{} }},
 		{"on other nodes", "", func(c *catchingUp, r own) { r.Node, c.local[1] = 4, nil }},
-		{"new volume", "lost replica", func(_ *catchingUp, r own) { r.Node = 3 }},
-		{"lost store", "lost replica", func(_ *catchingUp, r own) { r.Instance++ }},
+		{"new volume", "missing a replica", func(_ *catchingUp, r own) { r.Node = 3 }},
+		{"new volume during an election", "missing a replica", func(c *catchingUp, r own) {
+			r.Node, c.reports[0].IsLeader = 3, false
+		}},
+		{"new volume without a quorum", "", func(c *catchingUp, r own) { r.Node, c.ranges[0].Replicas[2].Node = 3, 6 }},
+		{"new volume of another member", "", func(c *catchingUp, _ own) { c.ranges[0].Replicas[2].Node = 3 }},
+		{"lost store", "missing a replica", func(_ *catchingUp, r own) { r.Instance++ }},
+		{"lost replica dropped", "missing a replica", func(c *catchingUp, r own) { r.Node, c.short = 4, 1 }},
+		{"too few other replicas", "", func(c *catchingUp, _ own) { c.short = 1 }},
+		{"damaged", "damaged replica", func(c *catchingUp, _ own) { c.local[1], c.damaged = nil, []base.RangeID{1} }},
 		{"beyond repair", "", func(c *catchingUp, _ own) {
 			c.local[1], c.damaged, c.reports[0].IsLeader = nil, []base.RangeID{1}, false
 		}},
@@ -123,4 +143,23 @@ func TestCatchUpEndsOnChainsAndRaft(t *testing.T) {
 	put(t, c, "missed", "by node 3")
 	m := memberOf(start(t, nodes[2].opts))
 	poll.Until(t, 30*time.Second, "the node has caught up", m.newCatchUp().CaughtUp)
+}
+
+func TestCatchUpWaitsUntilNewVolumeHoldsEveryRange(t *testing.T) {
+	t.Parallel()
+	nodes, c := chained(t)
+	put(t, c, "lost", "by node 3")
+	stop(nodes[2])
+	empty(t, nodes[2].opts.DataDir)
+	replacement := start(t, nodes[2].opts)
+	poll.Until(t, time.Minute, "the new node has joined", func(context.Context) bool {
+		return memberOf(replacement) == nil
+	})
+	m := memberOf(replacement)
+	poll.Until(t, time.Minute, "the new node has caught up", m.newCatchUp().CaughtUp)
+	for _, v := range memberOf(nodes[0]).store.Replicas() {
+		if m.store.Replica(v.Descriptor.Range) == nil {
+			t.Errorf("the new node has no replica of range %d", v.Descriptor.Range)
+		}
+	}
 }
