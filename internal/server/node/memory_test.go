@@ -27,7 +27,7 @@ func TestGCPercentDependsOnLiveHeap(t *testing.T) {
 // Only a small budget spends a tenth on garbage.
 func TestGarbageHeadroomGrowsSlowlyWithBudget(t *testing.T) {
 	for budget, want := range map[int64]uint64{320: 32, 1024: 64, 2048: 64, 8192: 256} {
-		if got := divideBudget(budget << 20).garbageHeadroom() >> 20; got != want {
+		if got := divideBudget(budget<<20).garbageHeadroom() >> 20; got != want {
 			t.Errorf("a budget of %d MiB allows %d MiB of garbage, want %d MiB", budget, got, want)
 		}
 	}
