@@ -116,7 +116,8 @@ var (
 		"Ranges that this node leads and is ready to serve. The value is normally equal to `almanac_ranges_led`, but "+
 			"is briefly lower after an election.")
 	rangesAsleep = read("almanac_ranges_asleep", gauge, "ranges", nil,
-		"Ranges whose replica on this node hibernates, because its Raft group is idle.")
+		"Ranges whose replica on this node hibernates, because its Raft group is idle. While the system range is "+
+			"down, such a range counts as led and serving until a request finds that it has no quorum.")
 	rangesLeaderless = read("almanac_ranges_without_leader", gauge, "ranges", nil,
 		"Ranges that have a replica on this node but no known leader. Writes to these ranges through this node "+
 			"cannot succeed.")
