@@ -96,7 +96,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	if reply.Level >= command.LimitsLevel {
 		reply.Quotas = t.fullKeyspaces()
 	}
-	reply.LowDisk, reply.Silent = t.view.WithoutRoom()
+	reply.LowDisk, reply.Silent = t.view.Impaired()
 	review := t.view.Review(from, t.now)
 	reply.Create, reply.Describe, reply.Except = review.Create, review.Describe, review.Except
 	for _, r := range review.Remove {

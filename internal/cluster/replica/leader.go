@@ -149,7 +149,11 @@ func (r *Replica) leaderFor(q Item) *leaderState {
 			if now.Asleep { // the request may have come here because the leader does not respond
 				r.machine.Notice(0, replication.Wake{})
 			}
-			q.Reject(r.notLeader())
+			f := r.notLeader()
+			if (r.status.Asleep || now.LeaderUnheard) && r.opts.Silent != nil && r.opts.Silent(f.Leader) {
+				f = fault.NotLeaderOf(r.id, 0) // a request to that node would wait for its whole timeout
+			}
+			q.Reject(f)
 			return nil
 		}
 	}

@@ -186,6 +186,8 @@ type Options struct {
 	// InContact reports whether the node's heartbeats reach placement, and thus the system range.
 	// It is nil if the node sends none; the range then never sleeps.
 	InContact func() bool
+	// Silent reports whether placement receives no heartbeats from a node. It may be nil.
+	Silent func(base.NodeID) bool
 	// TimeJumps is set on a development node; see command.Local.
 	TimeJumps bool
 	// MaxQueued limits the length of each queue of waiting requests. For example, one queue holds

@@ -80,18 +80,24 @@ type peerDisks struct{ low, silent []base.NodeID }
 
 // SetPeers records which nodes are low on disk space, and which send no heartbeats.
 func (d *Disk) SetPeers(low, silent []base.NodeID) {
-	if len(low) == 0 {
+	if len(low)+len(silent) == 0 {
 		d.peers.Store(nil)
 	} else {
 		d.peers.Store(&peerDisks{low, silent})
 	}
 }
 
+// Silent reports whether the placement service has said that another node sends no heartbeats.
+func (s *Store) Silent(n base.NodeID) bool {
+	peers := s.disk.peers.Load()
+	return peers != nil && n != s.Node() && slices.Contains(peers.silent, n)
+}
+
 // neededLowDisk returns a node that is low on disk space, and without which range r cannot commit.
 // It returns 0 if there is none.
 func (s *Store) neededLowDisk(r base.RangeID) (node base.NodeID) {
 	peers := s.disk.peers.Load()
-	if peers == nil || r == base.SystemRange {
+	if peers == nil || len(peers.low) == 0 || r == base.SystemRange {
 		return 0
 	}
 	v := s.Replica(r)

@@ -59,7 +59,7 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		LowDisk:          func() bool { return s.noRoom(d.Range) != nil },
 	}
 	if s.opts.Supervised {
-		o.InContact = s.inContact
+		o.InContact, o.Silent = s.inContact, s.Silent
 	}
 	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)

@@ -30,7 +30,9 @@ func (s *Store) redirect(err error, target base.RangeID, spans ...base.Span) err
 	f.Routes = make([]base.RangeDescriptor, len(known))
 	for i, k := range known {
 		f.Routes[i] = *k.RangeDescriptor
-		f.Leader = cmp.Or(f.Leader, k.leader)
+		if f.Leader == 0 && !s.Silent(k.leader) {
+			f.Leader = k.leader
+		}
 	}
 	slices.SortStableFunc(f.Routes, func(a, b base.RangeDescriptor) int {
 		return cmp.Or(cmp.Compare(b.SpanEpoch, a.SpanEpoch), cmp.Compare(a.Range, b.Range))

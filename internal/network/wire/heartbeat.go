@@ -85,8 +85,8 @@ type HeartbeatReply struct {
 	Permissions uint64
 	// Quotas is nil if the feature level is below command.LimitsLevel.
 	Quotas *Quotas
-	// LowDisk lists the live nodes that are low on disk space. If there is any, Silent lists the
-	// nodes that send no heartbeats. Both need command.ProtobufLevel.
+	// LowDisk lists the live nodes that are low on disk space. Silent lists the nodes that send no
+	// heartbeats. Both need command.ProtobufLevel.
 	LowDisk, Silent []base.NodeID
 	// Wake lists sleeping replicas that must wake. It needs command.SleepLevel.
 	Wake []base.RangeID

@@ -151,6 +151,27 @@ func TestRouterAvoidsUnresponsiveNode(t *testing.T) {
 	})
 }
 
+// No attempt waits for a node that placement finds silent, unless a follower still hears from it.
+func TestRouterSkipsSilentNode(t *testing.T) {
+	bubble(t, func(t *testing.T, p *played) {
+		p.r.store.Disk().SetPeers(nil, []base.NodeID{2})
+		p.beginPut(0)
+		n := 0
+		for ; n < 6; n++ {
+			if p.tap.to[n] != 3 {
+				t.Fatalf("asked nodes %v", p.tap.to)
+			}
+			p.fail(n, fault.NotLeaderOf(5, 0))
+			pass(2 * maxPause)
+		}
+		p.fail(n, fault.NotLeaderOf(5, 2))
+		if pass(2 * maxPause); p.tap.to[n+1] != 2 {
+			t.Fatalf("after a redirect, asked nodes %v", p.tap.to)
+		}
+		p.commit(n+1, 77)
+	})
+}
+
 // A transaction is also retried after an unknown outcome, with the same request ID. From then on,
 // only a result from the state machine gives the caller a definite outcome (K10).
 func TestRouterRetriesUnknownOutcome(t *testing.T) {

@@ -60,6 +60,7 @@ type Request struct {
 	sentAt       clock.Mono  // when the last attempt was sent
 	unresponsive base.NodeID // the last node on which an attempt timed out
 	avoidUntil   clock.Mono  // attempts skip the unresponsive node until this time
+	named        base.NodeID // the leader that the last redirect named
 	attempt      int
 	lockRetries  int          // how many attempts ran into a lock
 	lockAt       clock.Mono   // when an attempt first ran into a lock
@@ -108,10 +109,13 @@ func (q *Request) Route() *Route { return q.route }
 // Leader returns the node to which the current attempt should be sent. If an earlier attempt timed
 // out on a node, that node may be hung, so Leader skips it for a while. The other replicas usually
 // elect a new leader in that time.
+//
+// Leader also skips a node that placement finds silent, unless a replica has just named it. The
+// followers of a sleeping range elect a new leader only once a request wakes them.
 func (q *Request) Leader() base.NodeID {
 	q.target = q.router.pickLeader(q.route, q.attempt)
-	if q.target == q.unresponsive && q.sentAt < q.avoidUntil {
-		q.target = q.route.after(q.unresponsive)
+	if q.target == q.unresponsive && q.sentAt < q.avoidUntil || q.target != q.named && q.router.store.Silent(q.target) {
+		q.target = q.route.after(q.target)
 	}
 	return q.target
 }

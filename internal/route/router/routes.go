@@ -303,6 +303,7 @@ func (q *Request) learn(err error) {
 	}
 	switch f.Kind {
 	case fault.NotLeader:
+		q.named = f.Leader
 		cache.setLeader(q.route.Desc.Range, f.Leader)
 	case fault.RangeNotFound, fault.WrongRange:
 		cache.drop(q.route)

@@ -46,7 +46,7 @@ type View struct {
 
 	lastWoken base.RangeID // see Pass.Wakes
 
-	lowDisk, silent []base.NodeID // see WithoutRoom
+	lowDisk, silent []base.NodeID // see Impaired
 
 	reports      reports
 	usage        usage

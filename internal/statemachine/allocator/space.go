@@ -84,14 +84,9 @@ func (p *Pass) markCrowded(nodes []*catalogue.Node) {
 	}
 }
 
-// WithoutRoom returns the nodes that were low on disk space in the last pass. If there are any, it
-// also returns the nodes that were silent, because a quorum can do without neither kind.
-func (v *View) WithoutRoom() (lowDisk, silent []base.NodeID) {
-	if len(v.lowDisk) == 0 {
-		return nil, nil
-	}
-	return v.lowDisk, v.silent
-}
+// Impaired returns the nodes that were low on disk space in the last pass, and those that were
+// silent.
+func (v *View) Impaired() (lowDisk, silent []base.NodeID) { return v.lowDisk, v.silent }
 
 // overfills reports whether a learner is the target of a rebalancing move, on a disk that has
 // filled up since the move began.

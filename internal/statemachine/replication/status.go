@@ -33,6 +33,8 @@ type Status struct {
 	Asleep    bool       // the replica has accepted the notice Sleep, or follows a leader that has
 	Idle      bool       // the replica is a Raft leader that might accept the notice Sleep
 	ReadyAt   clock.Mono // when to call Ready for work that was postponed; 0 if there is no such work
+	// LeaderUnheard is true on a Raft follower that has had no recent message from its leader.
+	LeaderUnheard bool
 
 	// The remaining fields describe a replica under chain replication, mainly for the placement
 	// service. They are zero under Raft.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -225,6 +226,37 @@ func TestRequestWakesTheFollowersOfASilentLeader(t *testing.T) {
 	s.refresh(s.node(follower.Node), d.Range)
 	s.runFor(5 * time.Second)
 	s.requireLeader(&d, "after a request")
+}
+
+// A sleeping follower knows a leader that may have failed long ago.
+func TestSleepingFollowerDoesNotRedirectToASilentLeader(t *testing.T) {
+	s := startSleeper(t, 1)
+	var d base.RangeDescriptor
+	system := s.orderer(base.SystemRange)
+	for _, d = range s.ranges[1:] {
+		if s.orderer(d.Range) != system {
+			break
+		}
+	}
+	leader := s.orderer(d.Range)
+	follower := s.node(d.Replicas[slices.IndexFunc(d.Replicas, func(r base.ReplicaDescriptor) bool {
+		return r.Node != leader.id
+	})].Node)
+	leader.pause(time.Hour)
+	s.affected = []*node{leader}
+	s.await(func() bool { return follower.store.Silent(leader.id) }, func() string { return "no node is silent" })
+	env, err := command.Encode(command.Header{Kind: command.KindSettle, SpanEpoch: d.SpanEpoch}, &timeline.Settle{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var got error
+	follower.deliver(func() {
+		follower.store.Propose(follower.id, d.Range, env, follower.store.Clock().Mono().Add(time.Second),
+			func(_ command.Result, err error) { got = err })
+	})
+	if s.runFor(100 * time.Millisecond); fault.KindOf(got) != fault.NotLeader || fault.As(got).Leader != 0 {
+		t.Errorf("the follower responded with %v", got)
+	}
 }
 
 // refresh sends the refresh of a subscriber's session to a replica.
