@@ -86,6 +86,7 @@ func (d *Dispatcher) Pump(
 			return false, err
 		}
 		if len(picked) == 0 {
+			l.setAsideBacklog()
 			// None of the events read so far can be delivered yet, but later events may be ready.
 			more = more || l.ready(nowMS)
 			continue
@@ -102,6 +103,7 @@ func (d *Dispatcher) Pump(
 		if d.deliver(now, nowMS, l, picked, emit); l.limited() {
 			d.limits.holderOf(l.group.Group).use(l, picked)
 		}
+		l.setAsideBacklog()
 		more = more || l.ready(nowMS)
 	}
 	d.busy = slices.DeleteFunc(d.busy, (*partitionDispatcher).clearBusyIfIdle)

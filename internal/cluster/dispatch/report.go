@@ -110,6 +110,9 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 			case it == nil || it.report != f.Kind || it.deliveries != f.Attempt:
 			case len(outcomes) == 0 || (outcome == timeline.Full || outcome == timeline.Locked) && l.ordered():
 				d.reports = append(d.reports, it)
+			case f.Kind == timeline.FailureAside && outcome == timeline.Already && it.flight == nil && !it.listed:
+				l.drop(it) // its guard turned out to be false while it waited for its key
+				l.markDue()
 			case it.flight != nil || f.Kind == timeline.FailureAside:
 				it.report, l.setAsideTo = 0, base.Position{}
 			default: // the failure could not be recorded in the log, so redeliver the event anyway

@@ -218,14 +218,22 @@ func (l *partitionDispatcher) wakeKeysOf(r storage.Reader, positions []base.Posi
 	return nil
 }
 
-// setAsideBacklog moves the tracked events to the retry list if events that wait for their keys
-// have used up the capacity. The cursor can then pass them, and the dispatcher can forget most of
-// them.
-func (l *partitionDispatcher) setAsideBacklog() {
-	if l.queued == 0 || !l.more || l.scan == l.setAsideTo {
-		return
+// crowdsOut reports whether the events that wait for their keys take room that others need. They
+// may use up neither the partition's capacity, nor more than half of the memory that all groups of
+// the node share.
+func (l *partitionDispatcher) crowdsOut() bool {
+	if m, p := l.parent.opts.Memory, &l.group.Policy; l.queued >= p.LongList() &&
+		l.parent.LongLists && !p.LimitsRetries() && m != nil && m.Used() >= m.Limit()/2 {
+		return true
 	}
-	if n, limit := l.capacity(); n > 0 || limit == wire.RetryFull {
+	n, limit := l.capacity()
+	return l.more && n <= 0 && limit != wire.RetryFull
+}
+
+// setAsideBacklog moves the tracked events to the retry list if those that wait for their keys
+// crowd out others. The cursor can then pass them, and the dispatcher can forget most of them.
+func (l *partitionDispatcher) setAsideBacklog() {
+	if l.queued == 0 || l.scan == l.setAsideTo || !l.crowdsOut() {
 		return
 	}
 	l.setAsideTo = l.scan

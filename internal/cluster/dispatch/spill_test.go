@@ -9,6 +9,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
@@ -256,6 +257,42 @@ func TestSkippedEventLeavesTheRetryList(t *testing.T) {
 		n := len(w.drain())
 		if g, _, _ := timeline.ReadGroup(w.e, modelParts[0], 1); n != 100 || g.Retrying > 0 {
 			t.Errorf("%+v: %d events came, and %d are left in the retry list", p, n, g.Retrying)
+		}
+	}
+}
+
+func TestSkippedEventsBehindABusyKeyLeaveTheWindow(t *testing.T) {
+	for _, p := range keyedPolicies {
+		w := newWorker(t, p)
+		w.keyed("a")
+		w.ask(1)
+		for range 3 * smallWindow {
+			guarded := publish(t, w.e, 1000, timeline.Batch{
+				Partition: modelParts[0], Events: []timeline.NewEvent{{OrderingKey: []byte("a"), OnlyIf: []byte("x")}},
+			})[0].Position
+			w.d.Raised(modelParts[0])
+			w.ask(1)
+			w.skip(guarded)
+		}
+		w.keyed("b")
+		if got := keysOf(w.ask(1)); got != "b" {
+			t.Errorf("%+v: got the keys %q", p, got)
+		}
+	}
+}
+
+// A backlog that fits into the window must still leave memory for the node's other groups.
+func TestBacklogLeavesHalfOfTheMemory(t *testing.T) {
+	for _, p := range keyedPolicies {
+		w := newWorker(t, p)
+		memory := admission.NewPool(smallWindow * itemBytes)
+		w.d.opts.Memory = memory
+		w.keyed(slices.Repeat([]string{"a"}, smallWindow-5)...)
+		for range smallWindow {
+			w.ask(1)
+		}
+		if used := memory.Used(); used > memory.Limit()/2 {
+			t.Errorf("%+v: the backlog takes %d of %d bytes", p, used, memory.Limit())
 		}
 	}
 }
