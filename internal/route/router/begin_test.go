@@ -172,6 +172,18 @@ func TestRouterSkipsSilentNode(t *testing.T) {
 	})
 }
 
+// A new leader of the system range can call itself silent before its own first heartbeat arrives.
+func TestHeartbeatsReachASystemLeaderThatWasCalledSilent(t *testing.T) {
+	bubble(t, func(t *testing.T, p *played) {
+		p.r.store.Disk().SetPeers(nil, []base.NodeID{2})
+		d := desc(base.SystemRange, "", "a", 2, 3)
+		q := &Request{router: p.r, route: &Route{d, 2}}
+		if to := q.Leader(); to != 2 {
+			t.Errorf("the request goes to node %d", to)
+		}
+	})
+}
+
 // A transaction is also retried after an unknown outcome, with the same request ID. From then on,
 // only a result from the state machine gives the caller a definite outcome (K10).
 func TestRouterRetriesUnknownOutcome(t *testing.T) {

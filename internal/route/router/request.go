@@ -114,7 +114,9 @@ func (q *Request) Route() *Route { return q.route }
 // followers of a sleeping range elect a new leader only once a request wakes them.
 func (q *Request) Leader() base.NodeID {
 	q.target = q.router.pickLeader(q.route, q.attempt)
-	if q.target == q.unresponsive && q.sentAt < q.avoidUntil || q.target != q.named && q.router.store.Silent(q.target) {
+	// The system range never sleeps, and only its leader can correct the list of silent nodes.
+	silent := q.target != q.named && q.route.Desc.Range != base.SystemRange && q.router.store.Silent(q.target)
+	if silent || q.target == q.unresponsive && q.sentAt < q.avoidUntil {
 		q.target = q.route.after(q.target)
 	}
 	return q.target
