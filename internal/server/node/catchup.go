@@ -139,8 +139,8 @@ func findLost(
 	return lost, d.Survives(gone)
 }
 
-// waitsFor returns why this node's replica r cannot stand in for another replica yet, or "" if it
-// can.
+// waitsFor returns why this node's replica r has not caught up with its range yet, or "" if it
+// has.
 func (c *catchUp) waitsFor(d *base.RangeDescriptor, r base.ReplicaDescriptor, reports []allocator.Replica) string {
 	commit, led := uint64(0), false
 	for _, m := range d.Replicas {

@@ -129,7 +129,8 @@ func (c *chartCluster) createSecret(name string, data map[string][]byte) {
 	c.do("POST /api/v1/namespaces/test/secrets", string(body), http.StatusCreated)
 }
 
-// issueCertificates stands in for cert-manager. It returns the directory with the certificates.
+// issueCertificates issues the certificates that the chart requests from cert-manager, and returns
+// their directory.
 func (c *chartCluster) issueCertificates() string {
 	var list struct {
 		Items []struct {

@@ -22,7 +22,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/proctest"
 )
 
-// kubelet stands in for the scheduler, the kubelet and the DNS server of a Kubernetes cluster. It
+// kubelet is a test double for the scheduler, the kubelet and the DNS server of Kubernetes. It
 // runs each pod of the namespace "test" as a local process, with a new address in a network
 // namespace of its own. The root directory holds only the binary, and the pod's user cannot write
 // to it. The pods' network has no route to the machine's.
