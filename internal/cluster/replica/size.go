@@ -27,13 +27,14 @@ type size struct {
 	bytes, live uint64
 	spanEpoch   uint64
 	applied     uint64
+	families    []keys.Family // those that hold data
 	at          clock.Mono
 	ttl         time.Duration // how long the estimate is valid if no further entry is applied
 }
 
 const (
-	// minSizeTTL is how long an estimate is cached while the range is being written. Each estimate
-	// costs the engine several microseconds.
+	// minSizeTTL is how long an estimate is cached while the range is being written. An estimate
+	// costs the engine up to 0.1 ms for each key family.
 	minSizeTTL = 10 * time.Second
 	// maxSizeTTL is how long a size estimate is cached if the range has been idle for a long time.
 	// Even then the estimate must expire, because the engine's background work changes sizes too.
@@ -54,12 +55,15 @@ func (r *Replica) Size(now clock.Mono) Size {
 	d, applied := v.Descriptor, v.Applied.Index
 	s := r.size.Load()
 	if s == nil || s.spanEpoch != d.SpanEpoch || now >= s.until(applied) {
-		ttl := minSizeTTL
-		if s != nil && s.applied == applied {
-			ttl = min(2*s.ttl, maxSizeTTL)
+		ttl, families := minSizeTTL, keys.SpanFamilies
+		if s != nil && s.applied == applied { // only an entry can add data to an empty family
+			ttl, families = min(2*s.ttl, maxSizeTTL), s.families
 		}
 		s = &size{spanEpoch: d.SpanEpoch, applied: applied, at: now, ttl: ttl}
-		s.bytes, _ = diskUsage(r.opts.Engine, d.Span)
+		var err error
+		if s.bytes, s.families, err = diskUsage(r.opts.Engine, d.Span, families); err != nil {
+			s.families = families
+		}
 		if d.Topic != 0 {
 			s.live, _ = timeline.LiveBytes(r.opts.Engine, d.Span)
 		}
@@ -77,24 +81,24 @@ func (r *Replica) Size(now clock.Mono) Size {
 // neighbouring ranges.
 const minReliableEstimate = 1 << 20
 
-// diskUsage estimates how many bytes the data of a span occupies on disk.
-func diskUsage(e engine.Engine, span base.Span) (uint64, error) {
-	total := uint64(0)
-	for _, f := range keys.SpanFamilies {
+// diskUsage estimates how many bytes the data of a span occupies on disk in the given families. It
+// also returns those of them that hold data.
+func diskUsage(e engine.Engine, span base.Span, families []keys.Family) (total uint64, used []keys.Family, _ error) {
+	for _, f := range families {
 		lower, upper := keys.FamilySpan(f, span)
 		n, err := e.DiskUsage(lower, upper)
-		if err == nil && n > 0 && n < minReliableEstimate {
-			var some bool
-			if some, err = hasKeys(e, lower, upper); !some {
-				n = 0
-			}
+		some := n >= minReliableEstimate
+		if err == nil && !some {
+			some, err = hasKeys(e, lower, upper)
 		}
 		if err != nil {
-			return total, err
+			return total, used, err
 		}
-		total += n
+		if some {
+			total, used = total+n, append(used, f)
+		}
 	}
-	return total, nil
+	return total, used, nil
 }
 
 func hasKeys(e engine.Engine, lower, upper []byte) (bool, error) {

@@ -2,6 +2,7 @@ package replica
 
 import (
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/disk/engine"
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 )
 
@@ -16,10 +18,9 @@ import (
 func TestSizeEstimateIsCachedAndExpires(t *testing.T) {
 	g := newRig(t, userRange)
 	empty := g.r.Size(g.now)
-	b := g.eng.NewBatch(true)
-	defer b.Close()
-	g.must(b.Set(keys.AppendVersion(nil, key("a"), 1), make([]byte, 1000)))
-	g.must(b.Commit(false))
+	g.serve()
+	g.append(base.EntryCommand, stamped(put("a", strings.Repeat("v", 1000)), 100))
+	g.commit()
 	if n := g.r.Size(g.now.Add(minSizeTTL - time.Millisecond)); n != empty {
 		t.Errorf("%+v, not the %+v of a moment ago", n, empty)
 	}
@@ -45,10 +46,14 @@ func TestEmptyRangeHasNoSize(t *testing.T) {
 	if err := errors.Join(b.Commit(false), e.Flush()); err != nil {
 		t.Fatal(err)
 	}
-	if n, err := diskUsage(e, base.Span{Start: []byte("b"), End: []byte("c")}); n != 0 || err != nil {
+	usage := func(start, end string) (uint64, error) {
+		n, _, err := diskUsage(e, base.Span{Start: []byte(start), End: []byte(end)}, keys.SpanFamilies)
+		return n, err
+	}
+	if n, err := usage("b", "c"); n != 0 || err != nil {
 		t.Errorf("an empty range uses %d bytes, %v", n, err)
 	}
-	if n, err := diskUsage(e, base.Span{Start: []byte("a"), End: []byte("b")}); n == 0 || err != nil {
+	if n, err := usage("a", "b"); n == 0 || err != nil {
 		t.Errorf("a key uses %d bytes, %v", n, err)
 	}
 }
@@ -69,6 +74,36 @@ func TestSizeOfIdleRangeIsCachedLonger(t *testing.T) {
 	g.commit()
 	if until := g.r.Size(hour).Until; until > hour.Add(minSizeTTL) {
 		t.Errorf("after a write, the size lasts for %v", until.Sub(hour))
+	}
+}
+
+// estimateCounter counts the estimates of an engine.
+type estimateCounter struct {
+	engine.Engine
+	estimates int
+}
+
+func (e *estimateCounter) DiskUsage(lower, upper []byte) (uint64, error) {
+	e.estimates++
+	return e.Engine.DiskUsage(lower, upper)
+}
+
+// The keys of the range are still in a memtable at its first estimate.
+func TestSizeOfIdleRangeIsEstimatedOnlyWhereItHasData(t *testing.T) {
+	stored, err := pebbleengine.Open("", pebbleengine.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer stored.Close()
+	g, e := newRig(t, userRange), &estimateCounter{Engine: stored}
+	g.r.opts.Engine = e
+	b := e.NewBatch(false)
+	g.must(errors.Join(b.Set(keys.AppendVersion(nil, key("a"), 1), make([]byte, 100)), b.Commit(false)))
+	first := g.r.Size(g.now)
+	g.must(e.Flush())
+	e.estimates = 0
+	if second := g.r.Size(first.Until); first.Bytes != 0 || second.Bytes == 0 || e.estimates != 1 {
+		t.Errorf("the range has %d bytes, and then %d after %d estimates", first.Bytes, second.Bytes, e.estimates)
 	}
 }
 

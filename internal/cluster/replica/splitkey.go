@@ -53,7 +53,7 @@ type splitKeySearch struct {
 
 // before estimates how many bytes of the range precede key.
 func (m *splitKeySearch) before(key []byte) uint64 {
-	n, err := diskUsage(m.r.opts.Engine, base.Span{Start: m.span.Start, End: key})
+	n, _, err := diskUsage(m.r.opts.Engine, base.Span{Start: m.span.Start, End: key}, keys.SpanFamilies)
 	if err != nil {
 		m.err = err
 	}
