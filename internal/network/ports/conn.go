@@ -12,7 +12,7 @@ import (
 
 // conn is one accepted connection.
 type conn struct {
-	net.Conn                // the TLS connection after the handshake; otherwise the same as tcp
+	net.Conn                // reads and writes tcp; after a handshake, through TLS
 	tcp        *net.TCPConn // the underlying socket
 	port       *Port
 	remote     *remote
@@ -112,7 +112,10 @@ func (r *remote) CertificateExpired() bool {
 }
 
 // Encrypted reports whether the connection uses TLS.
-func (r *remote) Encrypted() bool { return r.conn.Conn != net.Conn(r.conn.tcp) }
+func (r *remote) Encrypted() bool {
+	_, ok := r.conn.Conn.(*tlsconn.Conn)
+	return ok
+}
 
 // Begun implements admission.Cutter.
 func (r *remote) Begun() *atomic.Int64 { return &r.begun }

@@ -22,7 +22,7 @@ func (p *Port) encrypt(c *conn) error {
 		c.rejectPlaintext()
 		return errors.New("the connection is not encrypted, but this node requires TLS")
 	}
-	encrypted, err := p.tls.Accept(c.tcp, p.clientAuth, p.protocols...)
+	encrypted, err := p.tls.Accept(c.Conn, p.clientAuth, p.protocols...)
 	if err != nil {
 		c.linger()
 		return err

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/socket"
 	"github.com/almanacdb/almanac/internal/network/tlsconn"
 	"github.com/almanacdb/almanac/internal/network/transport"
 )
@@ -98,7 +99,7 @@ func (p *Port) newListener(peers func(net.Conn), http *httpListener) *portListen
 // admit registers a new connection, and evicts an idle one if the port is at its limit. It returns
 // nil if the new connection must be rejected.
 func (p *Port) admit(tcp *net.TCPConn) *conn {
-	c := &conn{Conn: tcp, tcp: tcp, port: p, accepted: time.Now()}
+	c := &conn{Conn: socket.Direct(tcp), tcp: tcp, port: p, accepted: time.Now()}
 	c.remote = &remote{Addr: tcp.RemoteAddr(), conn: c}
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -315,7 +316,7 @@ func (u *portListener) awaitFirstBytes(c *conn) (other, ok bool) {
 		return plain, err == nil
 	case u.peers != nil:
 		c.prefetched = make([]byte, len(transport.Preface))
-	case c.Conn == c.tcp:
+	case !c.remote.Encrypted():
 		_, ok = c.peekFirstByte()
 		return false, ok
 	default:

@@ -53,7 +53,7 @@ func control(c *net.TCPConn, f func(fd uintptr)) {
 // tcpOf returns the TCP socket underneath a connection, or nil if there is none.
 func tcpOf(conn net.Conn) *net.TCPConn {
 	if outer, ok := conn.(interface{ NetConn() net.Conn }); ok {
-		conn = outer.NetConn()
+		return tcpOf(outer.NetConn())
 	}
 	c, _ := conn.(*net.TCPConn)
 	return c

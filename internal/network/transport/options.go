@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/observe"
+	"github.com/almanacdb/almanac/internal/network/socket"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -113,7 +114,11 @@ var defaultBounds = Queues{
 // Dial connects directly to another node. It ignores environment variables such as HTTPS_PROXY,
 // which are not meant for links between nodes.
 func Dial(ctx context.Context, addr string) (net.Conn, error) {
-	return new(net.Dialer).DialContext(ctx, "tcp", addr)
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
+	if err != nil {
+		return nil, err
+	}
+	return socket.Direct(conn.(*net.TCPConn)), nil
 }
 
 // withDefaults checks o and returns it with defaults for zero fields.

@@ -68,9 +68,9 @@ var siblingImports = map[string][]string{
 	"disk/archive":      {"datadir"},
 
 	"network/auth":      {"admission"},
-	"network/transport": {"wire"},
+	"network/transport": {"wire", "socket"},
 	"network/tlsconn":   {"transport"},
-	"network/ports":     {"transport", "tlsconn"},
+	"network/ports":     {"transport", "tlsconn", "socket"},
 
 	"cluster/replica":      {"scheduler", "dispatch", "reservation", "oracle", "load"},
 	"cluster/oracleclient": {"rpc", "oracle"},
