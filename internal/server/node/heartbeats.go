@@ -14,10 +14,18 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
-// heartbeatInterval is the minimum time between a node's regular heartbeats. In a large cluster,
-// the interval grows to one millisecond per node. The placement service thus receives at most 1,000
-// heartbeats per second.
+// heartbeatInterval is the time between a node's regular heartbeats in a small cluster.
 const heartbeatInterval = 300 * time.Millisecond
+
+// heartbeatPauses returns how long a node waits before an urgent heartbeat and before a regular
+// one. An idle node does little else, so the cluster sends only 100 regular heartbeats per second,
+// as long as a lease still spans three of them. The placement service never receives more than
+// 1,000 per second.
+func heartbeatPauses(nodes int) (urgent, regular time.Duration) {
+	spacing := time.Duration(nodes) * time.Millisecond
+	regular = max(heartbeatInterval, min(10*spacing, allocator.LeaseLength/3), spacing)
+	return max(heartbeatInterval/6, spacing), regular
+}
 
 // savedRootDelay is how long a restarted node waits for the cluster's current access control
 // records. After this delay, the node authenticates the user root with the credentials saved on
@@ -45,14 +53,15 @@ func newHeartbeats(m *member) *heartbeats {
 // run sends heartbeats until ctx is done.
 func (h *heartbeats) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		spacing := time.Duration(len(h.directory.List())) * time.Millisecond
-		earliest := time.Now().Add(max(heartbeatInterval/6, spacing))
+		urgent, pause := heartbeatPauses(len(h.directory.List()))
+		earliest := time.Now().Add(urgent)
 		if err := h.beat(ctx); err != nil && ctx.Err() == nil {
 			h.node.opts.Logger.Debug("heartbeat failed", "err", err)
+			pause = max(heartbeatInterval, urgent) // the node is about to count as dead
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(max(heartbeatInterval, spacing)):
+		case <-time.After(pause):
 		case <-h.store.Changes().Urgent: // report an urgent change early
 			select {
 			case <-ctx.Done():
