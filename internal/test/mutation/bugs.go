@@ -648,6 +648,8 @@ const (
 	SleepsThroughRead
 	// Hibernation: a node ignores placement's instruction to wake a range.
 	WakeInstructionIgnored
+	// Hibernation: a leader trusts its clock for the whole time until its next duty.
+	AlarmIgnoresDrift
 
 	bugCount // the number of bugs; must be last
 )

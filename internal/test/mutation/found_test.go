@@ -77,6 +77,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{SleepsThroughConfirm, "statemachine/raft", "TestLeaderWakesBeforeItsMessagesArrive"},
 		{SleepsThroughRead, "statemachine/raft", "TestWakingKeepsTheLeader"},
 		{WakeInstructionIgnored, "test/simtest", "TestPlacementWakesRangesWithoutALeader"},
+		{AlarmIgnoresDrift, "test/simtest", "TestLongTimerOfASleepingRangeDoesNotDrift"},
 		{LaggardSleeps, "statemachine/allocator", "TestWakes"},
 		{LeaderlessRangeSleeps, "statemachine/allocator", "TestWakes"},
 		{CutOffLeaderSleeps, "test/simtest", "TestSleepingLeaderIsSilentUnlessItIsCutOff"},

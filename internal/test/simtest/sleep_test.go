@@ -197,6 +197,29 @@ func TestSleepingRangesWakeForTheirDuties(t *testing.T) {
 	}
 }
 
+// A sleeping leader computes its timer only once. Its clock loses more than a second until then.
+func TestLongTimerOfASleepingRangeDoesNotDrift(t *testing.T) {
+	s := startSleeper(t, 1)
+	for _, n := range s.nodes {
+		n.crash(all)
+		n.clock.ppm = -900
+		n.start()
+	}
+	s.awaitSleep()
+	const wait = 25 * time.Minute
+	due, dueMS := s.mono().Add(wait), s.trueMS()+wait.Milliseconds()
+	s.publish(dueMS)
+	s.runFor(due.Sub(s.mono()) - driftMargin - replica.MaxLeadMS*time.Millisecond)
+	if _, highMS := s.clocks(); highMS >= dueMS {
+		t.Error("an event has fired early")
+	}
+	s.runFor(due.Sub(s.mono()) + driftMargin)
+	if lowMS, _ := s.clocks(); lowMS < dueMS {
+		t.Error("an event is late")
+	}
+	requireNoViolation(t, s.World)
+}
+
 // A push group or a move needs a leader, although the range has no duty.
 func TestPlacementWakesRangesWithoutALeader(t *testing.T) {
 	for seed := range uint64(4) {
