@@ -13,6 +13,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
 )
 
 const (
@@ -35,8 +36,10 @@ func (p *plan) scale() {
 	row("replicas that placement has moved meanwhile", count, "moves", noTarget)
 	row("first put to a sleeping range, median above that to one that is awake", seconds, "waking", atMost(0.002))
 	row("puts to one range, 64 clients", perSecond, "rate", ratioAtLeast(0.5))
-	row("lateness of timers in 8 partitions, p99", seconds, "p99", atMost(0.05))
-	row("highest lateness in 64 sleeping partitions after kill -9 of a node", seconds, "node", atMost(5))
+	row("lateness of 100 events per second in 8 partitions, p99", seconds, "light", atMost(0.05))
+	row("the same for 400 events per second", seconds, "p99", atMost(0.05))
+	row("the same in 64 partitions", seconds, "wide", noTarget)
+	row("highest lateness in 8 sleeping partitions after kill -9 of a leader", seconds, "node", atMost(5))
 	row("the same after kill -9 of a zone", seconds, "zone", noTarget)
 	p.phases = append(p.phases, ph)
 }
@@ -156,40 +159,78 @@ func (r *scaleRun) load(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	late, err := r.fire(ctx, 8, nil)
-	if err == nil {
-		r.found["rate"], r.found["p99"] = puts["rate"], late[len(late)*99/100]
-	}
-	return err
-}
-
-// kills kills first one node of the last zone, and then the others, while events wait in sleeping
-// ranges.
-func (r *scaleRun) kills(ctx context.Context) error {
-	for i, what := range []string{"node", "zone"} {
-		late, err := r.fire(ctx, 64, func() {
-			for n := zones - 1; n < len(r.nodes) && (i > 0 || n < zones); n += zones {
-				r.nodes[n].Kill()
-			}
-		})
+	r.found["rate"] = puts["rate"]
+	for _, t := range []struct {
+		figure             string
+		events, partitions int
+	}{{"light", 500, 8}, {"p99", 2000, 8}, {"wide", 2000, 64}} {
+		late, err := r.fire(ctx, t.events, t.partitions, nil)
 		if err != nil {
 			return err
 		}
-		r.found[what] = slices.Max(late)
+		r.found[t.figure] = late[len(late)*99/100]
 	}
 	return nil
 }
 
+// kills kills first a leader in the last zone, and then the rest of that zone, while events wait in
+// sleeping ranges.
+func (r *scaleRun) kills(ctx context.Context) error {
+	for _, k := range []struct {
+		figure string
+		choose victims
+	}{{"node", r.leaderInLastZone}, {"zone", r.lastZone}} {
+		late, err := r.fire(ctx, 2000, 8, k.choose)
+		if err != nil {
+			return err
+		}
+		r.found[k.figure] = slices.Max(late)
+	}
+	return nil
+}
+
+// victims chooses the nodes to kill before the events of a queue fall due.
+type victims func(context.Context, *jobQueue) ([]*localcluster.Process, error)
+
+func (r *scaleRun) lastZone(context.Context, *jobQueue) (list []*localcluster.Process, _ error) {
+	for n := zones - 1; n < len(r.nodes); n += zones {
+		list = append(list, r.nodes[n])
+	}
+	return list, nil
+}
+
+// leaderInLastZone makes a node of the last zone the leader of the queue's first range. A node that
+// is chosen blindly among a hundred would probably lead no partition.
+func (r *scaleRun) leaderInLastZone(ctx context.Context, q *jobQueue) ([]*localcluster.Process, error) {
+	ranges, err1 := q.Cluster.Ranges(ctx, "", q.topic)
+	members, err2 := q.Cluster.Nodes(ctx)
+	if err := cmp.Or(err1, err2); err != nil {
+		return nil, err
+	}
+	for _, m := range members {
+		i := slices.IndexFunc(r.local.Nodes, func(n *localcluster.Node) bool { return n.Address == m.GetAddress() })
+		if i%zones == zones-1 && slices.Contains(ranges[0].GetReplicas(), m.GetNodeId()) {
+			return r.nodes[i : i+1], q.Cluster.TransferLeader(ctx, ranges[0].GetRangeId(), m.GetNodeId())
+		}
+	}
+	return nil, errors.New("the first range has no replica in the last zone")
+}
+
 // fire publishes events that fall due over 5 s, and returns their sorted lateness in seconds. They
-// wait long enough for their ranges to fall asleep. The fault, if any, comes 1.5 s before the first
+// wait long enough for their ranges to fall asleep. The victims, if any, die 1.5 s before the first
 // of them, while the ranges still sleep.
-func (r *scaleRun) fire(ctx context.Context, partitions int, fault func()) (sample, error) {
-	const events = 2000
+func (r *scaleRun) fire(ctx context.Context, events, partitions int, choose victims) (sample, error) {
 	q, err := r.jobQueue(ctx, partitions, 0, nil)
 	if err != nil {
 		return nil, err
 	}
 	defer q.stop()
+	var doomed []*localcluster.Process
+	if choose != nil {
+		if doomed, err = choose(ctx, q); err != nil {
+			return nil, err
+		}
+	}
 	var mu sync.Mutex
 	var received atomic.Int64
 	late := make(sample, events)
@@ -204,15 +245,17 @@ func (r *scaleRun) fire(ctx context.Context, partitions int, fault func()) (samp
 	})
 	first, list := time.Now().Add(10*time.Second), make([]client.NewEvent, events)
 	for i := range list {
-		list[i].OrderingKey, list[i].Due = []byte(strconv.Itoa(i)), first.Add(lateOver*time.Duration(i)/events)
+		list[i].OrderingKey = []byte(strconv.Itoa(i))
+		list[i].Due = first.Add(lateOver * time.Duration(i) / time.Duration(events))
 	}
 	if _, err := q.Events.Publish(ctx, q.topic, list...); err != nil {
 		return nil, err
 	}
-	if fault != nil && pause(ctx, time.Until(first)-1500*time.Millisecond) {
-		fault()
+	pause(ctx, time.Until(first)-1500*time.Millisecond)
+	for _, n := range doomed {
+		n.Kill()
 	}
-	if err := q.await(&received, events); err != nil {
+	if err := q.await(&received, int64(events)); err != nil {
 		return nil, err
 	}
 	if slices.Sort(late); late[0] < 0 {
