@@ -155,14 +155,16 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		r.reported = nil
 	}
 	r.catalogueAsOf = reply.AsOf
-	cluster := store.Cluster{Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas}
+	cluster := store.Cluster{
+		Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas,
+		LowDisk: reply.LowDisk, Silent: reply.Silent,
+	}
 	if reply.Lease {
 		cluster.Lease = &store.Lease{
 			Sent: r.sent, Until: r.sent.Add(allocator.LeaseLength * 9 / 10), Except: excepted(reply),
 		}
 	}
 	r.Store.Learn(cluster)
-	r.Store.Disk().SetPeers(reply.LowDisk, reply.Silent)
 	r.describe = make(map[base.RangeID]bool)
 	for _, id := range reply.Describe {
 		r.describe[id] = true

@@ -33,7 +33,6 @@ type Disk struct {
 	spare       atomic.Uint64               // free bytes above the reserve
 	full        atomic.Bool                 // followers have stopped accepting new data
 	exhausted   atomic.Bool                 // even followers that their ranges need have stopped
-	peers       atomic.Pointer[peerDisks]   // nil unless some node is low on disk space
 	crowded     atomic.Bool                 // see allocator.Capacity.Crowded
 	stalled     atomic.Pointer[fault.Error] // the error with which to reject all requests; usually nil
 }
@@ -75,29 +74,11 @@ func (d *Disk) Scarce(r base.RangeID) error {
 // space. Reads should then go to the leader.
 func (d *Disk) Full(r base.RangeID) bool { return d.full.Load() && r != base.SystemRange }
 
-// peerDisks is what the placement service knows about the other nodes.
-type peerDisks struct{ low, silent []base.NodeID }
-
-// SetPeers records which nodes are low on disk space, and which send no heartbeats.
-func (d *Disk) SetPeers(low, silent []base.NodeID) {
-	if len(low)+len(silent) == 0 {
-		d.peers.Store(nil)
-	} else {
-		d.peers.Store(&peerDisks{low, silent})
-	}
-}
-
-// Silent reports whether the placement service has said that another node sends no heartbeats.
-func (s *Store) Silent(n base.NodeID) bool {
-	peers := s.disk.peers.Load()
-	return peers != nil && n != s.Node() && slices.Contains(peers.silent, n)
-}
-
 // neededLowDisk returns a node that is low on disk space, and without which range r cannot commit.
 // It returns 0 if there is none.
 func (s *Store) neededLowDisk(r base.RangeID) (node base.NodeID) {
-	peers := s.disk.peers.Load()
-	if peers == nil || len(peers.low) == 0 || r == base.SystemRange {
+	peers := s.learned.Load()
+	if peers == nil || len(peers.LowDisk) == 0 || r == base.SystemRange {
 		return 0
 	}
 	v := s.Replica(r)
@@ -106,8 +87,8 @@ func (s *Store) neededLowDisk(r base.RangeID) (node base.NodeID) {
 	}
 	gone := make(map[base.ReplicaID]bool)
 	for _, member := range v.Descriptor.Replicas {
-		low := slices.Contains(peers.low, member.Node)
-		if gone[member.Replica] = low || slices.Contains(peers.silent, member.Node); low {
+		low := slices.Contains(peers.LowDisk, member.Node)
+		if gone[member.Replica] = low || slices.Contains(peers.Silent, member.Node); low {
 			node = member.Node
 		}
 	}

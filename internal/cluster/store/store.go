@@ -188,14 +188,14 @@ type Store struct {
 
 	sendPermits atomic.Pointer[func(*wire.Permits)] // see RoutePermits
 
-	begun     clock.Mono // approximately when the process started
-	started   atomic.Bool
-	features  replica.Features
-	informed  atomic.Bool  // a heartbeat response has named the feature level
-	learnedAt atomic.Int64 // when the last heartbeat response arrived, as a clock.Mono
-	lease     nodeLease
-	reads     reads
-	scans     *semaphore.Weighted
+	begun    clock.Mono // approximately when the process started
+	started  atomic.Bool
+	features replica.Features
+	informed atomic.Bool             // a heartbeat response has named the feature level
+	learned  atomic.Pointer[learned] // nil until the first heartbeat response
+	lease    nodeLease
+	reads    reads
+	scans    *semaphore.Weighted
 
 	spans        spanTable
 	damaged      damagedReplicas
@@ -287,15 +287,24 @@ type Cluster struct {
 	SnapshotRate uint64       // snapshot rate limit in bytes per second, per node and direction; 0 means none
 	Lease        *Lease       // a new lease for this node; nil if none was granted
 	Quotas       *wire.Quotas // nil means no change
+	// LowDisk lists the live nodes that are low on disk space, and Silent those that send no
+	// heartbeats.
+	LowDisk, Silent []base.NodeID
 }
 
-// Learn applies the cluster settings from a heartbeat response. It is called once a second, so it
-// also serves as the trigger for periodic cleanup and garbage collection.
+// learned is the latest heartbeat response.
+type learned struct {
+	Cluster
+	at clock.Mono
+}
+
+// Learn applies the cluster settings from a heartbeat response. It is called at least once a
+// second, so it also serves as the trigger for periodic cleanup and garbage collection.
 func (s *Store) Learn(c Cluster) {
 	if s.features.Raise(c.Level); c.Level > 0 {
 		s.informed.Store(true)
 	}
-	s.learnedAt.Store(int64(s.opts.Clock.Mono()))
+	s.learned.Store(&learned{c, s.opts.Clock.Mono()})
 	s.snapshots.Limit(c.SnapshotRate)
 	s.snapshots.Tidy()
 	s.backups.Tidy()
@@ -314,8 +323,14 @@ const contactTimeout = 3 * time.Second
 
 // inContact implements replica.Options.InContact.
 func (s *Store) inContact() bool {
-	at := clock.Mono(s.learnedAt.Load())
-	return at != 0 && s.opts.Clock.Coarse().Sub(at) < contactTimeout
+	last := s.learned.Load()
+	return last != nil && s.opts.Clock.Coarse().Sub(last.at) < contactTimeout
+}
+
+// Silent reports whether the placement service has said that another node sends no heartbeats.
+func (s *Store) Silent(n base.NodeID) bool {
+	last := s.learned.Load()
+	return last != nil && n != s.Node() && slices.Contains(last.Silent, n)
 }
 
 // Level returns the feature level that all nodes of the cluster support, as far as this node knows.

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -154,7 +155,7 @@ func TestRouterAvoidsUnresponsiveNode(t *testing.T) {
 // No attempt waits for a node that placement finds silent, unless a follower still hears from it.
 func TestRouterSkipsSilentNode(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
-		p.r.store.Disk().SetPeers(nil, []base.NodeID{2})
+		p.r.store.Learn(store.Cluster{Silent: []base.NodeID{2}})
 		p.beginPut(0)
 		n := 0
 		for ; n < 6; n++ {
@@ -175,7 +176,7 @@ func TestRouterSkipsSilentNode(t *testing.T) {
 // A new leader of the system range can call itself silent before its own first heartbeat arrives.
 func TestHeartbeatsReachASystemLeaderThatWasCalledSilent(t *testing.T) {
 	bubble(t, func(t *testing.T, p *played) {
-		p.r.store.Disk().SetPeers(nil, []base.NodeID{2})
+		p.r.store.Learn(store.Cluster{Silent: []base.NodeID{2}})
 		d := desc(base.SystemRange, "", "a", 2, 3)
 		q := &Request{router: p.r, route: &Route{d, 2}}
 		if to := q.Leader(); to != 2 {
