@@ -93,7 +93,7 @@ type Listener struct {
 }
 
 // Queues holds one send queue limit for each message class. The limits apply to each peer.
-// All queues of a class together hold at most three times its limit in bytes.
+// Besides the first batch in each, all queues of a class hold at most three times its bytes.
 type Queues [classes]Bounds
 
 // EachQueue returns queue limits that allow the same number of bytes for every message class.
