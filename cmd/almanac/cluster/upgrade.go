@@ -8,6 +8,7 @@ import (
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 func newFinalizeCommand(a *cli.App) *cobra.Command {
@@ -29,6 +30,12 @@ Without this command, the cluster finalizes by itself after the delay in the set
 				r, err := c.Cluster.Finalize(cmd.Context())
 				if err != nil {
 					return err
+				}
+				level, err := almanacv1.NewClusterClient(c.Conn()).Level(cmd.Context(), &almanacv1.LevelRequest{})
+				// An old node knows only the upgrade to its own release.
+				if err == nil && !r.GetChanged() && level.GetLevel() < command.Level {
+					a.Note("The node that responded still runs the old release, so this result is about the " +
+						"previous upgrade. Upgrade all nodes, and then run this command again.")
 				}
 				record := (&cli.Record{}).Str("upgrade", "finalized")
 				record.Shown("finalized; a rollback is no longer possible")

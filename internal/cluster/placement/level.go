@@ -23,16 +23,16 @@ func supported(nodes []*catalogue.Node, level uint32) uint32 {
 }
 
 // raiseLevel raises the cluster's feature level to the highest level that all nodes support (K12).
-// It takes the step to this release's level only when the upgrade has been finalized. The cluster's
-// level is stored as the level of the system range.
+// It never exceeds the level of the last finalized upgrade. The cluster's level is stored as the
+// level of the system range.
 func (t *term) raiseLevel() {
 	all := supported(t.view.Catalogue.Nodes.All(), command.Level)
 	v := t.opts.Store.Replica(base.SystemRange)
 	if v == nil {
 		return
 	}
-	if all > max(v.Level, command.ReleasedLevel) && !t.converted(v.LastTimestamp) {
-		all = command.ReleasedLevel
+	if all > v.Level {
+		all = min(all, t.finalizedLevel(v.LastTimestamp))
 	}
 	if all <= v.Level || v.Level == 0 && all >= command.TwophaseLevel && t.splitDefault() {
 		return
@@ -48,12 +48,17 @@ func (t *term) raiseLevel() {
 	})
 }
 
-// converted reports whether all nodes have converted their data directories. A gateway writes that
-// record, so the term's copy of the catalogue does not have it.
-func (t *term) converted(at base.Timestamp) bool {
-	read := []wire.Read{{Span: base.PointSpan(catalogue.ConvertedKey(command.Level))}}
-	reply, err := t.opts.Store.ReadLocal(nil, base.SystemRange, read, at)
-	return err == nil && len(reply.Results[0].KVs) > 0
+// finalizedLevel returns the highest feature level for which all nodes have converted their data
+// directories. A gateway writes those records, so the term's copy of the catalogue lacks them.
+func (t *term) finalizedLevel(at base.Timestamp) uint32 {
+	for level := uint32(command.Level); level > command.AutomaticLevel; level-- {
+		read := []wire.Read{{Span: base.PointSpan(catalogue.ConvertedKey(level))}}
+		reply, err := t.opts.Store.ReadLocal(nil, base.SystemRange, read, at)
+		if err == nil && len(reply.Results[0].KVs) > 0 {
+			return level
+		}
+	}
+	return command.AutomaticLevel
 }
 
 // restartDelay returns the operations that must accompany a change or the removal of a node's
@@ -130,7 +135,7 @@ func (t *owners) levelReached(level uint32, what string, r *request) (bool, erro
 				WithRemedy("%s", command.LevelRemedy(level))
 		}
 	}
-	if v != nil && level > command.ReleasedLevel && !t.converted(v.LastTimestamp) {
+	if v != nil && level > t.finalizedLevel(v.LastTimestamp) {
 		return false, command.NotEnabled(level, what)
 	}
 	t.after(resubmitDelay, func() { t.submit(r) })

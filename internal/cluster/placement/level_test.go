@@ -156,16 +156,18 @@ func TestLevelIsHeldUntilTheUpgradeIsFinalized(t *testing.T) {
 	p.Start()
 	t.Cleanup(p.Close)
 	level := func() uint32 { return p.opts.Store.Replica(base.SystemRange).Level }
-	poll.True(t, "the level of the previous release", func() bool { return level() >= command.ReleasedLevel })
+	poll.True(t, "the level of the previous release", func() bool { return level() >= command.AutomaticLevel })
 	err := in(p, func() error {
 		p.term.raiseLevel()
 		_, err := p.term.owners.levelReached(command.Level, "novelties", &request{done: func([]byte, error) {}})
 		return err
 	})
 	p.writeSystem(t, put(catalogue.FinalizeAfterKey(), nil)) // follows any command that raiseLevel has proposed
-	if err == nil || !strings.Contains(fault.As(err).Remedy, "cluster finalize") || level() != command.ReleasedLevel {
+	if err == nil || !strings.Contains(fault.As(err).Remedy, "cluster finalize") || level() != command.AutomaticLevel {
 		t.Fatalf("at level %d, a new feature fails with %v", level(), err)
 	}
-	p.writeSystem(t, put(catalogue.ConvertedKey(command.Level), nil))
-	poll.True(t, "the level of this release", func() bool { return level() == command.Level })
+	for next := uint32(command.AutomaticLevel + 1); next <= command.Level; next++ {
+		p.writeSystem(t, put(catalogue.ConvertedKey(next), nil))
+		poll.True(t, "the finalized level", func() bool { return level() == next })
+	}
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // ballastFile only occupies space. A node deletes it when its disk is full, because deleting data
-// needs some space before it frees any. The file needs FinalFormat.
+// needs some space before it frees any. The file needs repairFormat.
 const ballastFile = "BALLAST"
 
 // Ballast returns the size of the ballast file, or 0 if there is none.

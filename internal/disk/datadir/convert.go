@@ -75,30 +75,32 @@ func (d *Dir) Upgrade() error {
 	return nil
 }
 
-// Finalize converts the directory to FinalFormat, after which the previous release refuses to open
-// it. It replaces one file atomically, so a crash leaves either format. It is idempotent, and safe
-// for concurrent use.
-func (d *Dir) Finalize() error {
+// Finalize converts the directory to the format of a feature level, after which the releases below
+// that level refuse to open it. It replaces one file atomically, so a crash leaves either format.
+// It is idempotent, and safe for concurrent use.
+func (d *Dir) Finalize(level uint32) error {
+	format := levelFormats[level]
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.format == FinalFormat {
+	if d.format >= format {
 		return nil
 	}
 	if d.closed { // another process may own the directory by now
 		return fault.New(fault.Stopped, "the node is shutting down")
 	}
-	err := d.writeFile(formatFile, formatText(FinalFormat))
+	err := d.writeFile(formatFile, formatText(format))
 	if err == nil {
-		d.format = FinalFormat
+		d.format = format
 	}
 	return err
 }
 
-// Finalized reports whether the directory has FinalFormat.
-func (d *Dir) Finalized() bool {
+// SupportsRepair reports whether the directory's format allows scrubbing, the repair of single
+// replicas and a ballast file.
+func (d *Dir) SupportsRepair() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.format == FinalFormat
+	return d.format >= repairFormat
 }
 
 // ReplaceLog installs a converted log store, called the journal, and deletes the old Pebble log

@@ -21,17 +21,21 @@ import (
 //
 // Each release that adds a feature level also adds a format, so that earlier releases refuse to
 // start once the level is in use. Provide a conversion from every released format; so far these are
-// 1, 8, 9 and 10 (see convert.go). Each record starts with its own format version, so an old record
+// 1 and 8 to 11 (see convert.go). Each record starts with its own format version, so an old record
 // needs no conversion as long as its decoder still supports it.
 const (
-	// Format is the format of the previous release. A directory has it until Dir.Finalize is
-	// called, so that the node can be rolled back. That includes a new directory, because its node
-	// may join a cluster whose upgrade is not finalized. Until then, the journal and Pebble must
-	// also write only what the previous release can read.
+	// Format is the format of a directory until Dir.Finalize raises it. That includes a new
+	// directory, because its node may join a cluster whose upgrade is not finalized. The journal
+	// and Pebble must write only what the release of the directory's format can read.
 	Format = 10
+	// repairFormat introduced the files for scrubbing, for repairs and for a full disk.
+	repairFormat = 11
 	// FinalFormat is the newest format that this binary supports.
-	FinalFormat = 11
+	FinalFormat = 12
 )
+
+// levelFormats holds the format of each feature level that needs a finalization.
+var levelFormats = map[uint32]uint64{5: repairFormat, 6: FinalFormat}
 
 const (
 	lockFile     = "LOCK"

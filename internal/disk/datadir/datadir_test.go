@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 func mustOpen(t *testing.T, path string) *Dir {
@@ -57,16 +58,22 @@ func TestFinalizeRaisesTheFormatPermanently(t *testing.T) {
 		}
 	}
 	d := mustOpen(t, path)
-	if d.Close(); d.Finalize() == nil {
+	if d.Close(); d.Finalize(command.Level) == nil {
 		t.Error("a closed directory was converted")
 	}
 	want(Format)
-	for range 2 {
+	for _, step := range []struct {
+		level  uint32
+		format uint64
+	}{{4, 10}, {5, 11}, {command.Level, FinalFormat}, {command.Level, FinalFormat}, {5, FinalFormat}} {
 		d = mustOpen(t, path)
-		if err := errors.Join(d.Upgrade(), d.Finalize(), d.Upgrade(), d.Close()); err != nil {
+		if err := errors.Join(d.Upgrade(), d.Finalize(step.level), d.Upgrade(), d.Close()); err != nil {
 			t.Fatal(err)
 		}
-		want(FinalFormat)
+		want(step.format)
+		if d.SupportsRepair() != (step.level >= command.RepairLevel) {
+			t.Errorf("at level %d, SupportsRepair returns %t", step.level, d.SupportsRepair())
+		}
 	}
 }
 

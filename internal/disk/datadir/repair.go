@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// These files need FinalFormat.
+// These files need repairFormat.
 const (
 	repairFile = "REPAIR"
 	scrubFile  = "SCRUB"

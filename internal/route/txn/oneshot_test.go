@@ -156,7 +156,7 @@ func TestOneShotRetryReturnsOriginalResult(t *testing.T) {
 // Until an upgrade is finalized, a delete of too many keys has no effect, and its error suggests a
 // remedy.
 func TestOneShotRejectsOversizedDelete(t *testing.T) {
-	c := routertest.NewAt(t, command.ReleasedLevel, "m")
+	c := routertest.NewAt(t, command.SpanLockLevel-1, "m")
 	for from := 0; from <= mvcc.MaxOps; from += mvcc.MaxOps / 2 {
 		fill := &mvcc.Txn{}
 		for i := range mvcc.MaxOps / 2 {

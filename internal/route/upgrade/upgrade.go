@@ -48,8 +48,9 @@ type Options struct {
 	Store  *store.Store
 	Peers  *rpc.Peers
 	Logger *slog.Logger
-	// Convert durably converts this node's data directory. It must be idempotent.
-	Convert func() error
+	// Convert durably converts this node's data directory for a feature level. It must be
+	// idempotent.
+	Convert func(level uint32) error
 }
 
 // Upgrades reports and finalizes the upgrade to this release. It is safe for concurrent use.
@@ -73,7 +74,7 @@ func New(o Options) *Upgrades {
 		})
 	}
 	handle(wire.MethodConfirmRelease, func() error { return nil })
-	handle(wire.MethodConvert, o.Convert)
+	handle(wire.MethodConvert, func() error { return o.Convert(command.Level) })
 	return &Upgrades{o}
 }
 

@@ -89,10 +89,8 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			return err
 		}
 		// A finalization has converted the nodes that existed then. This converts all later ones.
-		if reply.Level >= command.Level {
-			if err := h.node.stores.dir.Finalize(); err != nil { // the next heartbeat retries
-				h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
-			}
+		if err := h.node.stores.dir.Finalize(reply.Level); err != nil { // the next heartbeat retries
+			h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
 		}
 		h.learn(reply.Nodes)
 		h.directory.SetMembers(reply.Nodes)

@@ -100,7 +100,7 @@ func (s *stores) repairOptions() pebbleengine.Options {
 // repairState removes the corrupt files of the state store, and marks the replicas that depended on
 // them as damaged. It returns a Corrupt error if only a rebuild can help.
 func (s *stores) repairState(cause error) (err error) {
-	if !s.dir.Finalized() {
+	if !s.dir.SupportsRepair() {
 		return cause
 	}
 	defer func() { err = cmp.Or(err, s.closeEngines()) }()
@@ -175,7 +175,7 @@ func (s *stores) onCorruption(store string, err error) {
 		return
 	}
 	mark := s.dir.MarkRepair
-	if store != "state" || !s.dir.Finalized() {
+	if store != "state" || !s.dir.SupportsRepair() {
 		if err := s.repairable(err); err != nil {
 			s.fail(err)
 			return

@@ -28,7 +28,7 @@ func (s *stores) space() (c allocator.Capacity) {
 // keepBallast creates the ballast file whenever it is missing and the disk has room again, until
 // ctx is done.
 func (s *stores) keepBallast(ctx context.Context) {
-	if !await(ctx, s.dir.Finalized) {
+	if !await(ctx, s.dir.SupportsRepair) {
 		return
 	}
 	warned := false

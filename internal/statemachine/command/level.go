@@ -9,11 +9,11 @@ import (
 //
 // If a release adds a kind of command or changes a command's semantics, it must increment Level. It
 // must also record the new level for that command in the table `kinds`.
-const Level = 5
+const Level = 6
 
-// ReleasedLevel is the feature level of the previous release. An upgraded cluster stays at this
-// level until the upgrade is finalized.
-const ReleasedLevel = 4
+// AutomaticLevel is the highest feature level that a cluster reaches as soon as all its nodes
+// support it. Every later level waits until an upgrade is finalized.
+const AutomaticLevel = 4
 
 // ChainLevel is the feature level that introduced chain replication.
 const ChainLevel = 2
@@ -176,7 +176,7 @@ func Supports(level uint32, what string) error {
 // NotEnabled returns the error for a feature whose level the cluster has not reached.
 func NotEnabled(level uint32, feature string) *fault.Error {
 	format := "not all nodes have reported that they support %s"
-	if level > ReleasedLevel {
+	if level > AutomaticLevel {
 		format = "the cluster does not support %s until its upgrade is finalized"
 	}
 	return fault.New(fault.Unimplemented, format, feature).WithRemedy("%s", LevelRemedy(level))
@@ -184,7 +184,7 @@ func NotEnabled(level uint32, feature string) *fault.Error {
 
 // LevelRemedy tells an operator how to raise the cluster to a feature level.
 func LevelRemedy(level uint32) string {
-	if level > ReleasedLevel {
+	if level > AutomaticLevel {
 		return "upgrade all nodes to this version, and then run `almanac cluster finalize`"
 	}
 	return "upgrade all nodes to this version"

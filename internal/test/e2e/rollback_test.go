@@ -30,7 +30,8 @@ import (
 
 // upgrading is a cluster of the last release under a load that uses every feature of that release.
 // A change that adds a record, a command or a message must add its feature here: to startLoad or
-// useChangedFeatures if it works before the upgrade is finalized, and otherwise to newFeatures.
+// useChangedFeatures if it works before the upgrade is finalized, and otherwise to the commands
+// that upgradeAndRollBack expects to fail until then.
 type upgrading struct {
 	*cluster
 	old    string // the binary of the last release
@@ -45,8 +46,8 @@ type upgrading struct {
 	check func()
 }
 
-// newFeatures returns commands that must fail until the upgrade is finalized, and then succeed.
-func newFeatures(t *testing.T) [][]string {
+// level5Features returns commands that fail below feature level 5, and succeed from then on.
+func level5Features(t *testing.T) [][]string {
 	source, withWebhookPrefixes := start(t, 1), t.TempDir()
 	source.mustRun("cluster", "finalize") // waits for the feature level
 	source.pushEverySecond(newRunReceiver(t))
@@ -75,9 +76,11 @@ func (u *upgrading) useChangedFeatures() {
 	}
 }
 
-func startOldCluster(t *testing.T, nodes int) *upgrading {
+func startOldCluster(t *testing.T, nodes int) *upgrading { return startRelease(t, nodes, release) }
+
+func startRelease(t *testing.T, nodes int, commit string) *upgrading {
 	tier.NeedProcesses(t)
-	u := &upgrading{cluster: layOut(t, nodes), old: proctest.BuildRelease(t, release)}
+	u := &upgrading{cluster: layOut(t, nodes), old: proctest.BuildRelease(t, commit)}
 	for _, n := range u.Nodes {
 		runs(n, u.old)
 	}
@@ -204,13 +207,34 @@ func (u *upgrading) wantFailure(a answer, texts ...string) {
 	}
 }
 
-// TestUpgradeCanBeRolledBack follows docs/operating/upgrades.md in both directions, under load.
 func TestUpgradeCanBeRolledBack(t *testing.T) {
 	t.Parallel()
 	u := startOldCluster(t, 3)
-	first, second, last := u.Nodes[0], u.Nodes[1], u.Nodes[2]
-	gated := newFeatures(t)
 	u.startLoad()
+	for _, command := range level5Features(t) {
+		u.mustRun(command...)
+	}
+	u.upgradeAndRollBack(nil)
+}
+
+// The cluster runs the last release, but is still at the feature level of the release before it.
+// It must stay there until one finalization enables the features of both upgrades.
+func TestUpgradeOfAClusterThatWasNeverFinalized(t *testing.T) {
+	tier.Long(t)
+	t.Parallel()
+	u := startRelease(t, 3, level4)
+	u.old = proctest.BuildRelease(t, release)
+	gated := level5Features(t)
+	u.startLoad()
+	u.switchTo(u.old, u.Nodes...)
+	u.upgradeAndRollBack(gated)
+}
+
+// upgradeAndRollBack follows docs/operating/upgrades.md in both directions, under load. The gated
+// commands must fail until the upgrade is finalized, and then succeed.
+func (u *upgrading) upgradeAndRollBack(gated [][]string) {
+	t := u.t
+	first, second, last := u.Nodes[0], u.Nodes[1], u.Nodes[2]
 	u.works("before the upgrade")
 
 	u.switchTo(binary, first)
@@ -221,7 +245,10 @@ func TestUpgradeCanBeRolledBack(t *testing.T) {
 	}
 	u.wantFailure(u.through(first, "cluster", "finalize", "--yes"),
 		"node "+u.idOf(second)+" still runs the old release", "node "+u.idOf(last)+" still runs the old release")
-	u.wantFailure(u.through(last, "cluster", "finalize", "--yes"), "still runs the old release")
+	if a := u.through(last, "cluster", "finalize", "--yes"); !strings.Contains(a.err, "still runs the old release") {
+		t.Errorf("an old node seems to have finalized the upgrade: %+v", a)
+	}
+	u.reports(first, `"upgrade":"pending"`)
 	u.works("after the upgrade of one node")
 	u.switchTo(u.old, first)
 	u.works("after its rollback")
@@ -272,7 +299,7 @@ func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
 	u.t.Helper()
 	before := filesIn(u.t, n.Dir)
 	_, args := n.Command()
-	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 11")
+	u.wantFailure(run(u.t, time.Minute, "", u.old, args...), "has format 12")
 	if !maps.Equal(before, filesIn(u.t, n.Dir)) {
 		u.t.Errorf("the last release has changed the files in %s", n.Dir)
 	}
@@ -281,6 +308,7 @@ func (u *upgrading) refusesOldBinary(n *localcluster.Node) {
 // A node that joins before the finalization can be rolled back like the others. Each rollback
 // restarts the delay, after which the cluster finalizes by itself.
 func TestUpgradeFinalizesAfterItsDelay(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	u := startOldCluster(t, 1)
 	first := u.Nodes[0]
@@ -373,6 +401,7 @@ func (u *upgrading) wantDue(earliest time.Time) {
 
 // One node cannot convert its directory, and the others crash after they have done so.
 func TestInterruptedFinalizationCompletesByItself(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	u := startOldCluster(t, 3)
 	u.switchTo(binary, u.Nodes...)

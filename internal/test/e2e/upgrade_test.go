@@ -16,9 +16,11 @@ import (
 
 const (
 	// release is the commit of the last release, from which every cluster can be upgraded.
-	release = "d69513a0"
-	// level3 is the commit of the last release with feature level 3. Tests use it for the gates of
-	// level 4, and can be deleted together with those gates.
+	// .ci/run reads this line.
+	release = "c6877999"
+	// level4 is the commit of the last release with feature level 4.
+	level4 = "d69513a0"
+	// level3 is the commit of the last release with feature level 3.
 	level3 = "e2b8bb57"
 )
 
@@ -26,6 +28,7 @@ const (
 // read, write, publish and subscribe. Both old and new nodes act as leaders, with followers of both
 // versions. No call may fail, and the histories must be correct.
 func TestUpgrade(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
 	before := proctest.BuildRelease(t, release)

@@ -45,6 +45,8 @@ var releases = []release{
 	{name: "2026-12-25", commit: "e2b8bb57", scenario: (*scenario).format9, inspect: (*inspector).format9},
 	{name: "2026-12-25-converted", commit: "e2b8bb57", from: "2026-11-28-sparse"},
 	{name: "2026-12-29", commit: "d69513a0", scenario: (*scenario).format10, inspect: (*inspector).format10},
+	{name: "0.1.0", commit: "c6877999", scenario: (*scenario).format11, inspect: (*inspector).format10},
+	{name: "0.1.0-unfinalized", commit: "c6877999", from: "2026-12-29"},
 }
 
 // origin returns the release that wrote the data and the expected results.
@@ -389,6 +391,28 @@ func (s *scenario) format10() {
 	s.format9()
 	_, err = s.etcd.Put(s.ctx(), "leased", "for a century", clientv3.WithLease(lease.ID))
 	s.must(err)
+}
+
+// format11 adds flow limits and a snoozed job.
+func (s *scenario) format11() {
+	_, err := s.c.Events.CreateTopic(s.ctx(), "jobs", client.TopicOptions{Partitions: 1})
+	s.must(err)
+	_, err = s.c.Groups.Create(s.ctx(), &almanacv1.GroupsCreateRequest{
+		Topic: "jobs", Group: "limited",
+		Policy: &almanacv1.GroupPolicy{MaxInFlight: new(uint32(5)), KeyInFlight: new(uint32(2))},
+	})
+	s.must(err)
+	s.publish("jobs", event("snoozed", "a"), event("done", "b"))
+	sub, events := s.subscribe("jobs", "limited", 2)
+	s.must(sub.Nack(client.NackOptions{Snooze: true, Delay: time.Hour}, events[0]))
+	s.must(sub.Ack(events[1]))
+	s.must(sub.Close(s.ctx()))
+	// The pause keeps the results from depending on the date.
+	_, err = s.c.Groups.Alter(s.ctx(), &almanacv1.GroupsAlterRequest{
+		Topic: "jobs", Group: "limited", Policy: &almanacv1.GroupPolicy{Paused: new(true)},
+	})
+	s.must(err)
+	s.format10()
 }
 
 const annsPassword = "correct horse"
