@@ -1,0 +1,22 @@
+"""Fail if the package's public API would break a program that was written for a release.
+
+Usage: check_api.py RELEASED_SOURCE CURRENT_SOURCE
+"""
+
+import sys
+
+import griffe
+
+
+def main(released_source: str, current_source: str) -> int:
+    """Print the breaking changes, and return the exit status."""
+    released = griffe.load("almanac", search_paths=[released_source], resolve_aliases=True)
+    current = griffe.load("almanac", search_paths=[current_source], resolve_aliases=True)
+    breakages = list(griffe.find_breaking_changes(released, current))
+    for breakage in breakages:
+        print(breakage.explain())
+    return 1 if breakages else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
