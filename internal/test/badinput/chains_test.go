@@ -11,6 +11,7 @@ import (
 
 // Chain commands that cannot be carried out are rejected and change nothing.
 func TestInvalidChainCommandsAreRejected(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)

@@ -30,6 +30,7 @@ func awaitLog(t *testing.T, n *localcluster.Node, says string) {
 
 // A node that has data stays in its cluster if --join names another cluster, and logs the mismatch.
 func TestNodeIgnoresJoinOfAnotherCluster(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	other, _ := single(t)
@@ -65,6 +66,7 @@ func (ignored) Receive(base.NodeID, []wire.Message) {}
 
 // A node rejects connections from a node of another cluster, and both nodes log the reason.
 func TestNodeRejectsPeerOfAnotherCluster(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)

@@ -172,6 +172,7 @@ func TestInvalidStartIsRejected(t *testing.T) {
 }
 
 func TestTooFewOpenFilesAreRejected(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	path, err := binary()
@@ -189,6 +190,7 @@ func TestTooFewOpenFilesAreRejected(t *testing.T) {
 }
 
 func TestInvalidClusterChangesAreRejected(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
@@ -242,6 +244,7 @@ func TestInvalidClusterChangesAreRejected(t *testing.T) {
 // Before the cluster is bootstrapped, every command fails with an error that names the command that
 // bootstraps it.
 func TestCommandsSuggestInitBeforeBootstrap(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	c := processes(t, 2)

@@ -184,6 +184,7 @@ func TestCorruptFormatFile(t *testing.T) {
 
 // This test flips a byte in every file of both stores, truncates it, or removes it.
 func TestCorruptStoreFiles(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	dir := written(t)
@@ -299,6 +300,7 @@ func TestTornLog(t *testing.T) {
 // Corruption in the middle of a log must not be treated as a torn write, because ignoring the rest
 // of the log would lose acknowledged writes.
 func TestCorruptLogIsNotMistakenForTornWrite(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	dir := filepath.Join(t.TempDir(), "data")

@@ -35,6 +35,7 @@ func smallDisk(t *testing.T, mib int) (dir string, grow func(mib int)) {
 }
 
 func TestUnwritableDataDirectory(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	disk, _ := smallDisk(t, 1)
@@ -174,6 +175,7 @@ func TestLowDiskSpaceRejectsNewData(t *testing.T) {
 
 // A node that fills its own disk stops accepting data before the disk is full, and keeps running.
 func TestNodeStopsWritingBeforeDiskIsFull(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	c, _, grow := onDisks(t, 1)
@@ -217,6 +219,7 @@ func TestNodeStopsWritingBeforeDiskIsFull(t *testing.T) {
 // If other programs use up the reserve too, a node that cannot write its log stops with the
 // reason. After a restart with enough space it has all acknowledged writes.
 func TestDiskFull(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	c, disks, _ := onDisks(t, 1)
@@ -382,6 +385,7 @@ func awaitBallast(t *testing.T, n *localcluster.Node) {
 
 // A node starts on a disk without a free byte, and the deletion of a keyspace frees space.
 func TestDeletionRecoversAFullDisk(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	c, disks, grow := onDisks(t, 1)

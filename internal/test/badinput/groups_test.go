@@ -15,6 +15,7 @@ import (
 // Commands fail with a clear error if they are invalid or refer to groups, dead letters or events
 // that no longer exist.
 func TestInvalidGroupCommandsAreRejected(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
@@ -89,6 +90,7 @@ func TestInvalidGroupCommandsAreRejected(t *testing.T) {
 // A group member settles deliveries that it does not hold, and its topic is deleted while it is
 // subscribed.
 func TestMisbehavingGroupMembers(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)

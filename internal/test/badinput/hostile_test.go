@@ -130,6 +130,7 @@ func several(t *testing.T) int {
 }
 
 func TestIdleConnections(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
@@ -221,6 +222,7 @@ func (r *rawHTTP2) begin(id uint32, method string, more ...hpack.HeaderField) er
 
 // A node rejects streams above its stream limit, and streams for which it has no memory.
 func TestTooManyStreams(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)
@@ -265,6 +267,7 @@ func TestTooManyStreams(t *testing.T) {
 
 // A node rejects headers above 64 KiB, or above 16 KiB on the HTTP port.
 func TestHugeHeaders(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)

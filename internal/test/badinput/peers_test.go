@@ -43,6 +43,7 @@ func post(path string, greeting []byte) []byte {
 // logs their address, and nothing else is disturbed. If a peer stops in the middle of a frame,
 // the node keeps only what has arrived, and a new connection of the peer replaces the old one.
 func TestMisbehavingPeerConnections(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := frugal(t)

@@ -75,6 +75,7 @@ func TestRequestsAboveTheLimits(t *testing.T) {
 }
 
 func TestHTTPRequestsAboveTheLimits(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
@@ -125,6 +126,7 @@ func etcdClient(t *testing.T, address string) *etcd.Client {
 }
 
 func TestEtcdRequestsAboveTheLimits(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := single(t)
@@ -294,6 +296,7 @@ func TestGarbageOnPorts(t *testing.T) {
 // On a node that has not joined a cluster, the etcd API returns the same error messages as the
 // native API.
 func TestEtcdErrorsBeforeBootstrap(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	c := processes(t, 2)

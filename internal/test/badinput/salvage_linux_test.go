@@ -17,6 +17,7 @@ import (
 // The scratch directory fills up while the directories are copied, or while their logs are applied.
 // In the second case, the storage engine blocks its writers instead of returning an error.
 func TestSalvageWithTooLittleScratchSpace(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, _ := single(t)

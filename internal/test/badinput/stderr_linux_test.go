@@ -90,6 +90,7 @@ func ends(t *testing.T, cmd *exec.Cmd, sig syscall.Signal, within time.Duration)
 
 // A node works and stops normally even if no process reads its log output.
 func TestBlockedStderrDoesNotStallNode(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	t.Run("and it is told to stop", func(t *testing.T) {

@@ -142,6 +142,7 @@ func rangesUnread(t *testing.T, conn *grpc.ClientConn) almanacv1.KV_StreamClient
 // Clients that request a lot of data and never read it use only their share of the memory, and do
 // not delay other clients.
 func TestStalledReadersDoNotDelayOtherClients(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, s := small(t)
@@ -176,6 +177,7 @@ func TestStalledReadersDoNotDelayOtherClients(t *testing.T) {
 
 // A node closes a stream that its client does not read, and logs which client it was.
 func TestUnreadStreamsAreClosed(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, l := impatient(t)
@@ -214,6 +216,7 @@ func drain[M any](s interface{ Recv() (M, error) }) error {
 // If a client starts calls without sending the request message, or does not read the responses, the
 // node closes its connection. Meanwhile, the node serves other clients.
 func TestStalledCallsCloseTheirConnection(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	n, l := impatient(t)

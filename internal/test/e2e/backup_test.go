@@ -23,6 +23,7 @@ var backupKeys = flag.Int("backup-keys", 5_000, "keys of 4 KiB that TestASecondB
 // Backups are incremental: after 1 % of the keys have changed, a second backup uploads little. If
 // no key has changed, it uploads nothing.
 func TestASecondBackupSendsLittle(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir, ctx := filepath.Join(t.TempDir(), "backups"), poll.Context(t, 2*time.Minute)
@@ -152,6 +153,7 @@ func TestBackupRestoresTopicAndCluster(t *testing.T) {
 }
 
 func TestBackupKeepsALongRetryList(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, dir := start(t, 1), t.TempDir()
 	wantFormat := func(want int) {

@@ -20,6 +20,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // filesIn returns the contents of all files below a directory, by name.
@@ -42,6 +43,7 @@ func filesIn(t *testing.T, dir string) map[string]string {
 // An encrypted location reveals no data and can be restored. Without the key, neither this version
 // nor release 2026-12-25 changes it.
 func TestEncryptedBackup(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir, keyFile := filepath.Join(t.TempDir(), "backups"), filepath.Join(t.TempDir(), "key")
@@ -98,6 +100,7 @@ func TestEncryptedBackup(t *testing.T) {
 
 // The cluster records its last successful backup, and keeps the record when the leader changes.
 func TestLastBackupIsReported(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx := poll.Context(t, time.Minute)

@@ -63,6 +63,7 @@ func TestBackupFailsFastWithoutQuorum(t *testing.T) {
 // A partly restored default keyspace cannot be backed up. The command fails quickly and explains
 // how to back up the remaining data.
 func TestBackupRejectsPartlyRestoredKeyspace(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -83,6 +84,7 @@ func TestBackupRejectsPartlyRestoredKeyspace(t *testing.T) {
 // A restore rejects a backup whose timestamp is ahead of the cluster's clocks, because later writes
 // would get lower revisions than the restored ones. It also rejects an unknown backup format.
 func TestRestoreRejectsFutureTimestampOrFormat(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")

@@ -10,11 +10,13 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestChainGrowsAndShrinksUnderLoad adds a replica at the head of a chain and removes it again,
 // while a client writes.
 func TestChainGrowsAndShrinksUnderLoad(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 4)
 	change := func(args ...string) (nodes []uint64) {

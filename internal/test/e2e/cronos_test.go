@@ -17,10 +17,12 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // The requests are those of CronosDB's README.
 func TestCronosExamplesWorkWithGrpcurl(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	grpcurl, c := peerProgram(t, "grpcurl"), start(t, 1)
 	args := func(method, request string) []string {
@@ -57,6 +59,7 @@ func TestCronosExamplesWorkWithGrpcurl(t *testing.T) {
 
 // One node serves the subscriber, another the acks, and the third leads the topic until it is killed.
 func TestCronosSubscriberSurvivesTheLeaderWithinItsWindow(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const events, window = 10_000, 50
 	c, ctx := start(t, 3), poll.Context(t, 2*time.Minute)

@@ -11,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func TestDevCommandDeliversTomorrowsReminderNow(t *testing.T) {
@@ -48,6 +49,7 @@ func TestDevCommandDeliversTomorrowsReminderNow(t *testing.T) {
 }
 
 func TestDaysOnADevelopmentNodeMatchSecondsOnACluster(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	scenario := func(c *client.Client, unit time.Duration, pass func(time.Duration)) (got []string) {
 		ctx := poll.Context(t, time.Minute)

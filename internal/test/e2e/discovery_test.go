@@ -23,6 +23,7 @@ import (
 // With TLS, the certificates do not name the addresses in DNS. Each node then advertises a port of
 // "localhost" that is forwarded to it.
 func TestNodesFindEachOtherThroughDnsmasq(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
 	if _, err := exec.LookPath("dnsmasq"); err != nil {

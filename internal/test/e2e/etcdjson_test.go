@@ -18,6 +18,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // gateway is a JSON gateway. Its client decodes HTTP itself, in order to see the chunks.
@@ -156,6 +157,7 @@ var jsonCalls = []jsonCall{
 }
 
 func TestJSONGatewayAgreesWithEtcd(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	t.Run("without TLS", func(t *testing.T) {
 		t.Parallel()

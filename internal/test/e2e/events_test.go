@@ -15,6 +15,7 @@ import (
 	"github.com/almanacdb/almanac/internal/test/lincheck"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 const (
@@ -425,6 +426,7 @@ func (l *eventLoad) settled(t *testing.T) {
 // TestPendingEventsSurviveRestart restarts all nodes while 10,000 events are pending on disk. It
 // either stops the nodes gracefully before the events are due, or kills them while the events fire.
 func TestPendingEventsSurviveRestart(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const (
 		events = 10_000

@@ -11,12 +11,14 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestLongTransactionDoesNotStarve runs a transaction that reads 2,000 keys and writes one of them,
 // while 32 clients write those keys continuously. With ALMANAC_FAIR=20, it runs 20 such
 // transactions and requires each to commit within 10 s, which needs an otherwise idle machine.
 func TestLongTransactionDoesNotStarve(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const keys, writers = 2000, 32
 	times, limit := 2, 2*time.Minute

@@ -40,6 +40,7 @@ func (l *limitedJobs) started() int {
 // Three workers share a rate of 100 in one group, and one job at a time in another. The events are
 // in eight partitions of three ranges. The first range is split, and every node is restarted.
 func TestGroupLimitsHoldThroughRollingRestart(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx, stop := context.WithCancel(t.Context())

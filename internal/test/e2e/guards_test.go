@@ -12,12 +12,14 @@ import (
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestGuardsSurviveLeaderKill pays orders while guarded reminder events for them fall due, and
 // kills the node that decides the guards. A reminder must be skipped if its order was paid before
 // the decision, and delivered otherwise.
 func TestGuardsSurviveLeaderKill(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const orders = 1000
 	c := start(t, 3)

@@ -11,9 +11,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 func TestKilledImportEndsEqualToEtcdWhenRunAgain(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	const keys = 30_000
 	address, c, ctx := startEtcd(t), start(t, 3), poll.Context(t, 3*time.Minute)

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
 	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // longJobs counts the runs of jobs that last until `finish` ends.
@@ -183,6 +184,7 @@ func TestLongJobsRunOnce(t *testing.T) {
 // A node that freezes or loses power does not close its connections. Its members must notice the
 // silence, and claim their events elsewhere before the leader gives up on them.
 func TestLongJobsSurviveAFrozenGateway(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx, stop := context.WithCancel(t.Context())
@@ -213,6 +215,7 @@ func TestLongJobsSurviveAFrozenGateway(t *testing.T) {
 
 // A member cannot open a stream while the system range is down, so the topic's leader must wait.
 func TestLongJobsSurviveAnOutageOfTheSystemRange(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx, stop := context.WithCancel(t.Context())

@@ -27,6 +27,7 @@ const overloadMemory = 512 << 20
 // memory budget and keep their leaders. The comparison "pressure" in bench/ has the goals for
 // throughput and latency.
 func TestOverload(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	c := &cluster{t: t, Cluster: proctest.NewCluster(t, localcluster.Options{
 		Binary: binary, Dir: t.TempDir(), Nodes: 3, Memory: fmt.Sprintf("%dMiB", overloadMemory>>20),

@@ -214,6 +214,7 @@ func TestRestoreIntoASmallerCluster(t *testing.T) {
 // The commands in docs/operating/backup-and-restore.md restore a deleted topic, and a whole cluster
 // with its users.
 func TestBackupDrill(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	page, err := os.ReadFile("../../../docs/operating/backup-and-restore.md")
@@ -270,6 +271,7 @@ func TestBackupDrill(t *testing.T) {
 
 // A restore with invalid input fails with a clear error and leaves nothing behind.
 func TestRestoreOfBadBackups(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")
@@ -367,6 +369,7 @@ func TestRestoreOfOddNames(t *testing.T) {
 
 // An interrupted restore exposes no data, and can be resumed or restarted.
 func TestInterruptedRestore(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	dir := filepath.Join(t.TempDir(), "backups")

@@ -105,6 +105,7 @@ func TestRestoredCopyOfTopicHasItsOwnLagMetric(t *testing.T) {
 }
 
 func TestRestoredGuardsWaitForTheirKeyspace(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders")

@@ -48,6 +48,7 @@ func chunkFiles(t *testing.T, dir string) []string {
 }
 
 func TestResumeAcceptsOnlyTheSameUnchangedData(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "create", "orders", "--split-at", "m")
@@ -96,6 +97,7 @@ func TestResumeDiscardsInterruptedRestoreOfOtherData(t *testing.T) {
 }
 
 func TestAbortMakesDefaultUsableAndSparesUserData(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("keyspace", "alter", "default", "--split-at", "m")
@@ -138,6 +140,7 @@ func TestAbortMakesDefaultUsableAndSparesUserData(t *testing.T) {
 }
 
 func TestRestoreWithMissingChunkChangesNothing(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("kv", "put", "a", "1")
@@ -152,6 +155,7 @@ func TestRestoreWithMissingChunkChangesNothing(t *testing.T) {
 }
 
 func TestRestoreWarnsBeforeErasingHistory(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.ok("kv", "put", "a", "1")

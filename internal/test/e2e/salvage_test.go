@@ -15,6 +15,7 @@ import (
 
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // salvageLoad writes keys, events and transactions, and remembers which were acknowledged.
@@ -162,6 +163,7 @@ func TestSalvage(t *testing.T) {
 // The only survivor has a corrupt log and lacks some ranges. That needs --allow-missing, and guards
 // that would read those ranges need --yes.
 func TestSalvageWithMissingRanges(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	c.ok("keyspace", "create", "single", "--replicas", "1", "--split-at", "h,p")

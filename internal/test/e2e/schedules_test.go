@@ -126,6 +126,7 @@ func TestScheduleRunsOnceWhileNodesAreKilled(t *testing.T) {
 }
 
 func TestBackupRestoresSchedulesAndPausedPushGroups(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, r, dir := start(t, 1), newRunReceiver(t), t.TempDir()
 	c.pushEverySecond(r)
@@ -141,6 +142,7 @@ func TestBackupRestoresSchedulesAndPausedPushGroups(t *testing.T) {
 }
 
 func TestSchedulesAndPushWaitForTheUpgrade(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
 	before, r, dir := proctest.BuildRelease(t, level3), newRunReceiver(t), t.TempDir()

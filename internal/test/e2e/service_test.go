@@ -31,6 +31,7 @@ func unitSetting(t *testing.T, name string) (words []string) {
 
 // Go ends a process in the same way after SIGABRT as after a panic.
 func TestServiceRestartsAfterCrashButNotAfterInvalidConfiguration(t *testing.T) {
+	tier.Long(t)
 	tier.NeedProcesses(t)
 	t.Parallel()
 	log, err := os.Create(filepath.Join(t.TempDir(), "log"))

@@ -41,6 +41,7 @@ func applicationSpan(t *testing.T) (context.Context, collector.Span, string) {
 
 // The test is not parallel, because it sets a variable for its nodes.
 func TestTracesConnectClientGatewayAndLeader(t *testing.T) {
+	tier.Long(t)
 	t.Setenv("OTEL_BSP_SCHEDULE_DELAY", "20")
 	otlp := collector.Start(t)
 	c := layOut(t, 3, "--otlp-endpoint", otlp.URL, "--trace-sample", "0")

@@ -148,6 +148,7 @@ func TestBenchOfTransactions(t *testing.T) {
 
 // The transaction benchmark still prints its result if a node dies during the measurement.
 func TestBenchContinuesAfterNodeFailure(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	measured := make(chan answer, 1)

@@ -174,6 +174,7 @@ func TestWatchesAndLeasesSurviveKillsAndPauses(t *testing.T) {
 // Both clients log in with a password. Their logins are revoked, and later the cluster has no quorum
 // for longer than any request waits.
 func TestWatchesOutlastLoginsAndOutages(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 3)
 	ctx, admin := poll.Context(t, 3*time.Minute), etcdClient(t, c.Endpoints())
@@ -217,6 +218,7 @@ func TestWatchesOutlastLoginsAndOutages(t *testing.T) {
 
 // A lock holder stops renewing its lease, as if its process were frozen.
 func TestFrozenLockHolderIsFencedByItsCreateRevision(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.mustRun("cluster", "split", "k")
@@ -247,6 +249,7 @@ func TestFrozenLockHolderIsFencedByItsCreateRevision(t *testing.T) {
 }
 
 func TestEtcdctlElectsAnotherCandidateAfterTheLeaderResigns(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	program, c := peerProgram(t, "etcdctl"), start(t, 1)
 	elect := func(args ...string) (*exec.Cmd, *bufio.Scanner) {
@@ -282,6 +285,7 @@ func TestEtcdctlElectsAnotherCandidateAfterTheLeaderResigns(t *testing.T) {
 }
 
 func TestBackupRestoresLeases(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, dir := start(t, 1), t.TempDir()
 	c.mustRun("cluster", "split", "k")
@@ -324,6 +328,7 @@ func TestBackupRestoresLeases(t *testing.T) {
 
 // A restore replaces keys without changes that a watch could report.
 func TestRestoreEndsRunningWatches(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, dir := start(t, 1), t.TempDir()
 	c.mustRun("kv", "put", "a", "1")
@@ -337,6 +342,7 @@ func TestRestoreEndsRunningWatches(t *testing.T) {
 }
 
 func TestWatchCommandPrintsChanges(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := start(t, 1)
 	c.mustRun("kv", "put", "users/ada", "one\ttwo")
@@ -353,6 +359,7 @@ func TestWatchCommandPrintsChanges(t *testing.T) {
 }
 
 func TestWatchesAndLeasesWaitForTheUpgrade(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	tier.NeedProcesses(t)
 	c := layOut(t, 3)

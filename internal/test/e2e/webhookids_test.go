@@ -9,10 +9,12 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // After the backup, both topics assign the same sequence number to different events.
 func TestRestoreKeepsWebhookIDsWithoutReusingLaterOnes(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c, dir := start(t, 1), t.TempDir()
 	type event struct{ Topic, Payload string }

@@ -10,6 +10,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/test/poll"
+	"github.com/almanacdb/almanac/internal/test/tier"
 )
 
 // TestPlacementAcrossZones runs four nodes in three zones; the first two nodes share a zone. Every
@@ -17,6 +18,7 @@ import (
 // replicas and leaders in the required localities, and a policy that the cluster cannot satisfy is
 // rejected.
 func TestPlacementAcrossZones(t *testing.T) {
+	tier.Long(t)
 	t.Parallel()
 	c := layOut(t, 4)
 	for i, zone := range []string{"a", "a", "b", "c"} {

@@ -103,6 +103,7 @@ func TestTestFlagsDifferFromThoseOfGoTest(t *testing.T) {
 // The script runs with scripts in place of go and gofmt, which make its steps fail.
 func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 	tier.NeedProcesses(t)
+	const wholeRun = "a failed static step ends a whole run"
 	for _, test := range []struct {
 		name, gofmt, goCommand, want string
 		exit                         int
@@ -110,6 +111,7 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 		{"all pass", "", "", `format +passed .*\nvet +passed .*\nci: passed`, 0},
 		{"the first step fails", "echo a.go", "", `format +FAILED .*\nvet +passed .*\nci: FAILED`, 1},
 		{"a step continues", "", `echo "$@"; [ "$1" != vet ]`, `(?s)-C bench vet.*vet +FAILED .*\nci: FAILED`, 1},
+		{wholeRun, "echo a.go", "", `ci: format failed.*\nci: FAILED after \d+ s\n$`, 1},
 		{"Ctrl-C", `trap "exit 1" INT; kill -INT 0`, "", `^ci: format\n$`, 130},
 		{"a failure is lost", "echo a.go", `rm -f "$TMPDIR"/*/results`, `format +FAILED without.*\nci: FAILED`, 1},
 	} {
@@ -120,7 +122,10 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			ci := exec.CommandContext(t.Context(), "../../../.ci/run", "format", "vet")
+			ci := exec.CommandContext(t.Context(), "../../../.ci/run")
+			if test.name != wholeRun {
+				ci.Args = append(ci.Args, "format", "vet")
+			}
 			ci.Env = append(os.Environ(), "PATH="+bin+":"+os.Getenv("PATH"), "TMPDIR="+t.TempDir())
 			ci.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // limits the reach of "kill 0"
 			out, err := ci.CombinedOutput()
