@@ -80,6 +80,7 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 		"Jobs":              bodies[Jobs](),
 		"PartsRequest":      bodies[PartsRequest](),
 		"Parts":             bodies[Parts](),
+		"SnapshotKeepalive": bodies[SnapshotKeepalive](),
 		"PushStatusRequest": bodies[PushStatusRequest](),
 		"PushStatus":        bodies[PushStatus](),
 		"ChangesRequest":    bodies[ChangesRequest](),

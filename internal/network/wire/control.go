@@ -49,6 +49,7 @@ func (*PushStatusRequest) control() {}
 func (*RangesEnded) control()       {}
 func (*ReplicaCreate) control()     {}
 func (*ReplicaRemove) control()     {}
+func (*SnapshotKeepalive) control() {}
 func (*SnapshotRequest) control()   {}
 func (*Stats) control()             {}
 func (*Verification) control()      {}

@@ -33,6 +33,7 @@ const (
 	tagReply       = 3
 	tagPart        = 4
 	tagTracedCall  = 5
+	tagEnvelope    = 6
 )
 
 // AppendFrame appends a frame that holds msgs. The frame aliases none of them.
@@ -80,6 +81,12 @@ func DecodeMessages(frame []byte) ([]Message, error) {
 
 // AppendMessage appends the encoding of one message within a frame. It panics if m is empty.
 func AppendMessage(b []byte, m *Message) []byte {
+	if e := m.Envelope; e != nil {
+		b = appendEnvelope(b, e)
+		if e.Kind != EnvelopeData {
+			return b
+		}
+	}
 	switch {
 	case m.Replication != nil:
 		return appendReplication(append(b, tagReplication), m.Replication)
@@ -108,7 +115,15 @@ func AppendMessage(b []byte, m *Message) []byte {
 }
 
 func decodeMessage(d *codec.Reader) Message {
-	switch tag := d.Byte(); tag {
+	tag := d.Byte()
+	if tag == tagEnvelope {
+		return decodeEnveloped(d)
+	}
+	return decodePayload(d, tag)
+}
+
+func decodePayload(d *codec.Reader, tag byte) Message {
+	switch tag {
 	case tagReplication:
 		m := &replication.Message{}
 		decodeReplication(d, m)
@@ -158,6 +173,13 @@ func decodeTrace(d *codec.Reader) *Trace {
 // Size estimates how many bytes of memory a message uses. The estimate is never below the message's
 // encoded size. It is cheap to compute, so queues can use it to limit their memory.
 func Size(m *Message) int {
+	if m.Envelope != nil {
+		return envelopeBytes + payloadSize(m)
+	}
+	return payloadSize(m)
+}
+
+func payloadSize(m *Message) int {
 	switch {
 	case m.Replication != nil:
 		return replicationSize(m.Replication)

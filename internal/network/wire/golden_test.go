@@ -23,12 +23,12 @@ var level4 = []string{
 	"PlacementRequest.Merge", "PlacementRequest.Automatic", "Keyspace.FullBytes",
 }
 
-// level5 are the fields that feature level 5 added.
+// level5 are the fields that feature level 5 and later ones added.
 var level5 = []string{
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
-	"HeartbeatReply.Wake",
+	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead",
 }
 
 // flow are the fields that feature level 5 added for flow limits.

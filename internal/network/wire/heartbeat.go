@@ -38,6 +38,10 @@ type Heartbeat struct {
 	Permissions uint64
 	// Damaged lists all ranges whose replicas on this node have lost their state. It is sorted.
 	Damaged []base.RangeID
+	// Unreachable lists the peers that respond to this node on no path. Like Disk, it needs
+	// command.NodeHealthLevel.
+	Unreachable []base.NodeID
+	Disk        *allocator.DiskHealth
 }
 
 // Encode encodes the heartbeat for a feature level. A node that has just started may not know the

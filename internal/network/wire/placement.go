@@ -229,6 +229,9 @@ type NodeReport struct {
 	Alive     bool
 	Status    allocator.Status
 	Heartbeat Heartbeat
+	// Dead is like !Alive, but is not set while a new placement leader waits for the first
+	// heartbeats. It needs command.NodeHealthLevel.
+	Dead bool
 }
 
 // Check validates the request, as far as that is possible without knowing the cluster.

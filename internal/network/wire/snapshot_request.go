@@ -10,3 +10,7 @@ type SnapshotRequest struct {
 	Replica  base.ReplicaID // the requesting replica
 	Instance base.InstanceID
 }
+
+// SnapshotKeepalive tells the receiver of a snapshot that its sender is only waiting for the rate
+// limit or the network. ID is that of the SnapshotFile.
+type SnapshotKeepalive struct{ ID uint64 }

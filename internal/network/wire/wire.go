@@ -10,11 +10,13 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
-// Message is one message between nodes; exactly one field is set.
+// Message is one message between nodes. It has one of the first three fields.
 type Message struct {
 	Replication *replication.Message
 	Call        *Call
 	Reply       *Reply
+	// Envelope may accompany any of the above. Probes and their echoes have no other field.
+	Envelope *Envelope
 }
 
 // Call is an RPC request to another node, or a one-way notification if its method has no reply.
@@ -117,6 +119,8 @@ const (
 	MethodYield Method = 55
 
 	MethodPermits Method = 56 // body: Permits, sent to the leader; reply: empty
+
+	MethodSnapshotKeepalive Method = 57 // body: SnapshotKeepalive; reply: empty
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

@@ -68,6 +68,7 @@ type Node struct {
 	Process       base.Incarnation
 	Number        uint64 // sequence number of the process's latest report
 	Capacity      Capacity
+	Disk          DiskHealth
 	Stopping      bool           // the node is shutting down
 	Damaged       []base.RangeID // ranges whose replicas on the node have lost their state; sorted
 

@@ -49,7 +49,8 @@ type Member struct {
 	// Stops is true if the field Fails is set because the node is shutting down. In that case, the
 	// replica keeps working until the node exits.
 	Stops   bool
-	LowDisk bool   // its node is low on disk space, so it should not be the head
+	LowDisk bool // its node is low on disk space, so it should not be the head
+	Disk    DiskHealth
 	Leaves  string // why the replica should move to another node; empty if it should stay
 	// Fenced is true if the replica has confirmed that it no longer takes part in the chain's
 	// current configuration or in any earlier one.

@@ -113,6 +113,7 @@ func (p *Pass) chain(s visitedRange) *Chain {
 		}
 	}
 	c.failLowDisk()
+	c.failSlowDisks()
 	if i := len(c.Members) - 1; c.staying() > c.Wanted && c.Members[i].Lost == "" {
 		c.Members[i].Leaves = fmt.Sprintf("it needs only %d replicas", c.Wanted)
 	}
@@ -195,6 +196,7 @@ func (p *Pass) member(d *base.RangeDescriptor, r base.ReplicaDescriptor) Member 
 	m := reported(p.View, d, r, p.now)
 	if n := p.Nodes[r.Node]; n != nil {
 		m.LowDisk = n.Capacity.LowDisk()
+		m.Disk = n.Disk
 		if m.Stops = n.Stopping; m.Stops {
 			m.Fails = fmt.Sprintf("node %d is shutting down", r.Node)
 		}

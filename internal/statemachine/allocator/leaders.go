@@ -79,6 +79,9 @@ func (p *Pass) successor(d *base.RangeDescriptor, leader Replica, from *host) (n
 		if h == nil || h == from || !h.mayLead || !r.Role.Settled() || ordered && r.Node != wanted {
 			continue
 		}
+		if h.distrusted && !ordered && from.mayLead {
+			continue
+		}
 		slack := p.slackLeaders
 		if h == p.oracle {
 			slack--

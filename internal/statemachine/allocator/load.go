@@ -128,7 +128,7 @@ func (p *Pass) maySwap(d visitedRange, to base.NodeID) bool {
 	r, _ := d.ReplicaOn(to)
 	_, moved := p.Moved[d.Range]
 	if from == nil || h == nil || !h.mayLead || moved || d.Range == base.SystemRange || r.Role != base.RoleVoter ||
-		p.unsteady(d.RangeDescriptor) || !p.caughtUp(d.leader.Replica, r) {
+		h.distrusted || p.unsteady(d.RangeDescriptor) || !p.caughtUp(d.leader.Replica, r) {
 		return false
 	}
 	prefers := p.domains(d.RangeDescriptor).LeadersIn

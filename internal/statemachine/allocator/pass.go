@@ -61,6 +61,8 @@ type host struct {
 	heardFrom   base.Incarnation // the process that has reported in this term; zero if none has
 	leaveReason string           // why replicas should move off this node; empty if they can stay
 	mayLead     bool             // it is eligible to receive range leadership
+	distrusted  bool             // its disk is or was slow, so it gets leaders only at a user's request
+	blocked     bool             // see DiskHealth.Blocked
 	crowded     bool             // its disk is crowded, and another node has room
 	incoming    int64            // bytes of the replicas that are moving to it
 	replicas    int
@@ -82,7 +84,8 @@ func (v *View) Pass(now clock.Mono) *Pass {
 	for _, n := range nodes {
 		h := v.host(n, now)
 		was := v.lastHosts[n.Node]
-		if was != nil && (was.leaveReason != h.leaveReason || was.mayLead != h.mayLead) {
+		if was != nil && (was.leaveReason != h.leaveReason || was.mayLead != h.mayLead ||
+			was.distrusted != h.distrusted || was.blocked != h.blocked) {
 			v.markNodeDirty(n.Node)
 			v.nodesChanged = true
 		}
@@ -141,13 +144,15 @@ func (v *View) Pass(now clock.Mono) *Pass {
 func (v *View) host(n *catalogue.Node, now clock.Mono) *host {
 	id := n.Node
 	h := &host{
-		id:       id,
-		instance: n.Instance,
-		at:       n.Locality,
-		around:   n.Locality.Enclosing(),
-		alive:    v.Alive(id, now),
-		mayLead:  v.mayLead(id, now),
-		replicas: v.tallies[id].replicas,
+		id:         id,
+		instance:   n.Instance,
+		at:         n.Locality,
+		around:     n.Locality.Enclosing(),
+		alive:      v.Alive(id, now),
+		mayLead:    v.mayLead(id, now),
+		distrusted: v.Nodes[id] != nil && v.Nodes[id].Disk.distrusted(),
+		blocked:    v.Alive(id, now) && v.Nodes[id].Disk.Blocked,
+		replicas:   v.tallies[id].replicas,
 	}
 	if heard := v.Nodes[id]; heard != nil {
 		h.heardFrom = heard.Process

@@ -43,10 +43,14 @@ func (p *Pass) Wakes() map[base.NodeID][]base.RangeID {
 // inStep reports whether a range has a leader and a quorum, and its members on live nodes have the
 // leader's term and log. A leader without a quorum must step down, so that the loss is reported.
 func (p *Pass) inStep(s visitedRange) bool {
+	blocked := p.blockedMembers(s.RangeDescriptor)
+	if slices.Contains(blocked, s.leader.node) {
+		return false
+	}
 	majority := 0
 	for _, m := range s.Replicas {
 		r, h := p.replica(m.Node, s.Range), p.hosts[m.Node]
-		alive := h != nil && h.alive
+		alive := h != nil && h.alive && !slices.Contains(blocked, m.Node)
 		switch {
 		case alive && (r.Term != s.leader.Term || r.Last != s.leader.Last):
 			return false

@@ -149,6 +149,16 @@ const SleepLevel = 5
 // RepairLevel is the feature level from which nodes verify their files and repair single replicas.
 const RepairLevel = 5
 
+// RelayLevel is the feature level from which nodes relay messages around broken links.
+const RelayLevel = 6
+
+// NodeHealthLevel is the feature level from which heartbeats report slow disks and unreachable
+// peers.
+const NodeHealthLevel = 6
+
+// SnapshotKeepaliveLevel is the feature level that introduced wire.MethodSnapshotKeepalive.
+const SnapshotKeepaliveLevel = 6
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
