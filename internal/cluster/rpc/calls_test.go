@@ -131,6 +131,7 @@ func TestUnsentFailsOnlyDroppedCalls(t *testing.T) {
 		queued = append(queued, wire.Message{Call: call})
 	}
 	queued = append(queued, wire.Message{Reply: &wire.Reply{ID: left}}) // the number is another node's
+	queued = append(queued, wire.Message{Call: &wire.Call{ID: left}, Envelope: &wire.Envelope{From: 4, To: 2}})
 	c.Unsent(3, queued)
 	c.wants(t)
 	c.Unsent(2, queued)

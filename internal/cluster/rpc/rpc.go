@@ -227,6 +227,9 @@ func (p *Peers) Lost(n base.NodeID) {
 // do not fail, because their messages may be queued later and still be sent.
 func (p *Peers) Unsent(n base.NodeID, msgs []wire.Message) {
 	for i := range msgs {
+		if e := msgs[i].Envelope; e != nil && e.From != p.opts.Node {
+			continue // The ID of a relayed call may equal that of one of this node's own calls.
+		}
 		if m := msgs[i].Call; m != nil {
 			if c := p.calls.take(n, m.ID); c != nil {
 				c.end(nil, notSent(n))

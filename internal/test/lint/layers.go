@@ -69,6 +69,7 @@ var siblingImports = map[string][]string{
 
 	"network/auth":      {"admission"},
 	"network/transport": {"wire", "socket"},
+	"network/relay":     {"transport", "wire"},
 	"network/tlsconn":   {"transport"},
 	"network/ports":     {"transport", "tlsconn", "socket"},
 
