@@ -4,7 +4,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -25,11 +24,11 @@ type arrivals struct {
 
 // incoming is a snapshot that is being received. It implements replica.Installer.
 type incoming struct {
-	id         uint64
-	from       base.NodeID
-	mark       base.LogMark
-	lastFileAt clock.Mono     // when the most recent file arrived; guarded by arrivals.mu
-	state      *command.State // nil until the final file has arrived; guarded by arrivals.mu
+	id      uint64
+	from    base.NodeID
+	mark    base.LogMark
+	heardAt clock.Mono     // when the most recent file or keepalive arrived; guarded by arrivals.mu
+	state   *command.State // nil until the final file has arrived; guarded by arrivals.mu
 
 	// The mutex `adding` is held while a received file is staged. Calls can overlap: a sender whose
 	// call has timed out might resend the file or restart the snapshot while the first call is
@@ -58,31 +57,52 @@ func (in *incoming) Abort() {
 	in.files.Abort()
 }
 
-// begin returns the incoming snapshot that the file m belongs to. It returns nil if that snapshot's
-// first file was never received.
+// live reports whether the sender has shown a sign of life recently. The caller must hold
+// arrivals.mu.
+func (in *incoming) live(now clock.Mono) bool { return now < in.heardAt.Add(maxSilence) }
+
+var errRival error = fault.New(fault.Busy, "the node is already receiving another snapshot of the range")
+
+// begin returns the incoming snapshot that the file m belongs to.
 //
-// A range can receive only one snapshot at a time. If another transfer is in progress, or if m
-// restarts the current one, begin aborts the old transfer.
-func (b *arrivals) begin(now clock.Mono, states *statestore.Store, from base.NodeID, m *wire.SnapshotFile) *incoming {
+// A range can receive only one snapshot at a time. A new transfer replaces the current one only if
+// that one's sender has fallen silent, or has itself started the new transfer.
+func (b *arrivals) begin(
+	now clock.Mono, states *statestore.Store, from base.NodeID, m *wire.SnapshotFile,
+) (*incoming, error) {
+	var replaced *incoming
+	defer func() {
+		if replaced != nil {
+			replaced.Abort() // may block on the disk, so it runs without b.mu
+		}
+	}()
 	b.mu.Lock()
+	defer b.mu.Unlock()
 	in := b.ranges[m.Range]
-	var stale *incoming
-	if in != nil && (in.id != m.ID || in.from != from || m.Seq == 0) {
-		in, stale = nil, in
-		delete(b.ranges, m.Range)
-	}
-	if in == nil && m.Seq == 0 {
+	switch {
+	case in != nil && in.from == from && in.id == m.ID && in.mark == m.Meta.Mark:
+	case m.Seq > 0:
+		return nil, fault.New(fault.Invalid,
+			"file %d of a snapshot arrived, but the snapshot's first file was not received or has been discarded",
+			m.Seq)
+	case in != nil && in.live(now) && (in.from != from || in.id > m.ID):
+		return nil, errRival
+	default:
+		replaced = in
 		in = &incoming{id: m.ID, from: from, mark: m.Meta.Mark, files: states.NewInstaller(m.Range)}
 		b.ranges[m.Range] = in
 	}
-	if in != nil {
-		in.lastFileAt = now
+	in.heardAt = now
+	return in, nil
+}
+
+// keepAlive notes that a sender is still working on a snapshot.
+func (b *arrivals) keepAlive(now clock.Mono, r base.RangeID, from base.NodeID, id uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if in := b.ranges[r]; in != nil && in.from == from && in.id == id {
+		in.heardAt = now
 	}
-	b.mu.Unlock()
-	if stale != nil {
-		stale.Abort() // may block on the disk, so it runs without b.mu
-	}
-	return in
 }
 
 // drop aborts each incoming snapshot for which the function `which` returns true.
@@ -109,7 +129,7 @@ const abandonTimeout = 2 * maxFileAttempts * (fileTimeout + fileRetryDelay)
 // periodically.
 func (s *Snapshots) Tidy() {
 	now := s.opts.Clock.Mono()
-	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.lastFileAt.Add(abandonTimeout) < now })
+	s.incoming.drop(func(_ base.RangeID, in *incoming) bool { return in.heardAt.Add(abandonTimeout) < now })
 }
 
 // Receiving reports whether a snapshot of the range is arriving, and its sender seems to be alive.
@@ -117,11 +137,11 @@ func (s *Snapshots) Receiving(r base.RangeID) bool {
 	s.incoming.mu.Lock()
 	defer s.incoming.mu.Unlock()
 	in := s.incoming.ranges[r]
-	return in != nil && s.opts.Clock.Mono() < in.lastFileAt.Add(maxFilePause)
+	return in != nil && in.live(s.opts.Clock.Mono())
 }
 
-// maxFilePause is the longest time between two files of a transfer that is making progress.
-const maxFilePause = 3 * time.Second
+// maxSilence is how long a transfer counts as live without a file or a keepalive.
+const maxSilence = 3 * keepaliveInterval
 
 // take removes and returns the snapshot of range r that was taken at log position `mark`. It
 // returns nil unless that snapshot has been received completely.
@@ -177,11 +197,9 @@ func (s *Snapshots) takeFile(from base.NodeID, m *wire.SnapshotFile) error {
 	if err := s.store.DiskScarce(m.Range); err != nil {
 		return err
 	}
-	in := s.incoming.begin(s.opts.Clock.Mono(), s.opts.States, from, m)
-	if in == nil {
-		return fault.New(fault.Invalid,
-			"file %d of a snapshot arrived, but the snapshot's first file was not received or has been discarded",
-			m.Seq)
+	in, err := s.incoming.begin(s.opts.Clock.Mono(), s.opts.States, from, m)
+	if err != nil {
+		return err
 	}
 	if err := in.add(statestore.File{Seq: m.Seq, Last: m.Last, Data: m.File, Sum: m.Sum}); err != nil {
 		return err

@@ -1,6 +1,7 @@
 package snapshots
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -10,6 +11,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/statestore"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
 
@@ -28,7 +30,10 @@ func (s *Snapshots) Send(out replication.Outgoing) bool {
 		s.ended(&m, err)
 		return true
 	}
-	t := &sending{snapshots: s, to: out.Node, message: m, reader: reader, id: s.last.Add(1)}
+	t := &sending{snapshots: s, to: out.Node, message: m, reader: reader, id: s.opts.Peers.Number()}
+	if s.opts.Level() >= command.SnapshotKeepaliveLevel {
+		s.opts.After(keepaliveInterval, t.keepAlive)
+	}
 	s.opts.After(0, t.next)
 	return true
 }
@@ -45,6 +50,27 @@ type sending struct {
 	reader    *statestore.SnapshotReader
 	id        uint64
 	attempts  int // attempts made to send the current file
+	// reading is set while the sender waits for its own disk, and finished once the transfer has
+	// ended.
+	reading, finished atomic.Bool
+}
+
+const keepaliveInterval = time.Second
+
+// keepAlive keeps rivals from replacing a transfer that waits for a rate limit or a slow link. A
+// sender whose disk is stalled, or that gets no responses, falls silent and can be replaced.
+func (t *sending) keepAlive() {
+	o := &t.snapshots.opts
+	switch {
+	case t.finished.Load():
+	case t.reading.Load():
+		o.After(keepaliveInterval/10, t.keepAlive)
+	default:
+		body := wire.Encode(o.Level(), &wire.SnapshotKeepalive{ID: t.id})
+		o.Peers.Call(t.to, wire.MethodSnapshotKeepalive, t.message.Range, body, fileTimeout, func([]byte, error) {
+			o.After(keepaliveInterval, t.keepAlive)
+		})
+	}
 }
 
 // If sending a file fails, the sender retries that file. A transfer of many gigabytes thus survives
@@ -56,7 +82,9 @@ const (
 
 // next reads and sends the next file. When the receiver acknowledges the file, next runs again.
 func (t *sending) next() {
+	t.reading.Store(true)
 	f, err := t.reader.Next()
+	t.reading.Store(false)
 	if err != nil {
 		t.finish(err)
 		return
@@ -94,6 +122,7 @@ func (t *sending) send(file []byte, last bool) {
 func (t *sending) finish(err error) {
 	o := &t.snapshots.opts
 	defer o.Memory.Put(sendingBytes)
+	t.finished.Store(true)
 	if cerr := t.reader.Close(); err == nil {
 		err = cerr
 	}

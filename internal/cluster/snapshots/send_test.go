@@ -2,8 +2,10 @@ package snapshots
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -23,12 +25,19 @@ import (
 
 const ranged = base.RangeID(7)
 
-// pair is two nodes between which every other call gets lost. Time passes only while they wait.
+// pair is two nodes between which every other file gets lost, and a third one that can compete with
+// the sender. Time passes only while they wait.
 type pair struct {
-	clock *clock.Manual
-	calls int
-	nodes map[base.NodeID]*half
-	later []func()
+	clock    *clock.Manual
+	calls    int
+	nodes    map[base.NodeID]*half
+	later    []action // sorted by time
+	reliable bool     // no call gets lost
+}
+
+type action struct {
+	at clock.Mono
+	f  func()
 }
 
 // half is a node of a pair. It implements Store for one replica at most.
@@ -54,12 +63,12 @@ func (h *half) Begin(_ *command.State, _ base.ReplicaID, f replica.Installer) { 
 
 // Send implements transport.Transport.
 func (h *half) Send(to base.NodeID, _ transport.Class, msgs ...wire.Message) bool {
-	if msgs[0].Call != nil {
-		if h.calls++; h.calls%2 == 0 {
+	if c := msgs[0].Call; c != nil && c.Method == wire.MethodSnapshotFile {
+		if h.calls++; h.calls%2 == 0 && !h.reliable {
 			return false
 		}
 	}
-	h.later = append(h.later, func() {
+	h.after(0, func() {
 		if m := msgs[0].Replication; m != nil {
 			h.nodes[to].snapshots.Arrived(m)
 			return
@@ -70,27 +79,26 @@ func (h *half) Send(to base.NodeID, _ transport.Class, msgs ...wire.Message) boo
 }
 
 func (p *pair) after(d time.Duration, f func()) {
-	p.later = append(p.later, func() {
-		p.clock.Advance(d)
-		f()
-	})
+	p.later = append(p.later, action{p.clock.Mono().Add(d), f})
+	slices.SortStableFunc(p.later, func(a, b action) int { return cmp.Compare(a.at, b.at) })
 }
 
 // step does what is to happen next.
 func (p *pair) step() {
-	f := p.later[0]
+	next := p.later[0]
 	p.later = p.later[1:]
-	f()
+	p.clock.Advance(max(0, next.at.Sub(p.clock.Mono())))
+	next.f()
 }
 
 func newPair() *pair {
 	p := &pair{clock: clock.NewManual(1), nodes: make(map[base.NodeID]*half)}
-	for id := base.NodeID(1); id <= 2; id++ {
+	for id := base.NodeID(1); id <= 3; id++ {
 		h := &half{pair: p, id: id, engine: memengine.New(memengine.Options{})}
 		h.peers = rpc.New(rpc.Options{Node: id, Clock: p.clock, Transport: h})
 		h.snapshots = New(Options{
 			Node: id, Clock: p.clock, States: statestore.New(h.engine), Peers: h.peers, Transport: h, After: p.after,
-			Observe: observe.Join(),
+			Observe: observe.Join(), Level: func() uint32 { return command.Level },
 		}, h)
 		p.nodes[id] = h
 	}

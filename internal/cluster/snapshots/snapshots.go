@@ -5,7 +5,6 @@ package snapshots
 
 import (
 	"log/slog"
-	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/cluster/replica"
@@ -33,6 +32,8 @@ type Options struct {
 	After   func(time.Duration, func())
 	Logger  *slog.Logger
 	Observe *observe.Listener
+	// Level returns the cluster's feature level.
+	Level func() uint32
 }
 
 // Store is the part of a node's replica store that snapshot transfers use.
@@ -59,7 +60,6 @@ type Store interface {
 type Snapshots struct {
 	opts     Options
 	store    Store
-	last     atomic.Uint64 // ID of the most recent outgoing snapshot
 	incoming arrivals
 
 	sent, received rateLimiter
@@ -75,8 +75,22 @@ func New(o Options, of Store) *Snapshots {
 	o.Peers.Handle(wire.MethodSnapshotFile, func(from base.NodeID, c *wire.Call, done rpc.Done) {
 		o.After(0, func() {
 			err := s.receive(from, c)
-			o.After(s.received.take(o.Clock.Mono(), len(c.Body)), func() { done(nil, err) })
+			// A rival must neither use up the bandwidth of the live transfer, nor try again at
+			// once.
+			delay := fileRetryDelay
+			if err != errRival {
+				delay = s.received.take(o.Clock.Mono(), len(c.Body))
+			}
+			o.After(delay, func() { done(nil, err) })
 		})
+	})
+	o.Peers.Handle(wire.MethodSnapshotKeepalive, func(from base.NodeID, c *wire.Call, done rpc.Done) {
+		var m wire.SnapshotKeepalive
+		err := wire.Decode(c.Body, &m)
+		if err == nil {
+			s.incoming.keepAlive(o.Clock.Mono(), c.Range, from, m.ID)
+		}
+		done(nil, err)
 	})
 	return s
 }

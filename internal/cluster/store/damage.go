@@ -147,7 +147,7 @@ func (s *Store) repairFrom(d *base.RangeDescriptor, own base.ReplicaDescriptor) 
 }
 
 // requestSnapshot asks a node for a snapshot from which to create a replica. It does nothing while
-// one is arriving, because the new transfer would abort it.
+// one is arriving, because the node would reject the new transfer.
 func (s *Store) requestSnapshot(from base.NodeID, r base.RangeID, own base.ReplicaID) {
 	if s.snapshots.Receiving(r) {
 		return

@@ -247,7 +247,7 @@ func Open(o Options) (*Store, error) {
 	s.sessions = sessions.New(o.Node, o.Peers, o.Transport)
 	s.snapshots = snapshots.New(snapshots.Options{
 		Node: o.Node, Clock: o.Clock, States: s.state, Peers: o.Peers, Transport: o.Transport, Memory: o.Snapshots,
-		After: o.After, Logger: o.Logger, Observe: o.Observe,
+		After: o.After, Logger: o.Logger, Observe: o.Observe, Level: s.Level,
 	}, snapshotStore{s})
 	s.backups = backups.New(backups.Options{
 		Node: o.Node, Clock: o.Clock, Engine: o.Engine, Peers: o.Peers, After: o.After, IdleCPUs: o.IdleCPUs,
