@@ -62,7 +62,11 @@ func (t Transfer) deliver(r *Replica, now clock.Mono) {
 	if r.leader != nil && !r.leader.yield(now) {
 		return
 	}
-	r.machine.Notice(now, replication.HandOver{To: t.To})
+	r.handOver(now, t.To)
+}
+
+func (r *Replica) handOver(now clock.Mono, to base.ReplicaID) {
+	r.machine.Notice(now, replication.HandOver{To: to})
 	// Update Successor right away. While it is nonzero, this replica queues new writes instead of
 	// appending them.
 	r.status.Successor = r.machine.Status().Successor

@@ -183,6 +183,8 @@ type Options struct {
 	Watches *admission.Pool
 	// LowDisk reports whether the node has too little disk space to accept new data. It may be nil.
 	LowDisk func() bool
+	// DiskSpeed decides when a slow disk makes the node give up leadership. It may be nil.
+	DiskSpeed DiskSpeed
 	// InContact reports whether the node's heartbeats reach placement, and thus the system range.
 	// It is nil if the node sends none; the range then never sleeps.
 	InContact func() bool
@@ -223,6 +225,7 @@ type Replica struct {
 	// that have completed. The difference is the number in flight.
 	savesBegun, savesEnded uint64
 	unsaved                unsaved
+	race                   saveRace
 
 	switching switchState
 	merging   merging
@@ -292,8 +295,11 @@ func (r *Replica) Deliver(now clock.Mono, item scheduler.Item) bool {
 			WithRemedy("check the node's log for the cause"))
 		return false
 	}
-	item.(Item).deliver(r, now)
 	_, message := item.(*Message) // most messages are heartbeats or heartbeat responses, which create no work
+	if !message {
+		r.evacuate(now)
+	}
+	item.(Item).deliver(r, now)
 	return !message || r.hasWork()
 }
 
@@ -321,6 +327,7 @@ func (r *Replica) Tick(now clock.Mono) bool {
 	}
 	r.expire(now)
 	r.leaseTimers.startUndated(now)
+	r.checkDisk(now)
 	if r.leader != nil {
 		r.leader.tick(now)
 		r.leader.offerSleep(now)
@@ -441,6 +448,7 @@ func (r *Replica) Collect(now clock.Mono, t *scheduler.Iteration) {
 	if rd.Save {
 		t.NotifySaved(r)
 		r.savesBegun++
+		r.race.begin(now, r.savesBegun, rd.Entries)
 	}
 	r.send(now, t, &rd)
 }
@@ -462,6 +470,7 @@ func (r *Replica) send(now clock.Mono, t *scheduler.Iteration, rd *replication.R
 // Saved implements scheduler.Replica.
 func (r *Replica) Saved(now clock.Mono) {
 	r.savesEnded++
+	r.race.end(r.savesEnded)
 	r.unsaved.end()
 	switch {
 	case r.broken:

@@ -142,6 +142,9 @@ func (l *leaderState) append(p *Proposal, ts base.Timestamp) {
 		l.lastTime = ts
 	}
 	if !l.r.unsaved.take(len(p.Envelope)) {
+		if disk := l.r.opts.DiskSpeed; disk != nil {
+			disk.Overflowed()
+		}
 		p.Reject(fault.New(fault.Busy, "node %d has too much data waiting to be written to its log",
 			l.r.opts.Node).OnRange(l.r.id).
 			WithRemedy("back off and retry; if the error persists, check whether the node's disk is slow"))

@@ -2,6 +2,7 @@ package scheduler
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
@@ -42,6 +43,24 @@ type Committer struct {
 	signal chan struct{} // wakes Run; has a capacity of 1
 	done   chan struct{}
 	failed error // first log store error; nothing is written or sent after it (S6)
+
+	began    atomic.Int64 // when the commit in progress began, as a clock.Mono; 0 if there is none
+	lastSync atomic.Int64 // the duration of the last commit with an fsync
+	syncedAt atomic.Int64 // when that commit ended
+}
+
+// syncMemory is how long the duration of an fsync says something about an idle disk.
+const syncMemory = 5 * time.Second
+
+// Delays returns the age of the commit in progress, and the duration of the last recent fsync.
+func (c *Committer) Delays(now clock.Mono) (unfinished, last time.Duration) {
+	if began := clock.Mono(c.began.Load()); began != 0 {
+		unfinished = max(0, now.Sub(began))
+	}
+	if now.Sub(clock.Mono(c.syncedAt.Load())) < syncMemory {
+		last = time.Duration(c.lastSync.Load())
+	}
+	return unfinished, last
 }
 
 // maxLateMessages limits the number of messages that wait for log writes. Once the limit is
@@ -99,6 +118,7 @@ func (c *Committer) Take() {
 	if len(c.taken) == 0 {
 		c.taken, c.queue, c.busy = c.queue, c.spare[:0], true
 		c.spare = nil
+		c.began.Store(int64(c.clock.Coarse()))
 	}
 }
 
@@ -110,6 +130,7 @@ func (c *Committer) Commit() {
 	if c.failed == nil {
 		c.write(saves)
 	}
+	c.began.Store(0)
 	late := 0
 	for _, s := range saves {
 		late += s.late.size()
@@ -142,7 +163,6 @@ func (c *Committer) write(saves []*save) {
 			last = i
 		}
 	}
-	began := c.clock.Coarse()
 	for i, s := range saves[:last+1] {
 		if err := s.batch.Write(sync && i == last); err != nil {
 			c.failed = err
@@ -151,7 +171,11 @@ func (c *Committer) write(saves []*save) {
 		}
 	}
 	if sync && last >= 0 {
-		c.synced(c.clock.Coarse().Sub(began))
+		now := c.clock.Coarse()
+		took := now.Sub(clock.Mono(c.began.Load()))
+		c.lastSync.Store(int64(took))
+		c.syncedAt.Store(int64(now))
+		c.synced(took)
 	}
 }
 

@@ -1,9 +1,13 @@
 package scheduler
 
 import (
+	"cmp"
 	"sync"
+	"sync/atomic"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/clock"
 )
 
 // mail is an item in the mailbox, either for a replica or for the worker itself.
@@ -24,6 +28,10 @@ type mailbox struct {
 	limit  int
 	closed bool
 	signal chan struct{} // wakes the worker; has a buffer of 1
+	// unreadSince is when Worker.Watch first saw the current items; 0 if it has not.
+	unreadSince clock.Mono
+	// blocked is set if the items have waited for too long.
+	blocked atomic.Bool
 }
 
 func newMailbox(limit int) *mailbox {
@@ -63,9 +71,26 @@ func (b *mailbox) drain() []mail {
 	b.mu.Lock()
 	items := b.items
 	b.items = b.spare[:0]
+	if b.unreadSince != 0 {
+		b.unreadSince = 0
+		b.blocked.Store(false)
+	}
 	b.mu.Unlock()
 	b.spare = items
 	return items
+}
+
+// watch implements Worker.Watch.
+func (b *mailbox) watch(now clock.Mono, limit time.Duration) (waited time.Duration) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.items) == 0 {
+		return 0
+	}
+	b.unreadSince = cmp.Or(b.unreadSince, now)
+	waited = now.Sub(b.unreadSince)
+	b.blocked.Store(waited >= limit)
+	return waited
 }
 
 func (b *mailbox) pending() bool {

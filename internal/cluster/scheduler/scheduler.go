@@ -385,6 +385,16 @@ func (w *Worker) NextWake() clock.Mono {
 // Pending reports whether the mailbox contains items. The simulator uses it.
 func (w *Worker) Pending() bool { return w.box.pending() }
 
+// Watch is a watchdog for a worker that hangs in the state store. Call it periodically from another
+// goroutine. It returns for how long the worker has left its mail unread. If that reaches the
+// limit, the worker counts as blocked until it reads its mail again.
+func (w *Worker) Watch(now clock.Mono, limit time.Duration) time.Duration {
+	return w.box.watch(now, limit)
+}
+
+// Blocked reports whether Watch has found the worker blocked. It is safe for concurrent use.
+func (w *Worker) Blocked() bool { return w.box.blocked.Load() }
+
 // Failed reports whether the log store has failed or a replica has panicked. The worker then runs
 // no more iterations.
 func (w *Worker) Failed() bool { return w.failed }

@@ -68,6 +68,7 @@ func (h handlers) replicated(m *replication.Message) {
 	}
 	item, ok := replica.Arrive(m, h.store.unsaved(m.Range))
 	if !ok {
+		h.store.speed.Overflowed()
 		return
 	}
 	if err := h.store.Post(m.Range, item); err != nil {

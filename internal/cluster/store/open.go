@@ -55,11 +55,12 @@ func (s *Store) newReplica(st *command.State, hs replication.HardState, restarte
 		MaxQueued:        s.opts.Limits.MaxQueued,
 		Unsaved:          s.unsaved(d.Range),
 		Watches:          s.opts.Watches,
+		DiskSpeed:        &s.speed,
 		TimeJumps:        s.opts.TimeJumps,
 		LowDisk:          func() bool { return s.noRoom(d.Range) != nil },
 	}
 	if s.opts.Supervised {
-		o.InContact, o.Silent = s.inContact, s.Silent
+		o.InContact, o.Silent = s.InContact, s.Silent
 	}
 	if d.Range == base.SystemRange {
 		o.Oracle = oracle.New(s.opts.Oracle)

@@ -39,6 +39,7 @@ func (l *protocolSwitcher) machine(
 		Log:           o.Log.Log(d.Range),
 		Lease:         l.lease.of(d.Range),
 		Steady:        o.Steady,
+		DiskSlow:      l.speed.slow,
 		Tick:          o.Tick,
 		ElectionTicks: o.ElectionTicks,
 		Restarted:     restarted,

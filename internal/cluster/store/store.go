@@ -206,6 +206,7 @@ type Store struct {
 	gc           collector
 	switcher     protocolSwitcher
 	flusher      flusher
+	speed        diskSpeed
 }
 
 // Open recovers every replica that the node holds. The replicas do not run until Start is called.
@@ -234,6 +235,7 @@ func Open(o Options) (*Store, error) {
 	}
 	s.disk.spare.Store(math.MaxUint64) // until the first measurement
 	s.switcher.Store, s.flusher.opts = s, &s.opts
+	s.speed.store = s
 	s.gc = collector{s: s, last: make(map[base.RangeID]passRecord)}
 	s.oracle = oracleclient.New(oracleclient.Options{
 		Node: o.Node, Clock: o.Clock, Peers: o.Peers, SystemNodes: o.SystemNodes, Fetched: o.Observe.TimestampsFetched,
@@ -321,8 +323,8 @@ func (s *Store) Learn(c Cluster) {
 // it.
 const contactTimeout = 3 * time.Second
 
-// inContact implements replica.Options.InContact.
-func (s *Store) inContact() bool {
+// InContact reports whether placement has responded to a recent heartbeat.
+func (s *Store) InContact() bool {
 	last := s.learned.Load()
 	return last != nil && s.opts.Clock.Coarse().Sub(last.at) < contactTimeout
 }
@@ -331,6 +333,15 @@ func (s *Store) inContact() bool {
 func (s *Store) Silent(n base.NodeID) bool {
 	last := s.learned.Load()
 	return last != nil && n != s.Node() && slices.Contains(last.Silent, n)
+}
+
+// DeadNodes returns the number of nodes that send no heartbeats. `known` is false unless this node
+// is in contact with placement.
+func (s *Store) DeadNodes() (n int, known bool) {
+	if !s.InContact() {
+		return 0, false
+	}
+	return len(s.learned.Load().Silent), true
 }
 
 // Level returns the feature level that all nodes of the cluster support, as far as this node knows.
@@ -407,7 +418,7 @@ func (s *Store) Post(r base.RangeID, item replica.Item) error {
 // Submit queues an item for a range's replica. If the item cannot be queued, Submit rejects it
 // immediately.
 func (s *Store) Submit(r base.RangeID, item replica.Item) {
-	err := s.Stalled()
+	err := s.Blocked(r)
 	if err == nil {
 		err = s.Post(r, item)
 	}

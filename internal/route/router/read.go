@@ -154,7 +154,7 @@ func (t *readTask) Send(*Request) {
 		t.serveLocal(t.req.At, nil)
 	case t.path != 0:
 		t.serveLocal(0, nil)
-	case v.Behind() && t.Only == 0:
+	case (v.Behind() || r.store.Blocked(id) != nil) && t.Only == 0:
 		t.serveRemote()
 	case t.req.At != 0: // a read with an explicit timestamp cannot share a read index
 		r.allow(&t.Request, nil, replica.ReadIndex{At: t.req.At, Spans: t.req.Spans()}, t.deadline,

@@ -9,6 +9,7 @@ import (
 
 	"go.opentelemetry.io/otel/trace"
 
+	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -60,6 +61,7 @@ type Request struct {
 	sentAt       clock.Mono  // when the last attempt was sent
 	unresponsive base.NodeID // the last node on which an attempt timed out
 	avoidUntil   clock.Mono  // attempts skip the unresponsive node until this time
+	stall        string      // the error text of the first stalled node, which it names
 	named        base.NodeID // the leader that the last redirect named
 	attempt      int
 	lockRetries  int          // how many attempts ran into a lock
@@ -412,6 +414,10 @@ func (q *Request) handleError(err error) {
 		q.finish(nil)
 	case blockedByTxn(err) && q.lockRetries+1 != q.MaxLockRetries:
 		q.retryAfterLock(err)
+	case q.mayBypassStall(err):
+		q.stall = fault.As(err).Text
+		q.router.routes.markUnresponsive(q.route.Desc.Range, q.target)
+		q.retry(err)
 	case safeToRetry(err), kind == fault.Deadline && (!q.Writes || q.Idempotent), kind == fault.UnknownOutcome &&
 		q.Idempotent:
 		q.learn(err)
@@ -419,6 +425,13 @@ func (q *Request) handleError(err error) {
 	default:
 		q.finish(err)
 	}
+}
+
+// mayBypassStall reports whether err comes from a stalled node that the other replicas can replace.
+// If a second node is stalled too, the cluster is overloaded, and the client should back off.
+func (q *Request) mayBypassStall(err error) bool {
+	replaceable := store.IsStall(err) && q.Only == 0 && len(q.route.Desc.Replicas) >= 3
+	return replaceable && (q.stall == "" || q.stall == fault.As(err).Text)
 }
 
 // maxPause caps the backoff between two attempts. After a failover has completed, a waiting request

@@ -271,7 +271,7 @@ func noCatalogue() *fault.Error {
 // The known leader could be wrong, so two out of three retries also try the replicas in turn.
 func (r *Router) pickLeader(rt *Route, attempt int) base.NodeID {
 	if attempt == 0 || attempt%3 == 1 {
-		if v := r.store.Replica(rt.Desc.Range); v != nil && v.Leader != 0 {
+		if v := r.store.Replica(rt.Desc.Range); v != nil && v.Leader != 0 && r.store.Blocked(rt.Desc.Range) == nil {
 			return v.Leader
 		}
 		if rt.Leader != 0 {

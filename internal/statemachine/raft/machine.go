@@ -323,7 +323,9 @@ func (m *Machine) flush() {
 }
 
 // declines reports whether this replica would ignore a request to take over leadership.
-func (m *Machine) declines() bool { return m.retired || m.withheld() }
+func (m *Machine) declines() bool {
+	return m.retired || m.withheld() || (m.opts.DiskSlow != nil && m.opts.DiskSlow(m.now))
+}
 
 // Stop returns the entry cache's memory to the node's shared budget. The Machine must not be used
 // afterwards.

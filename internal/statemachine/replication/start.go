@@ -33,6 +33,9 @@ type Start struct {
 	// Steady detects whether the monotonic clock has paused. A pause invalidates a Raft leader
 	// lease, which is measured on that clock.
 	Steady clock.Steady
+	// DiskSlow reports whether the node's disk is currently too slow to win an election. It may be
+	// nil.
+	DiskSlow func(now clock.Mono) bool
 
 	// Restarted is false only for a newly created replica. A restarted replica might have forgotten
 	// a vote lease that it granted earlier. A vote lease is a promise not to help elect another
