@@ -26,6 +26,8 @@ type Reporter struct {
 	Locality base.Locality
 	Capacity func() allocator.Capacity
 	Stopping bool // the node is shutting down
+	// Unreachable lists the peers that respond on no path. It may be nil.
+	Unreachable func() []base.NodeID
 
 	describe map[base.RangeID]bool // ranges whose descriptors the placement service has requested
 	// the timestamp of the catalogue state on which the last heartbeat response was based
@@ -63,6 +65,12 @@ func (r *Reporter) Report() *wire.Heartbeat {
 		Capacity:  r.Capacity(),
 		Stopping:  r.Stopping,
 		Damaged:   r.Store.Damaged(),
+	}
+	if r.Store.Level() >= command.NodeHealthLevel {
+		b.Disk = new(r.Store.DiskHealth())
+		if r.Unreachable != nil {
+			b.Unreachable = r.Unreachable()
+		}
 	}
 	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports the removals
 	for _, id := range r.due() {

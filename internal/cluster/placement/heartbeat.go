@@ -1,7 +1,11 @@
 package placement
 
 import (
+	"cmp"
+	"fmt"
+	"maps"
 	"slices"
+	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -70,6 +74,14 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 		t.noteDescriptors(report.Described...)
 		t.later(func(t *term) { t.follow(func(error) {}) })
 	}
+	if slices.Contains(report.Unreachable, t.opts.Store.Node()) {
+		// The node can send but not receive, so it must come to count as dead. If this response
+		// does arrive, the node reports again at once.
+		t.deaf[from] = t.now
+		reply.Resend = true
+		return reply
+	}
+	delete(t.deaf, from)
 	if node := t.view.Nodes[from]; !report.Full &&
 		(node == nil || report.Node.Incarnation != node.Process || report.Number != node.Number+1) {
 		if node != nil {
@@ -82,6 +94,7 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	node.LastHeard, node.CatalogueAsOf, node.Capacity = t.now, report.NodesAsOf, report.Capacity
 	node.Process, node.Number, node.Stopping = report.Node.Incarnation, report.Number, report.Stopping
 	node.Damaged = report.Damaged
+	node.Disk = *cmp.Or(report.Disk, &allocator.DiskHealth{})
 	if slices.ContainsFunc(report.Replicas, func(r allocator.Replica) bool { return r.Next != 0 }) {
 		// A range is switching its replication protocol, and blocks requests until the placement
 		// service has written its new descriptor. Run the planner now to keep that pause short.
@@ -114,16 +127,34 @@ func (t *term) applyReport(from base.NodeID, report *wire.Heartbeat) *wire.Heart
 	return reply
 }
 
+// deafMemory is how long a node counts as unable to receive after its last heartbeat. Such a node
+// does not know the leader, so only some of its heartbeats arrive here.
+const deafMemory = 15 * time.Second
+
+// deafProblems reports the nodes that can send but not receive.
+func (t *term) deafProblems() (list []wire.Problem) {
+	for _, id := range slices.Sorted(maps.Keys(t.deaf)) {
+		if t.now.Sub(t.deaf[id]) < deafMemory {
+			list = append(list, wire.Problem{Nodes: []base.NodeID{id}, Text: fmt.Sprintf(
+				"node %d is running, but receives no messages; check that the other nodes can connect to its "+
+					"peer address", id)})
+		}
+	}
+	return list
+}
+
 // reports returns the status of each node. Each status includes the node's replicas, but only for
 // selected ranges. A range is selected if the key of its catalogue record lies in the span `of`.
 func (t *term) reports(of base.Span) []wire.NodeReport {
 	var list []wire.NodeReport
 	replicas := t.view.Replicas(t.view.Catalogue.Ranges.In(of))
 	status := t.view.Status(t.now)
+	namesDead := t.view.Complete(t.now) && t.opts.Store.Level() >= command.NodeHealthLevel
 	for _, d := range t.view.Catalogue.Nodes.All() {
 		r := wire.NodeReport{
 			Node: d.NodeDescriptor, Locality: d.Locality, Alive: t.view.Alive(d.Node, t.now), Status: status[d.Node],
 		}
+		r.Dead = namesDead && !r.Alive
 		if n := t.view.Nodes[d.Node]; n != nil {
 			r.Heartbeat = wire.Heartbeat{Capacity: n.Capacity, Full: true, Replicas: replicas[d.Node]}
 		}

@@ -140,6 +140,9 @@ func (p *Placement) lead() (*term, error) {
 	switch {
 	case v == nil:
 		err = fault.New(fault.RangeNotFound, "this node holds no replica of the system range").OnRange(base.SystemRange)
+	case len(v.Descriptor.Replicas) > 1 && p.opts.Store.Blocked(base.SystemRange) != nil:
+		// Another node may lead by now.
+		err = fault.NotLeaderOf(base.SystemRange, 0)
 	case !v.Serving:
 		err = fault.NotLeaderOf(base.SystemRange, v.Leader)
 	case p.term != nil && p.term.number == v.Term:
@@ -153,7 +156,7 @@ func (p *Placement) lead() (*term, error) {
 	if p.term != nil {
 		p.term.end(err)
 	}
-	if v != nil && v.Serving {
+	if v != nil && v.Serving && err.Kind != fault.NotLeader {
 		p.begin(v.Term)
 		p.startTicks()
 	}

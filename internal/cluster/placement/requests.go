@@ -166,7 +166,8 @@ func (t *term) request(r *request, from base.NodeID, body []byte) error {
 // node is below feature level command.NamesLevel, each problem contains only its text, because that
 // node cannot decode the other fields.
 func (t *term) problems(to base.NodeID) []wire.Problem {
-	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished(), t.quotaProblems())
+	list := slices.Concat(t.sizes.problems(), t.owners.unfinished(), t.operators.unfinished(), t.quotaProblems(),
+		t.deafProblems())
 	if n := t.view.Catalogue.Node(to); n == nil || n.Level < command.NamesLevel {
 		for i := range list {
 			list[i] = wire.Problem{Text: list[i].Text}

@@ -40,8 +40,10 @@ type term struct {
 	transfers   map[base.NodeID][]allocator.Transfer
 	wakes       map[base.NodeID][]base.RangeID // likewise, the replicas to wake
 	permissions map[base.NodeID]permissionsReport
-	sweepAt     clock.Mono   // time of the next cleanup of dropped ranges
-	swept       base.RangeID // the next cleanup of dropped ranges resumes after this range
+	// deaf holds the time of the last heartbeat of each node that receives no responses.
+	deaf    map[base.NodeID]clock.Mono
+	sweepAt clock.Mono   // time of the next cleanup of dropped ranges
+	swept   base.RangeID // the next cleanup of dropped ranges resumes after this range
 
 	// These are the components of the placement service. Each one has its own state for this term.
 	planner   planner
@@ -78,6 +80,7 @@ func (p *Placement) begin(number uint64) {
 		splitting:   make(map[base.RangeID]bool),
 		wakes:       make(map[base.NodeID][]base.RangeID),
 		permissions: make(map[base.NodeID]permissionsReport),
+		deaf:        make(map[base.NodeID]clock.Mono),
 	}
 	t.planner.term = t
 	t.sizes = sizes{
