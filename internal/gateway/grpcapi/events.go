@@ -49,6 +49,8 @@ type eventsServer struct {
 	subscribers subscriber.Options
 	receivers   receivers
 	tails       tails
+
+	untilIsolated func(context.Context) (context.Context, context.CancelFunc)
 }
 
 // defaultPartitions is the partition count of a new topic if the request does not specify a count.

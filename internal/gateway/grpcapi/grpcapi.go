@@ -104,6 +104,9 @@ type Options struct {
 	MemoryLimiter *admission.MemoryLimiter
 	// Authorizer authenticates and authorizes calls. If it is nil, all calls are allowed.
 	Authorizer *auth.Authorizer
+	// UntilIsolated ends the requests of workers on a node that reaches no leader; see
+	// events.Gateway.UntilIsolated. It may be nil.
+	UntilIsolated func(context.Context) (context.Context, context.CancelFunc)
 	// Now reads the wall clock. The default is time.Now.
 	Now func() time.Time
 	// LargeEventDelay is how long the server pauses a stream after the first large event on it. An
@@ -139,6 +142,9 @@ func New(o Options) *Server {
 	if o.Now == nil {
 		o.Now = time.Now
 	}
+	if o.UntilIsolated == nil {
+		o.UntilIsolated = context.WithCancel
+	}
 	if o.Authorizer == nil {
 		o.Authorizer = auth.New(auth.Options{})
 	}
@@ -166,6 +172,7 @@ func New(o Options) *Server {
 		node:           o.Node,
 		memory:         o.MemoryLimiter,
 		stopping:       stopping,
+		untilIsolated:  o.UntilIsolated,
 	}
 	s.events.subscribers = subscriber.Options{
 		Pace:            func(ctx context.Context) { o.Authorizer.MeterOf(ctx).Wait(ctx) },

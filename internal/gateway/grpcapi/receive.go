@@ -113,7 +113,12 @@ func (x *receivers) end() {
 func (s *eventsServer) Receive(ctx context.Context, r *almanacv1.ReceiveRequest) (*almanacv1.ReceiveResponse, error) {
 	ctx, done := s.authorizer.Watch(ctx, almanacv1.Events_Receive_FullMethodName,
 		rbac.OnTopic(rbac.Subscribe, r.GetTopic()))
+	ctx, cancel := s.untilIsolated(ctx)
+	defer cancel()
 	resp, err := s.receive(ctx, r)
+	if len(resp.GetEvents()) == 0 {
+		err = events.IsolationOr(ctx, err)
+	}
 	// If the caller lost its permission during the call, drop the collected events. They are
 	// redelivered after their ack deadline.
 	if denied := done(); denied != nil {

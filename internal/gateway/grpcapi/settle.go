@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -42,12 +43,14 @@ func (s *eventsServer) UpdateDeliveries(
 			n, s.limits.PublishEvents).
 			WithRemedy("ack or nack them in several requests"))
 	}
+	ctx, cancel := s.untilIsolated(ctx)
+	defer cancel()
 	m := membership{r.Topic, r.Group}
 	ids, known := s.receivers.known.get(m)
 	if known = known && ids.issued(r.Updates); !known {
 		var err error
 		if ids, err = s.lookUpGroup(ctx, m); err != nil {
-			return nil, s.status(err)
+			return nil, s.status(events.IsolationOr(ctx, err))
 		}
 	}
 	x := &updater{s, ids, map[base.Partition]base.RangeID{}, map[updateCallKey]*updateCall{}}
@@ -63,6 +66,10 @@ func (s *eventsServer) UpdateDeliveries(
 		calls.Go(func() { x.commit(ctx, key, c) })
 	}
 	calls.Wait()
+	// Some updates may have taken effect, but all are idempotent.
+	if err := events.IsolationOr(ctx, nil); err != nil {
+		return nil, s.status(err)
+	}
 	if known && !slices.ContainsFunc(resp.Results, showsGroup) {
 		if _, err := s.lookUpGroup(ctx, m); fault.KindOf(err) == fault.NotFound {
 			return nil, s.status(err)

@@ -38,11 +38,17 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	if err != nil {
 		return s.status(err)
 	}
-	sub, err := s.events.Subscribe(stream.Context(), open.GetTopic(), open.GetGroup(), as, who)
+	ctx, cancel := s.untilIsolated(stream.Context())
+	sub, err := s.events.Subscribe(ctx, open.GetTopic(), open.GetGroup(), as, who)
+	cancel()
 	if err != nil {
-		return s.status(err)
+		return s.status(events.IsolationOr(ctx, err))
 	}
-	return s.status(subscriber.Serve(s.subscribers, stream, open, limit, sub))
+	// Isolation ends a stream as a shutdown does, so the member keeps its events.
+	options := s.subscribers
+	options.Stopping, cancel = s.untilIsolated(options.Stopping)
+	defer cancel()
+	return s.status(subscriber.Serve(options, stream, open, limit, sub))
 }
 
 // identityOf returns the member that opens a stream, with the events that it claims.

@@ -5,6 +5,7 @@
 package events
 
 import (
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
@@ -44,6 +45,8 @@ type Gateway struct {
 	acks      coalesce.Queue[base.RangeID, *ackPart]
 	choices   choices
 	topics    topicCache
+	// leaderRespondedAt is when any session last got a response, as a clock.Mono.
+	leaderRespondedAt atomic.Int64
 }
 
 // New returns a Gateway with the given options.

@@ -468,6 +468,7 @@ func (l *rangeSubscription) handleOpened(request *wire.SessionOpen, m *wire.Sess
 		if l.respondedAt = l.sub.gateway.store.Clock().Mono(); request.Granted > l.confirmedCredit {
 			l.confirmedCredit, l.grantedAt = request.Granted, l.respondedAt
 		}
+		l.sub.gateway.leaderRespondedAt.Store(int64(l.respondedAt))
 		if request.Member.ID == 0 {
 			l.forgetRecorded(request.Taken)
 		} else {

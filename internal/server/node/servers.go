@@ -73,6 +73,7 @@ func newServers(m *member) *servers {
 		Keys:            m.txns.Keys(),
 		Watches:         m.watches,
 		Events:          grpcapi.EventsOf(m.events),
+		UntilIsolated:   m.events.UntilIsolated,
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
 		Jobs:            events.Groups{Gateway: m.events},

@@ -1,0 +1,61 @@
+package events
+
+import (
+	"context"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+const (
+	// leaderSilence is how long after a leader's last response to a session the node assumes that
+	// it reaches that leader.
+	leaderSilence = sessionRefresh * 5 / 2
+	// isolationInterval is how often a request checks whether its node is isolated.
+	isolationInterval = time.Second
+)
+
+// isolated reports whether the node reaches neither the system range's leader nor that of any
+// subscription. A node that reaches some leaders is no worse a place for a worker than any other.
+func (g *Gateway) isolated() bool {
+	respondedAt := clock.Mono(g.leaderRespondedAt.Load())
+	return !g.store.InContact() && g.store.Clock().Coarse().Sub(respondedAt) > leaderSilence
+}
+
+// UntilIsolated returns a context that ends if the node reaches no leader. Its cause is then an
+// Unavailable error, on which clients move to another node. Two checks in a row must agree, so each
+// request gets a chance to reach a leader, also right after a start or a pause of the node.
+func (g *Gateway) UntilIsolated(parent context.Context) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancelCause(parent)
+	first := time.AfterFunc(isolationInterval, func() {
+		tick := time.NewTicker(isolationInterval)
+		defer tick.Stop()
+		for checks := 0; ctx.Err() == nil; {
+			checks++
+			if !g.isolated() {
+				checks = 0
+			}
+			if checks == 2 {
+				cancel(fault.New(fault.Unavailable, "node %d cannot reach the leader of any range", g.Node()).
+					WithRemedy("use another node, or run `almanac cluster status`"))
+			}
+			select {
+			case <-ctx.Done():
+			case <-tick.C:
+			}
+		}
+	})
+	return ctx, func() {
+		first.Stop()
+		cancel(nil)
+	}
+}
+
+// IsolationOr returns the error with which UntilIsolated has ended ctx, and otherwise err.
+func IsolationOr(ctx context.Context, err error) error {
+	if cause := context.Cause(ctx); cause != nil && fault.KindOf(cause) == fault.Unavailable {
+		return cause
+	}
+	return err
+}
