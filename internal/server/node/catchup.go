@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 )
@@ -34,13 +35,43 @@ type catchUp struct {
 		Damaged() []base.RangeID
 	}
 
+	// constraint returns the locality to which a range's policy confines its replicas, or "".
+	constraint func(context.Context, *base.RangeDescriptor) (string, error)
+
 	mu     sync.Mutex
 	passed []byte // the end key of the last range that has passed
 	done   bool
 }
 
 func (m *member) newCatchUp() *catchUp {
-	return &catchUp{self: m.node.self.Descriptor, catalogue: m.router, store: m.store}
+	return &catchUp{self: m.node.self.Descriptor, catalogue: m.router, store: m.store, constraint: m.constraint}
+}
+
+func (m *member) constraint(ctx context.Context, d *base.RangeDescriptor) (string, error) {
+	if d.Topic != 0 {
+		topics, err := router.Records(ctx, m.router, &catalogue.TopicTable, catalogue.TopicsSpan(), false)
+		if i := slices.IndexFunc(topics, func(t catalogue.Topic) bool { return t.ID == d.Topic }); i >= 0 {
+			return topics[i].Domains.In, nil
+		}
+		return "", err
+	}
+	keyspaces, err := router.Records(ctx, m.router, &catalogue.KeyspaceTable, catalogue.KeyspacesSpan(), false)
+	if i := slices.IndexFunc(keyspaces, func(k catalogue.Keyspace) bool { return k.ID == d.Keyspace }); i >= 0 {
+		return keyspaces[i].Domains.In, nil
+	}
+	return "", err
+}
+
+// mayReceive reports whether placement could give a new replica of a range to a node.
+func (c *catchUp) mayReceive(ctx context.Context, d *base.RangeDescriptor, n *wire.NodeReport) (bool, error) {
+	if n == nil {
+		return true, nil
+	}
+	if n.Status.State == allocator.Draining || n.Status.State == allocator.Drained || n.Heartbeat.Capacity.LowDisk() {
+		return false, nil
+	}
+	in, err := c.constraint(ctx, d)
+	return n.Locality.In(in), err
 }
 
 // CaughtUp implements admin.Member. Each call continues where the last one stopped.
@@ -85,8 +116,18 @@ func (c *catchUp) checkPage(
 			reports[r.Range] = append(reports[r.Range], r)
 		}
 	}
+	// A range does not replace a replica on a dead node before that node counts as down.
+	absent := func(r base.ReplicaDescriptor) bool {
+		n := nodes[r.Node]
+		return n != nil && n.Dead && n.Status.State != allocator.Down
+	}
 	for i := range ranges {
 		d := &ranges[i]
+		missing, repairable := findLost(d, self, nodes)
+		if !repairable { // Nothing can reach this node until other nodes return.
+			c.passed = d.Span.End
+			continue
+		}
 		own, member := d.ReplicaOn(self.Node)
 		intact := member && own.Instance == self.Instance && own.Role != base.RoleOrphan
 		if intact {
@@ -97,14 +138,18 @@ func (c *catchUp) checkPage(
 		// The catalogue does not record which node has replaced another, so a node waits for every
 		// missing replica that it could receive itself.
 		if !intact || !own.Role.Settled() {
-			missing, repairable := findLost(d, self, nodes)
 			// A range may drop a lost replica before it adds the new one.
-			if repairable && !missing && !member && anyShort {
+			if !missing && !member && anyShort && !slices.ContainsFunc(d.Replicas, absent) {
 				if missing, err = c.underReplicated(ctx, base.PointSpan(catalogue.RangeKey(d.Span))); err != nil {
 					return err
 				}
 			}
-			if repairable && missing {
+			if missing {
+				if missing, err = c.mayReceive(ctx, d, nodes[self.Node]); err != nil {
+					return err
+				}
+			}
+			if missing {
 				return fmt.Errorf("range %d is missing a replica", d.Range)
 			}
 		}
@@ -128,11 +173,11 @@ func findLost(
 	gone := make(map[base.ReplicaID]bool)
 	for _, r := range d.Replicas {
 		switch n := nodes[r.Node]; {
-		case r.Role == base.RoleOrphan:
+		case r.Role == base.RoleOrphan, r.Node == self.Node && r.Instance == self.Instance:
 		case r.Node == self.Node && r.Instance != self.Instance,
 			n != nil && n.Node.Peer == "": // a new node has taken over its address
 			gone[r.Replica], lost = true, true
-		case n == nil || n.Status.State == allocator.Down || r.Instance != 0 && r.Instance != n.Node.Instance:
+		case n == nil, n.Status.State == allocator.Down, n.Dead, r.Instance != 0 && r.Instance != n.Node.Instance:
 			gone[r.Replica] = true
 		}
 	}

@@ -17,13 +17,16 @@ import (
 )
 
 // catchingUp is the cluster as node 1 sees it. Node 2 leads every range, and has committed 100
-// entries in each. Node 3 has been replaced, nodes 4 and 5 are up, and node 6 is down.
+// entries in each. Node 3 has been replaced, nodes 4 and 5 are up, and node 6 is down. Node 7 has
+// died recently, and node 8 has yet to report to a new placement leader.
 type catchingUp struct {
 	ranges  []base.RangeDescriptor
 	reports []allocator.Replica
 	local   map[base.RangeID]*replica.Visible
 	damaged []base.RangeID
-	short   base.RangeID // a range with too few replicas
+	short   base.RangeID    // a range with too few replicas
+	in      string          // the locality to which all ranges are confined
+	state   allocator.State // of node 1
 }
 
 func newCatchingUp(ranges int) (*catchingUp, *catchUp) {
@@ -39,7 +42,10 @@ func newCatchingUp(ranges int) (*catchingUp, *catchUp) {
 		c.local[id] = &replica.Visible{Replica: 1, Applied: base.LogMark{Index: 100}}
 	}
 	self := func() base.NodeDescriptor { return base.NodeDescriptor{Node: 1, Peer: "a"} }
-	return c, &catchUp{self: self, catalogue: c, store: c}
+	return c, &catchUp{
+		self: self, catalogue: c, store: c,
+		constraint: func(context.Context, *base.RangeDescriptor) (string, error) { return c.in, nil },
+	}
 }
 
 func (c *catchingUp) Replica(id base.RangeID) *replica.Visible { return c.local[id] }
@@ -69,12 +75,14 @@ func (c *catchingUp) CallPlacement(_ context.Context, r *wire.PlacementRequest) 
 		return &wire.PlacementReply{Survey: &survey}, nil
 	}
 	return &wire.PlacementReply{Reports: []wire.NodeReport{
-		{Node: base.NodeDescriptor{Node: 1, Peer: "a"}},
+		{Node: base.NodeDescriptor{Node: 1, Peer: "a"}, Status: allocator.Status{State: c.state}},
 		{Node: base.NodeDescriptor{Node: 2, Peer: "b"}, Heartbeat: selected},
 		{Node: base.NodeDescriptor{Node: 3}, Status: allocator.Status{State: allocator.Down}},
 		{Node: base.NodeDescriptor{Node: 4, Peer: "d"}},
 		{Node: base.NodeDescriptor{Node: 5, Peer: "e"}},
 		{Node: base.NodeDescriptor{Node: 6, Peer: "f"}, Status: allocator.Status{State: allocator.Down}},
+		{Node: base.NodeDescriptor{Node: 7, Peer: "g"}, Dead: true, Status: allocator.Status{State: allocator.Suspect}},
+		{Node: base.NodeDescriptor{Node: 8, Peer: "h"}, Status: allocator.Status{State: allocator.Suspect}},
 	}}, nil
 }
 
@@ -101,6 +109,14 @@ func TestCatchUpWaitsForEachKindOfLag(t *testing.T) {
 		{"new volume of another member", "", func(c *catchingUp, _ own) { c.ranges[0].Replicas[2].Node = 3 }},
 		{"lost store", "missing a replica", func(_ *catchingUp, r own) { r.Instance++ }},
 		{"lost replica dropped", "missing a replica", func(c *catchingUp, r own) { r.Node, c.short = 4, 1 }},
+		{"in another region", "", func(c *catchingUp, r own) { r.Node, c.in = 3, "region=eu" }},
+		{"drained", "", func(c *catchingUp, r own) { r.Node, c.state = 3, allocator.Drained }},
+		{"waits for an absent member", "", func(c *catchingUp, r own) { r.Node, c.short = 7, 1 }},
+		{"new placement leader", "missing a replica", func(c *catchingUp, r own) { r.Node, c.short = 8, 1 }},
+		{"no quorum", "", func(c *catchingUp, _ own) {
+			c.ranges[0].Replicas[1].Node, c.ranges[0].Replicas[2].Node = 6, 7
+			c.reports[0] = allocator.Replica{}
+		}},
 		{"too few other replicas", "", func(c *catchingUp, _ own) { c.short = 1 }},
 		{"damaged", "damaged replica", func(c *catchingUp, _ own) { c.local[1], c.damaged = nil, []base.RangeID{1} }},
 		{"beyond repair", "", func(c *catchingUp, _ own) {
