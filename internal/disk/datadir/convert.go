@@ -95,12 +95,11 @@ func (d *Dir) Finalize(level uint32) error {
 	return err
 }
 
-// SupportsRepair reports whether the directory's format allows scrubbing, the repair of single
-// replicas and a ballast file.
-func (d *Dir) SupportsRepair() bool {
+// Supports reports whether Finalize has converted the directory for a feature level.
+func (d *Dir) Supports(level uint32) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.format >= repairFormat
+	return d.format >= levelFormats[level]
 }
 
 // ReplaceLog installs a converted log store, called the journal, and deletes the old Pebble log

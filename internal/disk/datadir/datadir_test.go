@@ -71,8 +71,8 @@ func TestFinalizeRaisesTheFormatPermanently(t *testing.T) {
 			t.Fatal(err)
 		}
 		want(step.format)
-		if d.SupportsRepair() != (step.level >= command.RepairLevel) {
-			t.Errorf("at level %d, SupportsRepair returns %t", step.level, d.SupportsRepair())
+		if d.Supports(command.RepairLevel) != (step.level >= command.RepairLevel) {
+			t.Errorf("at level %d, the support for repairs is wrong", step.level)
 		}
 	}
 }

@@ -19,8 +19,10 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/relay"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/watch"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 var _ Member = struct {
@@ -28,6 +30,7 @@ var _ Member = struct {
 	*oracleclient.Fetcher
 	*events.Surveys
 	*watch.Hub
+	*relay.Relay
 	scrubber
 	catchUp
 }{}
@@ -65,6 +68,10 @@ func (c *cluster) Level() uint32 { return 4 }
 func (c *cluster) Damaged() []base.RangeID { return []base.RangeID{7} }
 
 func (c *cluster) Stalled() error { return nil }
+
+func (c *cluster) DiskHealth() allocator.DiskHealth { return allocator.DiskHealth{DelayMS: 2500} }
+func (c *cluster) Detours() []relay.Detour          { return []relay.Detour{{Peer: 2, Via: 3}} }
+func (c *cluster) DeadNodes() (int, bool)           { return 1, true }
 
 func (c *cluster) LastScrub() int64 { return wallMS / 1000 }
 
@@ -157,15 +164,12 @@ func TestReady(t *testing.T) {
 		{name: "system range", member: newCluster(replicaOf(1, 0), replicaOf(2, 1)),
 			want: "the system range has no known leader; a majority of its nodes must be up and able to reach " +
 				"each other"},
-		{name: "one range", member: newCluster(replicaOf(1, 2), replicaOf(5, 0)), want: "range 5 has no known leader"},
-		{name: "two ranges", member: newCluster(replicaOf(5, 0), replicaOf(6, 0)),
-			want: "ranges 5, 6 have no known leader"},
-		{name: "many ranges", member: many,
-			want: "1998 ranges have no known leader, among them 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"},
+		{name: "one data range", member: newCluster(replicaOf(1, 2), replicaOf(5, 0))},
+		{name: "many data ranges", member: many},
 		{name: "all at once", member: noOracle,
 			want: "the system range has no known leader; a majority of its nodes must be up and able to reach each " +
 				"other\n" +
-				"range 2 has no known leader\nthe timestamp oracle is unavailable: no quorum; start more nodes"},
+				"the timestamp oracle is unavailable: no quorum; start more nodes"},
 		{name: "oracle alone", member: &cluster{fetch: unavailable},
 			want: "the timestamp oracle is unavailable: no quorum; start more nodes"},
 		{name: "failed", member: newCluster(), failed: errors.New("disk gone"),

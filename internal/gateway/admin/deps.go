@@ -7,8 +7,10 @@ import (
 	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/relay"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/route/watch"
+	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
 
 // Member gives access to the state of a node that has joined a cluster. Its implementation combines
@@ -31,6 +33,12 @@ type Member interface {
 	LastScrub() int64
 	// Stalled returns an error while the state store accepts no writes.
 	Stalled() error
+	// DiskHealth describes the speed of the node's disk.
+	DiskHealth() allocator.DiskHealth
+	// Detours lists the peers that this node reaches only through another node.
+	Detours() []relay.Detour
+	// DeadNodes returns the number of nodes that send no heartbeats, if this node knows it.
+	DeadNodes() (n int, known bool)
 	// StateBytes estimates the size of the state store's files.
 	StateBytes() (uint64, error)
 	// Reads returns statistics about the reads that this node's replicas have served.

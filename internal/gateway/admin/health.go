@@ -21,8 +21,6 @@ const (
 	readTimeout = time.Second
 	// catchUpTimeout is how long one readiness check compares this node's replicas with the others.
 	catchUpTimeout = 2 * time.Second
-	// maxListedRanges is the maximum number of range IDs in one "not ready" message.
-	maxListedRanges = 10
 )
 
 // index serves the dashboard to browsers, and a plain list of paths to other clients.
@@ -137,7 +135,7 @@ func laggingReasons(ctx context.Context, m Member) []string {
 	n, last := 0, (*replica.Visible)(nil)
 	all := m.Replicas()
 	for _, v := range all {
-		if v.Behind() {
+		if v.Behind() && v.Leader != 0 {
 			n, last = n+1, v
 		}
 	}
@@ -155,31 +153,17 @@ func laggingReasons(ctx context.Context, m Member) []string {
 	return nil
 }
 
-// leaderlessReasons returns messages that list the ranges without a known leader. It considers only
-// ranges that have a replica on this node. The system range is checked in any case, by checkOracle,
-// because its leader runs the timestamp oracle.
-func leaderlessReasons(replicas []*replica.Visible) (reasons []string) {
-	var others []string
+// leaderlessReasons returns a message if this node's replica of the system range knows no leader. A
+// data range without a leader does not count, because no other node could serve it either.
+func leaderlessReasons(replicas []*replica.Visible) []string {
 	for _, v := range replicas {
-		switch {
-		case v.Leader != 0:
-		case v.Descriptor.Range == base.SystemRange:
-			reasons = append(reasons,
-				"the system range has no known leader; a majority of its nodes must be up and able to reach each other")
-		default:
-			others = append(others, fmt.Sprint(v.Descriptor.Range))
+		if v.Descriptor.Range == base.SystemRange && v.Leader == 0 {
+			return []string{
+				"the system range has no known leader; a majority of its nodes must be up and able to reach each other",
+			}
 		}
 	}
-	switch n := len(others); {
-	case n == 1:
-		reasons = append(reasons, fmt.Sprintf("range %s has no known leader", others[0]))
-	case n > maxListedRanges:
-		reasons = append(reasons, fmt.Sprintf("%d ranges have no known leader, among them %s",
-			n, strings.Join(others[:maxListedRanges], ", ")))
-	case n > 1:
-		reasons = append(reasons, fmt.Sprintf("ranges %s have no known leader", strings.Join(others, ", ")))
-	}
-	return reasons
+	return nil
 }
 
 // checkOracle tests the oracle by fetching one timestamp. Concurrent fetches share one request.

@@ -146,6 +146,13 @@ func (s state) Collect(metrics chan<- prometheus.Metric) {
 	s.collectBacklogs(ch, m, &sum.dispatch)
 	collectOracle(ch, sum.oracle)
 	ch.put(replicasDamaged, float64(len(m.Damaged())))
+	ch.put(nodeDiskDelay, float64(m.DiskHealth().DelayMS)/1000)
+	for _, d := range m.Detours() {
+		ch.put(nodeLinkBroken, 1, strconv.FormatUint(uint64(d.Peer), 10))
+	}
+	if n, known := m.DeadNodes(); known {
+		ch.put(nodesDead, float64(n))
+	}
 	if at := m.LastScrub(); at != 0 {
 		ch.put(scrubLastSuccess, float64(at))
 	}

@@ -91,6 +91,13 @@ var (
 		"1 if free disk space is below the node's reserve, otherwise 0. Below the reserve, ranges that this node "+
 			"leads reject new data. The reserve is 5% of the disk, but at least 64 MiB and at most 1 GiB. It never "+
 			"exceeds a quarter of the disk.")
+	nodeDiskDelay = read("almanac_node_disk_delay_seconds", gauge, "seconds", nil,
+		"How long the node currently waits for its disk: the longest of the log's unfinished fsync, its previous "+
+			"fsync, and an unfinished operation of the state store.")
+	nodeLinkBroken = read("almanac_node_link_broken", gauge, "", []string{"peer"},
+		"1 for each peer that this node reaches only through a third node. The label is the peer's node ID.")
+	nodesDead = read("almanac_nodes_dead", gauge, "nodes", nil,
+		"Nodes of the cluster that send no heartbeats. It is missing while this node cannot reach placement.")
 	nodeLogDropped = read("almanac_log_lines_dropped_total", counter, "lines", nil,
 		"Log lines dropped because the log output was not read fast enough.")
 	nodeAuditLost = read("almanac_audit_lines_lost_total", counter, "lines", nil,

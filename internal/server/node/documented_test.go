@@ -45,7 +45,8 @@ func TestNodeExportsEveryDocumentedMetric(t *testing.T) {
 		n.admin.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 		var missing []string
 		for _, match := range documented {
-			if !strings.Contains(w.Body.String(), "# TYPE "+match[1]+" ") {
+			needsFault := match[1] == "almanac_node_link_broken" // see TestFailover in package chaos
+			if !needsFault && !strings.Contains(w.Body.String(), "# TYPE "+match[1]+" ") {
 				missing = append(missing, match[1])
 			}
 		}

@@ -46,6 +46,7 @@ func newHeartbeats(m *member) *heartbeats {
 	h := &heartbeats{member: m, started: m.clock.Mono(), connected: func() {}}
 	h.reporter = liveness.Reporter{
 		Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity,
+		Unreachable: m.relay.Unreachable,
 	}
 	return h
 }
@@ -104,10 +105,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	if err != nil {
 		h.fallBackToRoot()
 	}
-	h.authorizer.AuthorizeStreams()
-	if h.node.tls != nil {
-		h.node.tls.CloseExpired()
-	}
+	h.closeUnauthorized()
 	if err := errors.Join(err, h.node.self.Remember(h.directory.List(), &system)); err != nil {
 		return err
 	}
@@ -118,6 +116,14 @@ func (h *heartbeats) beat(ctx context.Context) error {
 		return h.beat(ctx)
 	}
 	return nil
+}
+
+// closeUnauthorized ends the streams and connections whose credentials are no longer valid.
+func (h *heartbeats) closeUnauthorized() {
+	h.authorizer.AuthorizeStreams()
+	if h.node.tls != nil {
+		h.node.tls.CloseExpired()
+	}
 }
 
 // syncPermissions updates the node's users and permissions if they are out of date.

@@ -27,6 +27,7 @@ import (
 	"github.com/almanacdb/almanac/internal/gateway/push"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/network/auth"
+	"github.com/almanacdb/almanac/internal/network/relay"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/backups"
@@ -39,6 +40,7 @@ import (
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/scrub"
 	"github.com/almanacdb/almanac/internal/statemachine/chain"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/raft"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 )
@@ -49,6 +51,7 @@ type member struct {
 	clock      *suspendAwareClock
 	directory  *bootstrap.Directory
 	transport  *transport.Links
+	relay      *relay.Relay
 	peers      *rpc.Peers
 	store      *store.Store
 	placement  *placement.Placement
@@ -87,7 +90,7 @@ func newMember(n *Node) (m *member, err error) {
 		Dial:     n.dial,
 		Resolve:  m.directory.Peer,
 		Meet:     m.directory.Meet,
-		Handler:  receiver{m},
+		Handler:  receiver(func(from base.NodeID, msgs []wire.Message) { m.relay.Receive(from, msgs) }),
 		Carrier:  n.opts.PeerTransport,
 		Logger:   n.opts.Logger,
 		Queues:   transport.EachQueue(int(n.memory.queue)),
@@ -97,10 +100,12 @@ func newMember(n *Node) (m *member, err error) {
 	if err != nil {
 		return nil, err
 	}
+	m.relay = m.newRelay(id.Node)
 	m.peers = rpc.New(rpc.Options{
-		Node: id.Node, Clock: m.clock, Transport: m.transport, Responses: n.memory.requests, Tracer: n.tracer,
+		Node: id.Node, Clock: m.clock, Transport: m.relay, Responses: n.memory.requests, Tracer: n.tracer,
 	})
 	if err := m.openStore(id); err != nil {
+		m.relay.Close()
 		m.transport.Close()
 		return nil, err
 	}
@@ -197,7 +202,8 @@ func (m *member) start(ctx context.Context) error {
 		*watch.Hub
 		*scrub.Scrubber
 		*catchUp
-	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches, m.scrubber, m.newCatchUp()})
+		*relay.Relay
+	}{m.store, m.store.Timestamps(), events.NewSurveys(m.events), m.watches, m.scrubber, m.newCatchUp(), m.relay})
 	h := newHeartbeats(m)
 	// Do not cancel heartbeats together with ctx. The placement service must keep receiving them
 	// while the node shuts down.
@@ -260,6 +266,7 @@ func (m *member) stop(ctx context.Context) {
 	if err := m.store.Close(); err != nil {
 		m.node.opts.Logger.Warn("cannot flush the state store", "err", err)
 	}
+	m.relay.Close()
 	m.transport.Close()
 	m.servers.peer.Stop()
 	m.stats.inFlight.Wait() // handlers of statistics requests may still be reading the state store
@@ -314,12 +321,33 @@ func (m *member) yieldRemaining() {
 	yields.Wait()
 }
 
-// receiver passes messages from the transport to m.peers. The indirection is needed because m.peers
-// is created after the transport.
-type receiver struct{ m *member }
+// receiver passes messages to a layer that is created after the one that receives them.
+type receiver func(from base.NodeID, msgs []wire.Message)
 
 // Receive implements transport.Handler.
-func (r receiver) Receive(from base.NodeID, msgs []wire.Message) { r.m.peers.Receive(from, msgs) }
+func (r receiver) Receive(from base.NodeID, msgs []wire.Message) { r(from, msgs) }
+
+// newRelay returns the layer between the transport and m.peers.
+func (m *member) newRelay(self base.NodeID) *relay.Relay {
+	// A restarted node may need a relay to learn the feature level in the first place.
+	converted := m.node.stores.dir.Supports(command.RelayLevel)
+	return relay.New(relay.Options{
+		Node:    self,
+		Clock:   m.clock,
+		Links:   m.transport,
+		Handler: receiver(func(from base.NodeID, msgs []wire.Message) { m.peers.Receive(from, msgs) }),
+		Nodes: func() (ids []base.NodeID) {
+			for _, n := range m.directory.Members() {
+				ids = append(ids, n.Node)
+			}
+			return ids
+		},
+		Enabled:  func() bool { return m.store.Level() >= command.RelayLevel || (converted && !m.store.LevelKnown()) },
+		Rerouted: func(peer base.NodeID) { m.peers.Lost(peer) },
+		After:    func(d time.Duration, f func()) { time.AfterFunc(d, f) },
+		Logger:   m.node.opts.Logger,
+	})
+}
 
 // transportListener returns the callbacks through which the transport reports events. The callbacks
 // do the following:
@@ -332,7 +360,7 @@ func (m *member) transportListener() transport.Listener {
 	count := l.Disconnected
 	l.Disconnected = func(to base.NodeID, class transport.Class, err error) {
 		count(to, class, err)
-		if class == transport.ClassCalls {
+		if class == transport.ClassCalls && m.relay.Via(to) == 0 {
 			m.peers.Lost(to)
 		}
 	}
@@ -388,7 +416,7 @@ func (m *member) openStore(id *bootstrap.Identity) (err error) {
 		Workers:       max(2, runtime.GOMAXPROCS(0)/2),
 		Log:           s.log,
 		Engine:        s.states,
-		Transport:     m.transport,
+		Transport:     m.relay,
 		Peers:         m.peers,
 		Oracle:        oracle.Options{MaxClockOffsetMS: o.MaxClockOffset.Milliseconds()},
 		Logger:        o.Logger,

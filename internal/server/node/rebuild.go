@@ -71,7 +71,7 @@ func (s *stores) safeToRebuild(m *datadir.Marker) error {
 		return err
 	}
 	request := uint64(cmp.Or(m.At, time.Now()).UnixNano())
-	if !s.dir.SupportsRepair() {
+	if !s.supportsRepair() {
 		// No node verifies its files yet, and one of the previous release cannot answer at all. An
 		// answer still helps, because the state store may lack the newest ranges.
 		err := bootstrap.ConfirmRebuild(context.Background(), dial, id, request)
@@ -180,7 +180,7 @@ func (m *member) confirmRebuild(ctx context.Context, node base.NodeID, request u
 			}
 		}
 	}
-	if !m.node.stores.dir.SupportsRepair() {
+	if !m.node.stores.supportsRepair() {
 		return fault.New(fault.Unavailable,
 			"node %d cannot verify files until the upgrade is finalized", m.store.Node())
 	}

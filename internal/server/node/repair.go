@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/disk/pebbleengine"
 	"github.com/almanacdb/almanac/internal/server/bootstrap"
 	"github.com/almanacdb/almanac/internal/server/format1"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
 // A corrupt store is fatal (S6): the node records the corruption in its data directory and exits.
@@ -97,10 +98,14 @@ func (s *stores) repairOptions() pebbleengine.Options {
 	return o
 }
 
+// supportsRepair reports whether the data directory's format allows scrubbing, the repair of single
+// replicas and a ballast file.
+func (s *stores) supportsRepair() bool { return s.dir.Supports(command.RepairLevel) }
+
 // repairState removes the corrupt files of the state store, and marks the replicas that depended on
 // them as damaged. It returns a Corrupt error if only a rebuild can help.
 func (s *stores) repairState(cause error) (err error) {
-	if !s.dir.SupportsRepair() {
+	if !s.supportsRepair() {
 		return cause
 	}
 	defer func() { err = cmp.Or(err, s.closeEngines()) }()
@@ -175,7 +180,7 @@ func (s *stores) onCorruption(store string, err error) {
 		return
 	}
 	mark := s.dir.MarkRepair
-	if store != "state" || !s.dir.SupportsRepair() {
+	if store != "state" || !s.supportsRepair() {
 		if err := s.repairable(err); err != nil {
 			s.fail(err)
 			return

@@ -43,7 +43,7 @@ func three(t *testing.T, changes ...func(*Options)) ([]Options, []*Node) {
 	}
 	members(t, nodes)
 	for _, n := range nodes { // until then, a node handles corruption as the previous release does
-		poll.True(t, "the data directory has the final format", n.stores.dir.SupportsRepair)
+		poll.True(t, "the data directory has the final format", n.stores.supportsRepair)
 	}
 	return options, nodes
 }

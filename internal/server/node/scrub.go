@@ -37,7 +37,7 @@ func newScrubber(m *member) *scrub.Scrubber {
 // scrub runs the scrubber until ctx is done. It starts only once the upgrade is finalized, because
 // until then a node that finds corruption discards all its replicas.
 func (m *member) scrub(ctx context.Context) {
-	if await(ctx, m.node.stores.dir.SupportsRepair) {
+	if await(ctx, m.node.stores.supportsRepair) {
 		m.scrubber.Run(ctx)
 	}
 }
@@ -45,7 +45,7 @@ func (m *member) scrub(ctx context.Context) {
 // dropKeptStates frees the space of the quarantined state stores once no replica is damaged.
 func (m *member) dropKeptStates(ctx context.Context) {
 	s := &m.node.stores
-	if await(ctx, func() bool { return len(m.store.Damaged()) == 0 }) && s.dir.SupportsRepair() {
+	if await(ctx, func() bool { return len(m.store.Damaged()) == 0 }) && s.supportsRepair() {
 		if err := s.dir.DropKeptStates(); err != nil {
 			s.logger.Warn("cannot delete a quarantined state store", "err", err)
 		}
@@ -66,7 +66,7 @@ func await(ctx context.Context, holds func() bool) bool {
 
 // Verify implements diagnosis.Node.
 func (s status) Verify(ctx context.Context, node base.NodeID, id uint64) (v wire.Verification, err error) {
-	if !s.node.stores.dir.SupportsRepair() {
+	if !s.node.stores.supportsRepair() {
 		return v, command.NotEnabled(command.RepairLevel, "the verification of files")
 	}
 	err = s.callNode(ctx, node, wire.MethodVerify, wire.Encode(command.RepairLevel, &wire.Verify{ID: id}), &v)

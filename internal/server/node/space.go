@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 )
@@ -28,7 +29,7 @@ func (s *stores) space() (c allocator.Capacity) {
 // keepBallast creates the ballast file whenever it is missing and the disk has room again, until
 // ctx is done.
 func (s *stores) keepBallast(ctx context.Context) {
-	if !await(ctx, s.dir.SupportsRepair) {
+	if !await(ctx, s.supportsRepair) {
 		return
 	}
 	warned := false
@@ -71,10 +72,10 @@ func (m *member) stall(c allocator.Capacity) *fault.Error {
 		return nil
 	case c.LowDisk():
 		return fault.New(fault.DiskFull, "the store of node %d is stalled, because its disk is full", m.store.Node()).
-			WithRemedy("free up space on that disk; the node then resumes by itself")
+			WithRemedy(store.FullDiskRemedy)
 	}
 	return fault.New(fault.Busy, "the store of node %d is stalled, because its disk is too slow", m.store.Node()).
-		WithRemedy("back off and retry; if this persists, check the disk")
+		WithRemedy(store.SlowDiskRemedy)
 }
 
 // watchDisk reports the state of the disk to the store until ctx is done. It polls often enough
@@ -85,6 +86,10 @@ func (h *heartbeats) watchDisk(ctx context.Context) {
 		c, pause := h.capacity(), time.Second
 		h.store.Disk().Set(c)
 		h.store.Disk().SetStalled(h.stall(c))
+		h.store.WatchDisk()
+		if !h.store.InContact() { // the heartbeats may be waiting for the disk
+			h.closeUnauthorized()
+		}
 		if c.DiskFree < c.Reserve()+fastestWrites || h.node.stores.stalledSince.Load() != nil {
 			pause /= 10
 		}

@@ -40,6 +40,18 @@ func (m *member) problems() []string {
 	if damaged := m.store.Damaged(); len(damaged) > 0 {
 		list = append(list, diagnosis.DamagedReplicas(m.store.Node(), damaged))
 	}
+	if disk := m.store.DiskHealth(); disk.Slow() {
+		list = append(list, fmt.Sprintf(
+			"the disk of node %d is stalled or very slow: a write has waited for %.1f s; check or replace the disk",
+			m.store.Node(), float64(disk.DelayMS)/1000))
+	}
+	for _, d := range m.relay.Detours() {
+		if m.store.Node() < d.Peer { // both ends know the detour
+			list = append(list, fmt.Sprintf(
+				"the link between node %d and node %d is broken, so node %d relays their messages; check the network",
+				m.store.Node(), d.Peer, d.Via))
+		}
+	}
 	for _, v := range m.store.Replicas() {
 		// Report a restore in progress only for the default keyspace. Other keyspaces are restored
 		// under a temporary name, so no client depends on them yet.
