@@ -11,6 +11,24 @@ groups:
         annotations:
           summary: Prometheus cannot scrape a node.
           description: Check that the node is running, and that Prometheus has valid credentials.
+      - alert: AlmanacNodeDead
+        expr: >-
+          max by (job) (almanac_nodes_dead) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: A member of the cluster sends no heartbeats.
+          description: Find the node with `almanac cluster status`, and restart or remove it.
+      - alert: AlmanacClusterVanished
+        expr: >-
+          count by (job) (last_over_time(almanac_node_info[1d])) unless on (job) up
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Prometheus no longer discovers any node of a cluster.
+          description: Check the cluster's pods and the service discovery. If you have deleted the cluster, silence this alert for a day.
       - alert: AlmanacNodeFailed
         expr: >-
           almanac_node_up == 0
@@ -130,6 +148,24 @@ groups:
         annotations:
           summary: A node's disk is too slow.
           description: Reduce the write load, or move the node to a faster disk.
+      - alert: AlmanacDiskStalled
+        expr: >-
+          almanac_node_disk_delay_seconds > 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A node's disk is stalled, or takes more than a second for each write.
+          description: Check or replace the disk. The other nodes have taken over, but the cluster may not survive another failure.
+      - alert: AlmanacLinkBroken
+        expr: >-
+          almanac_node_link_broken == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node reaches the node in the label `peer` only through a third node.
+          description: Check the network and the firewalls between the two nodes.
       - alert: AlmanacDiskFull
         expr: >-
           almanac_node_disk_scarce == 1

@@ -22,6 +22,10 @@ tests:
       - {series: 'almanac_node_disk_scarce{job="almanac",instance="a"}', values: 1x40}
       - {series: 'almanac_transport_dropped_messages_total{job="almanac",instance="a",class="calls"}', values: 0+1x40}
       - {series: 'almanac_node_certificate_end_seconds{job="almanac",instance="a"}', values: 86400x40}
+      - {series: 'almanac_nodes_dead{job="almanac",instance="a"}', values: 1x40}
+      - {series: 'almanac_node_info{job="vanished",instance="b"}', values: 1x5}
+      - {series: 'almanac_node_disk_delay_seconds{job="almanac",instance="a"}', values: 0+60x40}
+      - {series: 'almanac_node_link_broken{job="almanac",instance="a",peer="2"}', values: 1x40}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -43,6 +47,10 @@ tests:
           - {labels: '{alertname="AlmanacDiskFull"}', value: 1}
           - {labels: '{alertname="AlmanacMessagesDropped"}', value: 1}
           - {labels: '{alertname="AlmanacCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="AlmanacNodeDead"}', value: 1}
+          - {labels: '{alertname="AlmanacClusterVanished"}', value: 1}
+          - {labels: '{alertname="AlmanacDiskStalled"}', value: 1}
+          - {labels: '{alertname="AlmanacLinkBroken"}', value: 1}
   - name: backups that stop fire an alert, and a cluster without backups does not
     interval: 1m
     input_series:

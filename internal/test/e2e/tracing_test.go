@@ -231,10 +231,11 @@ scrape_configs: [{job_name: database, static_configs: [{targets: [%q, %q, %q]}]}
 `, rules, c.Nodes[0].HTTP, c.Nodes[1].HTTP, c.Nodes[2].HTTP), "--web.listen-address="+address, "--storage.tsdb.path=data")
 	query := "http://" + address + "/api/v1/query?query="
 	awaitPage(t, 30*time.Second, query+"count(count_over_time(almanac_node_up[1m])>5)", `"3"]`)
-	// A healthy cluster has no alerts, not even pending ones. Two alerts report the gap between two
-	// leaders, which a scrape may see during a leadership transfer, so those only have to clear.
+	// A healthy cluster has no alerts, not even pending ones. Three alerts report the gap between
+	// two leaders, which a scrape may see during a leadership transfer, so those only have to
+	// clear.
 	awaitPage(t, 30*time.Second, query+"count_over_time(ALERTS[5s])", `"result":[]`)
-	const others = `count_over_time(ALERTS{alertname!~"AlmanacRangeWithoutLeader|AlmanacNoTimestamps"}[5m])`
+	const others = `count_over_time(ALERTS{alertname!~"AlmanacRangeWithoutLeader|AlmanacNoTimestamps|AlmanacNodeDead"}[5m])`
 	if page := awaitPage(t, 10*time.Second, query+others, "success"); strings.Contains(page, "Almanac") {
 		t.Errorf("a healthy cluster had alerts: %s", page)
 	}
