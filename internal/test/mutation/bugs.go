@@ -651,5 +651,26 @@ const (
 	// Hibernation: a leader trusts its clock for the whole time until its next duty.
 	AlarmIgnoresDrift
 
+	// Liveness: a node looks for no relay.
+	RelayNeverSearches
+	// Liveness: a node accepts the calls of an older path.
+	RelayReordersCalls
+	// Liveness: the probes for a dead peer never back off.
+	RelayFloods
+	// Liveness: a leader with a stalled disk does not hand over.
+	StalledLeaderStays
+	// Liveness: a follower with a slow disk accepts leadership.
+	SlowFollowerAccepts
+	// Liveness: placement gives leaders to a node right after its stall.
+	ProbationIgnored
+	// Liveness: no watchdog notices a blocked worker.
+	BlockedWorkerUnnoticed
+	// Liveness: an idle chain keeps a replica on a stalled disk.
+	SlowDiskStaysInChain
+	// Liveness: placement trusts a node that receives nothing.
+	DeafNodeCountsAsAlive
+	// Liveness: a snapshot that waits for the rate limit counts as silent.
+	SnapshotWaitIsSilence
+
 	bugCount // the number of bugs; must be last
 )

@@ -77,6 +77,16 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{SleepsThroughConfirm, "statemachine/raft", "TestLeaderWakesBeforeItsMessagesArrive"},
 		{SleepsThroughRead, "statemachine/raft", "TestWakingKeepsTheLeader"},
 		{WakeInstructionIgnored, "test/simtest", "TestPlacementWakesRangesWithoutALeader"},
+		{RelayNeverSearches, "test/simtest", "TestLivenessUnderLastingFaults"},
+		{RelayReordersCalls, "network/relay", "TestRelayKeepsTheOrderOfCalls"},
+		{RelayFloods, "network/relay", "TestDeadPeerCausesFewProbes"},
+		{StalledLeaderStays, "test/simtest", "TestLivenessUnderLastingFaults"},
+		{SlowFollowerAccepts, "test/simtest", "TestLeadersStayIfAllDisksAreSlow"},
+		{ProbationIgnored, "test/simtest", "TestProbationGrowsWithEachStall"},
+		{BlockedWorkerUnnoticed, "test/simtest", "TestLivenessUnderLastingFaults"},
+		{SlowDiskStaysInChain, "test/simtest", "TestLivenessUnderLastingFaults"},
+		{DeafNodeCountsAsAlive, "test/simtest", "TestLivenessUnderLastingFaults"},
+		{SnapshotWaitIsSilence, "cluster/snapshots", "TestSlowTransferSurvivesRivalsAndStaleFiles"},
 		{AlarmIgnoresDrift, "test/simtest", "TestLongTimerOfASleepingRangeDoesNotDrift"},
 		{LaggardSleeps, "statemachine/allocator", "TestWakes"},
 		{LeaderlessRangeSleeps, "statemachine/allocator", "TestWakes"},
@@ -190,6 +200,9 @@ func TestMutationsFailUnitTests(t *testing.T) {
 			var args []string
 			if x.test == "TestModel" { // any failure will do, so skip shrinking
 				args = []string{"-rapid.shrinktime=0s", "-rapid.nofailfile", "-rapid.checks=10000"}
+			}
+			if x.test == "TestLivenessUnderLastingFaults" {
+				args = []string{"-liveness=8", "-test.failfast"}
 			}
 			if out, err := run(x.pkg, x.test, fmt.Sprintf("%d", x.bug), args...); err == nil || !detected(x.test, out) {
 				t.Errorf("%s does not detect the bug: %v\n%s", x.test, err, out)

@@ -5,8 +5,10 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/relay"
 	"github.com/almanacdb/almanac/internal/network/transport"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/replication"
 	"github.com/almanacdb/almanac/internal/test/simnet"
 )
@@ -35,7 +37,7 @@ func (w *World) buildNetwork() {
 	w.lost = make(map[[2]base.NodeID]bool)
 	w.calls.Trace(func(e simnet.TraceEvent) {
 		w.traceMessage(e)
-		if e.Kind == simnet.TraceLost {
+		if e.Kind == simnet.TraceLost && !w.cfg.Liveness {
 			w.peerLost(e.From, e.To)
 			w.peerLost(e.To, e.From)
 		}
@@ -55,7 +57,11 @@ func (w *World) peerLost(n, peer base.NodeID) {
 	w.after(w.between(time.Millisecond, 500*time.Millisecond), func() {
 		delete(w.lost, link)
 		node := w.node(n)
-		node.deliver(func() { node.peers.Lost(peer) })
+		node.deliver(func() {
+			if node.relay.Via(peer) == 0 {
+				node.peers.Lost(peer)
+			}
+		})
 	})
 }
 
@@ -110,6 +116,32 @@ func (w *World) cut(from, to base.NodeID) {
 	w.calls.Cut(from, to)
 }
 
+// newRelay returns the layer between a process's port and its RPCs. Scripts and mutations rely
+// on their cuts, so their nodes do not route around them.
+func (n *node) newRelay() *relay.Relay {
+	return relay.New(relay.Options{
+		Node: n.id, Clock: &n.clock, Links: n.net, Handler: peersOf{n}, Logger: n.w.logger(n.id),
+		Nodes: func() (ids []base.NodeID) {
+			for _, other := range n.w.nodes {
+				ids = append(ids, other.id)
+			}
+			return ids
+		},
+		Enabled: func() bool {
+			scripted := n.w.cfg.Small || n.w.cfg.Mutation != nil || (n.w.cfg.Sleeps && !n.w.cfg.Liveness)
+			n.converted = n.converted || n.store.Level() >= command.RelayLevel
+			return n.converted && !scripted
+		},
+		Rerouted: func(peer base.NodeID) { n.peers.Lost(peer) },
+		After:    func(d time.Duration, f func()) { n.afterFunc(d, f) },
+	})
+}
+
+type peersOf struct{ n *node }
+
+// Receive implements transport.Handler.
+func (h peersOf) Receive(from base.NodeID, msgs []wire.Message) { h.n.peers.Receive(from, msgs) }
+
 // port connects a process to the networks.
 type port struct {
 	n           *node
@@ -136,7 +168,7 @@ func (p *port) Send(to base.NodeID, class transport.Class, msgs ...wire.Message)
 	if class == transport.ClassReplication {
 		e = p.repl
 	}
-	if class != transport.ClassReplication {
+	if class != transport.ClassReplication || msgs[0].Replication == nil {
 		p.n.point("send call")
 		return e.Send(to, class, msgs...)
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/observe"
 	"github.com/almanacdb/almanac/internal/disk/logstore"
 	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/network/relay"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/route/txn"
@@ -41,13 +42,14 @@ const (
 
 // node is a simulated machine. Its disks and its clock last, and its process starts and ends.
 type node struct {
-	w        *World
-	id       base.NodeID
-	instance base.InstanceID // rises when the disks are lost
-	clock    nodeClock
-	log      *memengine.Engine // the disks
-	state    *memengine.Engine
-	corrupt  bool // the state store needs a repair
+	w         *World
+	id        base.NodeID
+	instance  base.InstanceID // rises when the disks are lost
+	clock     nodeClock
+	log       *memengine.Engine // the disks
+	state     *memengine.Engine
+	corrupt   bool // the state store needs a repair
+	converted bool // the data directory shows that the upgrade is finalized
 
 	up      bool
 	leaves  bool // a user wants it removed
@@ -69,6 +71,8 @@ type node struct {
 	workers []worker
 	commit  clock.Mono // true time of the committer's next commit; 0 if there is none
 	net     *port
+	relay   *relay.Relay
+	blocked bool // the workers hang in the state store
 
 	placement *placement.Placement // nil: this run has none
 	reporter  *liveness.Reporter
@@ -174,6 +178,7 @@ func (n *node) start() {
 		n.w.count.Restarts++
 	}
 	n.every(50*time.Millisecond, func() { n.peers.Expire() })
+	n.every(time.Second, func() { n.store.WatchDisk() })
 	n.startPlacement()
 	n.flushLater()
 }
@@ -188,7 +193,8 @@ func (n *node) open() error {
 	}
 	n.logs = logs
 	recent := admission.NewPool(recentShare)
-	n.peers = rpc.New(rpc.Options{Node: n.id, Clock: &n.clock, Transport: n.net})
+	n.relay = n.newRelay()
+	n.peers = rpc.New(rpc.Options{Node: n.id, Clock: &n.clock, Transport: n.relay})
 	st, err := store.Open(store.Options{
 		Machines: store.Machines{base.ProtocolRaft: func(s replication.Start) (replica.Machine, error) {
 			o := n.w.raft
@@ -197,7 +203,7 @@ func (n *node) open() error {
 		}, base.ProtocolChain: n.w.chain},
 		Node: n.id, Instance: n.instance, Clock: &n.clock, Steady: n.steady(), Peers: n.peers, Tick: tick,
 		ElectionTicks: electionTicks, Supervised: n.w.hasPlacement(),
-		Workers: 1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.net,
+		Workers: 1 + int(n.id)%2, Log: logs, Engine: n.w.cfg.Mutation.stateEngine(n), Transport: n.relay,
 		Oracle:      oracle.Options{MaxClockOffsetMS: 500},
 		Dispatch:    n.w.dispatchOptions(),
 		Unsaved:     admission.NewPool(int64(n.w.unsaved)),
@@ -332,7 +338,7 @@ func (n *node) dropInbox() {
 func (n *node) receive(from base.NodeID, msgs []wire.Message) {
 	msgs = n.w.cfg.Mutation.received(n, msgs)
 	n.w.spring(n, from, msgs)
-	n.deliver(func() { n.peers.Receive(from, msgs) })
+	n.deliver(func() { n.relay.Receive(from, msgs) })
 }
 
 // every runs f in the process repeatedly, while the process lives and is not paused.
@@ -375,6 +381,9 @@ func (n *node) reschedule() {
 	n.schedulePlacement()
 	for i := range n.workers {
 		k, wk := &n.workers[i], n.store.Workers()[i]
+		if n.blocked {
+			continue
+		}
 		var at clock.Mono
 		if k.again || wk.Pending() {
 			at = n.w.mono().Add(n.turnDelay())
@@ -427,7 +436,7 @@ func (n *node) scheduleCommit() {
 }
 
 func (n *node) turn(i int) {
-	if n.paused {
+	if n.paused || n.blocked {
 		return // resume schedules again
 	}
 	n.w.count.Turns++

@@ -54,6 +54,9 @@ type Config struct {
 	Keyed bool
 	// Limited gives the shared group of such a run a rate and a limit of events in flight.
 	Limited bool
+	// Liveness is set by the tests of lasting faults. Queues are then large enough for all
+	// requests, and nodes do not learn that a cut has broken their connections.
+	Liveness bool
 	// KeysOnly leaves out the clients of events.
 	KeysOnly bool
 	// SchedulesOnly is set by the tests of schedules, whose topic has no consumer groups.
@@ -260,6 +263,10 @@ func newWorld(cfg Config) *World {
 		w.limits = store.Limits{Mailbox: 1024, MaxQueued: 256, VersionCacheBytes: 64 << 10}
 		w.raft = raft.Options{CacheBytes: 4096, MaxMessageBytes: 8192, MaxInflightMessages: 16}
 		w.unsaved = 65536
+	}
+	if cfg.Liveness {
+		w.limits, w.unsaved = store.Limits{}, 1<<20
+		w.raft = raft.Options{}
 	}
 	n := [...]int{1, 3, 3, 3, 5, 5}[w.rng.IntN(6)]
 	if cfg.Nodes != 0 {
