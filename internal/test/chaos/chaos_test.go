@@ -63,7 +63,8 @@ func newChaos(t *testing.T, n int) *chaos {
 		hosts = append(hosts, host(i+1))
 	}
 	c.Cluster = proctest.NewCluster(t, localcluster.Options{
-		Binary: binary(), Dir: dir, Nodes: n, Hosts: hosts, Memory: "256MiB", Args: []string{"--insecure"},
+		Binary: binary(), Dir: dir, Nodes: n, Hosts: hosts, Memory: "256MiB",
+		Args: []string{"--insecure", "--push-allow", host(254) + "/32"},
 	})
 	for _, node := range c.Nodes {
 		plain := node.Command
