@@ -188,6 +188,12 @@ func (t *spanTable) remove(r base.RangeID) {
 	t.changes.add(r, false)
 }
 
+func (t *spanTable) isClosed() bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	return t.closed
+}
+
 // close rejects all further claims. It returns false if the table was already closed.
 func (t *spanTable) close() bool {
 	t.mu.Lock()

@@ -409,6 +409,9 @@ func (s *Store) Post(r base.RangeID, item replica.Item) error {
 		return scheduler.NotHosted(r)
 	}
 	if !s.worker(r).Post(r, item) {
+		if s.spans.isClosed() {
+			return fault.New(fault.Stopped, "node %d is shutting down", s.opts.Node).OnRange(r)
+		}
 		return fault.New(fault.Busy, "range %d has too many messages waiting", r).OnRange(r).
 			WithRemedy("back off and retry")
 	}

@@ -533,3 +533,16 @@ func TestT2TheOracleDoesNotWaitForTheDead(t *testing.T) {
 	}
 	c.members[0].stamps(1)
 }
+
+// A router passes Busy on to its client, but retries Stopped on another node.
+func TestClosedStoreRejectsRequestsAsStopped(t *testing.T) {
+	c := newCluster(t, 1, nil)
+	c.found()
+	s := c.leader(base.DefaultRange).store
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.Post(base.DefaultRange, replica.Wake{}); fault.KindOf(err) != fault.Stopped {
+		t.Errorf("got %v", err)
+	}
+}
