@@ -259,11 +259,19 @@ func (c *Client) failOver(s *server) {
 // known servers are the configured endpoints and the discovered nodes.
 func (c *Client) candidates(first *server) []*server {
 	c.mu.Lock()
-	all := append(c.endpoints[:len(c.endpoints):len(c.endpoints)], c.nodes...)
+	known := slices.Concat(c.endpoints, c.nodes)
 	c.mu.Unlock()
+	// With a duplicate, the rotation would return to the first copy and never reach the later
+	// servers.
+	var all []*server
+	for _, s := range known {
+		if !slices.Contains(all, s) {
+			all = append(all, s)
+		}
+	}
 	list, begin := []*server{first}, slices.Index(all, first)+1
 	for i := range all {
-		if s := all[(begin+i)%len(all)]; !slices.Contains(list, s) {
+		if s := all[(begin+i)%len(all)]; s != first {
 			list = append(list, s)
 		}
 	}
