@@ -121,7 +121,11 @@ func (s *Server) notReadyReasons(ctx context.Context) []string {
 		return []string{explain(err)}
 	}
 	reasons := leaderlessReasons(m.Replicas())
-	if err := checkOracle(ctx, m); err != nil {
+	err := checkOracle(ctx, m)
+	if fault.KindOf(err) == fault.NotLeader { // an idle node has only now learned of the new leader
+		err = checkOracle(ctx, m)
+	}
+	if err != nil {
 		reasons = append(reasons, "the timestamp oracle is unavailable: "+explain(err))
 	}
 	return append(reasons, laggingReasons(ctx, m)...)

@@ -102,31 +102,37 @@ func (s *Inspector) inspect(ctx context.Context) *inspection {
 	return state
 }
 
-// silentNodeTimeout limits the query to a node that sends no heartbeats. Such a node may still know
-// the reason, for example if its heartbeats wait for a stalled disk.
-const silentNodeTimeout = 250 * time.Millisecond
+// minProblemsTimeout is the time that the nodes get to report their problems, even if those
+// problems have used up statusTimeout.
+const minProblemsTimeout = 250 * time.Millisecond
 
-// nodeProblems asks each node for the problems that it has detected locally. The nodes come from
-// the survey `found`; if that is nil, only this node is asked. If a query fails, nodeProblems skips
-// that node, which is either down or too old to support the query.
+// nodeProblems asks each live node for the problems that it has detected locally. The live nodes
+// come from the survey `found`. If that is nil, it asks all known nodes, which may know the reason.
+// If a query fails, nodeProblems skips that node, which is either down or too old to support the
+// query.
 func (s *Inspector) nodeProblems(ctx context.Context, found *Survey) (problems []wire.Problem) {
-	nodes := []base.NodeID{s.Node.Status().ID}
+	own := s.Node.Status()
+	nodes := []base.NodeID{own.ID}
+	for _, n := range own.Nodes {
+		if n.Node != own.ID {
+			nodes = append(nodes, n.Node)
+		}
+	}
 	if found != nil {
 		nodes = nodes[:0]
 		for i := range found.Nodes {
-			nodes = append(nodes, found.Nodes[i].Node.Node)
+			if found.Nodes[i].Alive {
+				nodes = append(nodes, found.Nodes[i].Node.Node)
+			}
 		}
 	}
-	brief, cancel := context.WithTimeout(ctx, silentNodeTimeout)
+	deadline, _ := ctx.Deadline()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), max(time.Until(deadline), minProblemsTimeout))
 	defer cancel()
 	responses := make([][]string, len(nodes))
 	var wg sync.WaitGroup
 	for i, id := range nodes {
-		limit := ctx
-		if found != nil && !found.Nodes[i].Alive {
-			limit = brief
-		}
-		wg.Go(func() { responses[i], _ = s.Node.Problems(limit, id) })
+		wg.Go(func() { responses[i], _ = s.Node.Problems(ctx, id) })
 	}
 	wg.Wait()
 	for i, texts := range responses {
