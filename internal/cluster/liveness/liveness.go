@@ -19,15 +19,25 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 )
 
+// Paths monitors the network paths to other nodes; see package relay.
+type Paths interface {
+	// Unreachable lists the peers that respond on no path.
+	Unreachable() []base.NodeID
+	// Seek looks for a working path to a peer.
+	Seek(base.NodeID)
+}
+
 // Reporter builds a node's heartbeats. It is not safe for concurrent use.
 type Reporter struct {
 	Store    *store.Store
 	Node     func() base.NodeDescriptor
 	Locality base.Locality
 	Capacity func() allocator.Capacity
-	Stopping bool // the node is shutting down
-	// Unreachable lists the peers that respond on no path. It may be nil.
-	Unreachable func() []base.NodeID
+	Stopping bool  // the node is shutting down
+	Paths    Paths // may be nil
+	// OnDisk runs a write. If the disk is stalled, it may skip the write or return early, and then
+	// reports false. If OnDisk is nil, Execute waits for the disk.
+	OnDisk func(write func() error) (finished bool, err error)
 
 	describe map[base.RangeID]bool // ranges whose descriptors the placement service has requested
 	// the timestamp of the catalogue state on which the last heartbeat response was based
@@ -68,8 +78,8 @@ func (r *Reporter) Report() *wire.Heartbeat {
 	}
 	if r.Store.Level() >= command.NodeHealthLevel {
 		b.Disk = new(r.Store.DiskHealth())
-		if r.Unreachable != nil {
-			b.Unreachable = r.Unreachable()
+		if r.Paths != nil {
+			b.Unreachable = r.Paths.Unreachable()
 		}
 	}
 	b.Removed, _ = r.Store.Removed(wire.MaxRemoved) // on error, a later heartbeat reports the removals
@@ -162,7 +172,6 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	if reply.Resend {
 		r.reported = nil
 	}
-	r.catalogueAsOf = reply.AsOf
 	cluster := store.Cluster{
 		Level: reply.Level, SnapshotRate: reply.SnapshotRate, Quotas: reply.Quotas,
 		LowDisk: reply.LowDisk, Silent: reply.Silent,
@@ -177,6 +186,41 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 	for _, id := range reply.Describe {
 		r.describe[id] = true
 	}
+	r.seek(reply.Silent)
+	finished, err := r.changeReplicas(reply)
+	if finished { // placement takes this to mean that the node has acted on the response
+		r.catalogueAsOf = reply.AsOf
+	}
+	for _, m := range reply.Transfer {
+		r.Store.TransferLeadership(m.Range, m.To)
+	}
+	for _, id := range reply.Wake {
+		r.Store.Wake(id)
+	}
+	return err
+}
+
+// seek makes placement's node look for paths to the silent nodes. A node that has just started
+// cannot do that itself, because only a heartbeat response tells it that the cluster can relay.
+func (r *Reporter) seek(silent []base.NodeID) {
+	if v := r.Store.Replica(base.SystemRange); v == nil || !v.Serving || r.Paths == nil {
+		return
+	}
+	for _, id := range silent {
+		r.Paths.Seek(id)
+	}
+}
+
+func (r *Reporter) changeReplicas(reply *wire.HeartbeatReply) (finished bool, err error) {
+	if r.OnDisk == nil {
+		return true, r.createAndRemove(reply)
+	}
+	return r.OnDisk(func() error { return r.createAndRemove(reply) })
+}
+
+// createAndRemove executes the instructions that write to the disk. It may run concurrently with
+// the other methods.
+func (r *Reporter) createAndRemove(reply *wire.HeartbeatReply) error {
 	// Busy errors are ignored. They mean that another operation, such as a split, is changing the
 	// range on this node. The placement service repeats the instruction if it is still needed.
 	var errs []error
@@ -190,12 +234,6 @@ func (r *Reporter) Execute(reply *wire.HeartbeatReply) error {
 		if err := r.Store.RemoveReplica(m.Range, m.Replica); err != nil && fault.KindOf(err) != fault.Busy {
 			errs = append(errs, fault.Wrap(fault.KindOf(err), err, "cannot remove the replica of range %d", m.Range))
 		}
-	}
-	for _, m := range reply.Transfer {
-		r.Store.TransferLeadership(m.Range, m.To)
-	}
-	for _, id := range reply.Wake {
-		r.Store.Wake(id)
 	}
 	return errors.Join(append(errs, r.Store.Forget(reply.Forget, reply.AsOf))...)
 }

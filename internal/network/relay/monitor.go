@@ -50,6 +50,13 @@ type recovery struct {
 	passed int           // consecutive rounds in which all classes have echoed
 }
 
+// Seek checks the path to a peer although this node has nothing to send.
+func (r *Relay) Seek(id base.NodeID) {
+	if id != r.opts.Node {
+		r.await(r.peer(id))
+	}
+}
+
 // await notes that a peer should send something soon.
 func (r *Relay) await(p *peer) {
 	p.awaiting.Store(true)

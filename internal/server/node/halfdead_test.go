@@ -1,6 +1,10 @@
 package node
 
 import (
+	"context"
+	"os"
+	"path/filepath"
+	"syscall"
 	"testing"
 	"time"
 
@@ -82,5 +86,34 @@ func TestRequestsBypassOneStalledStore(t *testing.T) {
 		if _, err := api.Put(poll.Context(t, 10*time.Second), &almanacv1.PutRequest{Key: []byte("a")}); err != nil {
 			t.Error(err)
 		}
+	}
+}
+
+// A named pipe in place of the temporary file stalls the write of root's credentials.
+func TestRevocationDoesNotWaitForAStalledWrite(t *testing.T) {
+	t.Parallel()
+	s := startSecured(t, nil)
+	pipe := filepath.Join(s.opts.DataDir, "ROOT.tmp")
+	if err := syscall.Mkfifo(pipe, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	defer func() {
+		reader, _ := os.OpenFile(pipe, os.O_RDWR, 0) // lets the write continue
+		_ = os.Remove(pipe)
+		_ = reader.Close()
+	}()
+	// A node that does not confirm a change delays it for a minute.
+	ctx, cancel := context.WithTimeout(s.as("root"), 30*time.Second)
+	defer cancel()
+	access := almanacv1.NewAccessClient(s.conn)
+	created, err := access.CreateToken(ctx, &almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "old", User: "root"}})
+	wantCode(t, "creating a token", err, codes.OK)
+	s.secrets["old"] = created.GetSecret()
+	_, err = access.DeleteToken(ctx, &almanacv1.DeleteTokenRequest{Name: "old"})
+	wantCode(t, "revoking it", err, codes.OK)
+	_, err = almanacv1.NewKVClient(s.conn).Get(s.as("old"), &almanacv1.GetRequest{Key: []byte("a")})
+	wantCode(t, "using it", err, codes.Unauthenticated)
+	if info, err := os.Stat(pipe); err != nil || info.Mode()&os.ModeNamedPipe == 0 {
+		t.Errorf("the write has not stalled: %v", err)
 	}
 }

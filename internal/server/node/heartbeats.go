@@ -12,6 +12,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/statemachine/allocator"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // heartbeatInterval is the time between a node's regular heartbeats in a small cluster.
@@ -37,6 +38,8 @@ const savedRootDelay = 4 * time.Second
 type heartbeats struct {
 	*member
 	reporter  liveness.Reporter
+	disk      diskWork
+	unsaved   *rbac.Snapshot // access control records that the disk does not reflect yet
 	started   clock.Mono
 	fellBack  bool   // fallBackToRoot has run
 	connected func() // called for each response of the placement service
@@ -44,9 +47,10 @@ type heartbeats struct {
 
 func newHeartbeats(m *member) *heartbeats {
 	h := &heartbeats{member: m, started: m.clock.Mono(), connected: func() {}}
+	h.disk.group = &m.node.work
 	h.reporter = liveness.Reporter{
 		Store: m.store, Node: m.node.self.Descriptor, Locality: m.node.opts.Locality, Capacity: h.capacity,
-		Unreachable: m.relay.Unreachable,
+		Paths: m.relay, OnDisk: h.disk.run,
 	}
 	return h
 }
@@ -79,7 +83,7 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	sentAt, report := h.clock.Mono(), h.reporter.Report()
 	report.Permissions, _ = h.authorizer.Known()
 	reply, err := h.router.Heartbeat(ctx, report)
-	system := h.systemRange()
+	system, level := h.systemRange(), uint32(0)
 	if err == nil && reply.Expelled {
 		h.expelled()
 		return nil
@@ -89,14 +93,10 @@ func (h *heartbeats) beat(ctx context.Context) error {
 			h.node.failure.set(err)
 			return err
 		}
-		// A finalization has converted the nodes that existed then. This converts all later ones.
-		if err := h.node.stores.dir.Finalize(reply.Level); err != nil { // the next heartbeat retries
-			h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
-		}
 		h.learn(reply.Nodes)
 		h.directory.SetMembers(reply.Nodes)
 		h.connected()
-		system = reply.System
+		system, level = reply.System, reply.Level
 		// If this fails, the next heartbeat retries it.
 		if err := h.syncPermissions(ctx, reply.Permissions, sentAt); err != nil {
 			h.node.opts.Logger.Warn("cannot load the access control records", "err", err)
@@ -105,8 +105,18 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	if err != nil {
 		h.fallBackToRoot()
 	}
-	h.closeUnauthorized()
-	if err := errors.Join(err, h.node.self.Remember(h.directory.List(), &system)); err != nil {
+	h.authorizer.AuthorizeStreams()
+	if h.node.tls != nil {
+		h.node.tls.CloseExpired()
+	}
+	_, saveErr := h.disk.run(func() error {
+		// A finalization has converted the nodes that existed then. This converts all later ones.
+		if err := h.node.stores.dir.Finalize(level); err != nil { // the next heartbeat retries
+			h.node.opts.Logger.Warn("cannot convert the data directory", "err", err)
+		}
+		return h.node.self.Remember(h.directory.List(), &system)
+	})
+	if err := errors.Join(err, saveErr); err != nil {
 		return err
 	}
 	if err := h.reporter.Execute(reply); err != nil {
@@ -118,14 +128,6 @@ func (h *heartbeats) beat(ctx context.Context) error {
 	return nil
 }
 
-// closeUnauthorized ends the streams and connections whose credentials are no longer valid.
-func (h *heartbeats) closeUnauthorized() {
-	h.authorizer.AuthorizeStreams()
-	if h.node.tls != nil {
-		h.node.tls.CloseExpired()
-	}
-}
-
 // syncPermissions updates the node's users and permissions if they are out of date.
 //
 // The argument `change` is the sequence number of the most recent access control change, according
@@ -135,15 +137,34 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 	now, known := h.authorizer.Known()
 	if known && change <= now {
 		h.authorizer.Confirm(change, sentAt)
-		return nil
+		return h.savePermissions()
 	}
 	snapshot, err := h.router.Access(ctx)
 	if err != nil {
 		return err
 	}
-	// If access control is enabled, save that fact to disk before enforcing it. A restart then
-	// cannot leave the node unprotected.
+	h.unsaved = snapshot
+	// If access control is enabled, save that fact to disk before enforcing it, unless the disk is
+	// stalled. A restart then cannot leave the node unprotected.
 	if snapshot.Rules.On {
+		if err := h.savePermissions(); err != nil {
+			return err
+		}
+	}
+	h.authorizer.Install(snapshot, sentAt)
+	return h.savePermissions()
+}
+
+// savePermissions saves whether access control is enabled, and the credentials of the user root.
+func (h *heartbeats) savePermissions() error {
+	snapshot := h.unsaved
+	if snapshot == nil {
+		return nil
+	}
+	finished, err := h.disk.run(func() error {
+		if !snapshot.Rules.On {
+			return h.node.self.SetAccessControl(false)
+		}
 		// If saving fails, log a warning and continue. A full disk must not delay the revocation of
 		// permissions.
 		if err := h.node.self.SaveRoot(snapshot); err != nil {
@@ -151,13 +172,10 @@ func (h *heartbeats) syncPermissions(ctx context.Context, change uint64, sentAt 
 				"a quorum to authenticate root",
 				"err", err)
 		}
-		err = h.node.self.SetAccessControl(true)
-	}
-	if err == nil {
-		h.authorizer.Install(snapshot, sentAt)
-	}
-	if err == nil && !snapshot.Rules.On {
-		err = h.node.self.SetAccessControl(false)
+		return h.node.self.SetAccessControl(true)
+	})
+	if finished {
+		h.unsaved = nil
 	}
 	return err
 }

@@ -329,8 +329,6 @@ func (r receiver) Receive(from base.NodeID, msgs []wire.Message) { r(from, msgs)
 
 // newRelay returns the layer between the transport and m.peers.
 func (m *member) newRelay(self base.NodeID) *relay.Relay {
-	// A restarted node may need a relay to learn the feature level in the first place.
-	converted := m.node.stores.dir.Supports(command.RelayLevel)
 	return relay.New(relay.Options{
 		Node:    self,
 		Clock:   m.clock,
@@ -342,7 +340,7 @@ func (m *member) newRelay(self base.NodeID) *relay.Relay {
 			}
 			return ids
 		},
-		Enabled:  func() bool { return m.store.Level() >= command.RelayLevel || (converted && !m.store.LevelKnown()) },
+		Enabled:  func() bool { return m.store.Level() >= command.RelayLevel },
 		Rerouted: func(peer base.NodeID) { m.peers.Lost(peer) },
 		After:    func(d time.Duration, f func()) { time.AfterFunc(d, f) },
 		Logger:   m.node.opts.Logger,

@@ -87,9 +87,6 @@ func (h *heartbeats) watchDisk(ctx context.Context) {
 		h.store.Disk().Set(c)
 		h.store.Disk().SetStalled(h.stall(c))
 		h.store.WatchDisk()
-		if !h.store.InContact() { // the heartbeats may be waiting for the disk
-			h.closeUnauthorized()
-		}
 		if c.DiskFree < c.Reserve()+fastestWrites || h.node.stores.stalledSince.Load() != nil {
 			pause /= 10
 		}

@@ -34,7 +34,7 @@ func (n *node) openPlacement() {
 		DownAfter: n.w.downAfter(), SplitBytes: splitBytes,
 	})
 	n.reporter = &liveness.Reporter{
-		Store: n.store, Node: n.descriptor, Locality: n.locality(), Unreachable: n.relay.Unreachable,
+		Store: n.store, Node: n.descriptor, Locality: n.locality(), Paths: n.relay,
 		Capacity: func() allocator.Capacity { return allocator.Capacity{} },
 	}
 }

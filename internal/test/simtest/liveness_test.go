@@ -311,3 +311,18 @@ func TestPlacementWakesTheRangesOfABlockedLeader(t *testing.T) {
 		t.Error("the ranges have not gone back to sleep")
 	}
 }
+
+// The node has no replica from which it could learn that the cluster can relay.
+func TestNewNodeReachesPlacementThroughARelay(t *testing.T) {
+	l := startLasting(t, Config{Seed: 1, Nodes: 3, Protocol: base.ProtocolRaft})
+	n := newNode(l.World, 4)
+	l.cutLinks(n, l.orderer(base.SystemRange))
+	l.order(&wire.PlacementRequest{Register: new(n.descriptor())}, func(*wire.PlacementReply, error) {
+		l.nodes = append(l.nodes, n)
+		n.start()
+	})
+	l.runFor(recoveryBound)
+	l.request(n, true)
+	l.runFor(requestTimeout + time.Second)
+	requireNoViolation(t, l.World)
+}

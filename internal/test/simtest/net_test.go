@@ -129,8 +129,7 @@ func (n *node) newRelay() *relay.Relay {
 		},
 		Enabled: func() bool {
 			scripted := n.w.cfg.Small || n.w.cfg.Mutation != nil || (n.w.cfg.Sleeps && !n.w.cfg.Liveness)
-			n.converted = n.converted || n.store.Level() >= command.RelayLevel
-			return n.converted && !scripted
+			return n.store.Level() >= command.RelayLevel && !scripted
 		},
 		Rerouted: func(peer base.NodeID) { n.peers.Lost(peer) },
 		After:    func(d time.Duration, f func()) { n.afterFunc(d, f) },

@@ -42,14 +42,13 @@ const (
 
 // node is a simulated machine. Its disks and its clock last, and its process starts and ends.
 type node struct {
-	w         *World
-	id        base.NodeID
-	instance  base.InstanceID // rises when the disks are lost
-	clock     nodeClock
-	log       *memengine.Engine // the disks
-	state     *memengine.Engine
-	corrupt   bool // the state store needs a repair
-	converted bool // the data directory shows that the upgrade is finalized
+	w        *World
+	id       base.NodeID
+	instance base.InstanceID // rises when the disks are lost
+	clock    nodeClock
+	log      *memengine.Engine // the disks
+	state    *memengine.Engine
+	corrupt  bool // the state store needs a repair
 
 	up      bool
 	leaves  bool // a user wants it removed
