@@ -85,7 +85,7 @@ func TestMutationsFailUnitTests(t *testing.T) {
 		{ProbationIgnored, "test/simtest", "TestProbationGrowsWithEachStall"},
 		{BlockedWorkerUnnoticed, "test/simtest", "TestLivenessUnderLastingFaults"},
 		{SlowDiskStaysInChain, "test/simtest", "TestLivenessUnderLastingFaults"},
-		{DeafNodeCountsAsAlive, "test/simtest", "TestLivenessUnderLastingFaults"},
+		{DeafNodeCountsAsAlive, "test/simtest", "TestNodeThatReceivesNothingCountsAsDead"},
 		{SnapshotWaitIsSilence, "cluster/snapshots", "TestSlowTransferSurvivesRivalsAndStaleFiles"},
 		{AlarmIgnoresDrift, "test/simtest", "TestLongTimerOfASleepingRangeDoesNotDrift"},
 		{LaggardSleeps, "statemachine/allocator", "TestWakes"},

@@ -326,3 +326,18 @@ func TestNewNodeReachesPlacementThroughARelay(t *testing.T) {
 	l.runFor(requestTimeout + time.Second)
 	requireNoViolation(t, l.World)
 }
+
+// Its heartbeats still arrive, but placement must replace it like a dead node.
+func TestNodeThatReceivesNothingCountsAsDead(t *testing.T) {
+	l, _ := sleepingLeader(t)
+	for _, n := range l.others() {
+		l.cut(n.id, l.victim.id)
+	}
+	l.runFor(recoveryBound)
+	for range 20 {
+		if !l.others()[0].store.Silent(l.victim.id) {
+			t.Fatalf("%v counts as alive", l.victim)
+		}
+		l.runFor(time.Second)
+	}
+}
