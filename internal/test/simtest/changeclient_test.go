@@ -1,6 +1,7 @@
 package simtest
 
 import (
+	"slices"
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/fault"
@@ -31,6 +32,15 @@ func (c *changer) next() {
 		return
 	}
 	e := known[len(known)-1-w.rng.IntN(min(len(known), 20))]
+	// A random event is seldom one that is running and blocks its key.
+	running := slices.IndexFunc(known, func(k knownEvent) bool {
+		return slices.ContainsFunc(w.load.jobs.jobs, func(j *job) bool {
+			return j.Event.MessageID == k.id && j.blocksKey() && w.load.jobs.guaranteed(j)
+		})
+	})
+	if running >= 0 && w.chance(0.2) {
+		e = known[running]
+	}
 	ref := timeline.Ref{MessageID: e.id}
 	if w.chance(0.5) {
 		ref = timeline.Ref{Position: e.handle}
