@@ -25,6 +25,11 @@ const (
 	// switchAfter is the number of checks for which the current path must stay silent after another
 	// has responded. A peer that was paused responds on all paths at once.
 	switchAfter = 2
+	// An echo that takes several checks suggests overload, so the wait grows up to maxSwitchAfter.
+	maxSwitchAfter = 12
+	// A check that is later than maxLateness is skipped, but only maxSkipped times in a row.
+	maxLateness = checkInterval / 10
+	maxSkipped  = 4
 	// searchWidth is the number of relays that one check tries.
 	searchWidth = 2
 
@@ -65,11 +70,12 @@ func (r *Relay) await(p *peer) {
 
 func (r *Relay) arm() {
 	if !r.armed.Load() && r.armed.CompareAndSwap(false, true) {
-		r.opts.After(checkInterval, r.checkAll)
+		due := r.opts.Clock.Mono().Add(checkInterval)
+		r.opts.After(checkInterval, func() { r.checkAll(due) })
 	}
 }
 
-func (r *Relay) checkAll() {
+func (r *Relay) checkAll(due clock.Mono) {
 	if r.closed.Load() {
 		return
 	}
@@ -77,6 +83,12 @@ func (r *Relay) checkAll() {
 	if !r.opts.Enabled() {
 		return
 	}
+	// A node whose timers are late is late with its messages too, and probes would add to its load.
+	if r.opts.Clock.Mono().Sub(due) > maxLateness && r.skipped.Add(1) <= maxSkipped {
+		r.arm()
+		return
+	}
+	r.skipped.Store(0)
 	nodes := r.opts.Nodes()
 	for _, id := range nodes {
 		p := r.peer(id)
@@ -165,7 +177,7 @@ func (p *peer) echoed(e *wire.Envelope) {
 	}
 	if s := &p.silence; s.checks >= searchAfter && s.switchIn == 0 {
 		s.via = e.Via
-		s.switchIn = switchAfter
+		s.switchIn = min(switchAfter*(1+s.checks-searchAfter), maxSwitchAfter)
 	}
 }
 

@@ -35,10 +35,11 @@ type Options struct {
 
 // Relay is a Transport that routes around broken links. It is safe for concurrent use.
 type Relay struct {
-	opts   Options
-	peers  sync.Map    // of *peer, by base.NodeID
-	armed  atomic.Bool // a call of checkAll is scheduled
-	closed atomic.Bool
+	opts    Options
+	peers   sync.Map    // of *peer, by base.NodeID
+	armed   atomic.Bool // a call of checkAll is scheduled
+	closed  atomic.Bool
+	skipped atomic.Int32 // consecutive checks that were too late to count
 }
 
 var _ transport.Transport = (*Relay)(nil)

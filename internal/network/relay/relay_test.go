@@ -22,6 +22,7 @@ type cluster struct {
 	ids       []base.NodeID
 	nodes     map[base.NodeID]*node
 	disabled  bool
+	lateness  time.Duration // of all timers
 	calls     uint64
 	envelopes int
 }
@@ -64,7 +65,7 @@ func (c *cluster) start(id base.NodeID) {
 		Nodes:    func() []base.NodeID { return c.ids },
 		Enabled:  func() bool { return !c.disabled },
 		Rerouted: func(base.NodeID) { n.reroutes++ },
-		After:    func(d time.Duration, f func()) { n.timer, n.timerAt = f, c.clock.Mono().Add(d) },
+		After:    func(d time.Duration, f func()) { n.timer, n.timerAt = f, c.clock.Mono().Add(d+c.lateness) },
 		Logger:   slog.New(slog.DiscardHandler),
 	})
 	c.nodes[id] = n
@@ -204,5 +205,25 @@ func TestRelaySendsNoEnvelopeUnlessNeededAndEnabled(t *testing.T) {
 	c.Cut(1, 2)
 	if c.call(1, 2, 10*time.Second) || c.envelopes > 0 {
 		t.Errorf("the nodes have sent %d envelopes", c.envelopes)
+	}
+}
+
+func TestOverloadDoesNotLookLikeABrokenLink(t *testing.T) {
+	for _, overload := range []func(*cluster){
+		func(c *cluster) { c.lateness = step },
+		func(c *cluster) { c.SetDefault(simnet.Faults{Delay: 200 * time.Millisecond}) },
+	} {
+		c := newCluster(t, 3)
+		overload(c)
+		c.SetFaults(1, 2, simnet.Faults{Delay: 2500 * time.Millisecond})
+		c.call(1, 2, 10*time.Second)
+		if c.nodes[1].reroutes > 0 {
+			t.Error("the path has changed")
+		}
+		c.Cut(1, 2)
+		c.call(1, 2, 12*time.Second)
+		if c.nodes[1].Via(2) != 3 {
+			t.Error("the overload hides a cut")
+		}
 	}
 }
