@@ -86,10 +86,11 @@ test("an event with an unknown outcome is retried without a second copy", async 
 test("an aborted publish has an unknown outcome only if it was sent", async (t) => {
   const [sent, resume] = [deferred(), deferred()];
   const client = await clientThrough(t, node, async ({ method, forward }) => {
-    if (method !== "Publish") return forward();
+    const response = await forward();
+    if (method !== "Publish") return response;
     sent.resolve();
     await resume.promise;
-    return forward();
+    return response;
   });
   await client.createTopic("aborted");
   const abort = new AbortController();
