@@ -218,7 +218,7 @@ func (del *delivery) moveTo(s *session, number uint64) {
 	del.session.unsettled--
 	s.unsettled++
 	del.presumed = false
-	del.session, del.number, del.progress, del.counts = s, number, 0, del.deadline != 0
+	del.session, del.number, del.mark.progress, del.counts = s, number, 0, del.deadline != 0
 }
 
 // claim returns the delivery that a member claims, or else the outcome that tells it why it has

@@ -62,7 +62,7 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wir
 			del.member = takers[0].Name
 			del.state = min(del.state, recordingUntaken) // an extension may have been recorded without the name
 		}
-		if del.caughtUp, del.takenAt = s.caughtUp, now; del.deadline == 0 {
+		if del.mark.caughtUp, del.takenAt = s.window.caughtUp, now; del.deadline == 0 {
 			d.startDeadline(now, del)
 		}
 		if s.member.ID != 0 {
@@ -75,25 +75,10 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wir
 	}
 }
 
-// relayMS is the time within which a range learns of an ack in another range. That takes two
-// refreshes of a session.
-const relayMS = 3000
-
 func (d *Dispatcher) startDeadline(now clock.Mono, del *delivery) {
-	s, ms := del.session, del.allowedMS
-	if s.ranges > 1 {
-		ms += relayMS
-	}
-	del.progress = s.answers + s.heartbeat
-	d.expiry.add(d.opts.deadline(now, ms), del)
-}
-
-// queued reports whether the client of a session with a window is still working through earlier
-// deliveries.
-func (del *delivery) queued() bool {
-	s := del.session
-	return s.window > 0 && s.answers+s.heartbeat > del.progress && s.reached <= del.number &&
-		(s.ranges <= 1 || s.heartbeat < del.caughtUp)
+	w := &del.session.window
+	del.mark.progress = w.progress()
+	d.expiry.add(d.opts.deadline(now, del.allowedMS+w.graceMS()), del)
 }
 
 // reassignStalled takes prefetched deliveries away from a stalled session, so that another group
@@ -152,7 +137,7 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		return
 	}
 	for _, del := range d.expiry.due(now) {
-		if del.queued() {
+		if del.session.window.queues(del) {
 			d.startDeadline(now, del)
 			continue
 		}
@@ -163,7 +148,7 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 	for _, s := range slices.Clone(d.sessions) {
 		d.recordOld(now, s)
-		s.probeDue = s.unresponsive && now >= s.nextProbe
+		s.window.tick(now)
 		if s.emitted < s.sent { // the application cannot take deliveries that wait to be recorded
 			s.lastProgress = now
 		}
@@ -183,26 +168,13 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	}
 }
 
-// maxProbePause caps the pause between probes, in ack deadlines. The pause doubles, because a probe
-// of a hung client delays its event, and any later event with the same ordering key.
-const maxProbePause = 32
-
-// overdue ends a delivery that has missed its ack deadline. A hung client with a window still
-// accepts deliveries, and would use up the attempts of events that another member could process. So
-// while it is probed, its deliveries do not count as attempts.
+// overdue ends a delivery that has missed its ack deadline.
 func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
 	if del.item.owner.probes(s) || del.presumed {
 		cause = timeline.FailureUntaken
 	}
-	if s.window > 0 {
-		del.item.missedBy = s
-		deadlineMS := del.item.owner.group.Policy.AckDeadlineMS
-		if s.probeDue || !s.unresponsive && s.answers+s.heartbeat == del.progress {
-			s.probePauseMS = min(max(2*s.probePauseMS, deadlineMS), maxProbePause*deadlineMS)
-			s.unresponsive, s.probeDue, s.nextProbe = true, false, d.opts.deadline(now, s.probePauseMS)
-		}
-	}
+	s.window.missed(now, del)
 	del.item.owner.end(del.item)
 	d.report(del.item, cause)
 }

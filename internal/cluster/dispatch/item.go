@@ -40,7 +40,7 @@ type item struct {
 	// blocksCursor is set if the item is counted in partitionDispatcher.unlisted.
 	blocksCursor bool
 	flight       *delivery
-	missedBy     *session // the last session with a window that missed the ack deadline of this event
+	missedBy     *window // the last window whose client missed the ack deadline of this event
 	// report holds a delivery failure that still has to be recorded in the log. It is 0 if there is
 	// none.
 	report timeline.FailureKind
@@ -65,8 +65,7 @@ type delivery struct {
 	number    uint64     // sequence number of this delivery within its session
 	deadline  clock.Mono // ack deadline; 0 until the application starts to process the event
 	allowedMS int64      // the time to ack that the member was told
-	progress  uint64     // the session's answers plus its heartbeat when the ack deadline last started
-	caughtUp  uint64     // session.caughtUp when the ack deadline first started
+	mark      windowMark
 	sinceMS   int64      // when the event was sent, by the timestamp oracle's clock
 	takenAt   clock.Mono // when the gateway reported that the application has the event
 	member    string     // name or address of the client; empty until then
@@ -75,15 +74,10 @@ type delivery struct {
 	counts    bool // the application has the event, whatever its session reports later
 }
 
-// answered records that the client has acked or nacked the item's delivery, if there is one. A
-// client that has missed an earlier delivery of the event may have answered that one, so its answer
-// does not show how far it has come.
+// answered records that the client has acked or nacked the item's delivery, if there is one.
 func (it *item) answered() {
-	if d := it.flight; d != nil {
-		s := d.session
-		if s.answers++; it.missedBy != s {
-			s.reached, s.unresponsive, s.probeDue, s.probePauseMS = d.number+1, false, false, 0
-		}
+	if del := it.flight; del != nil {
+		del.session.window.answered(del)
 	}
 }
 

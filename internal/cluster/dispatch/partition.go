@@ -85,23 +85,6 @@ func (l *partitionDispatcher) readRetries(r storage.Reader) error {
 	})
 }
 
-// probes reports whether s is unresponsive, and another member can process the partition's events.
-func (l *partitionDispatcher) probes(s *session) bool {
-	return s.unresponsive && slices.ContainsFunc(l.sessions, (*session).responsive)
-}
-
-// creditOf returns the number of events that the partition may deliver to s. A session that is
-// probed gets one event at a time, if a probe is due or the other members are busy.
-func (l *partitionDispatcher) creditOf(s *session) int {
-	switch {
-	case !l.probes(s):
-		return s.credit()
-	case s.unsettled > 0 || !s.probeDue && slices.ContainsFunc(l.sessions, (*session).idle):
-		return 0
-	}
-	return min(s.credit(), 1)
-}
-
 func (l *partitionDispatcher) credit() int {
 	n := 0
 	for _, s := range l.sessions {

@@ -27,14 +27,8 @@ type session struct {
 	sent       uint64 // number of deliveries since the session opened
 	emitted    uint64 // like `sent`, but without the deliveries that still wait to be recorded
 	taken      uint64 // the application has taken every delivery numbered below this from its prefetch buffer
-	window     int    // limit for `unsettled`; 0 means none
 	unsettled  int    // deliveries that are in flight
-	ranges     int    // see SessionUpdate.Ranges
-	// answers counts the acks and nacks of the session's deliveries, and reached is the number that
-	// follows the delivery with the latest one.
-	answers, reached uint64
-	// caughtUp is the heartbeat at which the client has answered everything sent to it so far.
-	caughtUp uint64
+	window     window
 	// untaken lists the deliveries that the application has not yet taken from its prefetch buffer.
 	// Some of their events may already be settled.
 	untaken []*delivery
@@ -52,26 +46,19 @@ type session struct {
 	vanished     bool // the member has not come back, but may still be processing any of its deliveries
 	superseded   bool // the client has left the session's stream for another
 	groupDeleted bool // the session's group was deleted
-	// unresponsive is set when a session with a window has settled nothing for a whole ack
-	// deadline. It is cleared when the client has worked through its buffer; see item.answered.
-	unresponsive bool
-	// An unresponsive session gets a probe from nextProbe on, even if other members are idle.
-	nextProbe    clock.Mono
-	probePauseMS int64
-	probeDue     bool
 }
 
 func (s *session) credit() int {
 	if s.stalled || s.superseded {
 		return 0
 	}
-	if s.window > 0 {
-		return max(0, min(int(s.granted-s.sent), s.window-s.unsettled))
+	if s.window.enabled() {
+		return max(0, min(int(s.granted-s.sent), s.window.size-s.unsettled))
 	}
 	return int(s.granted - s.sent)
 }
 
-func (s *session) responsive() bool { return !s.unresponsive && !s.stalled }
+func (s *session) responsive() bool { return s.window.probe == notProbed && !s.stalled }
 
 func (s *session) idle() bool { return s.responsive() && s.credit() > 0 }
 
@@ -139,10 +126,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
 	}
-	s.granted, s.window, s.ranges = max(s.granted, n.Granted), n.Window, n.Ranges
-	// Sent also counts deliveries that will never be answered, so the windows bound it. The bound
-	// is twice their sum, because the heartbeat lags.
-	s.caughtUp = min(n.Sent, s.heartbeat+uint64(2*s.window*s.ranges))
+	s.granted = max(s.granted, n.Granted)
+	s.window.update(&n)
 	s.giveBack(n.Returned)
 	if s.member.ID == 0 && n.Member.ID != 0 { // the cluster has reached command.AssignLevel
 		s.member = n.Member
@@ -153,15 +138,6 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	d.take(now, s, n.Taken, n.Takers)
 	d.extend(now, s, n.Extended)
 	return s.emitted, true
-}
-
-// Answers returns the number of acks and nacks of a session with a window, and 0 for other
-// sessions.
-func (d *Dispatcher) Answers(id SessionID) uint64 {
-	if s := d.session(id); s != nil && s.window > 0 {
-		return s.answers
-	}
-	return 0
 }
 
 // Return makes the given deliveries available to their consumer group again. Call it if this node
@@ -212,11 +188,11 @@ func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) 
 func (d *Dispatcher) drop(s *session, taken uint64) {
 	d.leave(s)
 	held := s.held()
-	for i := 0; s.window > 0 && i < len(held); i++ { // only the first can have crashed the client
+	for i := 0; s.window.enabled() && i < len(held); i++ { // only the first can have crashed the client
 		taken = min(taken, held[i].number+1)
 	}
 	for _, del := range held {
-		d.lost(del.item, del.number < taken || del.counts && s.window == 0)
+		d.lost(del.item, del.number < taken || del.counts && !s.window.enabled())
 	}
 	for _, l := range s.partitions {
 		d.dropIfIdle(l)
