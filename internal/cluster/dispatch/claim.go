@@ -58,14 +58,18 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 	}
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
 	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Polls: a.Polled}), a.Attempt, a.SinceMS)
-	it.assigned, del.member, del.state = true, a.Name, recordingUntaken
+	it.assigned = true
+	del.member = a.Name
+	del.record = recordingUntaken
 	if a.LeftMS > 0 {
 		// The member could not extend its deadline while the range had no leader.
 		x := resumedDeadline{delivery: del, dueMS: cmp.Or(a.AtMS, nowMS) + a.LeftMS}
 		x.earliest = d.opts.deadline(now, d.opts.SessionTimeout.Milliseconds())
 		x.setTo = max(d.opts.deadline(now, min(x.dueMS-nowMS, a.LeftMS)), x.earliest)
 		d.expiry.add(x.setTo, del)
-		if del.state, del.counts = recordedTaken, true; a.AtMS != 0 {
+		del.become(deliveryHeld)
+		del.record = recordedTaken
+		if a.AtMS != 0 {
 			d.resumedDeadlines = append(d.resumedDeadlines, x)
 		}
 	}
@@ -120,7 +124,7 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 	it := l.track(pos, cmp.Or(key, timeline.KeyHash(ev.OrderingKey)))
 	if it.cancelled = cancelled; pos.Compare(l.scan) > 0 {
 		// The event must not use up the capacity that the unread events before it need.
-		l.setBlocksCursor(it, false)
+		l.setCursorRole(it, beyondScan)
 	}
 	if !cancelled {
 		l.place(it)
@@ -131,11 +135,8 @@ func (l *partitionDispatcher) unfinished(r storage.Reader, pos base.Position, ke
 // restore marks an item as in flight to a member that has received it earlier.
 func (l *partitionDispatcher) restore(it *item, s *session, attempt uint32, sinceMS int64) *delivery {
 	l.occupy(it)
-	it.delivered, it.deliveries = true, attempt
-	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS, allowedMS: l.group.Policy.AckDeadlineMS}
-	l.inFlight++
-	s.unsettled++
-	return it.flight
+	it.deliveries = attempt
+	return l.start(it, s, sinceMS)
 }
 
 // absentSession returns a session that stands for a member until that opens one of its own.
@@ -143,7 +144,9 @@ func (d *Dispatcher) absentSession(now clock.Mono, l *partitionDispatcher, m wir
 	i := slices.IndexFunc(d.absent, func(s *session) bool { return s.is(m, l) && s.lastSeen == now })
 	if i < 0 {
 		i = len(d.absent)
-		d.absent = append(d.absent, &session{member: m, topic: l.partition.Topic, group: l.group.Group, lastSeen: now})
+		d.absent = append(d.absent, &session{
+			parent: d, state: sessionAbsent, member: m, topic: l.partition.Topic, group: l.group.Group, lastSeen: now,
+		})
 	}
 	s := d.absent[i]
 	if !slices.Contains(s.partitions, l) {
@@ -198,16 +201,17 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 		if !old.is(m, s.partitions[0]) || !s.newerThan(old) {
 			continue
 		}
-		old.superseded = old.superseded || old.member.Reconnects < m.Reconnects
+		if old.state < sessionSuperseded && old.member.Reconnects < m.Reconnects {
+			old.become(sessionSuperseded)
+		}
 		for _, del := range old.held() {
 			switch {
 			case !slices.Contains(s.partitions, del.item.owner):
-			case del.deadline == 0:
-				d.lost(del.item, false)
+			case del.taken():
+				del.moveTo(s, 0)
+				d.ensureRecorded(del)
 			default:
-				if del.moveTo(s, 0); del.state < recordingTaken {
-					d.record(del.item)
-				}
+				d.lost(del.item, false)
 			}
 		}
 	}
@@ -217,8 +221,16 @@ func (d *Dispatcher) Adopt(now Times, r storage.Reader, id SessionID, m wire.Mem
 func (del *delivery) moveTo(s *session, number uint64) {
 	del.session.unsettled--
 	s.unsettled++
-	del.presumed = false
-	del.session, del.number, del.mark.progress, del.counts = s, number, 0, del.deadline != 0
+	del.session = s
+	del.number = number
+	del.mark.progress = 0
+	switch del.state {
+	case deliveryTaken:
+		del.become(deliveryHeld)
+	case deliveryPresumed: // The new session reports whether the application has the event.
+		del.become(deliverySent)
+		del.deadline = 0
+	}
 }
 
 // claim returns the delivery that a member claims, or else the outcome that tells it why it has
@@ -292,52 +304,4 @@ func (d *Dispatcher) Extend(now Times, r storage.Reader, x *wire.Extend) ([]time
 		d.dropIfIdle(l)
 	}
 	return outcomes, nil
-}
-
-// Detach ends a session whose member is expected to open another. The member keeps its events for
-// Options.SessionTimeout. The other arguments are as for Close.
-func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Numbers, taken uint64) {
-	s := d.session(id)
-	if s == nil || s.member.ID == 0 {
-		d.Close(id, returned, taken)
-		return
-	}
-	if s.giveBack(returned); s.member.Polls { // the gateway has not seen the response to its last report
-		giveBackFrom(s, &s.recent, returned)
-	}
-	d.take(now, s, taken, nil)
-	d.recordAll(s)
-	d.leave(s)
-	if s.lastSeen = now; s.unsettled > 0 {
-		d.absent = append(d.absent, s)
-	}
-	for _, l := range s.partitions {
-		d.dropIfIdle(l)
-	}
-}
-
-// abandon gives up waiting for the member of a session. A stream's member loses its events. Clients
-// that poll keep theirs until the deadline. They receive a delivery only after its leader has
-// started that, but an earlier leader may have done so without recording it.
-func (d *Dispatcher) abandon(now clock.Mono, s *session) {
-	if !s.member.Polls {
-		s.vanished = s.member.ID != 0
-		d.drop(s, s.taken)
-		return
-	}
-	d.leave(s)
-	for _, del := range s.held() {
-		switch {
-		case del.deadline == 0 && s.id != (SessionID{}):
-			d.lost(del.item, false)
-		case del.deadline == 0:
-			del.presumed = true
-			d.startDeadline(now, del)
-		case del.state < recordingTaken:
-			d.record(del.item)
-		}
-	}
-	for _, l := range s.partitions {
-		d.dropIfIdle(l)
-	}
 }

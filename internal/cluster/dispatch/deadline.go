@@ -30,8 +30,7 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 		if l == nil {
 			continue
 		}
-		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s &&
-			it.flight.deadline != 0 {
+		if it := l.items[e.Position]; it != nil && it.flight != nil && it.flight.session == s && it.flight.taken() {
 			d.extendDelivery(now, it.flight, e.ByMS)
 		}
 	}
@@ -39,15 +38,17 @@ func (d *Dispatcher) extend(now clock.Mono, s *session, list []wire.Extension) {
 
 func (d *Dispatcher) extendDelivery(now clock.Mono, del *delivery, ms int64) {
 	d.expiry.add(d.opts.deadline(now, ms), del)
-	del.counts, del.presumed = del.session.member.ID != 0, false
+	del.become(deliveryHeld)
 	d.record(del.item)
 }
 
 // take starts the ack deadlines of the deliveries that the application has taken from the client's
 // prefetch buffer. Those are all deliveries with a number less than the argument `below`.
 func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wire.Taker) {
-	if below = min(below, s.sent); below > s.taken {
-		s.taken, s.lastProgress, s.stalled = below, now, false
+	below = min(below, s.sent)
+	if below > s.taken {
+		s.taken = below
+		s.progressed(now)
 	}
 	n := 0
 	for ; n < len(s.untaken) && s.untaken[n].number < below; n++ {
@@ -60,9 +61,12 @@ func (d *Dispatcher) take(now clock.Mono, s *session, below uint64, takers []wir
 		}
 		if len(takers) > 0 && del.member == "" {
 			del.member = takers[0].Name
-			del.state = min(del.state, recordingUntaken) // an extension may have been recorded without the name
+			del.record = min(del.record, recordingUntaken) // an extension may have been recorded without the name
 		}
-		if del.mark.caughtUp, del.takenAt = s.window.caughtUp, now; del.deadline == 0 {
+		del.mark.caughtUp = s.window.caughtUp
+		del.takenAt = now
+		if del.state == deliverySent {
+			del.become(deliveryTaken)
 			d.startDeadline(now, del)
 		}
 		if s.member.ID != 0 {
@@ -93,7 +97,7 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 		if !del.heldBy(s) {
 			return true
 		}
-		if del.deadline != 0 {
+		if del.taken() {
 			return false // an extension has overtaken the report that the application has the event
 		}
 		l := del.item.owner
@@ -102,9 +106,10 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 			!slices.ContainsFunc(l.sessions, idle) {
 			return false
 		}
-		s.stalled = true
-		l.end(del.item)
-		d.report(del.item, timeline.FailureUntaken)
+		if s.state == sessionActive {
+			s.become(sessionStalled)
+		}
+		d.fail(del.item, timeline.FailureUntaken)
 		return true
 	})
 }
@@ -117,6 +122,11 @@ func (d *Dispatcher) Excuse(now clock.Mono) { d.excusedUntil = now.Add(d.opts.Se
 // not refreshed in time.
 func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 	defer d.updateLoad()
+	if report := d.opts.InvariantBroken; report != nil {
+		if err := d.checkInvariants(); err != nil {
+			report(err)
+		}
+	}
 	if d.opts.Memory.Full() {
 		byID := func(a, b base.PartitionID) int {
 			return cmp.Or(cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Partition, b.Partition))
@@ -137,14 +147,14 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		return
 	}
 	for _, del := range d.expiry.due(now) {
+		if !del.inFlight() {
+			continue // Two extensions have set the same deadline.
+		}
 		if del.session.window.queues(del) {
 			d.startDeadline(now, del)
 			continue
 		}
 		d.overdue(now, del)
-	}
-	for len(d.absent) > 0 && d.absent[0].lastSeen.Add(d.opts.SessionTimeout) <= now {
-		d.abandon(now, d.absent[0])
 	}
 	for _, s := range slices.Clone(d.sessions) {
 		d.recordOld(now, s)
@@ -155,7 +165,7 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		d.reassignStalled(now, s)
 		var cause *fault.Error
 		switch {
-		case s.groupDeleted:
+		case s.state == sessionOrphaned:
 			cause = fault.New(fault.NotFound, "the session ended because its consumer group was deleted")
 		case s.lastSeen.Add(d.opts.SessionTimeout) <= now:
 			cause = fault.New(fault.Unavailable, "the consumer's session expired because it was not refreshed for %v",
@@ -163,18 +173,18 @@ func (d *Dispatcher) Expire(now clock.Mono, emit func(Batch)) {
 		default:
 			continue
 		}
-		d.abandon(now, s)
+		s.become(sessionAbsent)
 		emit(Batch{Session: s.id, End: cause})
 	}
+	d.expireAbsent(now)
 }
 
 // overdue ends a delivery that has missed its ack deadline.
 func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
-	if del.item.owner.probes(s) || del.presumed {
+	if del.item.owner.probes(s) || del.state == deliveryPresumed {
 		cause = timeline.FailureUntaken
 	}
 	s.window.missed(now, del)
-	del.item.owner.end(del.item)
-	d.report(del.item, cause)
+	d.fail(del.item, cause)
 }

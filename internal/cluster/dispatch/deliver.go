@@ -130,16 +130,13 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 		out := Batch{Session: s.id, First: s.sent, Deliveries: make([]wire.Delivery, share)}
 		for i, p := range picked[:share] {
 			it := p.item
-			if it.delivered = true; it.pos.Compare(l.last) > 0 {
+			if it.pos.Compare(l.last) > 0 {
 				l.last = it.pos
 			}
 			it.deliveries++
-			l.inFlight++
-			it.flight = &delivery{
-				item: it, session: s, number: s.sent + uint64(i), sinceMS: nowMS,
-				allowedMS: l.group.Policy.AckDeadlineMS,
-			}
-			s.untaken = append(s.untaken, it.flight)
+			del := l.start(it, s, nowMS)
+			del.number = s.sent + uint64(i)
+			s.untaken = append(s.untaken, del)
 			if recorded {
 				d.record(it)
 			}
@@ -148,7 +145,7 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
 			}
 		}
-		s.sent, s.unsettled = s.sent+uint64(share), s.unsettled+share
+		s.sent += uint64(share)
 		picked = picked[share:]
 		if recorded || s.emitted < out.First {
 			d.AfterRecording(func() { s.emit(out, emit) })

@@ -32,6 +32,9 @@ type Options struct {
 	// Memory limits the memory used to track events. All Dispatchers of a node share this budget.
 	// If Memory is nil, there is no limit.
 	Memory *admission.Pool
+	// InvariantBroken, if set, makes each tick check all invariants, and receives the violations.
+	// That is too slow for anything but tests.
+	InvariantBroken func(error)
 }
 
 func (o *Options) setDefaults() {
@@ -57,8 +60,8 @@ type Dispatcher struct {
 	LongLists bool
 
 	opts             Options
-	sessions         []*session        // in the order in which they were opened
-	absent           []*session        // ended sessions whose members may still claim their deliveries
+	sessions         []*session        // the open ones, in the order in which they were opened
+	absent           []*session        // the absent and the abandoned ones
 	resumed          bool              // Resume has read the assignments of earlier leaders
 	resumedDeadlines []resumedDeadline // until CorrectDeadlines is called
 	// one dispatcher per consumer group, in the order in which they were opened
@@ -89,6 +92,8 @@ type Dispatcher struct {
 	yieldingUntil clock.Mono // until then, all deliveries are recorded before they are sent
 
 	limits limits
+
+	badTransition error // the first transition that its table lacks
 }
 
 // New returns a Dispatcher that has no sessions yet.
@@ -113,7 +118,8 @@ func (d *Dispatcher) NeedsTicks() bool {
 
 // dropIfIdle discards a partitionDispatcher that has no sessions and no state that must be kept.
 func (d *Dispatcher) dropIfIdle(l *partitionDispatcher) {
-	if !l.forgettable() {
+	// An absent session can still refer to a dispatcher that was discarded.
+	if !l.forgettable() || !slices.Contains(d.partitions[l.partition], l) {
 		return
 	}
 	d.opts.Memory.Put(len(l.items) * itemBytes)
@@ -175,7 +181,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	if !ok || rec.Generation != l.group.Generation {
 		var assigned []*item
 		for _, it := range l.items {
-			l.end(it)
+			l.end(it, itemWaiting)
 			if it.assigned {
 				assigned = append(assigned, it)
 			}
@@ -184,8 +190,10 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 		for _, it := range assigned {
 			d.unassign(it)
 		}
-		for _, s := range l.sessions {
-			s.groupDeleted = !ok
+		if !ok {
+			for _, s := range l.sessions {
+				s.become(sessionOrphaned)
+			}
 		}
 		err := l.begin(r, rec)
 		d.dropIfIdle(l)
@@ -215,7 +223,7 @@ func (d *Dispatcher) Changed(r storage.Reader, c *command.GroupChange) error {
 	}
 	held, err := l.cursorBlockers(r)
 	for _, it := range held {
-		d.report(it, timeline.FailureAside)
+		d.setAside(it)
 	}
 	d.dropIfIdle(l)
 	return err

@@ -27,6 +27,7 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T, o Options, p timeline.Policy) *fixture {
+	o.InvariantBroken = func(err error) { t.Error(err) }
 	f := &fixture{t: t, e: memengine.New(memengine.Options{}), d: New(o), now: clock.Mono(time.Second), nowMS: 1000}
 	createGroup(t, f.e, 1, p, modelParts...)
 	return f

@@ -163,7 +163,7 @@ func (h *permitHolder) update(now Times, r storage.Reader) (m *wire.Permits, rea
 func (h *permitHolder) countTaken(nowMS int64) {
 	h.untaken = slices.DeleteFunc(h.untaken, func(del *delivery) bool {
 		overdue := nowMS-del.sinceMS >= untakenTimeout.Milliseconds() && del.number < del.session.emitted
-		if del.inFlight() && del.deadline == 0 && !overdue {
+		if del.state == deliverySent && !overdue {
 			return false
 		}
 		h.used++

@@ -15,42 +15,47 @@ const itemBytes = 256
 
 // item is an event that a partitionDispatcher tracks in memory. The dispatcher tracks the events
 // that it has read until the consumer group finishes with them. It also tracks the events in the
-// group's retry list. An item is in one of three states:
-//   - waiting for delivery;
-//   - in flight to a consumer's session;
-//   - failed, and waiting for the failure to be recorded in the log.
+// group's retry list.
 type item struct {
 	owner       *partitionDispatcher
 	pos         base.Position
+	state       itemState
+	cursor      cursorRole
 	key         uint64 // hash of the ordering key; 0 if the event has none
 	deliveries  uint32 // number of deliveries so far, which is also the attempt number of the last one
 	untaken     uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
 	recorded    uint32 // how many of the deliveries are recorded in the log
 	failures    uint32
-	notBeforeMS int64  // earliest delivery time, by the timestamp oracle's clock
-	readyMS     int64  // the item's place in the queue of waiting items; at least notBeforeMS
-	turn        uint32 // orders the items with the same readyMS
-	hasSlot     bool   // the event has one of its key's slots
-	listed      bool   // the event is in the retry list, so the group's cursor may move past it
-	replayed    bool   // a redrive or replay queued the event again after the group had finished with it
-	delivered   bool   // a group member might already have received the event
-	assigned    bool   // the log has an assignment of the event, or will get one
-	cancelled   bool   // the event is withdrawn, but its holder still blocks its key, or its entry remains
-	round       uint16 // see timeline.Retry
-	// blocksCursor is set if the item is counted in partitionDispatcher.unlisted.
-	blocksCursor bool
-	flight       *delivery
-	missedBy     *window // the last window whose client missed the ack deadline of this event
-	// report holds a delivery failure that still has to be recorded in the log. It is 0 if there is
-	// none.
+	notBeforeMS int64     // earliest delivery time, by the timestamp oracle's clock
+	readyMS     int64     // the item's place in the queue of waiting items; at least notBeforeMS
+	turn        uint32    // orders the items with the same readyMS
+	hasSlot     bool      // the event has one of its key's slots
+	replayed    bool      // a redrive or replay queued the event again after the group had finished with it
+	delivered   bool      // a group member might already have received the event
+	assigned    bool      // the log has an assignment of the event, or will get one
+	cancelled   bool      // the event is withdrawn, but its holder still blocks its key, or its entry remains
+	round       uint16    // see timeline.Retry
+	flight      *delivery // set in the state itemInFlight
+	missedBy    *window   // the last window whose client missed the ack deadline of this event
+	// report is the failure of an item in the state itemFailed. In other states it is 0, or
+	// timeline.FailureAside while the item is being set aside.
 	report timeline.FailureKind
 }
 
+// cursorRole says whether an item keeps its group's cursor from advancing.
+type cursorRole uint8
+
+const (
+	beyondScan   cursorRole = iota // not yet, because unread events precede it
+	blocksCursor                   // it does, and is counted in partitionDispatcher.unlisted
+	inRetryList                    // it does not, because the retry list has it
+)
+
+func (it *item) listed() bool { return it.cursor == inRetryList }
+
 // outstanding reports whether the event has an unfinished delivery. A delivery is unfinished while
 // it is in flight. A failed delivery stays unfinished until the failure is recorded in the log.
-func (it *item) outstanding() bool {
-	return it.flight != nil || it.report != 0 && it.report != timeline.FailureAside
-}
+func (it *item) outstanding() bool { return it.state == itemInFlight || it.state == itemFailed }
 
 // generation returns the generation of the item's deliveries.
 func (it *item) generation() uint64 { return timeline.InRound(it.owner.group.Generation, it.round) }
@@ -59,19 +64,19 @@ func (it *item) ref() eventRef {
 	return eventRef{timeline.GroupPartition{Partition: it.owner.partition, Group: it.owner.group.Group}, it.pos}
 }
 
+// delivery is one attempt to have a member process an event.
 type delivery struct {
 	item      *item
 	session   *session
 	number    uint64     // sequence number of this delivery within its session
-	deadline  clock.Mono // ack deadline; 0 until the application starts to process the event
+	deadline  clock.Mono // ack deadline; 0 in the state deliverySent
 	allowedMS int64      // the time to ack that the member was told
 	mark      windowMark
 	sinceMS   int64      // when the event was sent, by the timestamp oracle's clock
 	takenAt   clock.Mono // when the gateway reported that the application has the event
 	member    string     // name or address of the client; empty until then
-	state     recordState
-	presumed  bool // only an earlier leader could tell whether a client has received the event
-	counts    bool // the application has the event, whatever its session reports later
+	state     deliveryState
+	record    recordState
 }
 
 // answered records that the client has acked or nacked the item's delivery, if there is one.
@@ -81,11 +86,13 @@ func (it *item) answered() {
 	}
 }
 
-// inFlight reports whether d is the current delivery of its event.
-func (d *delivery) inFlight() bool { return d.item.flight == d }
+func (del *delivery) inFlight() bool { return del.state != deliveryEnded }
 
-// heldBy reports whether d is in flight, and has not moved on to a later session than s.
-func (d *delivery) heldBy(s *session) bool { return d.inFlight() && d.session == s }
+// taken reports whether the leader knows that the application has the event.
+func (del *delivery) taken() bool { return del.state == deliveryTaken || del.state == deliveryHeld }
+
+// heldBy reports whether del is in flight, and has not moved on to a later session than s.
+func (del *delivery) heldBy(s *session) bool { return del.inFlight() && del.session == s }
 
 // queue holds the items that are waiting for delivery, sorted by readyMS, turn and position.
 type queue []*item

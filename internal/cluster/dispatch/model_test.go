@@ -698,6 +698,9 @@ func (m *model) StepDown(t *rapid.T) {
 
 // Check compares the dispatcher's state with the model's, event by event.
 func (m *model) Check(t *rapid.T) {
+	if err := m.d.checkInvariants(); err != nil {
+		t.Fatal(err)
+	}
 	items := 0
 	defer func() {
 		if m.memory != nil && m.memory.Used() != int64(items*itemBytes) {
@@ -754,7 +757,7 @@ func (m *model) checkEvent(t *rapid.T, k laneKey, l *modelLane, dl *partitionDis
 			slices.Contains(dl.ahead, it):
 			places = append(places, "in line")
 		}
-		if e, listed := l.retries[pos]; listed != it.listed || e.Failures != it.failures {
+		if e, listed := l.retries[pos]; listed != it.listed() || e.Failures != it.failures {
 			t.Fatalf("%v of %v is %+v, the log says %+v", pos, k, it, e)
 		}
 	}

@@ -158,42 +158,57 @@ func (l *partitionDispatcher) track(pos base.Position, key uint64) *item {
 	it := &item{owner: l, pos: pos, key: key}
 	l.parent.opts.Memory.Hold(itemBytes)
 	l.items[pos] = it
-	l.setBlocksCursor(it, true)
+	l.setCursorRole(it, blocksCursor)
 	return it
 }
 
-func (l *partitionDispatcher) setBlocksCursor(it *item, blocks bool) {
-	switch {
-	case blocks && !it.blocksCursor:
-		l.unlisted++
-	case !blocks && it.blocksCursor:
+func (l *partitionDispatcher) setCursorRole(it *item, role cursorRole) {
+	if it.cursor == blocksCursor {
 		l.unlisted--
 	}
-	it.blocksCursor = blocks
+	if role == blocksCursor {
+		l.unlisted++
+	}
+	it.cursor = role
 }
 
-// end marks an item as no longer in flight. If the item has a delivery failure that is not in the
-// log yet, end discards that failure.
-func (l *partitionDispatcher) end(it *item) {
-	if it.flight != nil {
+// start puts a waiting item in flight to a session.
+func (l *partitionDispatcher) start(it *item, s *session, sinceMS int64) *delivery {
+	it.become(itemInFlight)
+	it.delivered = true
+	it.flight = &delivery{item: it, session: s, sinceMS: sinceMS, allowedMS: l.group.Policy.AckDeadlineMS}
+	l.inFlight++
+	s.unsettled++
+	return it.flight
+}
+
+// end ends an item's delivery, if it has one, and discards any failure that is not in the log yet.
+func (l *partitionDispatcher) end(it *item, next itemState) {
+	if del := it.flight; del != nil {
+		del.become(deliveryEnded)
+		del.session.unsettled--
 		l.inFlight--
-		it.flight.session.unsettled--
 	}
-	it.flight, it.report = nil, 0
+	it.become(next)
+	it.flight = nil
+	it.report = 0
 }
 
 // drop stops tracking an item, because the group has finished with its event.
 func (l *partitionDispatcher) drop(it *item) {
 	l.unplace(it)
-	l.end(it)
+	l.end(it, itemWaiting)
 	l.parent.unassign(it)
-	l.setBlocksCursor(it, false)
 	l.forget(it)
 	l.fillSlots(it.key)
 }
 
 // forget frees the memory of an item that is in no queue.
 func (l *partitionDispatcher) forget(it *item) {
+	it.become(itemForgotten)
+	if it.cursor == blocksCursor {
+		l.unlisted--
+	}
 	l.parent.opts.Memory.Put(itemBytes)
 	delete(l.items, it.pos)
 }
@@ -224,7 +239,7 @@ func (l *partitionDispatcher) clearBusyIfIdle() bool {
 // giveBack ends an item's delivery and queues the item for redelivery.
 func (l *partitionDispatcher) giveBack(it *item) {
 	l.unplace(it)
-	l.end(it)
+	l.end(it, itemWaiting)
 	l.parent.unassign(it)
 	l.place(it)
 }
@@ -282,7 +297,7 @@ func (l *partitionDispatcher) dropExpired(r storage.Reader, upTo base.Position) 
 	slices.SortFunc(gone, inOrder) // do not depend on map iteration order
 	for _, it := range gone {
 		kept := false
-		if it.listed {
+		if it.listed() {
 			var err error
 			if _, kept, err = timeline.ReadRetry(r, l.partition, l.group.Group, it.pos); err != nil {
 				return err
@@ -304,8 +319,8 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 		it.delivered = true // an earlier leader might have delivered the event, so assume that it did
 		l.skipMarks = l.skipMarks || e.Position.Compare(l.scan) > 0
 	}
-	it.listed, it.round = true, e.Round
-	l.setBlocksCursor(it, false)
+	it.round = e.Round
+	l.setCursorRole(it, inRetryList)
 	it.recorded, it.untaken, it.failures, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.Replayed
 	it.notBeforeMS = e.NotBeforeMS
 	if it.deliveries > e.Deliveries && it.outstanding() { // the entry does not end the current delivery
@@ -439,9 +454,9 @@ func (l *partitionDispatcher) pickWaiting(
 	}
 	l.waiting = slices.Delete(l.waiting, 0, taken)
 	for _, it := range gone {
-		if it.listed && l.parent.LongLists { // the entry has outlived its event, and would be loaded again
+		if it.listed() && l.parent.LongLists { // the entry has outlived its event, and would be loaded again
 			it.cancelled, it.deliveries = true, it.deliveries+1
-			l.parent.report(it, timeline.FailureUntaken)
+			l.parent.fail(it, timeline.FailureUntaken)
 		} else {
 			l.drop(it)
 		}
@@ -510,7 +525,9 @@ func (l *partitionDispatcher) pickNew(
 		before := len(picked)
 		for _, ev := range fresh {
 			if it := l.items[ev.Position]; it != nil { // a member has it from an earlier leader
-				l.setBlocksCursor(it, !it.listed)
+				if !it.listed() {
+					l.setCursorRole(it, blocksCursor)
+				}
 				continue
 			}
 			it := l.track(ev.Position, timeline.KeyHash(ev.OrderingKey))
@@ -568,7 +585,7 @@ func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, er
 		return n < (marks+1)/2
 	})
 	for pos, it := range l.items {
-		if (it.flight != nil || l.keyed(it) && !it.hasSlot) && !it.listed && it.report == 0 && pos.Compare(middle) < 0 {
+		if (it.flight != nil || l.keyed(it) && !it.hasSlot) && !it.listed() && it.report == 0 && pos.Compare(middle) < 0 {
 			held = append(held, it)
 		}
 	}

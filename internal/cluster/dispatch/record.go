@@ -52,8 +52,10 @@ func (d *Dispatcher) record(it *item) {
 	if del.session.member.ID == 0 {
 		return
 	}
-	if it.assigned, del.state = true, recordingUntaken; del.deadline != 0 {
-		del.state = recordingTaken
+	it.assigned = true
+	del.record = recordingUntaken
+	if del.taken() {
+		del.record = recordingTaken
 	}
 	d.changed = append(d.changed, it.ref())
 }
@@ -73,8 +75,8 @@ func (d *Dispatcher) recordOld(now clock.Mono, s *session) {
 		if now.Sub(del.takenAt) < recordAfter {
 			break
 		}
-		if del.heldBy(s) && del.state < recordingTaken {
-			d.record(del.item)
+		if del.heldBy(s) {
+			d.ensureRecorded(del)
 		}
 	}
 }
@@ -82,9 +84,16 @@ func (d *Dispatcher) recordOld(now clock.Mono, s *session) {
 // recordAll records every delivery of a session.
 func (d *Dispatcher) recordAll(s *session) {
 	for _, del := range slices.Concat(s.recent, s.untaken) {
-		if del.heldBy(s) && (del.state == unrecorded || del.state == recordingUntaken && del.deadline != 0) {
-			d.record(del.item)
+		if del.heldBy(s) {
+			d.ensureRecorded(del)
 		}
+	}
+}
+
+// ensureRecorded records a delivery, unless its assignment is up to date.
+func (d *Dispatcher) ensureRecorded(del *delivery) {
+	if del.record == unrecorded || (del.record == recordingUntaken && del.taken()) {
+		d.record(del.item)
 	}
 }
 
@@ -96,7 +105,7 @@ func (d *Dispatcher) Recorded(id SessionID) uint64 {
 		return 0
 	}
 	for len(s.recent) > 0 {
-		if del := s.recent[0]; del.heldBy(s) && del.state != recordedTaken {
+		if del := s.recent[0]; del.heldBy(s) && del.record != recordedTaken {
 			return del.number
 		}
 		s.recent[0], s.recent = nil, s.recent[1:]
@@ -155,7 +164,7 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number
 		}
 		a.Member, a.Polled, a.Name, a.SinceMS = del.session.member.ID, del.session.member.Polls, del.member, del.sinceMS
-		if del.deadline != 0 {
+		if del.taken() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
 			c.taken = append(c.taken, del)
 		}
@@ -182,7 +191,7 @@ func (d *Dispatcher) RecordingDone(c *Recording, committed bool) {
 		return
 	}
 	for _, del := range c.taken {
-		del.state = recordedTaken
+		del.record = recordedTaken
 	}
 	for _, f := range c.waiting {
 		f()

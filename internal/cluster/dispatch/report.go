@@ -13,35 +13,40 @@ import (
 // maxReport is the maximum number of failures in one command.
 const maxReport = 1000
 
-// report notes that the item's most recent delivery has failed. A later command records the failure
-// in the log.
-func (d *Dispatcher) report(it *item, k timeline.FailureKind) {
-	it.report = k
+// fail ends an item's delivery. A later command records the failure in the log.
+func (d *Dispatcher) fail(it *item, cause timeline.FailureKind) {
+	it.owner.end(it, itemFailed)
+	it.report = cause
 	d.reports = append(d.reports, it)
 }
 
-// lost ends a delivery whose session has closed. The argument `taken` says whether the application
-// had received the event. Only then does the delivery count as an attempt.
+// setAside has a later command add an item to the retry list. The item keeps its state.
+func (d *Dispatcher) setAside(it *item) {
+	it.report = timeline.FailureAside
+	d.reports = append(d.reports, it)
+}
+
+// lost ends a delivery whose member has left, or has never received it. The argument `taken` says
+// whether the application had the event. Only then does the delivery count as an attempt.
 //
-// If the consumer group is unordered, the loss is recorded in the log only once the event has
-// reached MaxDeliveries, or if the member has vanished. If the group is ordered, the loss is always
-// recorded. The next delivery then gets a new attempt number, which outdates the lost one.
+// A loss that is recorded in the log gives the next delivery a new attempt number, which outdates
+// the lost one. That costs a write, so most losses in shared groups are not recorded.
 func (d *Dispatcher) lost(it *item, taken bool) {
-	cause := timeline.FailureLost
-	if !taken {
-		cause = timeline.FailureUntaken
-	}
+	s := it.flight.session
+	mayStillRun := s.state == sessionAbandoned && s.member.ID != 0 && !s.member.Polls
+	lastDelivery := taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries
+	recorded := it.owner.ordered() || mayStillRun || lastDelivery
 	switch {
-	case it.flight.session.vanished:
-		fallthrough
-	case it.owner.ordered() || taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries:
-		it.owner.end(it)
-		d.report(it, cause)
-		return
-	case !taken:
+	case recorded && taken:
+		d.fail(it, timeline.FailureLost)
+	case recorded:
+		d.fail(it, timeline.FailureUntaken)
+	case taken:
+		it.owner.giveBack(it)
+	default:
 		it.deliveries--
+		it.owner.giveBack(it)
 	}
-	it.owner.giveBack(it)
 }
 
 // Reports returns a command that records pending delivery failures in the log, or nil if there are
@@ -110,7 +115,7 @@ func (d *Dispatcher) Reported(s *timeline.Settle, outcomes []timeline.Outcome) {
 			case it == nil || it.report != f.Kind || it.deliveries != f.Attempt:
 			case len(outcomes) == 0 || (outcome == timeline.Full || outcome == timeline.Locked) && l.ordered():
 				d.reports = append(d.reports, it)
-			case f.Kind == timeline.FailureAside && outcome == timeline.Already && it.flight == nil && !it.listed:
+			case f.Kind == timeline.FailureAside && outcome == timeline.Already && it.flight == nil && !it.listed():
 				l.drop(it) // its guard turned out to be false while it waited for its key
 				l.markDue()
 			case it.flight != nil || f.Kind == timeline.FailureAside:

@@ -17,7 +17,10 @@ type SessionID struct {
 	ID      uint64
 }
 
+// session is the link between a member and the partitions of one range.
 type session struct {
+	parent     *Dispatcher
+	state      sessionState
 	id         SessionID
 	member     wire.Member
 	topic      base.TopicID
@@ -41,15 +44,21 @@ type session struct {
 	// lastProgress is when the application last made progress. It is also reset when a delivery is
 	// sent to a session that had none waiting, so that idle time does not count as a stall.
 	lastProgress clock.Mono
-	stalled      bool // the application makes no progress, so its deliveries were reassigned
-	lastSeen     clock.Mono
-	vanished     bool // the member has not come back, but may still be processing any of its deliveries
-	superseded   bool // the client has left the session's stream for another
-	groupDeleted bool // the session's group was deleted
+	lastSeen     clock.Mono // when the gateway last refreshed or detached the session
+}
+
+func (s *session) open() bool { return s.state < sessionAbsent }
+
+// progressed notes that the session's application has made progress.
+func (s *session) progressed(now clock.Mono) {
+	s.lastProgress = now
+	if s.state == sessionStalled {
+		s.become(sessionActive)
+	}
 }
 
 func (s *session) credit() int {
-	if s.stalled || s.superseded {
+	if s.state != sessionActive {
 		return 0
 	}
 	if s.window.enabled() {
@@ -58,7 +67,7 @@ func (s *session) credit() int {
 	return int(s.granted - s.sent)
 }
 
-func (s *session) responsive() bool { return s.window.probe == notProbed && !s.stalled }
+func (s *session) responsive() bool { return s.window.probe == notProbed && s.state != sessionStalled }
 
 func (s *session) idle() bool { return s.responsive() && s.credit() > 0 }
 
@@ -74,7 +83,7 @@ func (d *Dispatcher) Open(
 	if d.session(id) != nil {
 		return nil
 	}
-	s := &session{id: id, group: g, lastSeen: now, partitions: make([]*partitionDispatcher, 0, len(parts))}
+	s := &session{parent: d, id: id, group: g, lastSeen: now, partitions: make([]*partitionDispatcher, 0, len(parts))}
 	for _, p := range parts {
 		s.topic = p.Topic
 		l, err := d.openPartition(r, p, g)
@@ -124,7 +133,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	}
 	s.lastSeen = now
 	if n.Heartbeat > s.heartbeat {
-		s.heartbeat, s.lastProgress, s.stalled = n.Heartbeat, now, false
+		s.heartbeat = n.Heartbeat
+		s.progressed(now)
 	}
 	s.granted = max(s.granted, n.Granted)
 	s.window.update(&n)
@@ -185,27 +195,21 @@ func (d *Dispatcher) Close(id SessionID, returned []wire.Numbers, taken uint64) 
 	}
 }
 
+// drop closes a session, and returns its events to the group. The application has taken the
+// deliveries numbered below `taken`.
 func (d *Dispatcher) drop(s *session, taken uint64) {
-	d.leave(s)
 	held := s.held()
 	for i := 0; s.window.enabled() && i < len(held); i++ { // only the first can have crashed the client
 		taken = min(taken, held[i].number+1)
 	}
 	for _, del := range held {
-		d.lost(del.item, del.number < taken || del.counts && !s.window.enabled())
+		certain := del.state == deliveryHeld && !s.window.enabled()
+		d.lost(del.item, certain || del.number < taken)
 	}
+	s.become(sessionClosed)
 	for _, l := range s.partitions {
 		d.dropIfIdle(l)
 	}
-}
-
-// leave stops all further deliveries to a session.
-func (d *Dispatcher) leave(s *session) {
-	same := func(t *session) bool { return t == s }
-	for _, l := range s.partitions {
-		l.sessions = slices.DeleteFunc(l.sessions, same)
-	}
-	d.sessions, d.absent = slices.DeleteFunc(d.sessions, same), slices.DeleteFunc(d.absent, same)
 }
 
 // held returns the session's deliveries that are in flight, by partition and position.

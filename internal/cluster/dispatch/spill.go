@@ -31,7 +31,7 @@ func (it *item) retryTurn() timeline.RetryTurn {
 
 // mayForget reports whether the log has everything that the dispatcher knows of an item.
 func (l *partitionDispatcher) mayForget(it *item) bool {
-	return l.group.Indexed && it.listed && it.deliveries == it.recorded && it.report == 0 && it.pos != l.pinned
+	return l.group.Indexed && it.listed() && it.deliveries == it.recorded && it.report == 0 && it.pos != l.pinned
 }
 
 // leaveToLoader forgets a waiting item that loadDue has yet to reach, and reports whether it did.
@@ -238,8 +238,8 @@ func (l *partitionDispatcher) setAsideBacklog() {
 	}
 	l.setAsideTo = l.scan
 	for _, it := range slices.SortedFunc(maps.Values(l.items), inOrder) {
-		if it.blocksCursor && it.report == 0 && !it.cancelled && !slices.Contains(l.blocked, it) {
-			l.parent.report(it, timeline.FailureAside)
+		if it.cursor == blocksCursor && it.report == 0 && !it.cancelled && !slices.Contains(l.blocked, it) {
+			l.parent.setAside(it)
 		}
 	}
 }

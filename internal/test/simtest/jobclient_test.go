@@ -27,13 +27,16 @@ const (
 )
 
 func (w *World) dispatchOptions() dispatch.Options {
+	o := dispatch.Options{
+		SessionTimeout:  absentTimeout,
+		InvariantBroken: func(err error) { w.violated("dispatch: %v", err) },
+	}
 	if w.cfg.Jobs == 0 {
-		return dispatch.Options{SessionTimeout: sessionSilent, Memory: admission.NewPool(handOutShare)}
+		o.SessionTimeout, o.Memory = sessionSilent, admission.NewPool(handOutShare)
+	} else if w.shortOfMemory() {
+		o.Memory = admission.NewPool(2 * handOutShare)
 	}
-	if w.shortOfMemory() {
-		return dispatch.Options{SessionTimeout: absentTimeout, Memory: admission.NewPool(2 * handOutShare)}
-	}
-	return dispatch.Options{SessionTimeout: absentTimeout}
+	return o
 }
 
 // shortOfMemory reports whether the dispatchers of a run with jobs often run out of memory.

@@ -1,0 +1,70 @@
+package dispatch
+
+import (
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/network/wire"
+)
+
+// Detach ends a session whose member is expected to open another, so the session becomes absent.
+// The arguments are as for Close.
+func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Numbers, taken uint64) {
+	s := d.session(id)
+	if s == nil || s.member.ID == 0 {
+		d.Close(id, returned, taken)
+		return
+	}
+	s.giveBack(returned)
+	if s.member.Polls { // the gateway has not seen the response to its last report
+		giveBackFrom(s, &s.recent, returned)
+	}
+	d.take(now, s, taken, nil)
+	d.recordAll(s)
+	s.lastSeen = now
+	s.become(sessionAbsent)
+	if s.unsettled == 0 {
+		d.drop(s, 0)
+	}
+}
+
+// expireAbsent abandons the sessions that have been absent for Options.SessionTimeout, and closes
+// those that have no deliveries left.
+func (d *Dispatcher) expireAbsent(now clock.Mono) {
+	for _, s := range slices.Clone(d.absent) {
+		if s.unsettled == 0 {
+			d.drop(s, 0)
+		} else if s.state == sessionAbsent && s.lastSeen.Add(d.opts.SessionTimeout) <= now {
+			d.abandon(now, s)
+		}
+	}
+}
+
+// abandon gives up waiting for the member of a session to claim its deliveries.
+func (d *Dispatcher) abandon(now clock.Mono, s *session) {
+	s.become(sessionAbandoned)
+	if !s.member.Polls {
+		d.drop(s, s.taken)
+		return
+	}
+	for _, del := range s.held() {
+		switch {
+		case del.taken():
+			d.ensureRecorded(del)
+		case s.presumesTaken(del):
+			del.become(deliveryPresumed)
+			d.startDeadline(now, del)
+			d.ensureRecorded(del)
+		default:
+			d.lost(del.item, false)
+		}
+	}
+}
+
+// presumesTaken reports whether an abandoned session keeps a delivery that it has not reported as
+// taken.
+func (s *session) presumesTaken(*delivery) bool {
+	// A poll gets a delivery only after the leader knows that, but an earlier leader may not have
+	// recorded it.
+	return s.id == SessionID{}
+}
