@@ -2268,15 +2268,18 @@ func (*SubscribeRequest_Extend) isSubscribeRequest_Request() {}
 
 func (*SubscribeRequest_Ping) isSubscribeRequest_Request() {}
 
-// SubscribePing checks that the member's claims to its events are in good hands. The node responds
-// only while it reaches the leaders of the topic. A client with a member_id should ping twice a
-// second. If it has events, it should reconnect through another node 2 s after the last pong, and
-// no earlier. The node treats a stream that breaks within that time as a crash of the client, and
-// returns its events to the group at once. Otherwise the member has 6 s to claim them.
+// SubscribePing checks that the member's node is of use. The node responds only while it reaches a
+// leader of the topic. A client with a member_id should ping twice a second. Once its node has been
+// silent for 2 s, and no earlier, it should discard its prefetched events and reconnect through
+// another node. The node treats a stream that breaks within 2 s of a pong as a crash of the client,
+// and returns its events to the group at once.
 type SubscribePing struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In a pong, an opaque number. In a ping, the number from the stream's latest pong, or 0.
-	Token         uint64 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
+	Token uint64 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
+	// Since the last ping, the application has extended a deadline with UpdateDeliveries. It therefore
+	// does not hang, and keeps its prefetched events.
+	Extended      bool `protobuf:"varint,2,opt,name=extended,proto3" json:"extended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2318,6 +2321,13 @@ func (x *SubscribePing) GetToken() uint64 {
 	return 0
 }
 
+func (x *SubscribePing) GetExtended() bool {
+	if x != nil {
+		return x.Extended
+	}
+	return false
+}
+
 // SubscribeOpen joins a consumer group. The group is created if it does not exist.
 type SubscribeOpen struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2343,8 +2353,8 @@ type SubscribeOpen struct {
 	// client's address.
 	Member string `protobuf:"bytes,8,opt,name=member,proto3" json:"member,omitempty"`
 	// A random number other than 0 that the client uses for all streams of one subscription. It lets
-	// the member keep its events if its node stops or crashes, provided that it reconnects within 6 s.
-	// See also SubscribePing.
+	// the member keep its events if its node fails. See also SubscribePing and
+	// SubscribeOpened.keeps_until_deadline.
 	MemberId uint64 `protobuf:"varint,9,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// The number of streams that the client has opened before with this member_id.
 	Reconnects uint32 `protobuf:"varint,10,opt,name=reconnects,proto3" json:"reconnects,omitempty"`
@@ -3191,7 +3201,7 @@ type isSubscribeResponse_Response interface {
 
 type SubscribeResponse_Opened struct {
 	// The first response, which confirms that the member has joined the group. A member with a
-	// member_id receives it again if keeps_events changes.
+	// member_id receives it again if keeps_events or keeps_until_deadline changes.
 	Opened *SubscribeOpened `protobuf:"bytes,1,opt,name=opened,proto3,oneof"`
 }
 
@@ -3241,9 +3251,13 @@ type SubscribeOpened struct {
 	// case unless it has an upgrade to finalize.
 	KeepsEvents bool `protobuf:"varint,4,opt,name=keeps_events,json=keepsEvents,proto3" json:"keeps_events,omitempty"`
 	// See Deliveries.limited.
-	Limited       bool `protobuf:"varint,5,opt,name=limited,proto3" json:"limited,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Limited bool `protobuf:"varint,5,opt,name=limited,proto3" json:"limited,omitempty"`
+	// The member keeps the events that its application has taken until their ack deadlines, even
+	// without a stream. That needs a member_id and feature level 6. Otherwise the member loses its
+	// events if their leaders hear nothing of it for 6 s.
+	KeepsUntilDeadline bool `protobuf:"varint,6,opt,name=keeps_until_deadline,json=keepsUntilDeadline,proto3" json:"keeps_until_deadline,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SubscribeOpened) Reset() {
@@ -3307,6 +3321,13 @@ func (x *SubscribeOpened) GetKeepsEvents() bool {
 func (x *SubscribeOpened) GetLimited() bool {
 	if x != nil {
 		return x.Limited
+	}
+	return false
+}
+
+func (x *SubscribeOpened) GetKeepsUntilDeadline() bool {
+	if x != nil {
+		return x.KeepsUntilDeadline
 	}
 	return false
 }
@@ -3395,8 +3416,8 @@ type Delivery struct {
 	DeadlineMs int64 `protobuf:"varint,10,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// Set if the group had already settled the event, and a replay or redrive is delivering it again.
 	Replayed bool `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
-	// Identifies this delivery in UpdateDeliveries, in Settle and in a transaction's ack. Only
-	// Receive sets it.
+	// Identifies this delivery in UpdateDeliveries, in Settle and in a transaction's ack. Subscribe
+	// sets it only from feature level 6.
 	Id            string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5870,9 +5891,10 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x05nacks\x18\x04 \x01(\v2\x1a.almanac.v1.SubscribeNacksH\x00R\x05nacks\x125\n" +
 	"\x06extend\x18\x05 \x01(\v2\x1b.almanac.v1.SubscribeExtendH\x00R\x06extend\x127\n" +
 	"\x04ping\x18\x06 \x01(\v2\x19.almanac.v1.SubscribePingB\x06\xc0\xb6\xa8\x9a\x02\x00H\x00R\x04pingB\t\n" +
-	"\arequest\"-\n" +
+	"\arequest\"Q\n" +
 	"\rSubscribePing\x12\x1c\n" +
-	"\x05token\x18\x01 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\x05token\"\x9f\x03\n" +
+	"\x05token\x18\x01 \x01(\x04B\x06\xc0\xb6\xa8\x9a\x02\x00R\x05token\x12\"\n" +
+	"\bextended\x18\x02 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\bextended\"\x9f\x03\n" +
 	"\rSubscribeOpen\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12+\n" +
@@ -5949,7 +5971,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x06notice\x18\x04 \x01(\v2\x11.almanac.v1.ErrorH\x00R\x06notice\x12/\n" +
 	"\x04pong\x18\x05 \x01(\v2\x19.almanac.v1.SubscribePingH\x00R\x04pongB\n" +
 	"\n" +
-	"\bresponse\"\xaf\x01\n" +
+	"\bresponse\"\xe1\x01\n" +
 	"\x0fSubscribeOpened\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -5957,7 +5979,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x0eack_timeout_ms\x18\x02 \x01(\rR\fackTimeoutMs\x12\x19\n" +
 	"\bgroup_id\x18\x03 \x01(\x04R\agroupId\x12!\n" +
 	"\fkeeps_events\x18\x04 \x01(\bR\vkeepsEvents\x12\x18\n" +
-	"\alimited\x18\x05 \x01(\bR\alimited\"T\n" +
+	"\alimited\x18\x05 \x01(\bR\alimited\x120\n" +
+	"\x14keeps_until_deadline\x18\x06 \x01(\bR\x12keepsUntilDeadline\"T\n" +
 	"\n" +
 	"Deliveries\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\x12\x18\n" +

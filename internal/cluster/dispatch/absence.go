@@ -5,7 +5,11 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
+
+// An event that an application has taken stays with its member until the ack deadline, unless the
+// member gives it back or is known to have left (E13). This file handles members that are silent.
 
 // Detach ends a session whose member is expected to open another, so the session becomes absent.
 // The arguments are as for Close.
@@ -16,7 +20,7 @@ func (d *Dispatcher) Detach(now clock.Mono, id SessionID, returned []wire.Number
 		return
 	}
 	s.giveBack(returned)
-	if s.member.Polls { // the gateway has not seen the response to its last report
+	if s.member.Polls() { // the gateway has not seen the response to its last report
 		giveBackFrom(s, &s.recent, returned)
 	}
 	d.take(now, s, taken, nil)
@@ -40,10 +44,11 @@ func (d *Dispatcher) expireAbsent(now clock.Mono) {
 	}
 }
 
-// abandon gives up waiting for the member of a session to claim its deliveries.
+// abandon gives up waiting for the member of a session to claim its deliveries. The member keeps
+// those that it may be processing, unless it cannot outlive its gateway.
 func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 	s.become(sessionAbandoned)
-	if !s.member.Polls {
+	if s.member.Kind == timeline.BoundMember {
 		d.drop(s, s.taken)
 		return
 	}
@@ -63,8 +68,19 @@ func (d *Dispatcher) abandon(now clock.Mono, s *session) {
 
 // presumesTaken reports whether an abandoned session keeps a delivery that it has not reported as
 // taken.
-func (s *session) presumesTaken(*delivery) bool {
-	// A poll gets a delivery only after the leader knows that, but an earlier leader may not have
-	// recorded it.
-	return s.id == SessionID{}
+func (s *session) presumesTaken(del *delivery) bool {
+	if s.member.Polls() {
+		// A poll gets a delivery only after the leader knows that, but an earlier leader may not
+		// have recorded it.
+		return s.id == SessionID{}
+	}
+	// A stream's reports lag, and a second delivery would break the group's order or its limits.
+	l := del.item.owner
+	return l.slotsPerKey() > 0 || l.limited()
+}
+
+// memberMissing reports whether a stream's client is out of reach. If it misses an ack deadline,
+// that says nothing about the job.
+func (s *session) memberMissing() bool {
+	return s.member.Roams() && (!s.open() || s.state == sessionSuperseded || s.clientSilent)
 }

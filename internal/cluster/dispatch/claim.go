@@ -57,7 +57,7 @@ func (d *Dispatcher) resumeDelivery(now clock.Mono, nowMS int64, r storage.Reade
 		return nil
 	}
 	it.round = timeline.RoundOf(a.Generation) // a cancelled event has lost its retry entry
-	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Polls: a.Polled}), a.Attempt, a.SinceMS)
+	del := l.restore(it, d.absentSession(now, l, wire.Member{ID: a.Member, Kind: a.Kind}), a.Attempt, a.SinceMS)
 	it.assigned = true
 	del.member = a.Name
 	del.record = recordingUntaken
@@ -155,6 +155,14 @@ func (d *Dispatcher) absentSession(now clock.Mono, l *partitionDispatcher, m wir
 	return s
 }
 
+// sessionOf returns an open session of a member, or nil.
+func (l *partitionDispatcher) sessionOf(m wire.Member) *session {
+	if i := slices.IndexFunc(l.sessions, func(s *session) bool { return s.is(m, l) }); i >= 0 {
+		return l.sessions[i]
+	}
+	return nil
+}
+
 // is reports whether a session belongs to the given member of l's group.
 func (s *session) is(m wire.Member, l *partitionDispatcher) bool {
 	return s.member.ID == m.ID && s.topic == l.partition.Topic && s.group == l.group.Group
@@ -247,7 +255,7 @@ func (l *partitionDispatcher) claim(
 	if it != nil && it.flight != nil {
 		// The ID of a delivery that was polled before the upgrade was finalized names no member.
 		holder := it.flight.session.member
-		if (holder.ID == m.ID || m.ID == 0 && holder.Polls) &&
+		if (holder.ID == m.ID || m.ID == 0 && holder.Polls()) &&
 			(c.Attempt == 0 || c.Attempt == it.deliveries && c.Generation == it.generation()) {
 			return it.flight, timeline.Extended, nil
 		}
@@ -269,6 +277,11 @@ func (l *partitionDispatcher) claim(
 	if it.outstanding() || c.Generation != it.generation() || c.Attempt <= it.recorded || c.Attempt < it.deliveries {
 		return nil, timeline.Expired, nil
 	}
+	// A stream's last extension can arrive after its close, because it has a connection of its own.
+	hasLeft := m.Roams() && c.Attempt == it.deliveries && l.sessionOf(m) == nil
+	if hasLeft {
+		return nil, timeline.Expired, nil
+	}
 	return l.restore(it, to(), c.Attempt, now.OracleMS), timeline.Extended, nil
 }
 
@@ -287,8 +300,8 @@ func (d *Dispatcher) Extend(now Times, r storage.Reader, x *wire.Extend) ([]time
 		}
 		var del *delivery
 		del, outcomes[i], err = l.claim(now, r, x.Member, c, func() *session {
-			if i := slices.IndexFunc(l.sessions, func(s *session) bool { return s.is(x.Member, l) }); i >= 0 {
-				return l.sessions[i]
+			if s := l.sessionOf(x.Member); s != nil {
+				return s
 			}
 			return d.absentSession(now.Mono, l, x.Member)
 		})

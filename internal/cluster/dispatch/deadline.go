@@ -184,6 +184,8 @@ func (d *Dispatcher) overdue(now clock.Mono, del *delivery) {
 	s, cause := del.session, timeline.FailureOverdue
 	if del.item.owner.probes(s) || del.state == deliveryPresumed {
 		cause = timeline.FailureUntaken
+	} else if s.memberMissing() {
+		cause = timeline.FailureLost
 	}
 	s.window.missed(now, del)
 	d.fail(del.item, cause)

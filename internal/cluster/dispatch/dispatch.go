@@ -14,6 +14,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/admission"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
@@ -39,7 +40,7 @@ type Options struct {
 
 func (o *Options) setDefaults() {
 	if o.SessionTimeout == 0 {
-		o.SessionTimeout = 6 * time.Second
+		o.SessionTimeout = membertime.Session
 	}
 	if o.BatchEvents == 0 {
 		o.BatchEvents = 500

@@ -585,7 +585,8 @@ func (l *partitionDispatcher) cursorBlockers(r storage.Reader) (held []*item, er
 		return n < (marks+1)/2
 	})
 	for pos, it := range l.items {
-		if (it.flight != nil || l.keyed(it) && !it.hasSlot) && !it.listed() && it.report == 0 && pos.Compare(middle) < 0 {
+		slow := it.state == itemInFlight || (l.keyed(it) && !it.hasSlot)
+		if slow && !it.listed() && it.report == 0 && pos.Compare(middle) < 0 {
 			held = append(held, it)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -13,9 +14,6 @@ import (
 // leader takes over (E13). This file decides when, and builds the commands.
 
 const (
-	// recordAfter is how long an application must have held an event before the leader records the
-	// delivery. Shorter jobs cost no write.
-	recordAfter = 500 * time.Millisecond
 	// yieldPeriod is how long after Yield the leader expects to be replaced.
 	yieldPeriod = 10 * time.Second
 	// maxAssignments is the maximum number of assignments in one command.
@@ -69,10 +67,10 @@ func (d *Dispatcher) unassign(it *item) {
 	}
 }
 
-// recordOld records the deliveries that a session's application has held for recordAfter.
+// recordOld records the deliveries that a session's application has held for membertime.Record.
 func (d *Dispatcher) recordOld(now clock.Mono, s *session) {
 	for _, del := range s.recent {
-		if now.Sub(del.takenAt) < recordAfter {
+		if now.Sub(del.takenAt) < membertime.Record {
 			break
 		}
 		if del.heldBy(s) {
@@ -163,7 +161,8 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		if del == nil {
 			continue // the delivery has just failed; without a member, the assignment only keeps its number
 		}
-		a.Member, a.Polled, a.Name, a.SinceMS = del.session.member.ID, del.session.member.Polls, del.member, del.sinceMS
+		a.Member, a.Kind = del.session.member.ID, del.session.member.Kind
+		a.Name, a.SinceMS = del.member, del.sinceMS
 		if del.taken() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
 			c.taken = append(c.taken, del)

@@ -38,7 +38,7 @@ func (f *fixture) inFlight() uint32 { return f.d.DeliveryStatus(modelParts[0], 1
 func TestDeadlineSurvivesALeaderWithoutTime(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
 	f.due(0, 1)
-	f.openAs(1, wire.Member{ID: 5, Polls: true}, 1)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
 	f.pump()
 	f.d.Yield(f.now)
 	f.commitAssignments(0)
@@ -81,7 +81,7 @@ func TestDeliveryKeepsTheDeadlineThatItWasSentWith(t *testing.T) {
 func TestSilentGatewayKeepsOnlyTheEventsThatItHasReported(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
 	f.due(0, 3)
-	f.openAs(1, wire.Member{ID: 5, Polls: true}, 3)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 3)
 	f.send()
 	f.tell(1, SessionUpdate{Granted: 3, Taken: 1})
 	if f.d.Expire(f.now.Add(10*time.Second), func(Batch) {}); f.inFlight() != 1 {
@@ -92,7 +92,7 @@ func TestSilentGatewayKeepsOnlyTheEventsThatItHasReported(t *testing.T) {
 func TestDetachReturnsTheEventsOfUnansweredPolls(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
 	f.due(0, 3)
-	f.openAs(1, wire.Member{ID: 5, Polls: true}, 3)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 3)
 	f.send()
 	f.tell(1, SessionUpdate{Granted: 3, Taken: 3})
 	if f.d.Detach(f.now, SessionID{1, 1}, []wire.Numbers{{From: 1, To: 3}}, 3); f.inFlight() != 1 {
@@ -133,7 +133,7 @@ func repeatAck(t *testing.T, round uint16) {
 func TestDeliveryThatNoClientIsKnownToHaveDoesNotFail(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
 	f.due(0, 1)
-	f.openAs(1, wire.Member{ID: 5, Polls: true}, 1)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
 	f.send()
 	f.d.Yield(f.now)
 	f.commitAssignments(0)
@@ -151,7 +151,7 @@ func TestDeliveryThatNoClientIsKnownToHaveDoesNotFail(t *testing.T) {
 func TestDeadlineDoesNotStartAgainUnderALeaderWithoutTime(t *testing.T) {
 	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 60_000})
 	f.due(0, 1)
-	f.openAs(1, wire.Member{ID: 5, Polls: true}, 1)
+	f.openAs(1, wire.Member{ID: 5, Kind: timeline.PollingMember}, 1)
 	f.pump()
 	f.d.Yield(f.now)
 	f.commitAssignments(f.nowMS)

@@ -33,7 +33,7 @@ func (d *Dispatcher) setAside(it *item) {
 // the lost one. That costs a write, so most losses in shared groups are not recorded.
 func (d *Dispatcher) lost(it *item, taken bool) {
 	s := it.flight.session
-	mayStillRun := s.state == sessionAbandoned && s.member.ID != 0 && !s.member.Polls
+	mayStillRun := s.state == sessionAbandoned && s.member.ID != 0 && !s.member.Polls()
 	lastDelivery := taken && it.deliveries-it.untaken >= it.owner.group.Policy.MaxDeliveries
 	recorded := it.owner.ordered() || mayStillRun || lastDelivery
 	switch {

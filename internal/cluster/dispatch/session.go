@@ -45,6 +45,7 @@ type session struct {
 	// sent to a session that had none waiting, so that idle time does not count as a stall.
 	lastProgress clock.Mono
 	lastSeen     clock.Mono // when the gateway last refreshed or detached the session
+	clientSilent bool       // see wire.SessionOpen
 }
 
 func (s *session) open() bool { return s.state < sessionAbsent }
@@ -117,9 +118,10 @@ type SessionUpdate struct {
 	// there are several, Heartbeat counts the client's acks and nacks in all of them.
 	Ranges int
 	// Sent is the number of deliveries that this client has been sent from all those ranges.
-	Sent   uint64
-	Member wire.Member
-	Takers []wire.Taker
+	Sent         uint64
+	Member       wire.Member
+	Takers       []wire.Taker
+	ClientSilent bool // see wire.SessionOpen
 }
 
 // Refresh applies a gateway's update to a session and keeps the session alive. It returns the
@@ -132,6 +134,7 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 		return 0, false
 	}
 	s.lastSeen = now
+	s.clientSilent = n.ClientSilent
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat = n.Heartbeat
 		s.progressed(now)
@@ -139,7 +142,8 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 	s.granted = max(s.granted, n.Granted)
 	s.window.update(&n)
 	s.giveBack(n.Returned)
-	if s.member.ID == 0 && n.Member.ID != 0 { // the cluster has reached command.AssignLevel
+	levelRose := (s.member.ID == 0 && n.Member.ID != 0) || n.Member.Kind > s.member.Kind
+	if levelRose {
 		s.member = n.Member
 		for _, del := range s.held() {
 			d.record(del.item)

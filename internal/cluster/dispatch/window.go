@@ -4,15 +4,12 @@ import (
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // CronosDB's clients ack through any node, and do not report what their applications take. Their
 // sessions have a window, which limits the deliveries in flight and infers the client's progress
 // from its answers, which are its acks and nacks.
-
-// relayMS is the time within which a range learns of an answer in another range. That takes two
-// refreshes of a session.
-const relayMS = 3000
 
 // maxProbePause caps the pause between probes, in ack deadlines. The pause doubles, because a probe
 // of a hung client delays its event, and any later event with the same ordering key.
@@ -64,7 +61,7 @@ func (w *window) update(n *SessionUpdate) {
 // graceMS returns the time that is added to each ack deadline.
 func (w *window) graceMS() int64 {
 	if w.ranges > 1 {
-		return relayMS
+		return membertime.Relay.Milliseconds()
 	}
 	return 0
 }

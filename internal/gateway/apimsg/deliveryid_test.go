@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Clients can send a delivery ID back to any node.
@@ -15,6 +17,8 @@ func FuzzDeliveryID(f *testing.F) {
 	if got := id.String(); got != "BawCCQMCouT4mdNoB-kUdL8" {
 		f.Errorf("the id of the delivery is %s", got)
 	}
+	f.Add(id.String())
+	id.Member = wire.Member{ID: 1 << 63, Kind: timeline.RoamingMember}
 	f.Add(id.String())
 	f.Add("")
 	f.Fuzz(func(t *testing.T, text string) {

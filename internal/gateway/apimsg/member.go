@@ -59,7 +59,7 @@ func Update(u *almanacv1.DeliveryUpdate, id DeliveryID) (failures []timeline.Fai
 			WithRemedy("use ack, nack, give_up, snooze, release or extend")
 	}
 	if len(failures) > 0 {
-		failures[0].Member = id.Member
+		failures[0].Member = id.Member.ID
 	}
 	name := strings.ToLower(strings.TrimPrefix(u.Action.String(), "DELIVERY_ACTION_"))
 	switch {

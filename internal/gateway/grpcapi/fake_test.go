@@ -473,7 +473,9 @@ func (s *subscription) Detach() {
 	s.Close()
 }
 
-func (s *subscription) InContact() bool { return true }
+func (s *subscription) Ping(bool) (bool, error) { return true, nil }
+
+func (s *subscription) IdentifiesDeliveries() bool { return false }
 
 func (s *subscription) Limited() bool { return false }
 

@@ -30,7 +30,7 @@ func (g groupIDs) issued(updates []*almanacv1.DeliveryUpdate) bool {
 	})
 }
 
-// knownGroups remembers the IDs of the groups that clients have polled or settled through this
+// knownGroups remembers the IDs of the groups that clients have joined or settled through this
 // node. Extensions and acks then need no read from the catalogue, and work while it is
 // unavailable. An outdated entry can only reach a deleted group.
 type knownGroups struct {

@@ -173,7 +173,7 @@ func (s *eventsServer) receive(ctx context.Context, r *almanacv1.ReceiveRequest)
 func (s *eventsServer) joinPolls(ctx context.Context, m membership, mustExist bool) (*receiver, error) {
 	sub, err := s.events.Subscribe(ctx, m.topic, m.group,
 		events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}, MustExist: mustExist},
-		events.Identity{Member: wire.Member{Polls: true}})
+		events.Identity{Member: wire.Member{Kind: timeline.PollingMember}})
 	if err != nil {
 		return nil, err
 	}
@@ -192,11 +192,6 @@ func (s *eventsServer) joinPolls(ctx context.Context, m membership, mustExist bo
 // can update it.
 func receiveResponse(batch []wire.Delivery, to *receiver) *almanacv1.ReceiveResponse {
 	list := apimsg.Deliveries(batch).GetDeliveries().GetEvents()
-	group, member := to.Group().ID, to.Member().ID
-	for i := range list {
-		id := apimsg.IDOf(&batch[i], group)
-		id.Member = member
-		list[i].Id = id.String()
-	}
+	apimsg.SetDeliveryIDs(list, batch, to.Group().ID, to.Member())
 	return &almanacv1.ReceiveResponse{Events: list}
 }

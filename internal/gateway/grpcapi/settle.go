@@ -96,7 +96,7 @@ type updater struct {
 type updateCallKey struct {
 	to     base.RangeID
 	action almanacv1.DeliveryAction
-	member uint64 // set for extensions
+	member wire.Member // set for extensions
 }
 
 type updateCall struct {
@@ -168,7 +168,7 @@ func (x *updater) commit(ctx context.Context, key updateCallKey, c *updateCall) 
 	var err error
 	if c.claims != nil {
 		outcomes, err = x.events.Extend(ctx, &wire.Extend{
-			Topic: x.topic, Group: x.group, Member: wire.Member{ID: key.member, Polls: true}, Claims: c.claims,
+			Topic: x.topic, Group: x.group, Member: key.member, Claims: c.claims,
 		})
 	} else {
 		outcomes, err = x.events.Settle(ctx, c.batches)

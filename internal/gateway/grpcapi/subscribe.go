@@ -44,6 +44,7 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	if err != nil {
 		return s.status(events.IsolationOr(ctx, err))
 	}
+	s.receivers.known.put(membership{open.GetTopic(), open.GetGroup()}, groupIDs{sub.Topic().ID, sub.Group().ID})
 	// Isolation ends a stream as a shutdown does, so the member keeps its events.
 	options := s.subscribers
 	options.Stopping, cancel = s.untilIsolated(options.Stopping)

@@ -25,7 +25,7 @@ func (m *idleMember) Topic() (t catalogue.Topic) { return t }
 func (m *idleMember) Group() (g catalogue.Group) { return g }
 func (m *idleMember) Limited() bool              { return false }
 func (m *idleMember) Member() wire.Member        { return wire.Member{ID: 1} }
-func (m *idleMember) InContact() bool            { return !m.cutOff }
+func (m *idleMember) Ping(bool) (bool, error)    { return !m.cutOff, nil }
 func (m *idleMember) Detach()                    { m.detached = true }
 func (m *idleMember) Close()                     {}
 func (m *idleMember) Context() context.Context   { return m.ctx }

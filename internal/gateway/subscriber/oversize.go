@@ -59,7 +59,7 @@ func SizeLimitOf(ctx context.Context) (SizeLimit, error) {
 // sendOne sends a large delivery in a message of its own. If the message is known to exceed the
 // client's receive limit, sendOne nacks the delivery instead.
 func (c *subscriber) sendOne(ctx context.Context, d *wire.Delivery) error {
-	m := apimsg.Deliveries([]wire.Delivery{*d})
+	m := c.deliveries([]wire.Delivery{*d})
 	size := proto.Size(m)
 	if size > c.sizeLimit.bytes && (c.sizeLimit.declared || c.sizeLimit.rejectsLarge.Load()) {
 		return c.rejectDelivery(ctx, d, apimsg.TooLarge("an event", size, c.sizeLimit.bytes))

@@ -61,7 +61,9 @@ func Serve(
 ) error {
 	c := &subscriber{Options: o, stream: stream, sub: sub, reportsTaken: open.GetTellsTaken(), sizeLimit: limit}
 	c.unacked.limit, c.choseID = o.MaxCredits, open.GetMemberId() != 0
-	c.awaitsLevel, c.lease = c.choseID, newLease(len(open.GetHeld()) > 0)
+	c.lease = newLease(len(open.GetHeld()) > 0)
+	c.sending = make(chan struct{}, 1)
+	c.pongs = make(chan *almanacv1.SubscribePing, 1)
 	if !c.reportsTaken {
 		sub.AssumeTaken()
 	}
@@ -97,8 +99,11 @@ type Subscription interface {
 	Extend(ctx context.Context, claims []wire.Claim) ([]timeline.Outcome, error)
 	// Member returns the member as leaders know it. Its ID is 0 unless the cluster keeps events.
 	Member() wire.Member
-	// InContact reports whether the leaders of all the topic's ranges have responded recently.
-	InContact() bool
+	// IdentifiesDeliveries reports whether all nodes accept the IDs of a stream's deliveries.
+	IdentifiesDeliveries() bool
+	// Ping handles a ping. It reports whether to respond, or returns an Unavailable error if the
+	// member must continue on another stream.
+	Ping(extended bool) (pong bool, err error)
 	// Poll is used instead of Grant, Next and Taken if the member polls.
 	Poll(ctx context.Context, p events.Poll) ([]wire.Delivery, error)
 	// Detach is like Close, but leaves the deliveries to a member that can continue without this
@@ -112,9 +117,10 @@ type Subscription interface {
 // subscriber is the state of one Subscribe stream. These goroutines share it:
 //   - The gRPC handler's goroutine, which delivers events.
 //   - A goroutine that receives the client's messages.
+//   - A goroutine that sends pongs.
 //   - One goroutine for each range that has acks in flight.
 //
-// A goroutine must hold the mutex `sending` while it sends a message.
+// A goroutine must hold the lock `sending` while it sends a message.
 type subscriber struct {
 	Options
 	stream    almanacv1.Events_SubscribeServer
@@ -123,12 +129,14 @@ type subscriber struct {
 	unacked   unackedSet
 	sizeLimit SizeLimit // used only by the handler's goroutine
 	choseID   bool      // the client has chosen its member ID
-	// awaitsLevel is set if the client must be told once the cluster keeps events.
-	awaitsLevel bool
-	lease       *lease
+	// announced is the member as of the last SubscribeOpened. It changes with the feature level.
+	announced wire.Member
+	lease     *lease
+	pongs     chan *almanacv1.SubscribePing // capacity 1
 
-	sending sync.Mutex
-	ended   bool // the handler is about to return; guarded by the mutex c.sending
+	// sending is a lock. A mutex would stop the simulated time of tests while a send is blocked.
+	sending chan struct{}
+	ended   bool // the handler is about to return; guarded by c.sending
 
 	mu           sync.Mutex
 	surplus      uint64  // credits beyond MaxCredits that the client has granted; kept for later
@@ -156,6 +164,7 @@ func (c *subscriber) run(credits uint32) error {
 		ctx, stop := context.WithCancelCause(c.stream.Context())
 		unwatch := context.AfterFunc(c.Stopping, func() { stop(context.Cause(c.Stopping)) })
 		go func() { stop(c.receive()) }()
+		go c.sendPongs(ctx)
 		err = c.deliver(ctx)
 		received = context.Cause(ctx)
 		unwatch()
@@ -165,8 +174,10 @@ func (c *subscriber) run(credits uint32) error {
 	if left || fault.KindOf(received) == fault.Stopped {
 		c.acks.finish()
 	}
-	mayReturn := auth.Lapsed(c.stream.Context()) || c.Stopping.Err() != nil ||
-		c.choseID && c.keepsEvents() && c.lease.expired()
+	sentAway := auth.Lapsed(c.stream.Context()) || c.Stopping.Err() != nil ||
+		fault.KindOf(received) == fault.Unavailable
+	mayHaveMoved := c.choseID && c.keepsEvents() && c.lease.expired()
+	mayReturn := sentAway || mayHaveMoved
 	if !left && !mayReturn && c.stream.Context().Err() != nil {
 		c.markFirstUnackedTaken()
 	}
@@ -187,14 +198,15 @@ func (c *subscriber) run(credits uint32) error {
 }
 
 func (c *subscriber) sendOpened() error {
+	c.announced = c.sub.Member()
 	opened := &almanacv1.SubscribeOpened{
-		Partitions:   c.sub.Topic().Partitions,
-		AckTimeoutMs: uint32(c.sub.Group().Policy.AckDeadlineMS),
-		GroupId:      uint64(c.sub.Group().ID),
-		KeepsEvents:  c.keepsEvents(),
-		Limited:      c.sub.Limited(),
+		Partitions:         c.sub.Topic().Partitions,
+		AckTimeoutMs:       uint32(c.sub.Group().Policy.AckDeadlineMS),
+		GroupId:            uint64(c.sub.Group().ID),
+		KeepsEvents:        c.announced.ID != 0,
+		KeepsUntilDeadline: c.announced.Roams(),
+		Limited:            c.sub.Limited(),
 	}
-	c.awaitsLevel = c.awaitsLevel && !opened.KeepsEvents
 	return c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{Opened: opened}})
 }
 
@@ -203,7 +215,7 @@ func (c *subscriber) sendOpened() error {
 func (c *subscriber) receive() error {
 	for {
 		m, err := c.stream.Recv()
-		if err == nil && c.awaitsLevel && c.keepsEvents() {
+		if err == nil && c.choseID && c.sub.Member() != c.announced {
 			err = c.sendOpened()
 		}
 		if err != nil {
@@ -230,9 +242,8 @@ func (c *subscriber) receive() error {
 				return err
 			}
 		case *almanacv1.SubscribeRequest_Ping:
-			if pong := c.lease.renew(r.Ping); c.sub.InContact() {
-				// If this fails, so does the next Recv.
-				_ = c.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: pong}})
+			if err := c.handlePing(r.Ping); err != nil {
+				return err
 			}
 		default:
 			return fault.New(fault.Invalid,
@@ -385,7 +396,15 @@ func (c *subscriber) sendDeliveries(ctx context.Context, batch []wire.Delivery) 
 	}
 	c.consumeCredits(len(batch))
 	c.unacked.add(batch)
-	return c.send(apimsg.Deliveries(batch))
+	return c.send(c.deliveries(batch))
+}
+
+func (c *subscriber) deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
+	m := apimsg.Deliveries(batch)
+	if c.sub.IdentifiesDeliveries() {
+		apimsg.SetDeliveryIDs(m.GetDeliveries().GetEvents(), batch, c.sub.Group().ID, c.sub.Member())
+	}
+	return m
 }
 
 // pauseNotices holds the notices that tell a client why its group receives no new events. There is
@@ -418,8 +437,8 @@ func deliveriesIn(batch []wire.Delivery) int {
 
 // send sends one message to the client. It blocks if the client is not reading.
 func (c *subscriber) send(m *almanacv1.SubscribeResponse) error {
-	c.sending.Lock()
-	defer c.sending.Unlock()
+	c.sending <- struct{}{}
+	defer func() { <-c.sending }()
 	if c.ended {
 		return fault.New(fault.Cancelled, "the stream has ended")
 	}
@@ -432,7 +451,7 @@ func (c *subscriber) send(m *almanacv1.SubscribeResponse) error {
 // end prevents further sends on the stream. gRPC forbids sending after the handler has returned,
 // but the goroutine that receives the client's messages runs slightly longer than the handler.
 func (c *subscriber) end() {
-	c.sending.Lock()
-	defer c.sending.Unlock()
+	c.sending <- struct{}{}
+	defer func() { <-c.sending }()
 	c.ended = true
 }

@@ -93,6 +93,7 @@ func bodyGens() map[string]*rapid.Generator[payload] {
 			x := p.(*SessionOpen)
 			if x.Member.ID == 0 {
 				x.Member, x.Claims, x.Takers = Member{}, nil, nil
+				x.ClientSilent = false
 			}
 			return true
 		}),

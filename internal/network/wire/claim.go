@@ -16,8 +16,14 @@ type Member struct {
 	// Reconnects is the number of streams that the client has opened before. It orders the member's
 	// sessions on different gateways.
 	Reconnects uint32
-	Polls      bool // the member stands for the clients that poll through one gateway
+	Kind       timeline.MemberKind
 }
+
+// Polls reports whether the member is a timeline.PollingMember.
+func (m Member) Polls() bool { return m.Kind == timeline.PollingMember }
+
+// Roams reports whether the member is a timeline.RoamingMember.
+func (m Member) Roams() bool { return m.Kind == timeline.RoamingMember }
 
 // Claim names a delivery that a member holds.
 type Claim struct {
@@ -89,11 +95,11 @@ func (x *Extended) Decode(b []byte) error {
 }
 
 func appendMember(b []byte, m Member) []byte {
-	return codec.AppendBool(codec.AppendNumbers(b, m.ID, uint64(m.Reconnects)), m.Polls)
+	return append(codec.AppendNumbers(b, m.ID, uint64(m.Reconnects)), byte(m.Kind))
 }
 
 func decodeMember(d *codec.Reader) Member {
-	return Member{ID: d.Uvarint(), Reconnects: d.Uint32(), Polls: d.Bool()}
+	return Member{ID: d.Uvarint(), Reconnects: d.Uint32(), Kind: timeline.MemberKind(d.Byte())}
 }
 
 func appendClaims(b []byte, list []Claim) []byte {

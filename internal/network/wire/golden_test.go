@@ -28,7 +28,7 @@ var level5 = []string{
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
-	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead",
+	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
 }
 
 // flow are the fields that feature level 5 added for flow limits.
@@ -67,6 +67,8 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	}
 	open := new(SessionOpen)
 	fuzztest.Fill(open)
+	encodings["SessionOpen.ClientSilent"] = open.Append(nil)
+	open.ClientSilent = false
 	encodings["SessionOpen.Member"] = open.Append(nil)
 	open.Member = Member{}
 	open.Window, open.Ranges, open.Sent = 0, 0, 0

@@ -43,6 +43,8 @@ type SessionOpen struct {
 	// taken. They become the first deliveries of this session. A refresh has none.
 	Claims []Claim
 	Takers []Taker // covers the deliveries by which Taken has grown
+	// ClientSilent is set if the client has stopped pinging. It requires command.RoamingLevel.
+	ClientSilent bool
 }
 
 // Extension extends the ack deadline of a delivery.
@@ -78,6 +80,9 @@ func (x *SessionOpen) Append(b []byte) []byte {
 	if x.Member.ID != 0 {
 		b = codec.AppendList(appendClaims(appendMember(b, x.Member), x.Claims), x.Takers,
 			func(b []byte, t *Taker) []byte { return codec.AppendBytes(binary.AppendUvarint(b, t.Below), t.Name) })
+		if x.ClientSilent {
+			b = codec.AppendBool(b, true)
+		}
 	}
 	return b
 }
@@ -116,6 +121,12 @@ func (x *SessionOpen) Decode(b []byte) error {
 			x.Member, x.Claims = decodeMember(&d), decodeClaims(&d)
 			x.Takers = codec.List(&d, 2, func(d *codec.Reader, t *Taker) { t.Below, t.Name = d.Uvarint(), d.Text() })
 			last = x.Member.ID
+		}
+		if d.Len() > 0 {
+			x.ClientSilent = d.Bool()
+			if !x.ClientSilent {
+				last = 0
+			}
 		}
 		if last == 0 {
 			d.Fail("the last of the optional fields must not be 0")

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -31,10 +32,6 @@ type passedDelivery struct {
 	name   string // the client's name
 }
 
-// takenReportDelay is how long a subscription collects the application's progress before it reports
-// that. Until the leader has the report, it does not record the delivery.
-const takenReportDelay = 100 * time.Millisecond
-
 // KeepsEvents reports whether the cluster supports claims, snoozes and confirmed extensions.
 func (g *Gateway) KeepsEvents() bool { return g.store.Level() >= command.AssignLevel }
 
@@ -49,18 +46,16 @@ func (s *Subscription) Member() wire.Member {
 	if !s.gateway.KeepsEvents() {
 		return wire.Member{}
 	}
-	return s.identity.Member
+	m := s.identity.Member
+	if s.returns && s.IdentifiesDeliveries() {
+		m.Kind = timeline.RoamingMember
+	}
+	return m
 }
 
-// InContact reports whether the leaders of all ranges have responded to their latest refreshes. If
-// they have not, the member may lose its events unless it claims them through another node.
-func (s *Subscription) InContact() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	now := s.gateway.store.Clock().Mono()
-	return !slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool {
-		return l.respondedAt == 0 || now.Sub(l.respondedAt) > sessionRefresh*3/2
-	})
+// IdentifiesDeliveries reports whether all nodes accept the IDs of a stream's deliveries.
+func (s *Subscription) IdentifiesDeliveries() bool {
+	return s.gateway.store.Level() >= command.RoamingLevel
 }
 
 // pass notes that the client has a delivery of this range. The caller must hold sub.mu.
@@ -90,13 +85,13 @@ func (s *Subscription) noteTaken(n int) {
 }
 
 // reportTakenSoon makes the ranges report what the application has taken, unless they have other
-// reasons to do so within takenReportDelay. The caller must hold mu.
+// reasons to do so within membertime.TakenReport. The caller must hold mu.
 func (s *Subscription) reportTakenSoon() {
 	if s.reportDue {
 		return
 	}
 	s.reportDue = true
-	delay := takenReportDelay
+	delay := membertime.TakenReport
 	if s.limited { // the rate waits for this report
 		delay /= 20
 	}

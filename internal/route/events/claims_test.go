@@ -20,7 +20,7 @@ import (
 
 const (
 	heldKeys = 8 // each has two events
-	// claimTimeout is how long a leader keeps the events of an absent stream.
+	// claimTimeout is how long a leader waits for the claims of an absent stream.
 	claimTimeout = 6 * time.Second
 )
 
@@ -117,14 +117,21 @@ var holdingChanges = map[string]func(h *holding){
 		h.restart(h.head, h.gateway)
 		h.reconnect(h.other)
 	},
-	"streams die with leader and gateway": func(h *holding) {
+	"members die with leader and gateway": func(h *holding) {
 		h.compete()
 		h.take()
 		<-time.After(2 * time.Second)
 		h.restart(h.head, h.gateway)
 		for _, m := range h.holders {
-			m.dead = !m.who.Polls
+			m.dead = true
 		}
+		<-time.After(time.Minute) // the ack deadline
+	},
+	"members stay silent after the crash of leader and gateway": func(h *holding) {
+		h.compete()
+		h.take()
+		<-time.After(2 * time.Second)
+		h.restart(h.head, h.gateway)
 	},
 }
 
@@ -222,7 +229,9 @@ func newHolding(t *testing.T, w *world) *holding {
 		m := &holder{group: group, as: events.NewGroup{
 			Start: timeline.Start{Rule: timeline.StartEarliest}, Policy: timeline.Policy{AckDeadlineMS: 60_000},
 		}}
-		if m.who.Polls = strings.HasSuffix(group, "poll"); !m.who.Polls {
+		if strings.HasSuffix(group, "poll") {
+			m.who.Kind = timeline.PollingMember
+		} else {
 			m.who.ID = uint64(i + 1)
 		}
 		if strings.HasPrefix(group, "ordered") {
@@ -260,7 +269,7 @@ func (h *holding) receive(m *holder) {
 	if m.as.Policy.Mode == timeline.Ordered {
 		want = heldKeys
 	}
-	if !m.who.Polls {
+	if !m.who.Polls() {
 		m.sub.Grant(10 * want) // all ranges share the credits
 	}
 	for len(m.held) < want {
@@ -272,7 +281,7 @@ func (h *holding) receive(m *holder) {
 }
 
 func (m *holder) next(ctx context.Context, n int) ([]wire.Delivery, error) {
-	if m.who.Polls {
+	if m.who.Polls() {
 		return m.sub.Poll(ctx, events.Poll{Events: n, Bytes: 1 << 20, Wait: time.Second})
 	}
 	return m.sub.Next(ctx)
@@ -288,7 +297,7 @@ func (m *holder) claims() (list []wire.Claim) {
 // take reports that the streams' applications have their events.
 func (h *holding) take() {
 	for _, m := range h.holders {
-		if !m.who.Polls {
+		if !m.who.Polls() {
 			m.sub.Taken(len(m.held))
 		}
 	}
@@ -320,7 +329,7 @@ func (h *holding) restart(nodes ...base.NodeID) {
 // reconnect has the streams claim their events through a node. Pollers have nothing to reconnect.
 func (h *holding) reconnect(via base.NodeID) {
 	for _, m := range h.holders {
-		if !m.who.Polls {
+		if !m.who.Polls() {
 			m.who.Reconnects++
 			m.who.Held = m.claims()
 			m.sub = h.subscribe(via, m, m.who)

@@ -6,21 +6,17 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
-const (
-	// leaderSilence is how long after a leader's last response to a session the node assumes that
-	// it reaches that leader.
-	leaderSilence = sessionRefresh * 5 / 2
-	// isolationInterval is how often a request checks whether its node is isolated.
-	isolationInterval = time.Second
-)
+// isolationInterval is how often a request checks whether its node is isolated.
+const isolationInterval = time.Second
 
 // isolated reports whether the node reaches neither the system range's leader nor that of any
-// subscription. A node that reaches some leaders is no worse a place for a worker than any other.
+// subscription.
 func (g *Gateway) isolated() bool {
 	respondedAt := clock.Mono(g.leaderRespondedAt.Load())
-	return !g.store.InContact() && g.store.Clock().Coarse().Sub(respondedAt) > leaderSilence
+	return !g.store.InContact() && g.store.Clock().Coarse().Sub(respondedAt) > membertime.LeaderSilence
 }
 
 // UntilIsolated returns a context that ends if the node reaches no leader. Its cause is then an

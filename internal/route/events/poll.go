@@ -33,8 +33,8 @@ type Poll struct {
 }
 
 // Poll waits for deliveries, and starts their ack deadlines. It returns none if the time runs out,
-// or if their leader has just changed.
-// The subscription's member must be one that polls.
+// or if their leader has just changed. It fails if the time runs out while the node reaches no
+// leader of the topic. The subscription's member must be one that polls.
 func (s *Subscription) Poll(ctx context.Context, p Poll) ([]wire.Delivery, error) {
 	s.addDemand(p.Events)
 	defer func() { s.addDemand(-p.Events) }()
@@ -175,10 +175,14 @@ func (s *Subscription) spreadDemand() {
 func (s *Subscription) tryPoll(p *Poll, now bool) (out []wire.Delivery, _ []*receipt, lingers bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.spreadDemand(); len(s.queue) == 0 {
+	s.spreadDemand()
+	at := s.gateway.store.Clock().Mono()
+	if len(s.queue) == 0 {
+		if now && s.err == nil {
+			return nil, nil, false, s.checkLeaders(at)
+		}
 		return nil, nil, false, s.err
 	}
-	at := s.gateway.store.Clock().Mono()
 	mayRespond := func(l *rangeSubscription) bool {
 		return l.unusedCredit > 0 &&
 			(!l.confirmed || l.granted > l.confirmedCredit || at.Sub(l.grantedAt) < responseGap)

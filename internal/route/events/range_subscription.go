@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/route/router"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -33,6 +34,7 @@ type rangeSubscription struct {
 	held         int              // number of deliveries in sub.queue that came from this range
 	memory       memoryState      // whether there is memory to buffer deliveries
 	unrecorded   []passedDelivery // the deliveries that a new session must claim, oldest first
+	startedAt    clock.Mono       // when the first session was requested
 	respondedAt  clock.Mono       // when a leader last responded, or 0
 	lastTurn     uint64           // sub.passed after this range's latest delivery
 	sessionState
@@ -195,7 +197,7 @@ func (k *sessionSink) Deliver(first uint64, deliveries []wire.Delivery) {
 		hold := prefetchHold
 		if s.limited { // the delivery occupies a part of the limit
 			hold = 0
-		} else if s.identity.Polls { // once the polls have stopped, other nodes' clients must not wait
+		} else if s.identity.Polls() { // once the polls have stopped, other nodes' clients must not wait
 			hold -= min(now.Sub(s.idleSince), hold)
 		}
 		time.AfterFunc(hold, s.giveBack)
@@ -293,7 +295,7 @@ func (l *rangeSubscription) splitOff(own base.Span) {
 // returns when ctx ends or the session must be reopened.
 func (l *rangeSubscription) keepAlive(ctx context.Context) {
 	now := l.sub.gateway.store.Clock().Mono
-	refresh := time.NewTicker(sessionRefresh)
+	refresh := time.NewTicker(membertime.Refresh)
 	defer refresh.Stop()
 	var retry <-chan time.Time // non-nil if the last refresh failed
 	for lastResponse := now(); ; {
@@ -330,11 +332,13 @@ func (l *rangeSubscription) keepAlive(ctx context.Context) {
 
 // shouldRetryRefresh reports whether to keep the session after a failed refresh. The leader might
 // just be slow or briefly disconnected, so the session is kept until the leader has been silent for
-// refreshTimeout. The session is dropped at once if the range is known to have a new leader.
+// membertime.LeaderSilence. The session is dropped at once if the range is known to have a new
+// leader.
 func (l *rangeSubscription) shouldRetryRefresh(err error, sinceResponse time.Duration) bool {
 	r := l.sub.gateway.router
 	rt, ok := r.CachedRoute(l.key(0))
-	return fault.KindOf(err) == fault.Unavailable && sinceResponse < refreshTimeout && ok && r.Leader(rt) == l.leader
+	return fault.KindOf(err) == fault.Unavailable && sinceResponse < membertime.LeaderSilence &&
+		ok && r.Leader(rt) == l.leader
 }
 
 // newSession creates a session locally. The leader learns of the session only from the first
@@ -433,6 +437,7 @@ func (l *rangeSubscription) sendRefresh(timeout time.Duration, done func(error))
 	}
 	if m.Member.ID != 0 {
 		m.Claims, m.Takers = l.claims, l.takers(l.confirmedTaken, m.Taken)
+		m.ClientSilent = m.Member.Roams() && l.sub.clientSilent()
 	}
 	if l.sub.window > 0 {
 		m.Window = uint32(max(1, l.sub.window/len(l.sub.ranges)))

@@ -56,6 +56,7 @@ type Subscription struct {
 	assumeTaken   bool          // the client never reports when its application starts to process an event
 	heartbeat     uint64        // increases when the application starts on an event or extends a deadline
 	sent          uint64        // deliveries sent to the client of a subscription with a window
+	pingedAt      clock.Mono    // when the client last sent a ping, or 0
 	changed       chan struct{} // wakes up Next; capacity 1
 
 	// These fields are used only if the member polls.
@@ -74,14 +75,10 @@ type queued struct {
 }
 
 const (
-	sessionRefresh = time.Second
 	// prefetchHold is how long the gateway buffers a delivery while the client has no flow-control
 	// credit. After that time, the gateway returns the delivery to the consumer group, so that
 	// another member can process the event.
 	prefetchHold = 20 * time.Millisecond
-	// refreshTimeout is how long the gateway waits for an unresponsive range leader before it
-	// abandons a delivery session. It is much shorter than the leader's own session timeout.
-	refreshTimeout = 3 * time.Second
 	// firstAverage is the initial estimate of a delivery's size in bytes, used until a delivery has
 	// arrived.
 	firstAverage = 4 << 10
@@ -200,6 +197,7 @@ func (g *Gateway) subscribe(
 
 // startRange adds a rangeSubscription and starts its goroutine. The caller holds mu.
 func (s *Subscription) startRange(l *rangeSubscription) {
+	l.startedAt = s.gateway.store.Clock().Mono()
 	s.ranges = append(s.ranges, l)
 	s.done.Go(func() { l.run(s.running) })
 }
@@ -399,7 +397,7 @@ func (s *Subscription) giveBack() {
 		return
 	}
 	now, n := s.gateway.store.Clock().Mono(), 0
-	unwanted := s.limited || s.identity.Polls && now.Sub(s.idleSince) >= prefetchHold
+	unwanted := s.limited || s.identity.Polls() && now.Sub(s.idleSince) >= prefetchHold
 	for n < len(s.queue) && (unwanted || now.Sub(s.queue[n].at) >= prefetchHold) {
 		q := &s.queue[n]
 		n++
@@ -432,7 +430,7 @@ func (s *Subscription) Close() { s.end(true) }
 // Detach ends the subscription because this node cannot continue it. Unlike Close, it leaves the
 // unacked deliveries to clients that poll, and to a client that can claim them through another
 // node.
-func (s *Subscription) Detach() { s.end(!s.returns && !s.identity.Polls) }
+func (s *Subscription) Detach() { s.end(!s.returns && !s.identity.Polls()) }
 
 func (s *Subscription) end(release bool) {
 	s.mu.Lock()

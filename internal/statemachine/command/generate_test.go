@@ -269,7 +269,8 @@ func drawBody(t *rapid.T, k Kind) any {
 			a.Partition, a.Group = drawPartition(t), base.GroupID(rapid.Uint64Range(1, 2).Draw(t, "group"))
 			if a.Attempt > 0 {
 				a.Member, a.Name = rapid.Uint64().Draw(t, "member"), rapid.String().Draw(t, "name")
-				a.Polled, a.LeftMS = rapid.Bool().Draw(t, "polled"), rapid.Int64().Draw(t, "left")
+				a.Kind = timeline.MemberKind(rapid.IntRange(0, 2).Draw(t, "kind"))
+				a.LeftMS = rapid.Int64().Draw(t, "left")
 			}
 			return a
 		})}

@@ -152,6 +152,10 @@ const RepairLevel = 5
 // RelayLevel is the feature level from which nodes relay messages around broken links.
 const RelayLevel = 6
 
+// RoamingLevel is the feature level from which a stream's member can be a timeline.RoamingMember,
+// and its deliveries have IDs.
+const RoamingLevel = 6
+
 // NodeHealthLevel is the feature level from which heartbeats report slow disks and unreachable
 // peers.
 const NodeHealthLevel = 6

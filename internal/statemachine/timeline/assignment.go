@@ -20,7 +20,7 @@ type Assignment struct {
 	Attempt    uint32 // attempt number of the delivery; in a command, 0 deletes the assignment
 	KeyHash    uint64 // hash of the ordering key; 0 unless the group limits its keys
 	Member     uint64 // ID of the member
-	Polled     bool   // the member polls, so it keeps the event without claiming it
+	Kind       MemberKind
 	Name       string // name or address of the member
 	SinceMS    int64  // when the event was sent
 	AtMS       int64  // when the leader made this record; 0 if it did not know the time
@@ -28,6 +28,20 @@ type Assignment struct {
 	// event.
 	LeftMS int64
 }
+
+// MemberKind says whether a member can outlive its gateway, and so whether it keeps its events when
+// its leaders stop hearing of it.
+type MemberKind uint8
+
+const (
+	// BoundMember is a push sender, or a stream without a member ID of its own. It loses its events
+	// with its sessions. Below feature level 6, every stream is of this kind.
+	BoundMember MemberKind = iota
+	// PollingMember stands for all clients that poll through one gateway.
+	PollingMember
+	// RoamingMember is a stream whose client can continue through another node.
+	RoamingMember
+)
 
 // Assign is the command that writes and deletes assignments, in order.
 type Assign struct{ List []Assignment }
@@ -119,7 +133,7 @@ func AppendAssignment(b []byte, a *Assignment) []byte {
 		return b
 	}
 	b = codec.AppendNumbers(b, a.Generation, a.KeyHash, a.Member, uint64(a.SinceMS), uint64(a.AtMS), uint64(a.LeftMS))
-	return codec.AppendBytes(codec.AppendBool(b, a.Polled), a.Name)
+	return codec.AppendBytes(append(b, byte(a.Kind)), a.Name)
 }
 
 // ReadAssignment is the inverse of AppendAssignment.
@@ -129,7 +143,7 @@ func ReadAssignment(r *codec.Reader, a *Assignment) {
 	}
 	a.Generation, a.KeyHash, a.Member = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	a.SinceMS, a.AtMS, a.LeftMS = int64(r.Uvarint()), int64(r.Uvarint()), int64(r.Uvarint())
-	a.Polled, a.Name = r.Bool(), r.Text()
+	a.Kind, a.Name = MemberKind(r.Byte()), r.Text()
 }
 
 // Assignments returns the assignments of a partition, in order of group and position.

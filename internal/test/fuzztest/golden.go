@@ -28,6 +28,9 @@ func fill(v reflect.Value, n *uint8, depth int, except []string) {
 		v.SetInt(int64(*n))
 	case reflect.Uint, reflect.Uint8, reflect.Uint16, reflect.Uint32, reflect.Uint64:
 		v.SetUint(uint64(*n))
+		if v.Type().Name() == "MemberKind" { // It was a boolean in 0.1.0, whose encodings must stay.
+			v.SetUint(1)
+		}
 	case reflect.String:
 		v.SetString(fmt.Sprint("s", *n))
 	case reflect.Slice:

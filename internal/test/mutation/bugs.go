@@ -572,8 +572,10 @@ const (
 	ClaimsNotAdopted
 	// E13: a member loses its events although it will open another session.
 	DetachedSessionClosed
-	// E13: the events of a dead stream wait for their deadlines.
+	// E13: the events of a stream that has died with its gateway wait for their deadlines.
 	DeadStreamKeepsEvents
+	// E13: a stream that can move to another node loses its events after the session timeout.
+	SilentStreamLosesEvents
 	// E13: polled events are freed when their gateway's session ends.
 	AbsentPollerLosesEvents
 	// E13: the leader does not record a new deadline.

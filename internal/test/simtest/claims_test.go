@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // Like a real gateway, a simulated member identifies itself once the feature level allows that, and
@@ -26,9 +27,9 @@ type passed struct {
 	taken  bool // the application has it
 }
 
-func (w *World) newIdentity(polls bool) *identity {
+func (w *World) newIdentity(kind timeline.MemberKind) *identity {
 	w.load.identities++
-	return &identity{Member: wire.Member{ID: w.load.identities, Polls: polls}}
+	return &identity{Member: wire.Member{ID: w.load.identities, Kind: kind}}
 }
 
 // identified reports whether the member's gateway, which must be up, names its members.

@@ -309,7 +309,7 @@ func (m *member) open() {
 		return
 	}
 	if m.who == nil {
-		m.who = m.w.newIdentity(false)
+		m.who = m.w.newIdentity(timeline.BoundMember)
 	}
 	if m.worker == nil {
 		m.who.Reconnects++ // each session may use another gateway

@@ -36,17 +36,18 @@ type job struct {
 	session   uint64 // the session that delivered it
 	confirmed bool   // the leader has confirmed in that session that it is taken
 	*wire.Delivery
-	worker      *jobWorker
-	member      *member
-	holder      wire.Member
-	passed      *passed
-	receivedAt  clock.Mono
-	takenAt     clock.Mono
-	refreshedAt clock.Mono // when the last confirmed refresh of its session was sent
-	extendedAt  clock.Mono // when its first extension was confirmed
-	deadline    clock.Mono // the last one that the worker can rely on
-	ended       bool       // the worker has answered
-	kept        bool       // it has outlasted a leader, or a split
+	worker       *jobWorker
+	member       *member
+	holder       wire.Member
+	passed       *passed
+	receivedAt   clock.Mono
+	takenAt      clock.Mono
+	refreshedAt  clock.Mono // when the last confirmed refresh of its session was sent
+	extendedAt   clock.Mono // when its first extension was confirmed
+	deadline     clock.Mono // the last one that the worker can rely on
+	ended        bool       // the worker has answered
+	heardAtStart bool       // otherwise a real client would have discarded it
+	kept         bool       // it has outlasted a leader, or a split
 }
 
 func (j *job) event() eventFor { return eventFor{j.Event.MessageID, j.worker.group} }
@@ -96,16 +97,16 @@ func (b *jobBook) init(w *World) {
 
 // guaranteed reports whether the product promises that the job's worker still has the event.
 func (b *jobBook) guaranteed(j *job) bool {
-	if b.w.mono().Add(driftMargin) >= j.deadline || j.worker.dead && !j.holder.Polls {
+	if b.w.mono().Add(driftMargin) >= j.deadline || j.worker.dead && !j.holder.Polls() {
 		return false
 	}
-	if j.holder.Polls && !j.confirmed { // a real gateway would not have answered the poll yet
+	if j.holder.Polls() && !j.confirmed { // a real gateway would not have answered the poll yet
 		return false
 	}
 	if b.w.cfg.Jobs == anyFaults {
 		// Any delivery of a shared group may be unrecorded, until an extension is confirmed.
 		recorded := j.worker.group == orderedGroup || j.extendedAt != 0 && !b.repeated(j)
-		return recorded && (j.holder.Polls || b.heard(j))
+		return recorded && (j.holder.Polls() || b.heard(j) || (j.holder.Roams() && j.heardAtStart))
 	}
 	// After a crash, two deliveries can have the same number, and a nack of one ends the other.
 	return j.worker.group == orderedGroup || !slices.ContainsFunc(b.history[j.event()], func(o *job) bool {
@@ -146,6 +147,7 @@ func (b *jobBook) started(j *job) {
 	w := b.w
 	w.count.Jobs++
 	w.tracef("%v starts", j)
+	j.heardAtStart = b.heard(j)
 	j.takenAt, j.deadline = w.mono(), w.mono().Add(jobDeadline)
 	b.jobs = slices.DeleteFunc(b.jobs, func(o *job) bool { return o.ended || o.deadline < w.mono() })
 	for _, o := range b.jobs {
@@ -231,7 +233,7 @@ func (b *jobBook) died(k *jobWorker, released bool) {
 	if !released {
 		b.vanishedAt = b.w.mono()
 	}
-	if k.who.Polls || b.w.shortOfMemory() || b.w.cfg.Jobs == anyFaults || b.w.cfg.Limited {
+	if k.who.Polls() || b.w.shortOfMemory() || b.w.cfg.Jobs == anyFaults || b.w.cfg.Limited {
 		return
 	}
 	for _, j := range k.running {
@@ -283,6 +285,9 @@ func (b *jobBook) returnBy(o orphan) clock.Mono {
 	}
 	if o.released && max(led.Add(time.Second), disturbed.Add(detour)) < o.since {
 		return o.since.Add(returnDelay)
+	}
+	if o.holder.Roams() { // Its last extension may have had no response.
+		disturbed = max(disturbed, o.since.Add(longDeadline))
 	}
 	return max(led, disturbed, o.since).Add(detour + returnDelay)
 }

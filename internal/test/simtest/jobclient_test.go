@@ -70,13 +70,13 @@ type jobWorker struct {
 }
 
 func (k *jobWorker) String() string {
-	if k.who.Polls {
+	if k.who.Polls() {
 		return fmt.Sprintf("poller %d of group %d", k.who.ID, k.group)
 	}
 	return fmt.Sprintf("stream %d of group %d", k.who.ID, k.group)
 }
 
-// startWorkers starts two streams and a poller for each group, once all nodes keep events.
+// startWorkers starts a worker of each kind for each group, once all nodes keep events.
 func (l *load) startWorkers() {
 	w := l.w
 	if slices.ContainsFunc(w.nodes, func(n *node) bool { return !n.up || n.store.Level() < command.AssignLevel }) {
@@ -84,16 +84,16 @@ func (l *load) startWorkers() {
 		return
 	}
 	for _, g := range groups {
-		for _, polls := range [...]bool{false, false, true} {
-			w.startWorker(g, polls)
+		for kind := range timeline.RoamingMember + 1 {
+			w.startWorker(g, kind)
 		}
 	}
 	l.events.started = true
 	l.jobs.watchRanges()
 }
 
-func (w *World) startWorker(g base.GroupID, polls bool) {
-	k := &jobWorker{w: w, group: g, who: w.newIdentity(polls)}
+func (w *World) startWorker(g base.GroupID, kind timeline.MemberKind) {
+	k := &jobWorker{w: w, group: g, who: w.newIdentity(kind)}
 	w.load.jobs.workers = append(w.load.jobs.workers, k)
 	k.maintain()
 }
@@ -127,10 +127,10 @@ func (k *jobWorker) maintain() {
 // claims nothing, and becomes a new member.
 func (k *jobWorker) connect(n *node) {
 	k.gw, k.life = n, n.life
-	if k.who.Polls {
-		k.who = k.w.newIdentity(true)
+	if k.who.Polls() {
+		k.who = k.w.newIdentity(timeline.PollingMember)
 	} else {
-		k.who = &identity{Member: wire.Member{ID: k.who.ID, Reconnects: k.who.Reconnects + 1}}
+		k.who = &identity{Member: wire.Member{ID: k.who.ID, Reconnects: k.who.Reconnects + 1, Kind: k.who.Kind}}
 		for _, j := range slices.Concat(k.answering, k.running) {
 			k.who.unrecorded = append(k.who.unrecorded, &passed{Claim: j.passed.Claim, taken: true})
 		}
@@ -158,10 +158,10 @@ func (k *jobWorker) die(noticed bool) {
 			m.session = 0
 		}
 	}
-	k.disconnect(k.who.Polls)
+	k.disconnect(k.who.Polls())
 	k.dead = true
 	w.load.jobs.workers = slices.DeleteFunc(w.load.jobs.workers, func(o *jobWorker) bool { return o == k })
-	w.startWorker(k.group, k.who.Polls)
+	w.startWorker(k.group, k.who.Kind)
 }
 
 // refreshed notes that a leader has confirmed a refresh, which m has sent at the given time.
@@ -183,7 +183,7 @@ func (k *jobWorker) prefetch(m *member, d *wire.Delivery, p *passed) {
 		refreshedAt: w.load.jobs.refreshedAt[m], session: m.session,
 	}
 	w.load.jobs.received(j)
-	if k.buffer = append(k.buffer, j); k.who.Polls || w.chance(0.8) {
+	if k.buffer = append(k.buffer, j); k.who.Polls() || w.chance(0.8) {
 		k.takeUpTo(j)
 		return
 	}

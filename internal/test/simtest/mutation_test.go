@@ -269,10 +269,10 @@ var mutations = []Mutation{
 	jobBug("cancel frees key", "dispatch/order.go", plannedChanges, mutation.CancelFreesKey),
 	jobBug("cancelled holder forgotten", "dispatch/claim.go", plannedChanges, mutation.CancelledHolderForgotten),
 	jobBug("claims not adopted", "dispatch/claim.go", plannedChanges, mutation.ClaimsNotAdopted),
-	jobBug("detached session closed", "dispatch/claim.go", plannedChanges, mutation.DetachedSessionClosed),
-	jobBug("dead stream keeps events", "dispatch/claim.go", plannedChanges, mutation.DeadStreamKeepsEvents).
+	jobBug("detached session closed", "dispatch/absence.go", plannedChanges, mutation.DetachedSessionClosed),
+	jobBug("dead stream keeps events", "dispatch/absence.go", plannedChanges, mutation.DeadStreamKeepsEvents).
 		with(func(p *Mutation) { p.caught = `has not come back` }),
-	jobBug("absent poller loses events", "dispatch/claim.go", plannedChanges, mutation.AbsentPollerLosesEvents),
+	jobBug("absent poller loses events", "dispatch/absence.go", plannedChanges, mutation.AbsentPollerLosesEvents),
 	jobBug("extension unrecorded", "dispatch/record.go", plannedChanges, mutation.ExtensionUnrecorded),
 	jobBug("long delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.LongDeliveryUnrecorded),
 	jobBug("ordered delivery unrecorded", "dispatch/record.go", changesAndCrashes, mutation.OrderedDeliveryUnrecorded),

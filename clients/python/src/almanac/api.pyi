@@ -602,7 +602,8 @@ class SubscribeRequest(Message):
 
 class SubscribePing(Message):
     token: b.int
-    def __init__(self, *, token: b.int | None = ...) -> None: ...
+    extended: b.bool
+    def __init__(self, *, token: b.int | None = ..., extended: b.bool | None = ...) -> None: ...
 
 class SubscribeOpen(Message):
     topic: b.str
@@ -689,7 +690,8 @@ class SubscribeOpened(Message):
     group_id: b.int
     keeps_events: b.bool
     limited: b.bool
-    def __init__(self, *, partitions: b.int | None = ..., ack_timeout_ms: b.int | None = ..., group_id: b.int | None = ..., keeps_events: b.bool | None = ..., limited: b.bool | None = ...) -> None: ...
+    keeps_until_deadline: b.bool
+    def __init__(self, *, partitions: b.int | None = ..., ack_timeout_ms: b.int | None = ..., group_id: b.int | None = ..., keeps_events: b.bool | None = ..., limited: b.bool | None = ..., keeps_until_deadline: b.bool | None = ...) -> None: ...
 
 class Deliveries(Message):
     events: MutableSequence[Delivery]

@@ -1,0 +1,83 @@
+package dispatch
+
+import (
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+var roaming = wire.Member{ID: 5, Kind: timeline.RoamingMember}
+
+// silentMember returns a fixture in which a member has taken one of its two events, and has then
+// been silent for longer than the session timeout.
+func silentMember(t *testing.T, m wire.Member, p timeline.Policy) *fixture {
+	p.AckDeadlineMS = 30_000
+	f := newFixture(t, Options{}, p)
+	f.keyed("a", "b")
+	f.openAs(1, m, 2)
+	if p.Mode == timeline.Ordered {
+		f.openGroup()
+	}
+	f.send()
+	f.commitAssignments(f.nowMS)
+	f.tell(1, SessionUpdate{Taken: 1})
+	f.expire(7 * time.Second)
+	f.commitAssignments(f.nowMS)
+	return f
+}
+
+func TestSilentMemberKeepsWhatItMayBeProcessing(t *testing.T) {
+	for name, c := range map[string]struct {
+		member wire.Member
+		policy timeline.Policy
+		kept   uint32
+	}{
+		"shared":        {roaming, timeline.Policy{}, 1},
+		"ordered":       {roaming, timeline.Policy{Mode: timeline.Ordered}, 2},
+		"limit per key": {roaming, timeline.Policy{KeyInFlight: 2}, 2},
+		"bound":         {wire.Member{ID: 5}, timeline.Policy{Mode: timeline.Ordered}, 0},
+	} {
+		f := silentMember(t, c.member, c.policy)
+		if f.inFlight() != c.kept {
+			t.Errorf("%s: the member keeps %d events, want %d", name, f.inFlight(), c.kept)
+		}
+		f.d = New(f.d.opts)
+		must(t, f.d.Resume(f.times(), f.e, modelParts))
+		if f.expire(22 * time.Second); f.inFlight() != c.kept {
+			t.Errorf("%s: under the next leader, the member keeps %d events, want %d", name, f.inFlight(), c.kept)
+		}
+		if f.expire(30 * time.Second); f.inFlight() != 0 {
+			t.Errorf("%s: %d events have outlived their deadlines", name, f.inFlight())
+		}
+		must(t, timeline.ScanRetries(f.e, modelParts[0], 1, func(e timeline.Retry) bool {
+			if e.Failures > 0 {
+				t.Errorf("%s: event %v counts as failed", name, e.Position)
+			}
+			return true
+		}))
+	}
+}
+
+func TestReturningMemberFreesTheEventsThatItNeverTook(t *testing.T) {
+	f := silentMember(t, roaming, timeline.Policy{Mode: timeline.Ordered})
+	if f.openAs(2, roaming, 0); f.inFlight() != 1 {
+		t.Errorf("%d events are in flight, but the application has taken one", f.inFlight())
+	}
+}
+
+func TestExtensionAfterCloseTakesNoEventBack(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{})
+	f.due(0, 1)
+	f.openAs(1, roaming, 1)
+	d := f.pump()[1][0].Deliveries[0]
+	f.close(1)
+	outcomes, err := f.d.Extend(f.times(), f.e, &wire.Extend{
+		Topic: d.Partition.Topic, Group: 1, Member: roaming,
+		Claims: []wire.Claim{{Position: d.Event.Position, Generation: d.Generation, Attempt: 1, ExtendMS: 60_000}},
+	})
+	if err != nil || outcomes[0] != timeline.Expired || f.inFlight() != 0 {
+		t.Errorf("the outcome is %v, %v, and %d events are in flight", outcomes, err, f.inFlight())
+	}
+}

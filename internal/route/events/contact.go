@@ -1,0 +1,73 @@
+package events
+
+import (
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/clock"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/membertime"
+)
+
+// A member stays with its node while that reaches any leader of the topic, because a range without
+// a quorum looks the same from every node.
+
+// Ping notes that the client is alive, and whether its application has extended a deadline through
+// another connection. It reports whether to respond with a pong, or returns an Unavailable error if
+// the member must continue on another stream.
+func (s *Subscription) Ping(extended bool) (pong bool, err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := s.gateway.store.Clock().Mono()
+	s.pingedAt = now
+	if extended {
+		s.heartbeat++
+	}
+	inContact := 0
+	for _, l := range s.ranges {
+		if l.respondedAt != 0 && now.Sub(l.respondedAt) <= membertime.Contact {
+			inContact++
+		}
+	}
+	if !s.Member().Roams() { // Each leader that is out of contact is about to take its events back.
+		return inContact == len(s.ranges), nil
+	}
+	for _, l := range s.ranges {
+		// The end of its stream makes a client discard its prefetched events. The next stream has
+		// none from this range, so it lasts.
+		if l.unreachable(now) && l.prefetched() {
+			return false, s.unreachable("the leader of prefetched events")
+		}
+	}
+	return inContact > 0, s.checkLeaders(now)
+}
+
+// checkLeaders returns an error if the node reaches no leader of the topic. The caller must hold
+// mu.
+func (s *Subscription) checkLeaders(now clock.Mono) error {
+	if slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool { return !l.unreachable(now) }) {
+		return nil
+	}
+	return s.unreachable("any leader")
+}
+
+func (s *Subscription) unreachable(leader string) error {
+	return fault.New(fault.Unavailable, "node %d cannot reach %s of topic %q", s.gateway.Node(), leader, s.topic.Name).
+		WithRemedy("use another node, or run `almanac cluster status`")
+}
+
+// clientSilent reports whether a client has stopped pinging. The caller must hold mu.
+func (s *Subscription) clientSilent() bool {
+	return s.pingedAt != 0 && s.gateway.store.Clock().Coarse().Sub(s.pingedAt) > membertime.NodeSilence
+}
+
+// unreachable reports whether no leader of the range responds. The caller must hold sub.mu.
+func (l *rangeSubscription) unreachable(now clock.Mono) bool {
+	return now.Sub(max(l.startedAt, l.respondedAt)) > membertime.LeaderSilence
+}
+
+// prefetched reports whether the client has events of the range that its application has not taken.
+// The caller must hold sub.mu.
+func (l *rangeSubscription) prefetched() bool {
+	n := len(l.unrecorded)
+	return n > 0 && l.unrecorded[n-1].index >= l.sub.taken && !l.sub.assumeTaken
+}
