@@ -203,13 +203,20 @@ func (c *Client) Close() error {
 
 // server returns the client's entry for the server at an address. It creates the entry if
 // necessary.
-func (c *Client) server(address string) (*server, error) {
+func (c *Client) server(address string) (*server, error) { return c.serverNamed(address, address) }
+
+// secondConnection returns another entry for a server, whose calls never wait behind deliveries.
+func (c *Client) secondConnection(s *server) (*server, error) {
+	return c.serverNamed("second "+s.address, s.address)
+}
+
+func (c *Client) serverNamed(name, address string) (*server, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
 		return nil, errClosed("the client")
 	}
-	if s := c.servers[address]; s != nil {
+	if s := c.servers[name]; s != nil {
 		return s, nil
 	}
 	if c.opts.Token+c.opts.User != "" && c.opts.Certs == "" && !c.opts.Insecure && !local(address) {
@@ -219,7 +226,7 @@ func (c *Client) server(address string) (*server, error) {
 	}
 	s, err := newServer(address, c.requests, c.opts)
 	if err == nil {
-		c.servers[address] = s
+		c.servers[name] = s
 	}
 	return s, err
 }
@@ -250,9 +257,13 @@ func (c *Client) current() *server { return c.used.Load() }
 // in round-robin order becomes the default.
 func (c *Client) failOver(s *server) {
 	s.avoid()
-	if next := c.candidates(s); len(next) > 1 {
-		c.used.CompareAndSwap(s, next[1])
-	}
+	c.used.CompareAndSwap(s, c.after(s))
+}
+
+// after returns the server that follows s in round-robin order.
+func (c *Client) after(s *server) *server {
+	all := c.candidates(s)
+	return all[1%len(all)]
 }
 
 // candidates returns all known servers in round-robin order, starting with the server `first`. The
@@ -293,6 +304,7 @@ type server struct {
 	auth  *authenticator
 
 	load       readLoad
+	received   atomic.Uint64 // number of bytes
 	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
 	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds
 
@@ -303,9 +315,13 @@ type server struct {
 
 func newServer(address string, requests *requestIDs, opts Options) (*server, error) {
 	s := &server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth}
+	dial := s.dial
+	if len(opts.DialOptions) > 0 {
+		dial = s.dialCounting
+	}
 	options := append([]grpc.DialOption{
-		grpc.WithContextDialer(s.dial),
-		grpc.WithTransportCredentials(s.credentials()),
+		grpc.WithContextDialer(dial),
+		grpc.WithTransportCredentials(countingCredentials{s.credentials(), s}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
 				BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second,

@@ -123,9 +123,7 @@ func (s *Subscription) returnSurplus() {
 		time.AfterFunc(left, s.returnSurplus)
 		return
 	}
-	for e := b.next(now); e != nil; e = b.next(now) {
-		s.nack(e, &NackOptions{Snooze: true})
-	}
+	s.returnQueued()
 	b.demand.wanted, b.demand.handling, b.demand.recent = 0, 0, [2]int{}
 	s.wakeSender()
 }

@@ -48,8 +48,33 @@ func (s *Subscription) Extend(by time.Duration, events ...*Event) error {
 // extend queues an extension. The caller must hold s.mu.
 func (s *Subscription) extend(d *delivery, now time.Time, by time.Duration) {
 	d.takenAt, d.extendedBy = now.Add(by-s.inbox.timeout), by
-	s.extended = append(s.extended, extension{d, by, d.attempt, now})
-	s.wakeSender()
+	s.inbox.progressAt = now
+	s.heartbeat.extended = true
+	s.sendExtension(d, now, by)
+}
+
+// sendExtension asks the cluster for a new deadline. The caller must hold s.mu.
+func (s *Subscription) sendExtension(d *delivery, now time.Time, by time.Duration) {
+	d.extensions++
+	e := extension{of: d, by: by, attempt: d.attempt, at: now, number: d.extensions}
+	if d.deliveryID == "" { // Below feature level 6, only the stream can carry it.
+		s.extended = append(s.extended, e)
+		s.wakeSender()
+		return
+	}
+	s.queueUpdate(d.event.Partition, &update{
+		message: &almanacv1.DeliveryUpdate{
+			Id: d.deliveryID, Action: almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND, DurationMs: wholeMillis(by),
+		},
+		wanted:  func() bool { return s.inbox.held[d.event.id()] == d && e.latest() },
+		confirm: func(outcome almanacv1.AckOutcome) { s.confirmExtension(e, outcome) },
+	})
+}
+
+// safeUntil returns when to signal a handler whose deadline is at+allowed. That leaves it a moment
+// to stop before another member starts.
+func safeUntil(at time.Time, allowed time.Duration) time.Time {
+	return at.Add(allowed - min(allowed/10, time.Second))
 }
 
 // AckDeadline returns how long the application has to ack an event after receiving it from
@@ -62,7 +87,7 @@ func (s *Subscription) AckDeadline() time.Duration {
 
 // Hold keeps extending the ack deadline of an event until you call `stop`. It returns a copy of ctx
 // that ends with the cause [ErrEventLost] if the cluster refuses an extension, or confirms none
-// before the deadline.
+// until shortly before the deadline.
 func (s *Subscription) Hold(ctx context.Context, e *Event) (_ context.Context, stop func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	release := s.hold([]*Event{e}, func() { cancel(ErrEventLost) })
@@ -152,8 +177,7 @@ func (s *Subscription) repeatExtension(d *delivery, now time.Time, least time.Du
 		return
 	}
 	if left := d.takenAt.Add(s.inbox.timeout).Sub(now); left > least {
-		s.extended = append(s.extended, extension{d, left, d.attempt, now})
-		s.wakeSender()
+		s.sendExtension(d, now, left)
 	}
 }
 
@@ -163,7 +187,10 @@ type extension struct {
 	by      time.Duration
 	attempt uint32
 	at      time.Time // the new deadline is no earlier than at+by
+	number  int       // among the extensions of the delivery
 }
+
+func (e extension) latest() bool { return e.number == e.of.extensions }
 
 // outgoingExtensions returns the ack deadline extensions to send now. The caller must hold s.mu.
 func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequest) {
@@ -189,7 +216,7 @@ func (s *Subscription) outgoingExtensions() (requests []*almanacv1.SubscribeRequ
 		if s.keepsEvents {
 			s.extending[m.AckId] = append(s.extending[m.AckId], e)
 		} else {
-			e.of.confirmedUntil = e.at.Add(e.by)
+			e.of.confirmedUntil = safeUntil(e.at, e.by)
 		}
 	}
 	s.extended = nil
@@ -212,16 +239,25 @@ func (s *Subscription) confirmExtensions(list []extension, result *almanacv1.Ack
 		return
 	}
 	for i, e := range list {
-		d, outcome := e.of, outcomes[min(i, len(outcomes)-1)]
-		switch {
-		case s.inbox.held[d.event.id()] != d || d.attempt != e.attempt: // it was settled, or delivered here again
-			continue
-		case outcome == almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED:
-			d.confirmedUntil = e.at.Add(e.by)
-			continue
-		case outcome != almanacv1.AckOutcome_ACK_OUTCOME_ALREADY: // a redelivery is no longer a duplicate
-			s.inbox.forget(d)
+		s.confirmExtension(e, outcomes[min(i, len(outcomes)-1)])
+	}
+}
+
+// confirmExtension handles the outcome of one extension. The caller must hold s.mu.
+func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcome) {
+	d := e.of
+	if s.inbox.held[d.event.id()] != d || d.attempt != e.attempt {
+		return // The event was settled, or delivered here again.
+	}
+	switch outcome {
+	case almanacv1.AckOutcome_ACK_OUTCOME_EXTENDED:
+		if until := safeUntil(e.at, e.by); e.latest() || until.After(d.confirmedUntil) {
+			d.confirmedUntil = until
 		}
+	case almanacv1.AckOutcome_ACK_OUTCOME_ALREADY:
+		d.notifyLost()
+	default:
+		s.inbox.forget(d) // A redelivery is no longer a duplicate.
 		d.notifyLost()
 	}
 }

@@ -5,10 +5,24 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // defaultAckTimeout is the ack deadline that applies if the server does not report one.
 const defaultAckTimeout = 30 * time.Second
+
+// receipt identifies one of an event's deliveries.
+type receipt struct {
+	attempt    uint32
+	deliveryID string // empty below feature level 6
+}
+
+func (r receipt) orLater(o receipt) receipt {
+	if o.attempt > r.attempt {
+		return o
+	}
+	return r
+}
 
 // delivery is one delivery of an event. It waits in the inbox until the application takes it with
 // Next or NextBatch.
@@ -18,13 +32,14 @@ type delivery struct {
 	// dropped is set if this delivery is a duplicate and must be skipped. The application is
 	// already processing the same event, or has acked it.
 	dropped    bool
-	usesCredit bool   // whether the delivery occupies one of the stream's flow-control credits
-	attempt    uint32 // attempt number of the latest delivery of this event
+	usesCredit bool // whether the delivery occupies one of the stream's flow-control credits
+	receipt         // of the latest delivery of this event
 	// extendedBy is the duration that was last passed to Extend, or 0. The ack deadline does not
 	// depend on it: that is always takenAt plus inbox.timeout,
 	// because Extend shifts takenAt.
 	extendedBy time.Duration
-	// confirmedUntil is the latest time until which the member is known to keep the event.
+	extensions int // number of extensions so far
+	// confirmedUntil is shortly before the last ack deadline that the cluster has confirmed.
 	confirmedUntil time.Time
 	holders        []*holder // while there are any, holdTimer extends the deadline
 	holdTimer      *time.Timer
@@ -45,6 +60,8 @@ type inbox struct {
 	reported uint64        // value of b.taken in the last report to the server
 	timeout  time.Duration // the group's ack deadline
 	demand   demand
+
+	progressAt time.Time // when the application last took an event or extended a deadline
 }
 
 // restart prepares the inbox for a new stream. It drops the queued deliveries, because the server
@@ -80,13 +97,21 @@ func (b *inbox) setTimeout(timeout time.Duration) {
 	b.timeout = timeout
 }
 
-// creditMessage builds the message that gives the free flow-control credits back to the server. The
+// creditMessage builds the message that gives free flow-control credits back to the server. The
 // message also reports how many deliveries the application has dequeued from the inbox.
-func (b *inbox) creditMessage() *almanacv1.SubscribeRequest {
-	m := &almanacv1.SubscribeCredit{Credits: b.credit, Taken: b.taken}
-	b.credit, b.reported = 0, b.taken
+func (b *inbox) creditMessage(credits uint32) *almanacv1.SubscribeCredit {
+	m := &almanacv1.SubscribeCredit{Credits: credits, Taken: b.taken}
+	b.credit -= credits
+	b.reported = b.taken
 	b.demand.addTo(m)
-	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}
+	return m
+}
+
+// stalled reports whether the application has left the queued events alone for so long that their
+// leaders may have given them to other members.
+func (b *inbox) stalled(now time.Time) bool {
+	limit := b.timeout + membertime.Relay - membertime.Refresh
+	return len(b.queue) > 0 && now.Sub(b.progressAt) > limit && now.Sub(b.queue[0].event.ReceivedAt) > limit
 }
 
 // overdue reports whether the ack deadline of a delivery has expired. It reports expiry slightly
@@ -123,7 +148,7 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 		// on an earlier stream, it uses no flow-control credit on the current stream. In that case,
 		// h takes over the credit that d uses.
 		d.usesCredit, h.usesCredit = h.usesCredit, true
-		h.attempt = max(h.attempt, d.attempt)
+		h.receipt = h.orLater(d.receipt)
 	default: // either a new event, or a redelivery after the application missed the ack deadline
 		if h != nil {
 			b.free(h)
@@ -171,18 +196,21 @@ func (b *inbox) next(now time.Time) *Event {
 		return nil
 	}
 	d := b.pop()
-	d.takenAt, d.confirmedUntil, d.event.taken = now, now.Add(b.timeout), b.given
+	d.takenAt = now
+	d.confirmedUntil = safeUntil(now, b.timeout)
+	d.event.taken = b.given
+	b.progressAt = now
 	b.given++
 	b.skip()
 	return &d.event
 }
 
-// ack records that the application has finished with an event. It returns the attempt number of the
-// event's latest delivery, or 0 if the inbox does not hold the event.
-func (b *inbox) ack(id eventID) (attempt uint32) {
+// ack records that the application has finished with an event. It returns the receipt of the
+// event's latest delivery, which is zero if the inbox does not hold the event.
+func (b *inbox) ack(id eventID) receipt {
 	d := b.held[id]
 	if d == nil {
-		return 0
+		return receipt{}
 	}
 	delete(b.held, id)
 	d.settled = true
@@ -191,12 +219,12 @@ func (b *inbox) ack(id eventID) (attempt uint32) {
 	if d.takenAt.IsZero() {
 		d.dropped = true
 		b.skip()
-		return d.attempt
+		return d.receipt
 	}
 	if b.free(d); b.demand.limited {
 		b.demand.acked(d.takenAt)
 	}
-	return d.attempt
+	return d.receipt
 }
 
 // settledAcks remembers the acks that the server has recently confirmed, in order to drop

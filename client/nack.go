@@ -56,12 +56,12 @@ func (s *Subscription) Nack(o NackOptions, events ...*Event) error {
 func (s *Subscription) nack(e *Event, o *NackOptions) {
 	id := e.id()
 	// The event may be back before the server has confirmed the nack of its previous delivery.
-	if was, settled := s.unsettled[id]; settled && (!was.nack || was.attempt >= e.Attempt) {
+	if was, settled := s.unsettled[id]; settled && (was.nack == nil || was.attempt >= e.Attempt) {
 		return
 	}
-	attempt := max(s.inbox.ack(id), e.Attempt)
-	s.unsettled[id] = settling{attempt, true}
-	s.addNack(id, attempt, o)
+	r := s.inbox.ack(id).orLater(receipt{attempt: e.Attempt})
+	s.setAnswer(id, answer{receipt: r, nack: o})
+	s.addNack(id, r.attempt, o)
 	s.wakeSender()
 }
 
@@ -81,7 +81,7 @@ func (s *Subscription) addNack(id eventID, attempt uint32, o *NackOptions) {
 
 // outgoingNacks returns the nacks to send now. The caller must hold s.mu.
 func (s *Subscription) outgoingNacks() (nacks []*almanacv1.SubscribeRequest) {
-	if s.ackPause && !s.closing {
+	if s.ackPause {
 		return nil
 	}
 	for _, b := range s.nacks {

@@ -226,7 +226,10 @@ func (c *Client) learn(only *almanacv1.RouteOwners, known map[uint64]*almanacv1.
 		}
 	}
 	c.mu.Lock()
-	c.nodes = slices.Collect(maps.Values(nodes))
+	c.nodes = nil
+	for _, id := range slices.Sorted(maps.Keys(nodes)) { // A rotation needs a stable order.
+		c.nodes = append(c.nodes, nodes[id])
+	}
 	c.mu.Unlock()
 	t := table{make(map[place][]route), nodes, only != nil}
 	for _, name := range only.GetKeyspaces() {

@@ -13,10 +13,8 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
-
-// maxAckPositions is the maximum number of positions in one ack.
-const maxAckPositions = 5000
 
 // stableStreamAge is how long a stream must stay open to reset the reconnect backoff.
 const stableStreamAge = 5 * time.Second
@@ -24,6 +22,8 @@ const stableStreamAge = 5 * time.Second
 // run keeps the subscription connected until the caller closes it or an error ends it.
 func (s *Subscription) run(ctx context.Context) {
 	defer close(s.done)
+	defer s.cancel()
+	go s.supervise(ctx)
 	a := attempts{c: s.c}
 	for n := 0; ; n++ {
 		server, e := a.reach(ctx, a.server())
@@ -85,7 +85,11 @@ func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e 
 	a.unreachable.since = time.Time{} // restart the connect timeout for the next stream
 	a.next = s.c.hinted(e)
 	if a.next == nil && (e.shouldFailOver() || broken) {
-		s.c.failOver(from)
+		a.next = s.c.after(from)
+		// If the node has only lost this topic's leaders, the client's other calls must stay.
+		if e.outcome != rejected || e.Reason != ReasonUnavailable {
+			s.c.failOver(from)
+		}
 	}
 	return sleep(ctx, s.c.opts.pause(n), e)
 }
@@ -100,23 +104,52 @@ func (s *Subscription) fail(e *Error) {
 	s.err = e
 }
 
-// session runs one stream until it ends. It returns nil if the server ended the stream without
-// an error.
-func (s *Subscription) session(ctx context.Context, server *server) *Error {
+// session runs one stream until it ends, or its node is silent. It returns nil if the server ended
+// the stream without an error.
+func (s *Subscription) session(ctx context.Context, node *server) *Error {
+	ctx, cancel := context.WithCancel(ctx)
+	open := s.restart(node)
+	ended := make(chan *Error)
+	go func() {
+		e := s.runStream(ctx, node, open)
+		cancel()
+		ended <- e
+	}()
+	// The patience grows, so that a slow cluster is reached in the end.
+	silent := s.watch(ctx, node, time.Duration(s.silentOpenings)*membertime.Ping)
+	cancel()
+	e := <-ended
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.keepsEvents { // Other members may get the prefetched events before the next stream opens.
+		s.inbox.restart(time.Now(), true)
+	}
+	if s.heartbeat.opened {
+		s.silentOpenings = 0
+	} else if silent {
+		s.silentOpenings++
+	}
+	if silent {
+		return silentNode()
+	}
+	return e
+}
+
+func (s *Subscription) runStream(ctx context.Context, node *server, open *almanacv1.SubscribeRequest) *Error {
+	var sender sync.WaitGroup
+	defer sender.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := almanacv1.NewEventsClient(server.conn).Subscribe(ctx)
+	stream, err := almanacv1.NewEventsClient(node.conn).Subscribe(ctx)
 	if err != nil {
 		return fromStatus(err).with(notSent)
 	}
-	if err := stream.Send(s.restart()); err != nil && !errors.Is(err, io.EOF) {
+	if err := stream.Send(open); err != nil && !errors.Is(err, io.EOF) {
 		return fromStatus(err)
 	}
-	stopWaiting := s.limitOpening(cancel)
 	first, err := stream.Recv()
-	if silent := stopWaiting(); silent {
-		return silentNode()
-	} else if err != nil {
+	if err != nil {
 		return fromStatus(err)
 	}
 	opened := first.GetOpened()
@@ -144,27 +177,20 @@ func (s *Subscription) session(ctx context.Context, server *server) *Error {
 		close(s.opened)
 	}
 
-	var running sync.WaitGroup
-	var e *Error
-	running.Go(func() { s.send(ctx, stream) })
-	running.Go(func() {
-		e = s.receive(ctx, stream)
-		cancel()
-	})
+	sender.Go(func() { s.send(ctx, stream) })
 	s.wakeSender()
-	silent := s.watch(ctx)
-	cancel()
-	if running.Wait(); silent {
-		return silentNode()
-	}
-	return e
+	return s.receive(ctx, stream)
 }
 
 // adopt takes over the settings that the server has reported. The caller must hold s.mu.
 func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 	s.setLimited(opened.GetLimited())
 	s.inbox.setTimeout(time.Duration(opened.GetAckTimeoutMs()) * time.Millisecond)
-	if s.keepsEvents = opened.GetKeepsEvents(); s.keepsEvents {
+	s.heartbeat.opened, s.heartbeat.responded = true, true
+	s.heardAt = time.Now()
+	s.keepsEvents = opened.GetKeepsEvents()
+	s.keepsUntilDeadline = opened.GetKeepsUntilDeadline()
+	if s.keepsEvents {
 		// An extension may have been lost with the last stream, and so may the event.
 		s.extended = nil
 		for _, d := range s.inbox.held {
@@ -176,7 +202,7 @@ func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 // restart resets the subscription's state for a new stream, and returns the first message to send
 // on that stream. It queues unconfirmed acks for resending. It also drops the prefetched events,
 // because the server will redeliver them.
-func (s *Subscription) restart() *almanacv1.SubscribeRequest {
+func (s *Subscription) restart(node *server) *almanacv1.SubscribeRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.joinedBefore() { // a node checks the policy only for a member's first stream
@@ -184,7 +210,11 @@ func (s *Subscription) restart() *almanacv1.SubscribeRequest {
 	}
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
-	s.pong = nil
+	s.node = node
+	s.heartbeat = heartbeat{}
+	for _, q := range s.updates {
+		q.node = nil
+	}
 	clear(s.extending)
 	for id, batch := range s.inFlight {
 		delete(s.inFlight, id)
@@ -227,8 +257,8 @@ func (s *Subscription) heldEvents() (list []*almanacv1.HeldEvent) {
 			add(id, d.attempt)
 		}
 	}
-	for id, settling := range s.unsettled {
-		add(id, settling.attempt)
+	for id, a := range s.unsettled {
+		add(id, a.attempt)
 	}
 	return list
 }
@@ -269,9 +299,6 @@ func (s *Subscription) send(ctx context.Context, stream subscribeStream) {
 
 // outgoing returns the messages to send now, and whether they are the stream's final messages.
 //
-// Until the subscription closes, each partition has at most one batch of acks in flight. Later acks
-// wait in a queue, so the batches grow when commits are slow.
-//
 // The caller sets `report` once per reportInterval. The messages then tell the server how many
 // deliveries the application has started to process.
 func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*almanacv1.SubscribeRequest, last bool) {
@@ -284,52 +311,36 @@ func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*a
 	if report {
 		s.inbox.expire(time.Now())
 	}
-	for key, positions := range s.waiting {
-		for len(positions) > 0 && (s.closing || s.busy[key] == 0 && !s.ackPause) {
-			n := min(len(positions), maxAckPositions)
-			s.lastAck++
-			attempts := make([]uint32, n)
-			for i, p := range positions[:n] {
-				attempts[i] = s.unsettled[eventID{key, p}].attempt
-			}
-			ack := &almanacv1.Ack{
-				AckId:      s.lastAck,
-				Partition:  key.partition,
-				Generation: key.generation,
-				Positions:  protoPositions(positions[:n]),
-				Attempts:   protoAttempts(attempts),
-			}
-			// Send each ack in its own message, because an ack can be large.
-			requests = append(requests, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Acks{
-				Acks: &almanacv1.SubscribeAcks{Acks: []*almanacv1.Ack{ack}},
-			}})
-			s.inFlight[s.lastAck] = ackBatch{ackKey: key, positions: positions[:n:n], attempts: attempts}
-			s.busy[key]++
-			positions = positions[n:]
-		}
-		if len(positions) == 0 {
-			delete(s.waiting, key)
-		} else {
-			s.waiting[key] = positions
-		}
-	}
-	requests = append(requests, s.outgoingNacks()...)
-	// When the subscription closes, tell the server one last time how many events the application
-	// has received. Only those events count as delivered; the prefetched ones do not.
-	report, s.reportDue = report || s.reportDue, false
-	if s.draining {
-		s.inbox.credit = 0
-	}
-	if b := &s.inbox; s.closing {
+	report = report || s.reportDue
+	s.reportDue = false
+	requests = slices.Concat(s.outgoingCredit(report), s.outgoingAcks(), s.outgoingNacks(),
+		s.outgoingExtensions(), s.outgoingPing())
+	// The pings must continue until all answers are confirmed, however slow the commits are.
+	return requests, s.closing && len(s.unsettled) == 0
+}
+
+// outgoingCredit returns the credits and the progress report to send now. The caller must hold
+// s.mu.
+func (s *Subscription) outgoingCredit(report bool) []*almanacv1.SubscribeRequest {
+	b := &s.inbox
+	if s.draining || s.closing {
 		b.credit = 0
-		return append(requests, b.creditMessage()), true
-	} else if b.demand.update(b.taken) || b.credit > 0 ||
-		(report || len(s.extended) > 0 || b.demand.limited) && b.taken > b.reported {
-		// Send the progress report before the deadline extensions. The server extends an event's
-		// ack deadline only after it has learned that the application has received the event.
-		requests = append(requests, b.creditMessage())
 	}
-	return slices.Concat(requests, s.outgoingExtensions(), s.outgoingPing()), false
+	credits := b.credit
+	if s.unconfirmedNacks >= maxUnconfirmedNacks {
+		credits = 0
+	}
+	demandChanged := b.demand.update(b.taken)
+	// Below feature level 5, the server extends only deliveries that it knows to be taken.
+	report = (report || len(s.extended) > 0 || b.demand.limited) && b.taken > b.reported
+	if credits == 0 && !demandChanged && !report && !s.closing {
+		return nil
+	}
+	m := b.creditMessage(credits)
+	if s.closing {
+		m.Wanted = new(uint64(0))
+	}
+	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Credit{Credit: m}}}
 }
 
 // receive handles deliveries and ack results until the stream ends. It returns nil if the server
@@ -356,11 +367,15 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 	if ctx.Err() != nil {
 		return nil
 	}
+	if s.keepsUntilDeadline { // DialOptions may hide the connection's bytes.
+		s.heartbeat.responded = true
+	}
 	switch r := response.GetResponse().(type) {
 	case *almanacv1.SubscribeResponse_Opened:
 		s.adopt(r.Opened)
 	case *almanacv1.SubscribeResponse_Pong:
-		s.pong, s.pongIsNew = r.Pong, true
+		s.heartbeat.token = r.Pong.GetToken()
+		s.heartbeat.responded = true
 	case *almanacv1.SubscribeResponse_Notice:
 		s.notice = fromProto(r.Notice)
 	case *almanacv1.SubscribeResponse_Deliveries:
@@ -384,13 +399,16 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 	for _, e := range events {
 		s.inbox.setTimeout(time.Duration(e.GetDeadlineMs()) * time.Millisecond)
 		d := &delivery{event: s.event(e, now)}
-		s.inbox.arrive(d, s.alreadySettled(&d.event))
+		d.deliveryID = e.GetId()
+		s.inbox.arrive(d, s.alreadySettled(d))
 		if d.dropped {
 			// The new delivery would otherwise have the group's ack deadline.
 			s.repeatExtension(s.inbox.held[d.event.id()], now, s.inbox.timeout)
 		}
 	}
-	s.returnQueued()
+	if s.draining {
+		s.returnQueued()
+	}
 	s.signal()
 }
 
@@ -399,11 +417,12 @@ func (s *Subscription) deliver(events []*almanacv1.Delivery) {
 //
 // The server may redeliver an event before it has confirmed the event's ack. alreadySettled then
 // updates the ack's attempt number, so that the ack applies to the new delivery.
-func (s *Subscription) alreadySettled(e *Event) bool {
+func (s *Subscription) alreadySettled(d *delivery) bool {
+	e := &d.event
 	was, ok := s.unsettled[e.id()]
-	if ok && !was.nack && e.Attempt > was.attempt {
-		was.attempt = e.Attempt
-		s.unsettled[e.id()] = was
+	if ok && was.nack == nil && e.Attempt > was.attempt {
+		was = answer{receipt: receipt{e.Attempt, d.deliveryID}}
+		s.setAnswer(e.id(), was)
 	}
 	return ok && was.attempt >= e.Attempt
 }
@@ -419,109 +438,4 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 		e.Headers = append(e.Headers, Header{Name: h.GetName(), Value: h.GetValue()})
 	}
 	return e
-}
-
-// settle handles the server's response to an ack or a nack. After a transient failure, it arranges
-// for a resend with backoff. It returns only permanent errors. The caller must hold s.mu.
-func (s *Subscription) settle(result *almanacv1.AckResult) *Error {
-	if list, ok := s.extending[result.GetAckId()]; ok {
-		delete(s.extending, result.GetAckId())
-		s.confirmExtensions(list, result)
-		s.signal()
-	}
-	batch, ok := s.inFlight[result.GetAckId()]
-	if !ok {
-		return nil
-	}
-	delete(s.inFlight, result.GetAckId())
-	if batch.nack == nil {
-		s.busy[batch.ackKey]--
-	}
-	defer s.wakeSender()
-
-	outcomes := result.GetOutcomes()
-	switch {
-	case result.GetError() != nil:
-		s.sendAgain(batch, batch.positions)
-		if e := fromProto(result.GetError()); !transient(e) {
-			return e
-		}
-		s.holdAcks()
-		return nil
-	case len(outcomes) != 1 && len(outcomes) != len(batch.positions):
-		return &Error{Reason: ReasonInternal, Message: "the server returned the wrong number of outcomes for an ack"}
-	}
-	again := s.confirm(batch, outcomes)
-	if len(s.unsettled) == 0 {
-		close(s.settled)
-		s.settled = make(chan struct{})
-	}
-	if len(again) == 0 {
-		s.pauses = 0
-		return nil
-	}
-	s.sendAgain(batch, again)
-	s.holdAcks()
-	return nil
-}
-
-// confirm processes the server's response to a batch of acks, and returns the events whose acks
-// must be resent. The caller must hold s.mu. An ack must be resent in two cases:
-//   - The server had no room to record the ack, because the group's ack window was full.
-//   - The group delivers events in order, and has redelivered the event since the ack was sent.
-func (s *Subscription) confirm(batch ackBatch, outcomes []almanacv1.AckOutcome) (again []Position) {
-	// The new batch `done` overwrites the array behind batch.positions. This is safe, because the
-	// positions to resend are copied to a separate slice.
-	done := ackBatch{ackKey: batch.ackKey, positions: batch.positions[:0]}
-	for i, p := range batch.positions {
-		id, sent := eventID{batch.ackKey, p}, settling{batch.attempts[i], batch.nack != nil}
-		switch outcomes[min(i, len(outcomes)-1)] {
-		case almanacv1.AckOutcome_ACK_OUTCOME_WINDOW_FULL:
-			if batch.nack == nil {
-				again = append(again, p)
-				continue
-			} // a nack need not be resent, because the event is redelivered anyway
-		case almanacv1.AckOutcome_ACK_OUTCOME_EXPIRED:
-			if now := s.unsettled[id]; !sent.nack && !now.nack && now.attempt > sent.attempt {
-				again = append(again, p)
-				continue
-			} // in all other cases, the server will redeliver the event
-		case almanacv1.AckOutcome_ACK_OUTCOME_RETRYING: // the event will be redelivered
-		default:
-			if batch.nack == nil {
-				done.positions = append(done.positions, p)
-			}
-		}
-		if now := s.unsettled[id]; now == sent || !now.nack && !sent.nack {
-			delete(s.unsettled, id)
-		}
-	}
-	if len(done.positions) > 0 {
-		s.inbox.settled.add(done)
-	}
-	return again
-}
-
-// sendAgain queues the acks or nacks of the given events for resending. The caller must hold s.mu.
-func (s *Subscription) sendAgain(batch ackBatch, positions []Position) {
-	if batch.nack != nil {
-		s.nacks = append(s.nacks, batch)
-		return
-	}
-	s.waiting[batch.ackKey] = append(positions, s.waiting[batch.ackKey]...)
-}
-
-// holdAcks stops sending acks until the next backoff delay has passed. The caller must hold s.mu.
-func (s *Subscription) holdAcks() {
-	if s.ackPause {
-		return
-	}
-	s.ackPause = true
-	time.AfterFunc(s.c.opts.pause(s.pauses), func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.ackPause = false
-		s.wakeSender()
-	})
-	s.pauses++
 }

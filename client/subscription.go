@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // defaultPrefetch is the default of SubscribeOptions.Prefetch.
@@ -88,13 +89,14 @@ type eventID struct {
 func (e *Event) id() eventID { return eventID{ackKey{e.Partition, e.generation}, e.Position} }
 
 // Subscription receives the due events of a topic as a member of a consumer group, with
-// at-least-once delivery. If it loses its connection, it reconnects automatically resends its
+// at-least-once delivery. If it loses its connection, it reconnects automatically, resends its
 // unconfirmed acks, and claims the events that the application is processing.
 //
 // One goroutine owns the connection, and starts a sender goroutine for each stream.
 type Subscription struct {
 	c       *Client
 	options SubscribeOptions
+	life    context.Context // ends with the subscription
 	cancel  context.CancelFunc
 
 	arrived chan struct{} // signalled when the inbox has events
@@ -105,7 +107,7 @@ type Subscription struct {
 
 	mu        sync.Mutex
 	inbox     inbox
-	unsettled map[eventID]settling // acks and nacks that the server has not confirmed yet
+	unsettled map[eventID]answer // acks and nacks that the server has not confirmed yet
 	waiting   map[ackKey][]Position
 	nacks     []ackBatch             // nacks that are waiting to be sent
 	groupID   uint64                 // ID of the joined group; 0 if no node has reported it
@@ -123,23 +125,22 @@ type Subscription struct {
 	streamErr *Error // the error that explains why the subscription currently has no stream
 	notice    *Error // why the server last said it is not delivering events; cleared by the next delivery
 
-	memberID           uint64                   // identifies this member across its streams
-	streams            uint32                   // number of streams opened so far
-	keepsEvents        bool                     // see almanacv1.SubscribeOpened
-	pingDue, pongIsNew bool                     // see watch
-	pong               *almanacv1.SubscribePing // the latest one on the current stream
-	silentOpenings     int                      // see limitOpening; used only by the subscription's goroutine
-	draining           bool                     // the application takes no further events
-	reporting          bool                     // a timer will set reportDue
-	reportDue          bool                     // the server must be told how many events the application has taken
+	memberID           uint64  // identifies this member across its streams
+	streams            uint32  // number of streams opened so far
+	keepsEvents        bool    // see almanacv1.SubscribeOpened
+	keepsUntilDeadline bool    // likewise
+	node               *server // of the current or the last stream
+	heartbeat          heartbeat
+	heardAt            time.Time // when a stream last showed a sign of life
+	silentOpenings     int       // number of nodes in a row that were silent before they opened their stream
+	draining           bool      // the application takes no further events
+	reporting          bool      // a timer will set reportDue
+	reportDue          bool      // the server must be told how many events the application has taken
+
+	unconfirmedNacks int // see maxUnconfirmedNacks
+	updates          map[updateKey]*updateQueue
 
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
-}
-
-// settling is an ack or a nack of one event.
-type settling struct {
-	attempt uint32 // attempt number of the delivery that is acked or nacked
-	nack    bool
 }
 
 // ackBatch is an ack or a nack of several events of one partition.
@@ -162,15 +163,15 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 	o.Policy = proto.CloneOf(o.Policy) // copied, because every reconnect resends the policy
 	life, cancel := context.WithCancel(context.Background())
 	s := &Subscription{
-		c: e.c, options: o, cancel: cancel,
+		c: e.c, options: o, life: life, cancel: cancel,
 		arrived: make(chan struct{}, 1), wake: make(chan struct{}, 1),
 		opened: make(chan struct{}), closed: make(chan struct{}), done: make(chan struct{}),
 		inbox: inbox{
 			held: map[eventID]*delivery{}, timeout: defaultAckTimeout,
 			settled: settledAcks{limit: max(1000, 4*o.Prefetch), highest: map[ackKey]Position{}},
 		},
-		unsettled: map[eventID]settling{},
-		waiting:   map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
+		unsettled: map[eventID]answer{}, updates: map[updateKey]*updateQueue{},
+		waiting: map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
 		settled: make(chan struct{}), extending: map[uint64][]extension{},
 	}
 	ctx, stop := e.c.withTimeout(ctx)
@@ -196,7 +197,8 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 // the event counts against SubscribeOptions.Prefetch.
 //
 // Prefetching starts with the first call of Next. Prefetched events stay with this member as long
-// as its connection is open.
+// as its stream lasts, unless the application neither takes nor extends an event for a whole ack
+// deadline.
 func (s *Subscription) Next(ctx context.Context) (*Event, error) { return s.next(ctx, 1) }
 
 // next is like Next, for a caller that will take up to `accepted` events.
@@ -250,22 +252,22 @@ func (s *Subscription) tryNext(counted *int, accepted int) (*Event, error) {
 		s.started = true
 		s.inbox.credit += uint32(s.options.Prefetch)
 	}
-	e := s.inbox.next(time.Now())
+	now := time.Now()
+	if s.inbox.stalled(now) {
+		s.returnQueued()
+	}
+	e := s.inbox.next(now)
 	if e != nil {
 		accepted = 0
 	}
 	s.inbox.demand.await(counted, accepted)
 	if e != nil && !s.reporting {
 		s.reporting = true
-		time.AfterFunc(takenReportDelay, s.reportTaken)
+		time.AfterFunc(membertime.TakenReport, s.reportTaken)
 	}
 	s.signal()
 	return e, nil
 }
-
-// takenReportDelay is how long the subscription waits for a credit message that could carry the
-// news that the application has taken an event. The cluster records a delivery only after that.
-const takenReportDelay = 100 * time.Millisecond
 
 func (s *Subscription) reportTaken() {
 	s.mu.Lock()
@@ -320,9 +322,9 @@ func (s *Subscription) Ack(events ...*Event) error {
 	}
 	for _, e := range events {
 		id := e.id()
-		attempt := max(s.inbox.ack(id), e.Attempt)
-		if was, ok := s.unsettled[id]; !ok || was.nack {
-			s.unsettled[id] = settling{attempt: attempt}
+		r := s.inbox.ack(id).orLater(receipt{attempt: e.Attempt})
+		if was, ok := s.unsettled[id]; !ok || was.nack != nil {
+			s.setAnswer(id, answer{receipt: r})
 			s.waiting[id.ackKey] = append(s.waiting[id.ackKey], id.position)
 		}
 	}

@@ -5,78 +5,114 @@ import (
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
-// A member loses its events if their leaders hear nothing of it for 6 s. A node that freezes, loses
-// power or is cut off from the leaders does not break its streams. The client therefore pings
-// its node. If the application has events, it moves to another node in time to claim them there.
+// A node that freezes or loses power does not break its streams. The client therefore pings its
+// node, and moves to another one if that is silent. Package membertime explains the timers.
 
-const (
-	pingInterval = 500 * time.Millisecond
-	// pingTimeout is how long the client stays with a node after a pong. The node relies on it; see
-	// almanacv1.SubscribePing.
-	pingTimeout = 2 * time.Second
-)
+// minDataBytes is more than the HTTP/2 control frames that a node sends between two pings.
+const minDataBytes = 4 << 10
 
-// silentNode returns the error of a stream whose node has confirmed no ping for pingTimeout.
+// silentNode returns the error of a stream that the client has left.
 func silentNode() *Error {
 	return &Error{
 		Reason: ReasonUnavailable, Message: "the node does not respond, or does not reach the topic's leaders",
+		outcome: unknown,
 	}
 }
 
-// limitOpening cancels a stream whose first response takes too long while the application has
-// events, because a node can freeze with its connection intact. The limit grows with each such
-// stream, so that a slow cluster is reached in the end. The returned function ends the wait, and
-// reports whether the stream was cancelled.
-func (s *Subscription) limitOpening(cancel func()) (stop func() (silent bool)) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if !s.watched() {
-		return func() bool { return false }
-	}
-	limit := time.AfterFunc(pingTimeout+time.Duration(s.silentOpenings)*pingInterval, cancel)
-	return func() bool {
-		if s.silentOpenings++; limit.Stop() {
-			s.silentOpenings = 0
-		}
-		return s.silentOpenings > 0
-	}
+// heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
+type heartbeat struct {
+	opened    bool   // the node has confirmed the stream
+	responded bool   // it has done that, or has sent a pong, since the last ping
+	token     uint64 // of the latest pong
+	pingDue   bool
+	extended  bool // see almanacv1.SubscribePing
 }
 
-// watched reports whether the member has events that it could lose. The caller must hold s.mu.
-func (s *Subscription) watched() bool { return s.keepsEvents && len(s.inbox.held)+len(s.unsettled) > 0 }
-
-// watch pings the node of the current stream. It returns true when the node has failed, and false
-// when ctx ends.
-func (s *Subscription) watch(ctx context.Context) (silent bool) {
+// watch pings the node of the current stream. It returns true when the node is silent, and false
+// when ctx ends. The node may take `patience` longer to open the stream.
+func (s *Subscription) watch(ctx context.Context, node *server, patience time.Duration) (silent bool) {
 	s.c.followSoon() // discovers the other nodes
+	received := node.received.Load()
 	// Counting intervals, not time, keeps a pause of this process from condemning the node.
-	for unconfirmed := pingInterval; !silent; unconfirmed += pingInterval {
+	for silence := -patience; !silent; {
 		select {
 		case <-ctx.Done():
 			return false
-		case <-time.After(pingInterval):
+		case <-time.After(membertime.Ping):
 		}
+		silence += membertime.Ping
+		before := received
+		received = node.received.Load()
+
 		s.mu.Lock()
-		if !s.watched() || s.pongIsNew {
-			unconfirmed = 0
+		if s.showsLife(received - before) {
+			silence = min(silence, 0)
+			if s.heartbeat.opened {
+				silence = 0
+				s.heardAt = time.Now()
+			}
 		}
-		silent = unconfirmed >= pingTimeout // a further ping could echo a late pong, and so promise to stay
-		if s.pingDue, s.pongIsNew = s.keepsEvents && !silent, false; s.pingDue {
-			s.wakeSender()
-		}
+		silent = silence >= membertime.NodeSilence
+		s.heartbeat.responded = false
+		// A last ping could echo a late pong, and so promise to stay.
+		s.heartbeat.pingDue = s.keepsEvents && !silent
+		s.wakeSender()
 		s.mu.Unlock()
 	}
 	return true
 }
 
+// showsLife reports whether to stay with a node that has sent so many bytes since the last ping. On
+// a slow link, its pongs wait behind deliveries. The caller must hold s.mu.
+func (s *Subscription) showsLife(bytes uint64) bool {
+	switch {
+	case s.heartbeat.responded || !s.keepsEvents:
+		return true
+	case s.keepsUntilDeadline && s.heartbeat.opened: // The node ends the stream if it reaches no leader.
+		return bytes > 0
+	}
+	return bytes >= minDataBytes
+}
+
 // outgoingPing returns the ping to send now, if any. The caller must hold s.mu.
 func (s *Subscription) outgoingPing() []*almanacv1.SubscribeRequest {
-	if !s.pingDue {
+	h := &s.heartbeat
+	if !h.pingDue {
 		return nil
 	}
-	s.pingDue = false
-	ping := &almanacv1.SubscribePing{Token: s.pong.GetToken()}
+	ping := &almanacv1.SubscribePing{Token: h.token, Extended: h.extended}
+	h.pingDue, h.extended = false, false
 	return []*almanacv1.SubscribeRequest{{Request: &almanacv1.SubscribeRequest_Ping{Ping: ping}}}
+}
+
+// supervise does the periodic work that must continue while the subscription has no stream.
+func (s *Subscription) supervise(ctx context.Context) {
+	ticker := time.NewTicker(membertime.Ping)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		}
+		s.mu.Lock()
+		s.repeatLateAnswers()
+		s.checkSessionTimeout()
+		s.mu.Unlock()
+	}
+}
+
+// checkSessionTimeout signals all handlers if a cluster below feature level 6 is about to give
+// their events to other members. The caller must hold s.mu.
+func (s *Subscription) checkSessionTimeout() {
+	const limit = membertime.Session - membertime.Contact - membertime.Ping
+	if s.keepsUntilDeadline || !s.keepsEvents || time.Since(s.heardAt) < limit {
+		return
+	}
+	for _, d := range s.inbox.held {
+		d.notifyLost()
+	}
 }

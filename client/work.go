@@ -154,11 +154,11 @@ func (s *Subscription) drain() {
 	s.returnQueued()
 }
 
-// returnQueued gives the prefetched events of a draining subscription back to the group. If the
+// returnQueued gives the prefetched events back to the group. If the
 // cluster cannot do that without counting a failure, they wait for Close. The caller must hold
 // s.mu.
 func (s *Subscription) returnQueued() {
-	for s.draining && s.keepsEvents {
+	for s.keepsEvents {
 		e := s.inbox.next(time.Now())
 		if e == nil {
 			return

@@ -1,0 +1,181 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/membertime"
+)
+
+// slowEvents delivers an event for each credit, and confirms nacks late and acks never.
+type slowEvents struct {
+	almanacv1.UnimplementedEventsServer
+	level6                   bool
+	frozen                   atomic.Bool
+	streams, nacked, updated atomic.Int64
+}
+
+const slowCommit = 3 * time.Second
+
+func (f *slowEvents) Subscribe(stream almanacv1.Events_SubscribeServer) error {
+	f.streams.Add(1)
+	var commits sync.WaitGroup
+	defer commits.Wait()
+	var sending sync.Mutex
+	send := func(r *almanacv1.SubscribeResponse) {
+		sending.Lock()
+		defer sending.Unlock()
+		if !f.frozen.Load() {
+			_ = stream.Send(r)
+		}
+	}
+	for next := uint64(1); ; {
+		m, err := stream.Recv()
+		switch {
+		case err != nil:
+			return nil
+		case m.GetOpen() != nil:
+			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Opened{
+				Opened: &almanacv1.SubscribeOpened{KeepsEvents: true, KeepsUntilDeadline: f.level6},
+			}})
+		case m.GetPing() != nil:
+			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Pong{Pong: m.GetPing()}})
+		case m.GetNacks() != nil:
+			nack := m.GetNacks().GetNacks()[0]
+			f.nacked.Add(int64(len(nack.Positions)))
+			commits.Go(func() {
+				<-time.After(slowCommit)
+				result := &almanacv1.AckResult{
+					AckId: nack.AckId, Outcomes: []almanacv1.AckOutcome{almanacv1.AckOutcome_ACK_OUTCOME_RETRYING},
+				}
+				send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
+					AckResults: &almanacv1.AckResults{Results: []*almanacv1.AckResult{result}},
+				}})
+			})
+		}
+		for range m.GetCredit().GetCredits() {
+			d := &almanacv1.Delivery{Attempt: 1, Position: &almanacv1.Position{Sequence: next}}
+			if f.level6 {
+				d.Id = "id"
+			}
+			next++
+			send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_Deliveries{
+				Deliveries: &almanacv1.Deliveries{Events: []*almanacv1.Delivery{d}},
+			}})
+		}
+	}
+}
+
+// UpdateDeliveries fails the item of the first call.
+func (f *slowEvents) UpdateDeliveries(
+	context.Context, *almanacv1.UpdateDeliveriesRequest,
+) (*almanacv1.UpdateDeliveriesResponse, error) {
+	result := &almanacv1.Settled{Outcome: almanacv1.AckOutcome_ACK_OUTCOME_DONE}
+	if f.updated.Add(1) == 1 || f.frozen.Load() {
+		result = &almanacv1.Settled{Error: &almanacv1.Error{Message: "no quorum"}}
+	}
+	return &almanacv1.UpdateDeliveriesResponse{Results: []*almanacv1.Settled{result}}, nil
+}
+
+// run runs a test in simulated time, once the application has taken the first of two events.
+func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Event)) {
+	synctest.Test(t, func(t *testing.T) {
+		port, server := bufconn.Listen(1<<20), grpc.NewServer(grpc.WaitForHandlers(true))
+		almanacv1.RegisterEventsServer(server, f)
+		go func() { _ = server.Serve(port) }()
+		defer server.Stop()
+		c := must[*Client](t)(Open(t.Context(), Options{DialOptions: []grpc.DialOption{
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return port.DialContext(ctx) }),
+		}}))
+		defer c.Close()
+		s := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g", Prefetch: 2}))
+		defer s.cancel()
+		first := must[*Event](t)(s.Next(t.Context()))
+		synctest.Wait()
+		test(t, s, first)
+	})
+}
+
+func within(t *testing.T, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestCloseWaitsForASlowCommit(t *testing.T) {
+	f := &slowEvents{}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		if err := errors.Join(s.Nack(NackOptions{}, e), s.Close(within(t, time.Minute))); err != nil {
+			t.Error(err)
+		}
+		if n := f.streams.Load(); n != 1 {
+			t.Errorf("the client has opened %d streams", n)
+		}
+	})
+}
+
+func TestUnconfirmedNacksAreBounded(t *testing.T) {
+	f := &slowEvents{}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		for ctx := within(t, slowCommit/2); e != nil && f.nacked.Load() < 2*maxUnconfirmedNacks; e, _ = s.Next(ctx) {
+			_ = s.Nack(NackOptions{}, e)
+		}
+		if n := f.nacked.Load(); n < maxUnconfirmedNacks || n > maxUnconfirmedNacks+2 {
+			t.Errorf("%d nacks are unconfirmed", n)
+		}
+		must[*Event](t)(s.Next(within(t, slowCommit)))
+	})
+}
+
+func TestLateAckIsRepeatedBesideItsStream(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		if err := errors.Join(s.Ack(e), s.Flush(within(t, defaultAckTimeout/3))); err != nil {
+			t.Error(err)
+		}
+		if streams, calls := f.streams.Load(), f.updated.Load(); streams != 1 || calls != 2 {
+			t.Errorf("the client has needed %d streams and %d calls", streams, calls)
+		}
+	})
+}
+
+func TestHoldSignalsBeforeAnotherMemberCanStart(t *testing.T) {
+	for level6, keptFor := range map[bool]time.Duration{
+		false: membertime.Session - membertime.Refresh/2, true: defaultAckTimeout,
+	} {
+		f := &slowEvents{level6: level6}
+		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+			f.frozen.Store(true)
+			began := time.Now()
+			ctx, stop := s.Hold(within(t, time.Minute), e)
+			defer stop()
+			<-ctx.Done()
+			if took := time.Since(began); took >= keptFor || took < keptFor*2/3 {
+				t.Errorf("the member keeps its event for %v, but the signal came after %v", keptFor, took)
+			}
+		})
+	}
+}
+
+func TestNextSkipsEventsThatMayHaveMoved(t *testing.T) {
+	for frozen, pause := range map[bool]time.Duration{true: membertime.Session / 2, false: 2 * defaultAckTimeout} {
+		f := &slowEvents{}
+		f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+			f.frozen.Store(frozen)
+			<-time.After(pause)
+			if e, _ := s.Next(within(t, time.Second)); e != nil && e.Position.Sequence == 2 {
+				t.Errorf("after %v, the application got its prefetched event", pause)
+			}
+		})
+	}
+}

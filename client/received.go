@@ -1,0 +1,58 @@
+package client
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// gRPC reports only whole messages, and a large one can take many seconds on a slow link. The
+// client therefore counts the bytes that it receives, as a sign of life.
+
+type countingConn struct {
+	net.Conn
+	received *atomic.Uint64
+}
+
+// Read implements net.Conn.
+func (c countingConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	c.received.Add(uint64(n))
+	return n, err
+}
+
+// counting returns a connection that adds the bytes that it reads to s.received.
+func (s *server) counting(conn net.Conn) net.Conn {
+	if _, counted := conn.(countingConn); counted {
+		return conn
+	}
+	return countingConn{conn, &s.received}
+}
+
+// countingCredentials counts the bytes of a server's connections. If the dialer did that, gRPC
+// could not set the sockets' options.
+type countingCredentials struct {
+	credentials.TransportCredentials
+	server *server
+}
+
+// ClientHandshake implements credentials.TransportCredentials.
+func (c countingCredentials) ClientHandshake(
+	ctx context.Context, authority string, raw net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	return c.TransportCredentials.ClientHandshake(ctx, authority, c.server.counting(raw))
+}
+
+// Clone implements credentials.TransportCredentials.
+func (c countingCredentials) Clone() credentials.TransportCredentials { return c }
+
+// dialCounting is the dialer of a client whose DialOptions may replace countingCredentials.
+func (s *server) dialCounting(ctx context.Context, address string) (net.Conn, error) {
+	conn, err := s.dial(ctx, address)
+	if err != nil {
+		return nil, err
+	}
+	return s.counting(conn), nil
+}

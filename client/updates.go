@@ -1,0 +1,148 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// Extensions, and the acks and nacks that the stream fails to confirm, go through the call
+// UpdateDeliveries on a second connection. They then wait neither behind deliveries, nor for a node
+// that cannot reach their range.
+
+// maxUpdates limits the updates of one call, so that it stays below 1 MiB even with error texts.
+const maxUpdates = 500
+
+// update is a change to one delivery. Its functions are called with Subscription.mu held.
+type update struct {
+	message *almanacv1.DeliveryUpdate
+	wanted  func() bool
+	confirm func(almanacv1.AckOutcome)
+	done    bool
+}
+
+// updateKey separates the updates that must not wait for each other.
+type updateKey struct {
+	partition uint32 // its range may be unavailable
+	extension bool   // an ack may wait for a transaction
+}
+
+// updateQueue holds the unconfirmed updates of one key. The mutex of the Subscription protects it.
+type updateQueue struct {
+	list []*update // a goroutine runs sendUpdates while this is not empty
+	node *server   // where the last call succeeded; nil means the stream's node
+}
+
+// updateCall is one call of UpdateDeliveries.
+type updateCall struct {
+	node     *server
+	updates  []*update
+	response almanacv1.UpdateDeliveriesResponse
+	err      *Error
+}
+
+// queueUpdate sends an update until it has an outcome or is no longer wanted. The caller must hold
+// s.mu.
+func (s *Subscription) queueUpdate(partition uint32, u *update) {
+	key := updateKey{partition, u.message.Action == almanacv1.DeliveryAction_DELIVERY_ACTION_EXTEND}
+	q := s.updates[key]
+	if q == nil {
+		q = &updateQueue{}
+		s.updates[key] = q
+	}
+	q.list = append(q.list, u)
+	if len(q.list) == 1 {
+		go s.sendUpdates(q, cmp.Or(q.node, s.node))
+	}
+}
+
+// updateDelay returns how long an update waits for one node before it also tries the next. That
+// leaves time for several nodes before the ack deadline.
+func updateDelay(ackDeadline time.Duration) time.Duration {
+	return min(max(ackDeadline/6, 500*time.Millisecond), 5*time.Second)
+}
+
+// sendUpdates empties a queue. A slow call continues beside the next one, because the cause may be
+// a slow commit, which would be no faster elsewhere.
+func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
+	ctx, cancel := context.WithCancel(s.life)
+	defer cancel()
+	finished, busy := make(chan *updateCall), map[*server]bool{}
+	for failures, limit := 0, maxUpdates; ctx.Err() == nil; {
+		updates := s.wantedUpdates(q, limit)
+		if len(updates) == 0 {
+			return
+		}
+		nodes := s.c.candidates(next)
+		if i := slices.IndexFunc(nodes, func(n *server) bool { return !busy[n] }); i >= 0 {
+			busy[nodes[i]] = true
+			next = s.c.after(nodes[i])
+			go s.callUpdate(ctx, &updateCall{node: nodes[i], updates: updates}, finished)
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(updateDelay(s.AckDeadline())):
+		case call := <-finished:
+			delete(busy, call.node)
+			if s.confirmUpdates(q, call) {
+				next, failures = call.node, 0
+				continue
+			}
+			if call.err != nil && call.err.Reason == ReasonTooLarge {
+				limit = max(len(call.updates)/2, 1)
+			}
+			// A permanent error also ends the stream, and with it ctx.
+			_ = sleep(ctx, s.c.opts.pause(failures), nil)
+			failures++
+		}
+	}
+}
+
+// wantedUpdates removes the finished updates from a queue, and returns up to `limit` of the others.
+func (s *Subscription) wantedUpdates(q *updateQueue, limit int) []*update {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	q.list = slices.DeleteFunc(q.list, func(u *update) bool { return u.done || !u.wanted() })
+	return slices.Clone(q.list[:min(len(q.list), limit)])
+}
+
+func (s *Subscription) callUpdate(ctx context.Context, call *updateCall, finished chan<- *updateCall) {
+	request := &almanacv1.UpdateDeliveriesRequest{Topic: s.options.Topic, Group: s.options.Group}
+	for _, u := range call.updates {
+		request.Updates = append(request.Updates, u.message)
+	}
+	limited, cancel := context.WithTimeout(ctx, defaultRetryFor)
+	defer cancel()
+	if node, err := s.c.secondConnection(call.node); err == nil { // It fails once the client is closed.
+		call.err = node.unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
+	}
+	select {
+	case finished <- call:
+	case <-ctx.Done():
+	}
+}
+
+// confirmUpdates passes on the outcomes of a call, and reports whether every update has one.
+func (s *Subscription) confirmUpdates(q *updateQueue, call *updateCall) (complete bool) {
+	results := call.response.GetResults()
+	if len(results) != len(call.updates) {
+		return false
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	defer s.signal()
+	complete = true
+	for i, u := range call.updates {
+		if results[i].GetError() != nil {
+			complete = false
+		} else if !u.done {
+			u.done = true
+			u.confirm(results[i].GetOutcome())
+			q.node = call.node
+		}
+	}
+	return complete
+}
