@@ -103,12 +103,15 @@ class ProxyHandler(BaseHTTPRequestHandler):
         pass
 
 
-@pytest.fixture
-def proxy(node):
+def run_proxy(node):
     with Proxy(node.endpoint) as proxy:
         threading.Thread(target=proxy.serve_forever, args=[0.01], daemon=True).start()
         yield proxy
         proxy.shutdown()
+
+
+proxy = pytest.fixture(run_proxy, name="proxy")
+second_proxy = pytest.fixture(run_proxy, name="second_proxy")
 
 
 @pytest.fixture

@@ -30,13 +30,13 @@ import { Schedules } from "./gen/almanac/v1/schedules_pb.js";
 import type { Job } from "./job.js";
 import type { Change, Entry, InKeyspace, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
 import * as keys from "./keys.js";
-import { Updater } from "./lease.js";
 import { Publisher } from "./publisher.js";
 import { ackInTransaction, ackOnReturn, type Runner } from "./runners.js";
 import { decodeSchedule, encodeDefinition, type Schedule, type ScheduleDefinition } from "./schedules.js";
 import type { Credentials } from "./session.js";
 import { encodeGroup, encodeTopic, type GroupOptions, type TopicOptions } from "./topics.js";
 import { currentRevision, type Transaction, transact } from "./transaction.js";
+import { Updater } from "./updater.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./values.js";
 import { inHandler, PollingWorker, type Worker, type WorkerOptions } from "./worker.js";
 

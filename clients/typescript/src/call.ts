@@ -1,9 +1,11 @@
-import { onAbort, sleep, startTimer } from "./abort.js";
+import { onAbort, sleep } from "./abort.js";
 import type { Connection } from "./connection.js";
 import { type AlmanacError, cancelled, TransportError } from "./errors.js";
 import type { Attempt } from "./http.js";
 import { afterUnknownOutcome, backoff, Failure, mayRetry, ruleFor } from "./retry.js";
+import type { Rotation } from "./rotation.js";
 import { noResponse } from "./session.js";
+import { SilenceTimer } from "./silence.js";
 import { type Duration, millis, type Optional } from "./values.js";
 
 export type CallOptions = Optional<{
@@ -25,6 +27,10 @@ export interface Policy extends CallOptions {
   readonly firstAttemptTimeout?: number;
   /** Prevents further attempts. Unlike `signal`, it lets the current one finish. */
   readonly stopping?: AbortSignal;
+  /** Replaces the client's rotation. */
+  readonly nodes?: Rotation;
+  /** Aborting the response would lose jobs, so it may outlast the timeout while it is arriving. */
+  readonly awaitsResponse?: boolean;
 }
 
 /**
@@ -45,6 +51,7 @@ export class Call {
   uncertain = false;
   readonly #connection: Connection;
   readonly #policy: Policy;
+  readonly #nodes: Rotation;
   readonly #repeatable: boolean;
   readonly #timeout: number;
   readonly #began = performance.now();
@@ -54,13 +61,14 @@ export class Call {
   #patient: boolean;
   #retries = 0;
   #loggedInAgain = false;
-  #timer: NodeJS.Timeout | undefined;
+  #timer: SilenceTimer | undefined;
   #startTimer = (): void => {};
   #removeListeners: (() => void)[] = [];
 
   constructor(connection: Connection, policy: Policy, repeatable: boolean) {
     this.#connection = connection;
     this.#policy = policy;
+    this.#nodes = policy.nodes ?? connection.nodes;
     this.#repeatable = repeatable;
     this.#patient = policy.patient ?? false;
     this.#timeout = millis(policy.timeout ?? connection.timeout);
@@ -69,7 +77,8 @@ export class Call {
 
   /** Starts an attempt. */
   begin(streaming: boolean): Attempt {
-    const { endpoint, closed } = this.#connection;
+    const { closed } = this.#connection;
+    const endpoint = this.#nodes.current;
     const { signal, stopping, wait = 0, firstAttemptTimeout = Number.POSITIVE_INFINITY } = this.#policy;
     const interruption = stopping?.aborted ? cancelled(stopping) : this.#interruption();
     if (interruption) throw this.#final(interruption);
@@ -79,13 +88,13 @@ export class Call {
     const abort = new AbortController();
     const interrupt = (): void => abort.abort(this.#interruption());
     this.#removeListeners = [onAbort(signal, interrupt), onAbort(closed, interrupt)];
-    this.#startTimer = () => {
-      this.#timer = startTimer(limit(), () => abort.abort(noResponse(endpoint)));
-    };
+    const timer = new SilenceTimer(() => abort.abort(noResponse(endpoint)));
+    this.#timer = timer;
+    this.#startTimer = () => timer.restart(this.#policy.awaitsResponse ? share : limit());
     this.#startTimer();
     // The node gives up slightly earlier, so that its more precise error arrives in time.
     const deadline = streaming ? undefined : performance.now() + limit() - Math.min(limit() / 10, 500);
-    return { endpoint, signal: abort.signal, deadline };
+    return { endpoint, signal: abort.signal, deadline, onBytes: this.#startTimer };
   }
 
   end(): void {
@@ -95,7 +104,7 @@ export class Call {
 
   /** Stops the attempt's timer, while the application processes a message of a stream. */
   pause(): void {
-    clearTimeout(this.#timer);
+    this.#timer?.stop();
   }
 
   /** Restarts the time limit and the backoff, because a stream has made progress. */
@@ -115,7 +124,7 @@ export class Call {
     this.uncertain ||= outcome === "unknown" && this.#policy.kind !== "read";
     if (this.#interruption()) return; // the next attempt reports it
     const endpointFailed = outcome === "not sent" || error instanceof TransportError || ruleFor(error).failOver;
-    if (endpointFailed) this.#connection.failOver(attempt.endpoint);
+    if (endpointFailed) this.#nodes.failOver(attempt.endpoint);
 
     const delay = backoff(this.#retries++) + (error.retryAfter ?? 0);
     const next = performance.now() + delay;

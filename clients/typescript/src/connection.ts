@@ -12,6 +12,7 @@ import { AlmanacError, closedError, invalid } from "./errors.js";
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
 import { isPrivate, parseEndpoint } from "./http.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
+import { Rotation } from "./rotation.js";
 import { type Credentials, Session } from "./session.js";
 import { type Duration, millis } from "./values.js";
 
@@ -20,33 +21,26 @@ export class Connection {
   readonly session: Session;
   readonly timeout: number;
   readonly endpoints: readonly string[];
+  readonly nodes: Rotation;
   readonly #closed = new AbortController();
-  #current: number;
 
   constructor(endpoints: readonly string[], timeout: Duration, credentials: Credentials) {
     if (endpoints.length === 0) throw invalid("at least one endpoint is required");
-    this.endpoints = endpoints.map((endpoint) => parseEndpoint(endpoint.trim(), credentials.tls !== undefined));
+    const parsed = endpoints.map((endpoint) => parseEndpoint(endpoint.trim(), credentials.tls !== undefined));
+    this.endpoints = [...new Set(parsed)];
     const exposed = this.endpoints.find((endpoint) => !isPrivate(endpoint));
     if (exposed && (credentials.token ?? credentials.password) !== undefined && credentials.insecure !== true) {
       const remedy = "use TLS, or set the option insecure if you trust the network";
       throw invalid(`the credentials would be sent to ${exposed} in clear text`, remedy);
     }
-    this.#current = Math.floor(Math.random() * endpoints.length); // spreads clients over the nodes
+    const first = Math.floor(Math.random() * this.endpoints.length); // spreads clients over the nodes
+    this.nodes = new Rotation(this.endpoints, first);
     this.timeout = millis(timeout);
     this.session = new Session(credentials, this.closed);
   }
 
   get closed(): AbortSignal {
     return this.#closed.signal;
-  }
-
-  get endpoint(): string {
-    return this.endpoints[this.#current % this.endpoints.length] as string;
-  }
-
-  /** Moves to the next node, unless another call has already left the failed one. */
-  failOver(from: string): void {
-    if (this.endpoint === from) this.#current++;
   }
 
   async close(): Promise<void> {

@@ -14,6 +14,8 @@ export interface Attempt {
   readonly signal: AbortSignal;
   /** When the node should give up, on the clock of performance.now. */
   readonly deadline?: number | undefined;
+  /** Is called whenever a part of the response arrives. */
+  readonly onBytes?: () => void;
   token?: string | undefined;
 }
 
@@ -41,7 +43,7 @@ export class Http {
   async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
     try {
       const response = await this.#post(attempt, method, body, "application/proto");
-      return await readAll(response, attempt.signal);
+      return await readAll(response, attempt);
     } catch (error) {
       throw networkFailure(attempt, error);
     }
@@ -54,7 +56,7 @@ export class Http {
       const response = await this.#post(attempt, method, body, "application/x-ndjson", "; end-marker=true");
       let partial = "";
       const decoder = new TextDecoder();
-      for await (const chunk of read(response, attempt.signal)) {
+      for await (const chunk of read(response, attempt)) {
         const lines = decoder.decode(chunk, { stream: true }).split("\n");
         lines[0] = partial + lines[0];
         partial = lines.pop() ?? "";
@@ -87,7 +89,7 @@ export class Http {
     const clusterTime = Number(response.headers.get("almanac-time"));
     if (clusterTime > 0) this.#onTime(clusterTime);
     if (response.ok && response.headers.get("content-type")?.startsWith(accept)) return response;
-    const error = parseError(await readAll(response, signal));
+    const error = parseError(await readAll(response, attempt));
     throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, response.status);
   }
 }
@@ -96,7 +98,7 @@ export class Http {
  * Yields a response's body until the signal aborts. Every body must be read through this function,
  * because fetch refers to the signal only weakly, and ignores it after a garbage collection.
  */
-async function* read(response: Response, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+async function* read(response: Response, { signal, onBytes }: Attempt): AsyncGenerator<Uint8Array> {
   const reader = response.body?.getReader();
   if (!reader) return;
   const cancel = (): void => void reader.cancel().catch(() => {}); // closes an unfinished response
@@ -106,6 +108,7 @@ async function* read(response: Response, signal: AbortSignal): AsyncGenerator<Ui
       const { done, value } = await reader.read();
       signal.throwIfAborted(); // a cancelled body looks complete
       if (done) return;
+      onBytes?.();
       yield value;
     }
   } finally {
@@ -114,9 +117,9 @@ async function* read(response: Response, signal: AbortSignal): AsyncGenerator<Ui
   }
 }
 
-async function readAll(response: Response, signal: AbortSignal): Promise<Uint8Array> {
+async function readAll(response: Response, attempt: Attempt): Promise<Uint8Array> {
   const chunks: Uint8Array[] = [];
-  for await (const chunk of read(response, signal)) chunks.push(chunk);
+  for await (const chunk of read(response, attempt)) chunks.push(chunk);
   return new Uint8Array(Buffer.concat(chunks));
 }
 

@@ -3,9 +3,9 @@ import type { Connection } from "./connection.js";
 import { AlmanacError } from "./errors.js";
 import { DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { type Job, Snooze } from "./job.js";
-import type { Update } from "./lease.js";
 import { isOutage } from "./retry.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
+import type { Update } from "./updater.js";
 
 /** Identifies a delivery in a transaction's ack. */
 export interface Receipt {

@@ -5,10 +5,11 @@ import { sleep, startTimer } from "./abort.js";
 import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
-import { Lease, type Update, type Updater } from "./lease.js";
+import { Lease } from "./lease.js";
 import { backoff, isTransient } from "./retry.js";
 import type { Runner } from "./runners.js";
 import { withTraceparent } from "./trace.js";
+import type { Update, Updater } from "./updater.js";
 import { type Duration, millis, type Optional } from "./values.js";
 
 export type WorkerOptions<T = unknown> = Optional<{
@@ -128,16 +129,27 @@ export class PollingWorker<T> implements Worker {
 
   /** Polls once, and starts the jobs. Only the first poll may create the group. */
   async #receive(max: number, mustExist: boolean): Promise<void> {
-    const { connection, topic, group } = this.#updater;
+    const { connection, topic, group, nodes } = this.#updater;
     const request = { topic, group, max, waitMs: BigInt(pollWait), member: this.#member, mustExist };
     const stopping = this.#stopping.signal;
-    const policy = { kind: "read", patient: true, timeout: pollTimeout, wait: pollWait, stopping } as const;
+    const policy = {
+      kind: "read",
+      patient: true,
+      timeout: pollTimeout,
+      wait: pollWait,
+      stopping,
+      nodes,
+      awaitsResponse: true,
+    } as const;
+    const waitEnds = performance.now() + pollWait;
     const { events } = await connection.call(Events.method.receive, request, policy);
-    for (const delivery of events) void this.#process(delivery);
+    // The deadlines have been running while a slow link or a busy event loop delayed the response.
+    const deliveredAt = Math.min(performance.now(), waitEnds);
+    for (const delivery of events) void this.#process(delivery, deliveredAt);
   }
 
-  async #process(delivery: Delivery): Promise<void> {
-    const lease = new Lease(this.#updater, delivery);
+  async #process(delivery: Delivery, deliveredAt: number): Promise<void> {
+    const lease = new Lease(this.#updater, delivery, deliveredAt);
     const job = new Job<T>(delivery, lease.abort);
     this.#held++;
     const stopping = this.#stopping.signal;
@@ -152,6 +164,12 @@ export class PollingWorker<T> implements Worker {
     const handler = { running: true };
     this.#running.add(lease);
     try {
+      if (lease.stale && !(await lease.confirm())) {
+        const remedy = "raise the group's ack deadline if the link is slow, or if handlers block the event loop";
+        this.#reportError(new AlmanacError("job_lost", "the job was lost before it could start", { remedy }), job);
+        return release;
+      }
+      lease.start();
       const { topic, group } = this.#updater;
       return await currentHandler.run(handler, this.#runner, job, { topic, group, id });
     } catch (error) {

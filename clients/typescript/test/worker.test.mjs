@@ -144,7 +144,7 @@ test("a job's signal aborts when it is cancelled, or when no extension gets thro
   const cutOff = await clientThrough(t, node, ({ method, forward }) => method !== "UpdateDeliveries" && forward());
   for (const [topic, client, ackDeadline, message] of [
     ["cancelled", node.client, "6s", /did not extend/],
-    ["cut-off", cutOff, "1s", /deadline passed/],
+    ["cut-off", cutOff, "1s", /no extension/],
   ]) {
     await prepare(topic, ["a"], { ackDeadline });
     const lost = deferred();

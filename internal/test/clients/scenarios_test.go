@@ -34,6 +34,7 @@ func TestScenarios(t *testing.T) {
 	}
 	c := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: 3})
 	c.Form()
+	isolated := isolatedNode(t)
 	// These scenarios do not disturb the nodes, so they run at the same time.
 	var running sync.WaitGroup
 	for name, scenario := range map[string]func(*testing.T, *proctest.Cluster){
@@ -46,6 +47,9 @@ func TestScenarios(t *testing.T) {
 		running.Go(func() { t.Run(name, func(t *testing.T) { scenario(t, c) }) })
 	}
 	t.Run("TLS", writesOverTLS)
+	running.Wait()
+	running.Go(func() { t.Run("SlowLinkLosesNothing", func(t *testing.T) { slowLinkLosesNothing(t, c) }) })
+	t.Run("IsolatedNodeLosesNothing", func(t *testing.T) { isolatedNodeLosesNothing(t, c, isolated) })
 	running.Wait()
 	t.Run("TransfersKeepTheirSum", func(t *testing.T) { transfersKeepTheirSum(t, c) })
 	t.Run("LongJobsRunOnce", func(t *testing.T) { longJobsRunOnce(t, c) })

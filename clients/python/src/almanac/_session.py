@@ -4,7 +4,6 @@ import asyncio
 import copy
 import json
 import math
-import random
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -20,6 +19,7 @@ from almanac._errors import AlmanacError, NotSentError, ProxyError, UnknownOutco
 from almanac._http import ADDRESS_REMEDY, TLS, Connections, read_error, read_lines
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._retry import FAIL_OVER, TRANSIENT, Effect, Retry
+from almanac._rotation import Rotation
 
 # Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
 _FEATURE_LEVEL = 5
@@ -89,7 +89,7 @@ class Session:
         self.timeout = settings.timeout
         self._settings = settings
         self._connections = Connections(settings.tls)
-        self._node = random.choice(settings.endpoints)
+        self.nodes = Rotation(settings.endpoints)
         self._slots = asyncio.Semaphore(_SLOTS)
         self._ids = RequestIds()
         self._preparing = asyncio.Lock()
@@ -108,6 +108,7 @@ class Session:
         first_attempt_timeout: float | None = None,
         wait: float = 0,
         patient: bool = False,
+        nodes: Rotation | None = None,
         on_response: Callable[[Response], AlmanacError | None] = lambda _: None,
         on_failure: Callable[[AlmanacError], None] = lambda _: None,
     ) -> Response:
@@ -115,7 +116,8 @@ class Session:
 
         `wait` is how long the node may hold a long poll. `first_attempt_timeout` grows with each
         retry, in case the cluster is merely slow. The callbacks see the result of each attempt. If
-        `on_response` returns an error, the attempt counts as failed.
+        `on_response` returns an error, the attempt counts as failed. `nodes` replaces the
+        session's rotation.
         """
         timeout = timeout or self.timeout
         retry = Retry(effect, timeout + wait, patient=patient)
@@ -131,7 +133,7 @@ class Session:
                     if request_id is not None:
                         self._ids.assign(request_id)
                         request_id.again |= retry.ambiguous is not None
-                    response = await self._attempt(method, request, min(retry.remaining, share + wait))
+                    response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
             except AlmanacError as error:
                 if request_id is not None and needs_id and isinstance(error, NotSentError):
                     request_id.Clear()  # No node has seen this ID, and it could expire during the outage.
@@ -227,7 +229,7 @@ class Session:
                     remedy = ADDRESS_REMEDY if isinstance(error, UnknownOutcomeError) else error.remedy
                     raise NotSentError("unavailable", error.message, remedy) from error
             if must_ask():
-                self._fail_over(self._node)
+                self.nodes.fail_over(self.nodes.current)
                 remedy = "check that a majority of the nodes is running: `almanac cluster status`"
                 raise NotSentError("unavailable", "the node does not know the cluster's time", remedy)
 
@@ -252,12 +254,15 @@ class Session:
         self._rejected_login = None
         self._token, self._renew_at = login.token, began + 0.8 * login.lasts_ms / 1000
 
-    async def _attempt(self, method: Method[Request, Response], request: Request, timeout: float) -> Response:
+    async def _attempt(
+        self, method: Method[Request, Response], request: Request, timeout: float, nodes: Rotation | None = None
+    ) -> Response:
         if timeout <= 0:
             raise NotSentError("deadline_exceeded", "the call timed out before it was sent")
         timeout = min(timeout, _MAX_ATTEMPT_TIMEOUT)
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
-        async with self._post(method.path, request, headers, timeout + min(timeout / 5, _RESPONSE_DELAY)) as response:
+        silence = timeout + min(timeout / 5, _RESPONSE_DELAY)
+        async with self._post(method.path, request, headers, silence, nodes) as response:
             body = await response.aread()
             if response.headers.get("Content-Type") == "application/proto":
                 with suppress(DecodeError):
@@ -266,10 +271,11 @@ class Session:
 
     @asynccontextmanager
     async def _post(
-        self, path: str, request: Message, headers: dict[str, str], timeout: float
+        self, path: str, request: Message, headers: dict[str, str], timeout: float, nodes: Rotation | None = None
     ) -> AsyncIterator[httpx.Response]:
         """Send a request to the current node, and learn from the response or the failure."""
-        node, token = self._node, None if path == api.Access.Login.path else self._token
+        nodes = nodes or self.nodes
+        node, token = nodes.current, None if path == api.Access.Login.path else self._token
         headers["Content-Type"] = "application/proto"
         if token:
             headers["Authorization"] = f"Bearer {token}"
@@ -285,15 +291,10 @@ class Session:
                 yield response
         except AlmanacError as error:
             if error.reason in FAIL_OVER or isinstance(error, ProxyError):
-                self._fail_over(node)
+                nodes.fail_over(node)
             if error.reason == "unauthenticated" and self._settings.user and token == self._token:
                 self._renew_at = -math.inf
             raise
-
-    def _fail_over(self, failed: httpx.URL) -> None:
-        if self._node is failed:  # Of the calls that fail together, only the first moves on.
-            nodes = self._settings.endpoints
-            self._node = nodes[(nodes.index(failed) + 1) % len(nodes)]
 
 
 def _share(timeout: float, effect: Effect) -> float:

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 
-from almanac import _errors, _signals, _tracing, api
-from almanac._batch import Batcher
+from almanac import _signals, _tracing, api
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, optional_ms
 from almanac._errors import AlmanacError, EndpointError, ProxyError
 from almanac._job import GiveUp, Job, JobLost, Snooze
-from almanac._retry import Effect, backoff
+from almanac._lease import Lease, Updater
+from almanac._retry import backoff
 from almanac._session import Session
 
 logger = logging.getLogger("almanac")
@@ -28,11 +28,6 @@ _POLL_WAIT = 1
 _POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
-_MAX_EXTENSION_INTERVAL = 10
-_UPDATE_TIMEOUT = 5
-# If a node hangs, an update must reach another one well before the job's deadline. Its first
-# attempt therefore gets a sixth of the deadline, but at least this long.
-_MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
 _MAX_ERROR_BYTES = 1024
 # Polling again cannot succeed until the application or an operator has changed something.
 _FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
@@ -69,14 +64,11 @@ class AsyncWorker:
         self._name = name or f"{socket.gethostname()[:100]}:{self._pid}"
         self._running: dict[Job, asyncio.Task[object]] = {}
         self._held: dict[Job, asyncio.Task[None]] = {}
-        self._ack_deadline = 0.0
         self._polled = False
         self._observers = 0  # the calls of `wait` that report the worker's error, now or later
         self._has_room = asyncio.Event()
         self._stopping = asyncio.get_running_loop().create_future()
-        # Extensions have requests of their own, so that they never wait behind results.
-        self._results: Batcher[api.DeliveryUpdate, int] = Batcher(self._send, _UPDATE_TIMEOUT)
-        self._extensions: Batcher[api.DeliveryUpdate, int] = Batcher(self._send, _UPDATE_TIMEOUT)
+        self._updater = Updater(session, topic, group)
         self._task = asyncio.create_task(self._run())
         on_signal = partial(asyncio.get_running_loop().call_soon_threadsafe, self._request_stop)
         _signals.listeners[on_signal] = self._pid
@@ -130,8 +122,7 @@ class AsyncWorker:
         try:
             while not self._stopping.done():
                 if room := min(self._concurrency - len(self._running), max_held - len(self._held), _MAX_RECEIVE):
-                    for delivery in await self._poll(room):
-                        self._start(Job(self._topic, self._group, delivery))
+                    await self._receive(room)
                 else:
                     self._has_room.clear()
                     await self._has_room.wait()
@@ -163,6 +154,7 @@ class AsyncWorker:
                 timeout=_POLL_TIMEOUT,
                 wait=_POLL_WAIT,
                 patient=True,
+                nodes=self._updater.nodes,
                 on_failure=end_if_stopping,
             )
         except AlmanacError as error:
@@ -182,12 +174,23 @@ class AsyncWorker:
         # a wrong configuration.
         return error.reason in _FATAL or error.reason == "unimplemented" or isinstance(error, EndpointError)
 
-    def _start(self, job: Job) -> None:
-        self._ack_deadline = job._delivery.deadline_ms / 1000
-        self._running[job] = asyncio.create_task(self._handle(job))
-        self._held[job] = asyncio.create_task(self._supervise(job, self._running[job], received=time.monotonic()))
+    async def _receive(self, count: int) -> None:
+        """Poll once, and start the jobs."""
+        wait_ends = time.monotonic() + _POLL_WAIT
+        deliveries = await self._poll(count)
+        # The deadlines also run while a slow link or a busy event loop delays the response.
+        since = min(time.monotonic(), wait_ends)
+        for delivery in deliveries:
+            self._updater.ack_deadline = delivery.deadline_ms / 1000
+            job, lease = Job(self._topic, self._group, delivery), Lease(self._updater, delivery, since)
+            confirmation = asyncio.create_task(lease.confirm()) if lease.stale else None
+            self._running[job] = asyncio.create_task(self._handle(job, confirmation))
+            self._held[job] = asyncio.create_task(self._supervise(job, lease, confirmation))
 
-    async def _handle(self, job: Job) -> None:
+    async def _handle(self, job: Job, confirmation: asyncio.Task[bool] | None) -> None:
+        if confirmation and not await confirmation:
+            logger.warning("%r was lost before it could start; the group's ack deadline may be too short", job)
+            raise JobLost
         if self._stopping.done():
             raise JobLost
         _current_handler.set(asyncio.current_task())
@@ -203,22 +206,25 @@ class AsyncWorker:
             if handler := self._running.get(job):
                 handler.cancel()
 
-    async def _supervise(self, job: Job, handler: asyncio.Task[object], received: float) -> None:
+    async def _supervise(self, job: Job, lease: Lease, confirmation: asyncio.Task[bool] | None) -> None:
         """Hold the job while its handler runs, and until the cluster has recorded the result."""
         keeper = None  # It starts only when it is needed, because it costs more than a short job.
+        handler, lose = self._running[job], partial(self._lose, job)
         try:
+            if confirmation:
+                await asyncio.wait([confirmation])
             if not handler.done():
-                keeper = asyncio.create_task(self._keep(job, received))
+                keeper = asyncio.create_task(lease.keep(lose))
                 await asyncio.wait([handler])
             del self._running[job]
             self._has_room.set()
             update = _result(job, handler)
             deadline, failures = time.monotonic() + self._session.timeout, 0
-            while not job._acked and (error := await self._report(update)):
+            while not job._acked and isinstance(error := await lease.send(update), AlmanacError):
                 if self._is_fatal(error) or (time.monotonic() > deadline and (job.lost or self._stopping.done())):
                     logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
                     break
-                keeper = keeper or asyncio.create_task(self._keep(job, received))
+                keeper = keeper or asyncio.create_task(lease.keep(lose))
                 await asyncio.sleep(backoff(failures))
                 failures += 1
         finally:
@@ -226,59 +232,6 @@ class AsyncWorker:
             self._has_room.set()
             if keeper:
                 keeper.cancel()
-
-    async def _report(self, update: api.DeliveryUpdate) -> AlmanacError | None:
-        try:
-            await self._results.submit(update)
-        except AlmanacError as error:
-            return error
-        return None
-
-    async def _keep(self, job: Job, received: float) -> None:
-        """Extend the job's deadline. The job is lost if that is rejected, or comes too late."""
-        delivery, loop = job._delivery, asyncio.get_running_loop()
-        update = api.DeliveryUpdate(id=delivery.id, action=api.DELIVERY_ACTION_EXTEND, duration_ms=delivery.deadline_ms)
-        deadline = delivery.deadline_ms / 1000
-        interval = min(deadline / 3, _MAX_EXTENSION_INTERVAL)
-        expiry = loop.call_later(received + deadline - time.monotonic(), self._lose, job)
-        next_attempt, failures = received + interval, 0
-        try:
-            while True:
-                await asyncio.sleep(next_attempt - time.monotonic())
-                sent = time.monotonic()
-                try:
-                    outcome = await self._extensions.submit(update)
-                except AlmanacError:
-                    next_attempt, failures = time.monotonic() + min(backoff(failures), interval), failures + 1
-                    continue
-                next_attempt, failures = sent + interval, 0
-                expiry.cancel()
-                if outcome == api.ACK_OUTCOME_EXTENDED:
-                    expiry = loop.call_later(sent + deadline - time.monotonic(), self._lose, job)
-                else:  # The extensions continue, so that a cancelled job still blocks its ordering key.
-                    self._lose(job)
-        finally:
-            expiry.cancel()
-
-    async def _send(self, updates: Sequence[api.DeliveryUpdate], timeout: float) -> list[int | AlmanacError]:
-        request = api.UpdateDeliveriesRequest(topic=self._topic, group=self._group, updates=updates)
-        response = await self._session.call(
-            api.Events.UpdateDeliveries,
-            request,
-            Effect.IDEMPOTENT_WRITE,
-            timeout=timeout,
-            first_attempt_timeout=max(self._ack_deadline / 6, _MIN_UPDATE_ATTEMPT_TIMEOUT),
-            patient=True,
-        )
-        return [_outcome(result) for result in response.results]
-
-
-def _outcome(result: api.Settled) -> int | AlmanacError:
-    if result.HasField("error"):
-        return _errors.from_item(result.error)
-    if result.outcome == api.ACK_OUTCOME_WINDOW_FULL:
-        return AlmanacError("busy", "the group has too many unfinished events")
-    return result.outcome
 
 
 def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:

@@ -1,0 +1,69 @@
+import asyncio
+import threading
+import time
+from datetime import timedelta
+
+from almanac import Almanac, AsyncAlmanac, api
+
+
+def test_rotation_passes_a_repeated_endpoint(proxy, node):
+    proxy.faults["Level"] = lambda *_: None
+    for _ in range(8):  # The first endpoint is chosen at random.
+        with Almanac([proxy.endpoint, proxy.endpoint, node.endpoint]) as almanac:
+            assert almanac.get("missing") is None
+
+
+def test_failed_update_moves_but_the_polls_stay(proxy, second_proxy, topic):
+    failed = api.UpdateDeliveriesResponse(results=[{"error": {"message": "no quorum"}}]).SerializeToString()
+    acked = threading.Event()
+    for each in proxy, second_proxy:
+
+        def update(_, forward, each=each):
+            if each.bodies("Receive"):
+                return 200, failed
+            acked.set()
+            return forward()
+
+        each.faults["UpdateDeliveries"] = update
+    with Almanac([proxy.endpoint, second_proxy.endpoint]) as almanac:
+        almanac.publish(topic, "")
+        with almanac.start_worker(topic, "g", lambda _: None):
+            assert acked.wait(60)
+    assert not (proxy.bodies("Receive") and second_proxy.bodies("Receive"))
+
+
+def test_job_whose_deadline_passes_in_transit_does_not_start(almanac, proxy, proxied, topic, until, caplog):
+    almanac.create_group(topic, "g", ack_deadline=timedelta(seconds=1))
+    almanac.publish(topic, "the payload")
+    started, taken = [], threading.Event()
+
+    def delay(_, forward):
+        response = forward()
+        if b"the payload" in response[1]:
+            with almanac.start_worker(topic, "g", lambda _: taken.set()):
+                time.sleep(2)
+                taken.wait(60)
+        return response
+
+    proxy.faults["Receive"] = delay
+    with proxied.start_worker(topic, "g", started.append):
+        until(lambda: started or "before it could start" in caplog.text or len(proxy.bodies("Receive")) > 5)
+    assert not started
+
+
+def test_blocked_event_loop_does_not_lose_a_response(node, topic):
+    async def main():
+        attempts = asyncio.Queue()
+
+        async def handle(job):
+            await attempts.put(job.attempt)
+
+        async with AsyncAlmanac(node.endpoint) as almanac, almanac.start_worker(topic, "g", handle):
+            await almanac.publish(topic, "restarts the poll")
+            await attempts.get()
+            await almanac.publish(topic, "arrives meanwhile", delay=timedelta(seconds=0.5))
+            await asyncio.sleep(0.2)
+            threading.Event().wait(7)
+            assert await attempts.get() == 1
+
+    asyncio.run(main())
