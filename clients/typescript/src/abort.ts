@@ -1,3 +1,5 @@
+import { startTimer, stopTimer } from "./clock.js";
+
 const listeners = new WeakMap<AbortSignal, Set<() => void>>();
 
 /**
@@ -26,13 +28,8 @@ export async function sleep(ms: number, ...signals: (AbortSignal | undefined)[])
     timer = startTimer(ms, resolve);
     removeListeners = signals.map((signal) => onAbort(signal, resolve));
   });
-  clearTimeout(timer);
+  stopTimer(timer);
   for (const remove of removeListeners) remove();
-}
-
-/** Like setTimeout, which would fire at once after a delay of more than 24 days. */
-export function startTimer(ms: number, fire: () => void): NodeJS.Timeout {
-  return setTimeout(fire, Math.min(Math.max(Math.ceil(ms), 0), 2 ** 31 - 1));
 }
 
 /** Stops waiting for a promise when the signal aborts. The promise's own work continues. */

@@ -102,7 +102,7 @@ export class Almanac implements AsyncDisposable {
     this.#closing = true;
     await Promise.allSettled([...this.#workers].flatMap((worker) => [worker.stop(), worker.done]));
     await this.#publisher.close();
-    await this.#connection.close();
+    this.#connection.close();
   }
 
   [Symbol.asyncDispose](): Promise<void> {

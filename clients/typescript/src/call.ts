@@ -1,4 +1,5 @@
 import { onAbort, sleep } from "./abort.js";
+import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { type AlmanacError, cancelled, TransportError } from "./errors.js";
 import type { Attempt } from "./http.js";
@@ -54,7 +55,7 @@ export class Call {
   readonly #nodes: Rotation;
   readonly #repeatable: boolean;
   readonly #timeout: number;
-  readonly #began = performance.now();
+  readonly #began = now();
   /** The endpoints whose TLS handshake has failed. */
   #untrusted: string[] = [];
   #deadline: number;
@@ -84,7 +85,7 @@ export class Call {
     if (interruption) throw this.#final(interruption);
     const usual = this.#repeatable ? attemptShare(this.#timeout) + wait : this.#timeout;
     const share = Math.min(usual, firstAttemptTimeout * (1 + this.#retries / 2));
-    const limit = (): number => Math.min(share, this.#deadline - performance.now(), 3_600_000);
+    const limit = (): number => Math.min(share, this.#deadline - now(), 3_600_000);
     const abort = new AbortController();
     const interrupt = (): void => abort.abort(this.#interruption());
     this.#removeListeners = [onAbort(signal, interrupt), onAbort(closed, interrupt)];
@@ -93,7 +94,7 @@ export class Call {
     this.#startTimer = () => timer.restart(this.#policy.awaitsResponse ? share : limit());
     this.#startTimer();
     // The node gives up slightly earlier, so that its more precise error arrives in time.
-    const deadline = streaming ? undefined : performance.now() + limit() - Math.min(limit() / 10, 500);
+    const deadline = streaming ? undefined : now() + limit() - Math.min(limit() / 10, 500);
     return { endpoint, signal: abort.signal, deadline, onBytes: this.#startTimer };
   }
 
@@ -109,7 +110,7 @@ export class Call {
 
   /** Restarts the time limit and the backoff, because a stream has made progress. */
   resume(endless: boolean): void {
-    this.#deadline = endless ? Number.POSITIVE_INFINITY : performance.now() + this.#timeout + (this.#policy.wait ?? 0);
+    this.#deadline = endless ? Number.POSITIVE_INFINITY : now() + this.#timeout + (this.#policy.wait ?? 0);
     this.#retries = 0;
     this.#patient = true;
     this.#loggedInAgain = false;
@@ -127,7 +128,7 @@ export class Call {
     if (endpointFailed) this.#nodes.failOver(attempt.endpoint);
 
     const delay = backoff(this.#retries++) + (error.retryAfter ?? 0);
-    const next = performance.now() + delay;
+    const next = now() + delay;
     const unreachable = !session.established && outcome === "not sent" && next > this.#began + firstContactTimeout;
     const triedAll = this.#retries >= this.#connection.endpoints.length;
     // A retry at the last moment would only turn a definite failure into an unknown outcome.
@@ -143,7 +144,7 @@ export class Call {
       case "rate_limited":
         return this.#patient || this.uncertain;
       case "deadline_exceeded": // only the attempt's share of the time has passed
-        return this.#repeatable && this.#deadline - performance.now() > minAttemptTimeout;
+        return this.#repeatable && this.#deadline - now() > minAttemptTimeout;
       case "unauthenticated":
         if (failure.outcome === "not sent") {
           this.#untrusted.push(attempt.endpoint);

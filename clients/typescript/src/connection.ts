@@ -43,9 +43,9 @@ export class Connection {
     return this.#closed.signal;
   }
 
-  async close(): Promise<void> {
+  close(): void {
     this.#closed.abort(closedError());
-    await this.session.http.close();
+    this.session.http.close();
   }
 
   /**

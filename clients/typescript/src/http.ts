@@ -1,6 +1,10 @@
-import type { SecureContextOptions } from "node:tls";
+import * as http from "node:http";
+import * as https from "node:https";
+import { finished } from "node:stream/promises";
+import { createSecureContext, type SecureContextOptions } from "node:tls";
 import type { DescMethod } from "@bufbuild/protobuf";
-import { abortable, onAbort } from "./abort.js";
+import { onAbort } from "./abort.js";
+import { now } from "./clock.js";
 import { AlmanacError, invalid, type Reason, reported, TransportError } from "./errors.js";
 import { Failure } from "./retry.js";
 import { activeTraceparent } from "./trace.js";
@@ -12,7 +16,7 @@ export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key">;
 export interface Attempt {
   readonly endpoint: string;
   readonly signal: AbortSignal;
-  /** When the node should give up, on the clock of performance.now. */
+  /** When the node should give up, on the monotonic clock. */
   readonly deadline?: number | undefined;
   /** Is called whenever a part of the response arrives. */
   readonly onBytes?: () => void;
@@ -22,28 +26,31 @@ export interface Attempt {
 /** Behind some proxies, only this line distinguishes a complete stream from a broken one. */
 const endMarker = '{"@end":true}';
 
+/** An idle connection is closed before a proxy is likely to do so. */
+const idleTimeout = 4000;
+
 /** Sends single requests in the Connect protocol. It throws a Failure, and never retries. */
 export class Http {
-  readonly #fetch: (url: string, init: RequestInit) => Promise<Response> = (url, init) => fetch(url, init);
+  readonly #plain: http.Agent;
+  readonly #secure: https.Agent;
   readonly #onTime: (clusterTime: number) => void;
-  readonly close: () => Promise<void> = async () => {};
 
   constructor(tls: TlsOptions | undefined, onTime: (clusterTime: number) => void) {
+    const pooling = { keepAlive: true, timeout: idleTimeout, noDelay: true };
+    this.#plain = new http.Agent(pooling);
+    this.#secure = new https.Agent(tls ? { ...pooling, secureContext: createSecureContext(tls) } : pooling);
     this.#onTime = onTime;
-    if (!tls) return;
-    // The global fetch accepts no certificates, so this uses the package that implements it.
-    const undici = require("undici");
-    const secureContext = require("node:tls").createSecureContext(tls);
-    const dispatcher = new undici.Agent({ connect: { secureContext } });
-    this.#fetch = (url, init) => undici.fetch(url, { ...init, dispatcher });
-    this.close = () => dispatcher.destroy();
+  }
+
+  close(): void {
+    this.#plain.destroy();
+    this.#secure.destroy();
   }
 
   /** Makes a unary call, with messages in protobuf's binary format. */
   async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
     try {
-      const response = await this.#post(attempt, method, body, "application/proto");
-      return await readAll(response, attempt);
+      return await readAll(await this.#post(attempt, method, body, "application/proto"), attempt);
     } catch (error) {
       throw networkFailure(attempt, error);
     }
@@ -55,9 +62,9 @@ export class Http {
     try {
       const response = await this.#post(attempt, method, body, "application/x-ndjson", "; end-marker=true");
       let partial = "";
-      const decoder = new TextDecoder();
-      for await (const chunk of read(response, attempt)) {
-        const lines = decoder.decode(chunk, { stream: true }).split("\n");
+      for await (const chunk of response.setEncoding("utf8") as AsyncIterable<string>) {
+        attempt.onBytes?.();
+        const lines = chunk.split("\n");
         lines[0] = partial + lines[0];
         partial = lines.pop() ?? "";
         for (const line of lines.filter((line) => line.trim())) {
@@ -75,51 +82,47 @@ export class Http {
     }
   }
 
-  async #post(attempt: Attempt, method: DescMethod, body: Uint8Array, accept: string, params = ""): Promise<Response> {
+  async #post(
+    attempt: Attempt,
+    method: DescMethod,
+    body: Uint8Array,
+    accept: string,
+    params = "",
+  ): Promise<http.IncomingMessage> {
     const { endpoint, signal, deadline, token } = attempt;
     const headers: Record<string, string> = { "content-type": "application/proto", accept: accept + params };
     const traceparent = activeTraceparent();
     if (traceparent) headers.traceparent = traceparent;
     if (token) headers.authorization = `Bearer ${token}`;
-    if (deadline) headers["connect-timeout-ms"] = `${Math.max(Math.round(deadline - performance.now()), 1)}`;
+    if (deadline) headers["connect-timeout-ms"] = `${Math.max(Math.round(deadline - now()), 1)}`;
     const url = `${endpoint}/${method.parent.typeName}/${method.name}`;
-    const request = this.#fetch(url, { method: "POST", headers, body, signal, redirect: "error" });
-    const response = await abortable(request, signal);
+    const [protocol, agent] = endpoint.startsWith("https:") ? [https, this.#secure] : [http, this.#plain];
+    const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
+      const request = protocol.request(url, { method: "POST", headers, agent }, resolve).on("error", reject);
+      const removeListener = onAbort(signal, () => {
+        reject(signal.reason);
+        request.destroy();
+      });
+      request.on("close", removeListener).end(body);
+    });
 
-    const clusterTime = Number(response.headers.get("almanac-time"));
+    const { statusCode = 0, headers: received } = response;
+    const clusterTime = Number(received["almanac-time"]);
     if (clusterTime > 0) this.#onTime(clusterTime);
-    if (response.ok && response.headers.get("content-type")?.startsWith(accept)) return response;
+    if (statusCode === 200 && received["content-type"]?.startsWith(accept)) return response;
     const error = parseError(await readAll(response, attempt));
-    throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, response.status);
+    throw typeof error?.reason === "string" ? new Failure(bodyError(error)) : foreignFailure(endpoint, statusCode);
   }
 }
 
-/**
- * Yields a response's body until the signal aborts. Every body must be read through this function,
- * because fetch refers to the signal only weakly, and ignores it after a garbage collection.
- */
-async function* read(response: Response, { signal, onBytes }: Attempt): AsyncGenerator<Uint8Array> {
-  const reader = response.body?.getReader();
-  if (!reader) return;
-  const cancel = (): void => void reader.cancel().catch(() => {}); // closes an unfinished response
-  const removeListener = onAbort(signal, cancel);
-  try {
-    for (;;) {
-      const { done, value } = await reader.read();
-      signal.throwIfAborted(); // a cancelled body looks complete
-      if (done) return;
-      onBytes?.();
-      yield value;
-    }
-  } finally {
-    removeListener();
-    cancel();
-  }
-}
-
-async function readAll(response: Response, attempt: Attempt): Promise<Uint8Array> {
+async function readAll(response: http.IncomingMessage, { signal, onBytes }: Attempt): Promise<Uint8Array> {
   const chunks: Uint8Array[] = [];
-  for await (const chunk of read(response, attempt)) chunks.push(chunk);
+  response.on("data", (chunk) => {
+    chunks.push(chunk);
+    onBytes?.();
+  });
+  await finished(response);
+  signal.throwIfAborted(); // An aborted response can look complete.
   return new Uint8Array(Buffer.concat(chunks));
 }
 
@@ -187,15 +190,17 @@ function foreignFailure(endpoint: string, status: number): Failure {
 function networkFailure({ endpoint, signal }: Attempt, thrown: unknown): Failure {
   if (thrown instanceof Failure) return thrown;
   if (signal.aborted) return new Failure(signal.reason, "unknown");
-  // fetch wraps the cause, which is a list if the host name has several addresses.
-  const wrapped = ((thrown as Error).cause ?? thrown) as Error & { errors?: Error[] };
-  const cause: NodeJS.ErrnoException = wrapped.errors?.[0] ?? wrapped;
+  // If the host name has several addresses, there is an error for each.
+  const cause: NodeJS.ErrnoException = (thrown as AggregateError).errors?.[0] ?? thrown;
   const { code = "", syscall = "" } = cause;
   const fail = (reason: Reason, remedy: string): AlmanacError =>
     new TransportError(reason, `the connection to ${endpoint} failed: ${cause.message}`, { remedy, cause });
-  if (/CERT|^UNABLE_TO_|^ERR_SSL_(WRONG_VERSION|.*UNKNOWN_CA)/.test(code)) {
+  if (
+    /CERT|^UNABLE_TO_|^ERR_SSL_(WRONG_VERSION|.*UNKNOWN_CA)/.test(code) ||
+    /wrong version number/.test(cause.message)
+  ) {
     return new Failure(fail("unauthenticated", "check the option tls, and that the node uses TLS"), "not sent");
   }
-  const unsent = ["connect", "getaddrinfo"].includes(syscall) || code === "UND_ERR_CONNECT_TIMEOUT";
+  const unsent = ["connect", "getaddrinfo"].includes(syscall);
   return new Failure(fail("unavailable", checkEndpoint), unsent ? "not sent" : "unknown");
 }

@@ -1,4 +1,5 @@
-import { sleep, startTimer } from "./abort.js";
+import { sleep } from "./abort.js";
+import { now, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "./gen/almanac/v1/events_pb.js";
 import { backoff, isOutage } from "./retry.js";
@@ -22,7 +23,7 @@ export class Lease {
   #confirmedAt: number;
   #state: "arrived" | "running" | "reporting" | "ended" = "arrived";
 
-  /** `deliveredAt` is when the ack deadline began, on the clock of performance.now. */
+  /** `deliveredAt` is when the ack deadline began, on the monotonic clock. */
   constructor(updater: Updater, delivery: Delivery, deliveredAt: number) {
     this.#updater = updater;
     this.#delivery = delivery;
@@ -33,7 +34,7 @@ export class Lease {
 
   /** Whether the job was in transit for so long that it needs `confirm` before it starts. */
   get stale(): boolean {
-    return performance.now() - this.#confirmedAt > this.#duration / 3;
+    return now() - this.#confirmedAt > this.#duration / 3;
   }
 
   /** Extends the deadline, and reports whether the worker still holds the job. */
@@ -44,7 +45,7 @@ export class Lease {
 
   start(): void {
     this.#state = "running";
-    this.#scheduleExtension(this.#confirmedAt + this.#interval - performance.now());
+    this.#scheduleExtension(this.#confirmedAt + this.#interval - now());
     this.#restartExpiry();
   }
 
@@ -53,7 +54,7 @@ export class Lease {
    */
   async report(update: Update, stopping: AbortSignal): Promise<void> {
     this.#state = "reporting";
-    const stopLimit = performance.now() + maxCallTimeout;
+    const stopLimit = now() + maxCallTimeout;
     await this.#deliver(update, () =>
       Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity),
     );
@@ -61,15 +62,15 @@ export class Lease {
 
   end(): void {
     this.#state = "ended";
-    clearTimeout(this.#extender);
-    clearTimeout(this.#expiry);
+    stopTimer(this.#extender);
+    stopTimer(this.#expiry);
   }
 
   /**
    * A lost job is still extended, because a cancelled job keeps its ordering key only that long.
    */
   async #extend(): Promise<void> {
-    const sentAt = performance.now();
+    const sentAt = now();
     const update = { action: DeliveryAction.EXTEND, durationMs: this.#delivery.deadlineMs };
     // After a failure, this extension retries only until the next one begins.
     const outcome = await this.#deliver(update, () => sentAt + this.#interval).catch(() => undefined);
@@ -91,7 +92,7 @@ export class Lease {
         return await this.#updater.send(this.#delivery.id, update, this.#duration);
       } catch (error) {
         this.#updater = this.#updater.elsewhere;
-        if (!isOutage(error) || this.#state === "ended" || performance.now() > retryUntil()) throw error;
+        if (!isOutage(error) || this.#state === "ended" || now() > retryUntil()) throw error;
       }
       await sleep(backoff(retries));
     }
@@ -105,11 +106,11 @@ export class Lease {
   }
 
   #timeLeft(): number {
-    return this.#confirmedAt + this.#duration - Math.min(this.#duration / 10, maxStopMargin) - performance.now();
+    return this.#confirmedAt + this.#duration - Math.min(this.#duration / 10, maxStopMargin) - now();
   }
 
   #restartExpiry(): void {
-    clearTimeout(this.#expiry);
+    stopTimer(this.#expiry);
     this.#expiry = startTimer(this.#timeLeft(), () =>
       this.#lose("the cluster confirmed no extension before its deadline"),
     );

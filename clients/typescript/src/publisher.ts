@@ -1,6 +1,7 @@
-import { onAbort, startTimer } from "./abort.js";
+import { onAbort } from "./abort.js";
 import { fitsBatch, splitRejected } from "./batch.js";
 import { attemptShare, type CallOptions } from "./call.js";
+import { nextTurn, now, startTimer, stopTimer } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, cancelled, closedError, itemError, UnknownOutcomeError } from "./errors.js";
 import { formatHandle, type Published } from "./events.js";
@@ -44,7 +45,7 @@ export class Publisher {
       if (this.#closed) throw closedError();
       const finish = (result: Published | AlmanacError): void => {
         waiter.state = "done";
-        clearTimeout(timer);
+        stopTimer(timer);
         removeListener();
         if (result instanceof AlmanacError) reject(result);
         else resolve(result);
@@ -54,7 +55,7 @@ export class Publisher {
         waiter.onGiveUp?.();
       };
       const lane = event.orderingKey.length > 0 ? Buffer.from(event.orderingKey).toString("latin1") : event.messageId;
-      const waiter: Waiter = { event, lane, deadline: performance.now() + ms, state: "queued", finish };
+      const waiter: Waiter = { event, lane, deadline: now() + ms, state: "queued", finish };
       const timer = startTimer(ms + timeoutMargin, () =>
         giveUp(new AlmanacError("deadline_exceeded", `the publish to ${topic} did not finish within ${ms} ms`)),
       );
@@ -82,18 +83,18 @@ export class Publisher {
     const inFlight = new Set<Waiter[]>();
     let wake = (): void => {};
     do {
-      await new Promise(setImmediate); // lets the callers of the last batch publish again
+      await nextTurn(); // lets the callers of the last batch publish again
       const batch = takeBatch(queue, [...inFlight].flat());
       inFlight.add(batch);
       void this.#send(topic, batch).then(() => {
         inFlight.delete(batch);
         if (batch.length > 0 || inFlight.size === 0) wake();
       });
-      const timer = setTimeout(() => wake(), maxDelay);
+      const timer = startTimer(maxDelay, () => wake());
       await new Promise<void>((resolve) => {
         wake = resolve;
       });
-      clearTimeout(timer);
+      stopTimer(timer);
     } while (queue.length > 0 || inFlight.size > 0);
     this.#topics.delete(topic);
   }
@@ -131,8 +132,7 @@ export class Publisher {
     };
     // The request lasts as long as its most patient caller, but leaves a node that hangs in time
     // for the least patient one, and for those who publish next.
-    const now = performance.now();
-    const timeouts = batch.map(({ deadline }) => deadline - now);
+    const timeouts = batch.map(({ deadline }) => deadline - now());
     const timeout = Math.max(...timeouts, 0);
     const firstAttemptTimeout = attemptShare(Math.min(...timeouts, this.#connection.timeout));
     const request = { topic, events: batch.map(({ event }) => event) };

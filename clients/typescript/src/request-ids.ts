@@ -1,5 +1,6 @@
 import { randomBytes } from "node:crypto";
 import { create } from "@bufbuild/protobuf";
+import { now, wallTime } from "./clock.js";
 import { type RequestId, RequestIdSchema } from "./gen/almanac/v1/request_pb.js";
 
 const counterBits = 20n;
@@ -12,7 +13,7 @@ export class RequestIds {
 
   /** Records the cluster's time, as a response has reported it. */
   observe(clusterTime: number): void {
-    this.#report = { clusterTime, monotonicTime: performance.now(), wallTime: Date.now() };
+    this.#report = { clusterTime, monotonicTime: now(), wallTime: wallTime() };
     // A number must not lie in the cluster's future, so numbering restarts if the time goes back.
     if (this.#clientId === 0n || Number(this.#number >> counterBits) > clusterTime) {
       this.#clientId = randomBytes(8).readBigUInt64BE() | 1n;
@@ -25,13 +26,13 @@ export class RequestIds {
    * monotonic clock may stand still while a laptop or a serverless function is suspended.
    */
   get current(): boolean {
-    return Date.now() - this.#report.wallTime < 60_000;
+    return wallTime() - this.#report.wallTime < 60_000;
   }
 
   next(): RequestId {
-    const elapsed = (performance.now() - this.#report.monotonicTime) * 0.998; // our clock may run fast
-    const now = BigInt(Math.floor(this.#report.clusterTime + elapsed)) << counterBits;
-    this.#number = now > this.#number ? now : this.#number + 1n;
+    const elapsed = (now() - this.#report.monotonicTime) * 0.998; // our clock may run fast
+    const lowest = BigInt(Math.floor(this.#report.clusterTime + elapsed)) << counterBits;
+    this.#number = lowest > this.#number ? lowest : this.#number + 1n;
     return create(RequestIdSchema, { clientId: this.#clientId, number: this.#number });
   }
 }

@@ -1,6 +1,7 @@
 import type { MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import { create, type DescMessage, type DescMethodUnary, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { abortable, onAbort } from "./abort.js";
+import { startTimer, stopTimer, wallTime } from "./clock.js";
 import { AlmanacError, hasReason, invalid } from "./errors.js";
 import { Access } from "./gen/almanac/v1/access_pb.js";
 import { Cluster } from "./gen/almanac/v1/cluster_pb.js";
@@ -59,7 +60,7 @@ export class Session {
   /** Gives an attempt its token. Concurrent attempts share one login and one check of the level. */
   async prepare(attempt: Attempt): Promise<void> {
     const { endpoint, signal } = attempt;
-    if (!this.#established || !this.ids.current || Date.now() >= this.#renewAt) {
+    if (!this.#established || !this.ids.current || wallTime() >= this.#renewAt) {
       const setup = this.#setups.get(endpoint) ?? this.#startSetup(endpoint);
       await abortable(setup, signal).catch((thrown) => {
         const failure = thrown instanceof Failure ? thrown : new Failure(thrown, "unknown");
@@ -83,7 +84,7 @@ export class Session {
     const forget = (): boolean => this.#setups.delete(endpoint);
     this.#setups.set(endpoint, setup);
     setup.then(forget, ({ error }: Failure) =>
-      hasReason(error, "unauthenticated") ? setTimeout(forget, rejectionLifetime).unref() : forget(),
+      hasReason(error, "unauthenticated") ? startTimer(rejectionLifetime, forget).unref() : forget(),
     );
     return setup;
   }
@@ -104,8 +105,8 @@ export class Session {
 
   /** Logs in first if that is due. Like any call, it does so again if the login was revoked. */
   async #askLevel(endpoint: string, mayRepeat = true): Promise<number> {
-    if (this.#login && Date.now() >= this.#renewAt) {
-      const began = Date.now();
+    if (this.#login && wallTime() >= this.#renewAt) {
+      const began = wallTime();
       const { token, lastsMs } = await this.#call(endpoint, undefined, Access.method.login, this.#login);
       this.#token = token;
       this.#renewAt = began + Number(lastsMs) * 0.8;
@@ -128,13 +129,13 @@ export class Session {
     request: MessageInitShape<I>,
   ): Promise<MessageShape<O>> {
     const abort = new AbortController();
-    const timer = setTimeout(() => abort.abort(noResponse(endpoint)), setupTimeout).unref();
+    const timer = startTimer(setupTimeout, () => abort.abort(noResponse(endpoint))).unref();
     const removeListener = onAbort(this.#closed, () => abort.abort(this.#closed.reason));
     const body = toBinary(method.input, create(method.input, request));
     try {
       return fromBinary(method.output, await this.http.unary({ endpoint, token, signal: abort.signal }, method, body));
     } finally {
-      clearTimeout(timer);
+      stopTimer(timer);
       removeListener();
     }
   }

@@ -1,4 +1,4 @@
-import { startTimer } from "./abort.js";
+import { startTimer, stopTimer } from "./clock.js";
 
 const maxStep = 500;
 
@@ -22,6 +22,6 @@ export class SilenceTimer {
   }
 
   stop(): void {
-    clearTimeout(this.#timer);
+    stopTimer(this.#timer);
   }
 }

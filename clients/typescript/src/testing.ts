@@ -1,6 +1,7 @@
 import { spawn } from "node:child_process";
 import type { Socket } from "node:net";
 import { Almanac } from "./almanac.js";
+import { startTimer, stopTimer } from "./clock.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";
 import { type Duration, millis, type Optional, timeField, toDate } from "./values.js";
 
@@ -41,7 +42,7 @@ export async function startDevNode({ at, binary }: DevNodeOptions = {}): Promise
   const closed = new Promise((resolve) => child.on("close", resolve));
   const kill = (): void => void child.stdin.destroy();
 
-  const timer = setTimeout(kill, startTimeout);
+  const timer = startTimer(startTimeout, kill);
   const endpoint = await new Promise<string>((resolve, reject) => {
     let output = "";
     child.stderr.setEncoding("utf8").on("data", (text) => {
@@ -54,7 +55,7 @@ export async function startDevNode({ at, binary }: DevNodeOptions = {}): Promise
       const remedy = status === 127 ? "; install almanac, or set ALMANAC_BIN" : "";
       reject(new Error(`cannot run ${program} dev: ${output.trim()}${remedy}`));
     });
-  }).finally(() => clearTimeout(timer));
+  }).finally(() => stopTimer(timer));
 
   // A test that forgets to stop its node still ends.
   const handles = [child, child.stdin as Socket, child.stderr as Socket];

@@ -1,6 +1,7 @@
 import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import { sleep } from "./abort.js";
 import type { CallOptions, Policy } from "./call.js";
+import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, hasReason, invalid } from "./errors.js";
 import type { PublishOutcome, RescheduleOptions } from "./events.js";
@@ -63,8 +64,8 @@ export async function transact<T>(
       return result;
     } catch (error) {
       if (!tx.conflict) throw error;
-      first ??= { id: connection.session.ids.next(), failedAt: performance.now() };
-      if (performance.now() - first.failedAt > timeout) throw tx.conflict;
+      first ??= { id: connection.session.ids.next(), failedAt: now() };
+      if (now() - first.failedAt > timeout) throw tx.conflict;
     } finally {
       await tx.end();
     }

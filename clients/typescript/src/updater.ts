@@ -1,4 +1,5 @@
 import { fitsBatch, splitRejected } from "./batch.js";
+import { nextTurn } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, itemError } from "./errors.js";
 import { AckOutcome, type DeliveryAction, Events, type Settled } from "./gen/almanac/v1/events_pb.js";
@@ -54,7 +55,7 @@ export class Updater {
   }
 
   async #flush(updates: BatchItem[], ackDeadline: number): Promise<(Settled | Error)[]> {
-    await new Promise(setImmediate);
+    await nextTurn();
     if (this.#batch?.updates === updates) this.#batch = undefined;
     const request = { topic: this.topic, group: this.group, updates };
     // If a node hangs, an update must reach another one well before the job's deadline.

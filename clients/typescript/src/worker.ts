@@ -1,7 +1,8 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
-import { sleep, startTimer } from "./abort.js";
+import { sleep } from "./abort.js";
+import { nextTurn, now, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
@@ -83,7 +84,7 @@ export class PollingWorker<T> implements Worker {
   async stop({ timeout }: Optional<{ timeout: Duration }> = {}): Promise<void> {
     if (timeout !== undefined) {
       const timer = startTimer(millis(timeout), () => this.#interrupt());
-      const clearTimer = (): void => clearTimeout(timer);
+      const clearTimer = (): void => stopTimer(timer);
       this.done.then(clearTimer, clearTimer);
     }
     this.#stopping.abort();
@@ -123,7 +124,7 @@ export class PollingWorker<T> implements Worker {
         this.#reportError(error);
         await sleep(backoff(failures++), stopping);
       }
-      await new Promise(setImmediate); // lets more handlers finish, so that the next poll is larger
+      await nextTurn(); // lets more handlers finish, so that the next poll is larger
     }
   }
 
@@ -141,10 +142,10 @@ export class PollingWorker<T> implements Worker {
       nodes,
       awaitsResponse: true,
     } as const;
-    const waitEnds = performance.now() + pollWait;
+    const waitEnds = now() + pollWait;
     const { events } = await connection.call(Events.method.receive, request, policy);
     // The deadlines have been running while a slow link or a busy event loop delayed the response.
-    const deliveredAt = Math.min(performance.now(), waitEnds);
+    const deliveredAt = Math.min(now(), waitEnds);
     for (const delivery of events) void this.#process(delivery, deliveredAt);
   }
 
@@ -212,5 +213,9 @@ function isFatal(error: unknown): boolean {
 
 /** Returns the text that the cluster stores with a failed job. It keeps the first 1,024 bytes. */
 function describe(error: unknown): string {
-  return (typeof error === "string" ? error : inspect(error)).slice(0, 1024).toWellFormed();
+  try {
+    return (typeof error === "string" ? error : inspect(error)).slice(0, 1024).toWellFormed();
+  } catch {
+    return "the handler threw a value that cannot be printed"; // Otherwise the process would end.
+  }
 }

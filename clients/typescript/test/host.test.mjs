@@ -1,0 +1,32 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { inspect } from "node:util";
+import { deferred, sharedNode } from "./support.mjs";
+
+const node = sharedNode();
+
+test("the client works under fake timers", async (t) => {
+  const { client } = node;
+  for (const name of ["setTimeout", "setInterval", "setImmediate"]) {
+    t.mock.method(globalThis, name, () => assert.fail(`the client has called the global ${name}`));
+  }
+  await client.createTopic("fake");
+  await client.publishMany("fake", [{ payload: 1 }, { payload: 2 }]);
+  const [seen, done] = [[], deferred()];
+  const worker = client.work("fake", "g", (job) => seen.push(job.json()) === 2 && done.resolve());
+  await Promise.race([done.promise, worker.done]);
+  await worker.stop();
+  assert.deepEqual(seen.sort(), [1, 2]);
+});
+
+test("an error that cannot be printed fails only its job", async () => {
+  const { client } = node;
+  await client.createTopic("unprintable");
+  const event = await client.publish("unprintable", "");
+  const failed = deferred();
+  const handler = () => Promise.reject({ [inspect.custom]: () => assert.fail() });
+  const worker = client.work("unprintable", "g", handler, { onError: () => failed.resolve() });
+  await failed.promise;
+  await worker.stop();
+  assert.ok(["retrying", "in_flight"].includes((await client.getEvent("unprintable", event)).groups.g));
+});
