@@ -38,6 +38,7 @@ def number(entry: Entry | None) -> int:
 
 def writes() -> None:
     def count(tx: Transaction) -> None:
+        tx.get("settings")
         tx.put(f"{name}/counter", number(tx.get(f"{name}/counter")) + 1)
         tx.publish(name, "tx")
 

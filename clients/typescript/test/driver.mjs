@@ -32,6 +32,7 @@ const programs = {
         if (!(await almanac.delete(`${name}/gone/${i}`))) throw new Error(`the delete did not find key ${i}`);
         await almanac.publish(name, i);
         await almanac.transaction(async (tx) => {
+          await tx.get("settings");
           await add(tx, `${name}/counter`, 1);
           tx.publish(name, "tx");
         });

@@ -94,8 +94,12 @@ func txnGrants(r *almanacv1.TxnRequest) ([]rbac.Grant, error) {
 
 func turnGrants(r *almanacv1.TurnRequest) (all []rbac.Grant, err error) {
 	// A key reservation blocks other writers just as a write does, so it requires write
-	// permission.
-	for _, span := range r.GetSpans() {
+	// permission. For a repeated transaction, writableSpans checks that instead.
+	spans := r.GetSpans()
+	if repeatsTransaction(r) {
+		spans = nil
+	}
+	for _, span := range spans {
 		grants, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
 		if all = append(all, grants...); err != nil {
 			return nil, err

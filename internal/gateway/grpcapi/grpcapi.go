@@ -162,6 +162,7 @@ func New(o Options) *Server {
 		catalogue: o.Catalogue, node: o.Node, authorizer: o.Authorizer, passwords: newPasswords(), now: o.Now,
 	}
 	s.transactions = &transactionsServer{
+		authorizer:   o.Authorizer,
 		errorEncoder: errs, keyResolver: resolver, validator: validator, events: o.Events, catalogue: o.Catalogue,
 	}
 	s.events = &eventsServer{

@@ -2,12 +2,14 @@ package grpcapi
 
 import (
 	"context"
+	"slices"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/route/txn"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
 )
 
 // Turn implements almanacv1.TransactionsServer.
@@ -23,6 +25,9 @@ func (s *transactionsServer) reserve(ctx context.Context, r *almanacv1.TurnReque
 	reservation, err := s.reservationOf(ctx, r)
 	if err != nil {
 		return nil, err
+	}
+	if len(reservation.Spans) == 0 && repeatsTransaction(r) {
+		return nil, fault.New(fault.PermissionDenied, "a key reservation requires permission to write one of its spans")
 	}
 	if r.GetEnd() {
 		return &almanacv1.TurnResponse{}, s.keys.ReleaseReservation(ctx, reservation)
@@ -60,8 +65,26 @@ func (s *transactionsServer) reservationOf(ctx context.Context, r *almanacv1.Tur
 	reservation := &txn.Reservation{
 		First: first.Request, Request: by.Request, Snapshot: base.Timestamp(r.GetSnapshot()),
 	}
-	if reservation.Spans, err = s.spans(ctx, r.GetSpans()); err == nil {
+	if reservation.Spans, err = s.spans(ctx, s.writableSpans(ctx, r)); err == nil {
 		reservation.Reads, reservation.Snapshot, err = s.readSet(ctx, r.GetReads(), reservation.Snapshot)
 	}
 	return reservation, err
+}
+
+// repeatsTransaction reports whether a reservation follows a conflict. The client then asks for all
+// keys that the last run has used, and cannot know which of them its user may write.
+func repeatsTransaction(r *almanacv1.TurnRequest) bool {
+	return r.GetFirst().GetNumber() != 0 && len(r.GetReads()) == 0
+}
+
+// writableSpans returns the spans of a request whose writers the caller may block.
+func (s *transactionsServer) writableSpans(ctx context.Context, r *almanacv1.TurnRequest) []*almanacv1.RangeRequest {
+	if !repeatsTransaction(r) {
+		return r.GetSpans()
+	}
+	denied := func(need rbac.Grant) bool { return !s.authorizer.May(ctx, need) }
+	return slices.DeleteFunc(slices.Clone(r.GetSpans()), func(span *almanacv1.RangeRequest) bool {
+		needs, err := needsOf(span.GetKeyspace()).add(rbac.Write, span)
+		return err != nil || slices.ContainsFunc(needs, denied)
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/auth"
 	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -17,9 +18,10 @@ type transactionsServer struct {
 	almanacv1.UnsafeTransactionsServer
 	*errorEncoder
 	*keyResolver
-	validator *eventValidator
-	events    Events
-	catalogue Catalogue
+	validator  *eventValidator
+	events     Events
+	catalogue  Catalogue
+	authorizer *auth.Authorizer
 }
 
 // Begin implements almanacv1.TransactionsServer.

@@ -80,9 +80,36 @@ func newRuns(t *testing.T, c *proctest.Cluster, ackDeadline time.Duration) (runs
 			},
 		})
 		r.must(err)
+		r.createUser()
 		runs = append(runs, r)
 	}
 	return runs
+}
+
+// createUser gives the run a user who may use only its own keys and topic, and read one more key.
+func (r *run) createUser() {
+	r.User, r.Password = r.Name, "correct horse 🐴"
+	own := "default/" + r.Name + "/*"
+	_, err := r.client.Access.CreateUser(r.context(), &almanacv1.CreateUserRequest{
+		Password: r.Password,
+		User: &almanacv1.User{Name: r.User, Grants: []string{
+			"read:" + own, "write:" + own, "read:default/settings", "publish:" + r.Name, "subscribe:" + r.Name,
+		}},
+	})
+	r.must(err)
+}
+
+func enableAccessControl(t *testing.T, c *proctest.Cluster) {
+	ctx := poll.Context(t, 30*time.Second)
+	token, err := c.Client.Access.CreateToken(ctx,
+		&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: "test", User: "root"}})
+	if err == nil {
+		c.Client = c.NewClient(client.Options{Token: token.GetSecret()})
+		_, err = c.Client.Access.Set(ctx, true)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
 }
 
 // bypassProxies makes the driver connect directly to the nodes.

@@ -12,11 +12,9 @@ import (
 	"testing"
 	"time"
 
-	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/disk/certs"
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
-	"github.com/almanacdb/almanac/internal/test/poll"
 	"github.com/almanacdb/almanac/internal/test/proctest"
 	"github.com/almanacdb/almanac/internal/test/tier"
 )
@@ -34,6 +32,7 @@ func TestScenarios(t *testing.T) {
 	}
 	c := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: 3})
 	c.Form()
+	enableAccessControl(t, c)
 	isolated := isolatedNode(t)
 	// These scenarios do not disturb the nodes, so they run at the same time.
 	var running sync.WaitGroup
@@ -278,16 +277,12 @@ func writesOverTLS(t *testing.T) {
 	})
 	c.Client = c.NewClient(client.Options{Certs: root})
 	c.Form()
-	const user, password = "ann", "correct horse 🐴"
-	if _, err := c.Client.Access.CreateUser(poll.Context(t, 30*time.Second), &almanacv1.CreateUserRequest{
-		User:     &almanacv1.User{Name: user, Grants: []string{"read:default/*", "write:default/*", "publish:*"}},
-		Password: password,
-	}); err != nil {
-		t.Fatal(err)
-	}
 	for name, authenticate := range map[string]func(*settings){
-		"Password":    func(s *settings) { s.User, s.Password = user, password },
-		"Certificate": func(s *settings) { s.Cert, s.Key = filepath.Join(root, "tls.crt"), filepath.Join(root, "tls.key") },
+		"Password": func(*settings) {},
+		"Certificate": func(s *settings) {
+			s.User, s.Password = "", ""
+			s.Cert, s.Key = filepath.Join(root, "tls.crt"), filepath.Join(root, "tls.key")
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runs := newRuns(t, c, time.Minute)
