@@ -78,6 +78,9 @@ type Options struct {
 	// has been unable to connect to any node for half a second, at most once per outage. It
 	// receives the addresses that the client is dialing, and must not block.
 	Trying func(addresses []string)
+	// Warn receives each warning once, such as that a topic exists with other settings than those
+	// requested. By default, the client logs them with package slog.
+	Warn func(message string)
 	// Certs is a directory with the certificates for TLS. It must contain the cluster's CA
 	// certificate, ca.crt. For mutual TLS, it must also contain the client's certificate and key,
 	// tls.crt and tls.key. The command "almanac cert user" creates these files.
@@ -120,6 +123,7 @@ type Client struct {
 	end         context.CancelFunc
 	following   sync.Once
 	used        atomic.Pointer[server]
+	warned      sync.Map    // the set of warnings so far
 	hedging     atomic.Bool // set while a hedged read is in flight
 
 	mu        sync.Mutex

@@ -60,7 +60,7 @@ type TopicOptions struct {
 	Protocol    string // the replication protocol: "raft" (the default) or "chain"
 	Replicas    uint32
 	Retention   time.Duration // how long events are kept after their due time; 0 means forever
-	IfNotExists bool          // return an existing topic unchanged instead of failing
+	IfNotExists bool          // return an existing topic unchanged, and warn if its settings differ
 	In          string        // keep all replicas on nodes with this locality label, such as region=eu
 	LeadersIn   string        // prefer leaders on nodes with this locality label
 
@@ -106,9 +106,9 @@ type Header struct {
 }
 
 // NewEvent is an event to publish. Set either Due or Delay to schedule it; if neither is set, the
-// event is due immediately. The client rounds Due and Delay up to whole milliseconds, and rejects a
-// negative Delay. The cluster rejects a due time that is too far ahead: by default, more than 100
-// years.
+// event is due immediately. The client rounds Due and Delay up to whole milliseconds, and treats a
+// negative Delay as 0. The cluster rejects a due time that is too far ahead: by default, more than
+// 100 years.
 type NewEvent struct {
 	Payload     []byte
 	Headers     []Header
@@ -187,6 +187,9 @@ func (e *Events) CreateTopic(ctx context.Context, name string, o TopicOptions) (
 	err := e.c.unary(ctx, k, almanacv1.Events_CreateTopic_FullMethodName, request, response)
 	if err != nil {
 		return Topic{}, err
+	}
+	if o.IfNotExists && !response.GetCreated() {
+		e.c.warnIfDifferent(fmt.Sprintf("topic %q", name), request, response.GetTopic())
 	}
 	t := topic(response.GetTopic())
 	t.Pending = response.GetPending()
@@ -404,19 +407,12 @@ func (a *attempts) publish(
 // checkEvents rejects events that no server would accept, before the client sends anything.
 func checkEvents(r *almanacv1.PublishRequest) *Error {
 	for i, e := range r.GetEvents() {
-		problem := ""
-		switch {
-		case e.GetDelayMs() < 0:
-			problem = "the delay must not be negative"
-		case e.GetDelayMs() > 0 && e.GetDueMs() > 0:
-			problem = "a due time and a delay must not both be set"
-		default:
-			continue
-		}
-		return &Error{
-			Reason:  ReasonInvalid,
-			Message: fmt.Sprintf("event %d: %s", i, problem),
-			Remedy:  "set either Due or a positive Delay; leave both unset to make the event due immediately",
+		if e.GetDelayMs() > 0 && e.GetDueMs() > 0 {
+			return &Error{
+				Reason:  ReasonInvalid,
+				Message: fmt.Sprintf("event %d: a due time and a delay must not both be set", i),
+				Remedy:  "set either Due or Delay; leave both unset to make the event due immediately",
+			}
 		}
 	}
 	return checkEventText(r)
@@ -484,7 +480,7 @@ func (n *NewEvent) proto() *almanacv1.NewEvent {
 	if !n.Due.IsZero() {
 		p.DueMs = dueMillis(n.Due)
 	}
-	p.DelayMs, p.Headers = wholeMillis(n.Delay), protoHeaders(n.Headers)
+	p.DelayMs, p.Headers = wholeMillis(max(n.Delay, 0)), protoHeaders(n.Headers)
 	return p
 }
 

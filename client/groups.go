@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"iter"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -25,6 +26,7 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	case err != nil:
 		return nil, err
 	case r.GetIfNotExists() && !response.GetCreated():
+		g.c.warnIfDifferent(fmt.Sprintf("group %q of topic %q", r.GetGroup(), r.GetTopic()), r, response.GetGroup())
 		return response.GetGroup(), nil
 	}
 	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())

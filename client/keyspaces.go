@@ -2,6 +2,9 @@ package client
 
 import (
 	"context"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
@@ -29,6 +32,11 @@ func (k *Keyspaces) Create(
 	}
 	if err := k.c.unary(ctx, kind, almanacv1.Keyspaces_Create_FullMethodName, r, response); err != nil {
 		return nil, err
+	}
+	if r.GetIfNotExists() && !response.GetCreated() {
+		settings := proto.CloneOf(r)
+		settings.Ranges = 0 // Ranges split and merge by themselves.
+		k.c.warnIfDifferent(fmt.Sprintf("keyspace %q", r.GetName()), settings, response.GetKeyspace())
 	}
 	return response, nil
 }

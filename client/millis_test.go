@@ -86,7 +86,6 @@ func TestPublishRejectsInvalidTimes(t *testing.T) {
 		"never":            {Due: time.Unix(math.MaxInt64, 0)},
 		"year 500,000,000": {Due: time.Date(500_000_000, 1, 1, 0, 0, 0, 0, time.UTC)},
 		"a long delay":     {Delay: math.MaxInt64},
-		"a negative delay": {Delay: -1},
 		"both":             {Due: time.Now(), Delay: time.Second},
 	} {
 		results, err := c.Events.Publish(t.Context(), "t", bad)

@@ -48,7 +48,7 @@ func TestPublisher(t *testing.T) {
 		t.Errorf("%d are published, %v", published, err)
 	}
 
-	if err := p.Publish(t.Context(), NewEvent{Delay: -1}, nil); ReasonOf(err) != ReasonInvalid {
+	if err := p.Publish(t.Context(), NewEvent{Delay: 1, Due: time.Now()}, nil); ReasonOf(err) != ReasonInvalid {
 		t.Errorf("an event of the past: %v", err)
 	}
 	s.Faults.Publish = func(*almanacv1.NewEvent) *almanacv1.Published {

@@ -103,7 +103,7 @@ func TestUpdateRejectsInvalidEventOperations(t *testing.T) {
 	}{
 		"ack of another subscription": {ReasonInvalid, func(tx *Tx) error { return tx.Ack(subs["stock"], mail) }},
 		"negative delay": {ReasonInvalid, func(tx *Tx) error {
-			return tx.Publish("orders", NewEvent{Delay: -1})
+			return tx.Publish("orders", NewEvent{Delay: 1, Due: time.Now()})
 		}},
 		"topic that is no text": {ReasonInvalid, func(tx *Tx) error {
 			return tx.Cancel("\xff", EventRef{MessageID: "1"})

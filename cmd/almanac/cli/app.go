@@ -134,6 +134,15 @@ func (a *App) reportTrying(addresses []string) {
 	})
 }
 
+func (a *App) reportWarning(message string) {
+	if a.JSON() {
+		line, _ := json.Marshal(map[string]string{"warning": message}) // encoding strings never fails
+		fmt.Fprintf(a.Err, "%s\n", printable.JSON(line))
+		return
+	}
+	fmt.Fprintf(a.Err, "warning: %s\n", message)
+}
+
 // Options returns the client options for connecting to the given endpoints.
 func (a *App) Options(endpoints []string) client.Options {
 	o := client.Options{
@@ -145,6 +154,7 @@ func (a *App) Options(endpoints []string) client.Options {
 		Timeout:    a.Timeout,
 		ConnectFor: connectTimeout,
 		Trying:     a.reportTrying,
+		Warn:       a.reportWarning,
 	}
 	// Stop retrying shortly before the timeout, so that the user sees the last failure, which is
 	// more informative than "deadline exceeded".

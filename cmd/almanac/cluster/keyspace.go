@@ -124,6 +124,9 @@ are divided into shards, which are called ranges. Each range is replicated on se
 			request.SplitBytes = (*uint64)(cli.Given(cmd, "split-size", &p.split))
 			request.In, request.LeadersIn, request.QuotaBytes = p.in, p.leaders, uint64(p.quota)
 			request.HistoryMs = (*int64)(cli.Given(cmd, "history", &p.history))
+			if request.IfNotExists && !cmd.Flags().Changed("protocol") { // Only stated settings must match.
+				request.Protocol = ""
+			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				made, err := c.Keyspaces.Create(cmd.Context(), &request)
 				if err != nil {

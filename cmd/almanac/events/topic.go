@@ -54,6 +54,14 @@ ranges. Each range is replicated on several nodes.`,
 				&l.window)
 			o.Retention, o.RetentionBytes, o.RetentionHard = l.retention, uint64(l.retained), l.hard
 			o.QuotaBytes, o.RateEvents, o.RateBytes = uint64(l.quota), l.events, uint64(l.bytes)
+			// The cluster has the same defaults, and only stated settings must match an existing
+			// topic.
+			if o.IfNotExists && !cmd.Flags().Changed("partitions") {
+				o.Partitions = 0
+			}
+			if o.IfNotExists && !cmd.Flags().Changed("protocol") {
+				o.Protocol = ""
+			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				t, err := c.Events.CreateTopic(cmd.Context(), args[0], o)
 				if err != nil {

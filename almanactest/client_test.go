@@ -1,0 +1,97 @@
+package almanactest_test
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/almanactest"
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+)
+
+func connect(t *testing.T, s *almanactest.Server, o client.Options) *client.Client {
+	o.Endpoints = []string{s.Endpoint()}
+	c, err := client.Open(t.Context(), o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func TestCreateWarnsOnceAboutOtherSettings(t *testing.T) {
+	var got []string
+	c := connect(t, almanactest.Start(t), client.Options{Warn: func(m string) { got = append(got, m) }})
+	for _, n := range []uint32{1, 1, 2, 2} {
+		_, topicErr := c.Events.CreateTopic(t.Context(), "t", client.TopicOptions{Partitions: n, IfNotExists: true})
+		_, groupErr := c.Groups.Create(t.Context(), &almanacv1.GroupsCreateRequest{
+			Topic: "t", Group: "g", Policy: &almanacv1.GroupPolicy{MaxInFlight: &n}, IfNotExists: true,
+		})
+		if err := errors.Join(topicErr, groupErr); err != nil {
+			t.Fatal(err)
+		}
+	}
+	const rest = " 1 instead of 2; alter or recreate it to apply the new settings"
+	want := []string{`topic "t" exists with partitions` + rest, `group "g" of topic "t" exists with max_in_flight` + rest}
+	if !slices.Equal(got, want) {
+		t.Errorf("the warnings are %q", got)
+	}
+	if _, err := c.Events.Publish(t.Context(), "t", client.NewEvent{Delay: -3 * time.Millisecond}); err != nil {
+		t.Errorf("a negative delay must mean now: %v", err)
+	}
+}
+
+func TestTransactionReservesOnlyTheKeysThatItsUserMayWrite(t *testing.T) {
+	s := almanactest.Start(t)
+	as := func(user string) *client.Client {
+		token, err := s.Client().Access.CreateToken(t.Context(),
+			&almanacv1.CreateTokenRequest{Token: &almanacv1.Token{Name: user, User: user}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return connect(t, s, client.Options{Token: token.GetSecret()})
+	}
+	_, err := s.Client().Access.CreateUser(t.Context(), &almanacv1.CreateUserRequest{
+		User: &almanacv1.User{Name: "app", Grants: []string{"read:default/*", "write:default/counter"}},
+	})
+	root, app := as("root"), as("app")
+	if _, setErr := root.Access.Set(t.Context(), true); err != nil || setErr != nil {
+		t.Fatal(err, setErr)
+	}
+	// writerWaits reports whether the transaction's reservation has held back another writer.
+	writerWaits := func(key string) bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		_, err := root.KV.Put(ctx, []byte(key), nil)
+		return err != nil
+	}
+	runs, finished := 0, errors.New("finished")
+	_, err = app.Update(t.Context(), func(tx *client.Tx) error {
+		runs++
+		for _, key := range []string{"settings", "counter"} {
+			if _, err := tx.Get(t.Context(), []byte(key)); err != nil {
+				return err
+			}
+		}
+		if runs < 3 {
+			_, err := root.KV.Put(t.Context(), []byte("counter"), nil)
+			return errors.Join(err, tx.Put([]byte("counter"), nil))
+		}
+		if readOnly, writable := writerWaits("settings"), writerWaits("counter"); readOnly || !writable {
+			t.Errorf("the read-only key is reserved: %v, and the writable one: %v", readOnly, writable)
+		}
+		return finished
+	})
+	if !errors.Is(err, finished) {
+		t.Error(err)
+	}
+	_, err = app.Update(t.Context(), func(tx *client.Tx) error {
+		return tx.LockForUpdate(t.Context(), client.Key([]byte("settings")), client.Key([]byte("counter")))
+	})
+	if client.ReasonOf(err) != "permission_denied" {
+		t.Errorf("locking a read-only key: %v", err)
+	}
+}

@@ -1,0 +1,56 @@
+package client
+
+import (
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// warnIfDifferent warns once if a create with IfNotExists has found an object with other settings.
+// It compares the fields that the request sets with the object's fields of the same names.
+func (c *Client) warnIfDifferent(object string, request, existing proto.Message) {
+	list := differences(request.ProtoReflect(), existing.ProtoReflect())
+	if len(list) == 0 {
+		return
+	}
+	slices.Sort(list)
+	message := fmt.Sprintf("%s exists with %s; alter or recreate it to apply the new settings",
+		object, strings.Join(list, ", "))
+	if _, repeated := c.warned.LoadOrStore(message, true); repeated {
+		return
+	}
+	if c.opts.Warn != nil {
+		c.opts.Warn(message)
+	} else {
+		slog.Warn("almanac: " + message)
+	}
+}
+
+func differences(request, existing protoreflect.Message) (list []string) {
+	for field, wanted := range request.Range {
+		own := existing.Descriptor().Fields().ByName(field.Name())
+		if own == nil || own.Name() == "name" || own.Kind() != field.Kind() || own.IsList() {
+			continue
+		}
+		if actual := existing.Get(own); own.Message() != nil {
+			list = append(list, differences(wanted.Message(), actual.Message())...)
+		} else if !actual.Equal(wanted) {
+			list = append(list, fmt.Sprintf("%s %s instead of %s", own.Name(), show(own, actual), show(own, wanted)))
+		}
+	}
+	return list
+}
+
+func show(field protoreflect.FieldDescriptor, v protoreflect.Value) string {
+	if enum := field.Enum(); enum != nil && enum.Values().ByNumber(v.Enum()) != nil {
+		return string(enum.Values().ByNumber(v.Enum()).Name())
+	}
+	if field.Kind() == protoreflect.StringKind {
+		return fmt.Sprintf("%q", v.String())
+	}
+	return v.String()
+}
