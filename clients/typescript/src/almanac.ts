@@ -6,7 +6,7 @@ import type {
   MessageShape,
 } from "@bufbuild/protobuf";
 import { create } from "@bufbuild/protobuf";
-import type { CallOptions, Policy } from "./call.js";
+import { type CallOptions, type Policy, policyOf } from "./call.js";
 import { checkResult } from "./callbacks.js";
 import { Connection } from "./connection.js";
 import { AlmanacError, closedError, invalid, UnknownOutcomeError } from "./errors.js";
@@ -24,17 +24,17 @@ import type {
 } from "./events.js";
 import * as events from "./events.js";
 import { EventAnswer, EventStanding, Events, EventsListRequestSchema } from "./gen/almanac/v1/events_pb.js";
-import { Groups } from "./gen/almanac/v1/groups_pb.js";
 import { KV, OpSchema, ScanRequestSchema, WatchRequestSchema } from "./gen/almanac/v1/kv_pb.js";
 import { Schedules } from "./gen/almanac/v1/schedules_pb.js";
 import type { Job } from "./job.js";
 import type { Change, Entry, InKeyspace, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
 import * as keys from "./keys.js";
+import { checkOptions } from "./options.js";
 import { Publisher } from "./publisher.js";
 import { ackInTransaction, ackOnReturn, type Runner } from "./runners.js";
 import { decodeSchedule, encodeDefinition, type Schedule, type ScheduleDefinition } from "./schedules.js";
 import type { Credentials } from "./session.js";
-import { encodeGroup, encodeTopic, type GroupOptions, type TopicOptions } from "./topics.js";
+import { createGroup, createTopic, type GroupOptions, type TopicOptions } from "./topics.js";
 import { currentRevision, type Transaction, transact } from "./transaction.js";
 import { Updater } from "./updater.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./values.js";
@@ -67,8 +67,8 @@ export class PublishManyError extends AlmanacError {
   }
 }
 
-const read = (options?: CallOptions): Policy => ({ ...options, kind: "read" });
-const write = (options?: CallOptions): Policy => ({ ...options, kind: "write" });
+const read = (options?: CallOptions): Policy => policyOf("read", options);
+const write = (options?: CallOptions): Policy => policyOf("write", options);
 
 /** A client of an Almanac cluster. It connects on first use. Share one client in a process. */
 export class Almanac implements AsyncDisposable {
@@ -82,6 +82,7 @@ export class Almanac implements AsyncDisposable {
     if (typeof options !== "object" || !Array.isArray(options.endpoints ?? [])) {
       throw invalid("the endpoints must be an array", 'use new Almanac({ endpoints: ["localhost:7402"] })');
     }
+    checkOptions("Almanac", options);
     const { endpoints = ["localhost:7402"], timeout = "30s", keyspace = "" } = options;
     this.#connection = new Connection(endpoints, timeout, options);
     this.#publisher = new Publisher(this.#connection);
@@ -113,6 +114,7 @@ export class Almanac implements AsyncDisposable {
 
   /** Returns undefined if the key does not exist. */
   async get(key: Key, options: ReadOptions = {}): Promise<Entry | undefined> {
+    checkOptions("get", options);
     const request = { keyspace: this.#keyspaceOf(options), key: encodeKey(key), revision: options.revision ?? 0n };
     const { kv } = await this.#connection.call(KV.method.get, request, read(options));
     return kv && new keys.Entry(kv);
@@ -120,6 +122,7 @@ export class Almanac implements AsyncDisposable {
 
   /** Writes a key, and returns the revision of the write. */
   async put(key: Key, value: Value, options: WriteOptions = {}): Promise<bigint> {
+    checkOptions("put", options);
     const [keyspace, put] = [this.#keyspaceOf(options), { key: encodeKey(key), value: encodeValue(value) }];
     if (!keys.isConditional(options)) {
       return (await this.#connection.call(KV.method.put, { keyspace, ...put }, write(options))).revision;
@@ -130,6 +133,7 @@ export class Almanac implements AsyncDisposable {
 
   /** Deletes a key, and reports whether it existed. */
   async delete(key: Key, options: WriteOptions = {}): Promise<boolean> {
+    checkOptions("delete", options);
     const [keyspace, target] = [this.#keyspaceOf(options), { key: encodeKey(key) }];
     if (!keys.isConditional(options)) {
       return (await this.#connection.call(KV.method.delete, { keyspace, ...target }, write(options))).deleted > 0n;
@@ -141,13 +145,15 @@ export class Almanac implements AsyncDisposable {
 
   /** Streams the keys of a span in order, all read at one revision. */
   scan(span: Span, options: ReadOptions & ScanOrder = {}): AsyncGenerator<Entry, void> {
+    checkOptions("scan", options);
     const { revision = 0n, reverse = false, keysOnly = false } = options;
     const request = { keyspace: this.#keyspaceOf(options), ...keys.bounds(span), revision, reverse, keysOnly };
     return keys.scan(this.#connection, create(ScanRequestSchema, request), read(options));
   }
 
-  /** Streams each change of a span once, in order. Once started, the watch outlasts outages. */
+  /** Streams each change of a span once, in order, through outages and until any `timeout`. */
   watch(span: Span, options: WatchOptions = {}): AsyncGenerator<Change, void> {
+    checkOptions("watch", options);
     const { fromRevision = 0n } = options;
     const request = { keyspace: this.#keyspaceOf(options), ...keys.bounds(span), fromRevision };
     return keys.watch(this.#connection, create(WatchRequestSchema, request), options);
@@ -155,6 +161,7 @@ export class Almanac implements AsyncDisposable {
 
   /** Returns a revision that includes every acknowledged write, for reads from one snapshot. */
   revision(options?: CallOptions): Promise<bigint> {
+    checkOptions("revision", options);
     return currentRevision(this.#connection, read(options));
   }
 
@@ -164,34 +171,44 @@ export class Almanac implements AsyncDisposable {
    * each read, the commit and the time spent on conflicts, but not the function itself.
    */
   transaction<T>(body: (tx: Transaction) => T | Promise<T>, options: CallOptions & InKeyspace = {}): Promise<T> {
+    checkOptions("transaction", options);
     return transact(this.#connection, this.#keyspaceOf(options), async (tx) => checkResult(await body(tx)), options);
   }
 
   // Events
 
-  /** Creates a topic. If it already exists, it keeps its settings. */
+  /** Creates a topic. If it exists with other settings, it warns unless `update` is set. */
   async createTopic(name: string, options: TopicOptions & CallOptions = {}): Promise<void> {
-    const policy = { ...options, kind: "idempotent" } as const;
-    await this.#connection.call(Events.method.createTopic, encodeTopic(name, options), policy);
+    checkOptions("createTopic", options);
+    await createTopic(this.#connection, name, options);
   }
 
-  /** Creates a consumer group. If it already exists, it keeps its settings. */
+  /** Creates a group. If it exists with other settings, it warns unless `update` is set. */
   async createGroup(topic: string, group: string, options: GroupOptions & CallOptions = {}): Promise<void> {
-    const policy = { ...options, kind: "idempotent" } as const;
-    await this.#connection.call(Groups.method.create, encodeGroup(topic, group, options), policy);
+    checkOptions("createGroup", options);
+    await createGroup(this.#connection, topic, group, options);
   }
 
   /** Publishes an event durably. Concurrent calls share requests, and keep the order of each key. */
   async publish(topic: string, payload: Value, options: EventOptions & CallOptions = {}): Promise<Published> {
+    checkOptions("publish", options);
     return this.#publisher.publish(topic, events.encodeEvent(payload, options, this.#keyspace), options);
   }
 
   /**
    * Publishes events, each of which succeeds or fails on its own. For all or none, use a
-   * transaction.
+   * transaction. The options are the defaults for all events.
    */
-  async publishMany(topic: string, list: Iterable<NewEvent>, options: CallOptions = {}): Promise<Published[]> {
-    const encoded = Array.from(list, (event) => events.encodeEvent(event.payload, event, this.#keyspace));
+  async publishMany(
+    topic: string,
+    list: Iterable<NewEvent>,
+    options: Omit<EventOptions, "id"> & CallOptions = {},
+  ): Promise<Published[]> {
+    checkOptions("publishMany", options);
+    const encoded = Array.from(list, (event) => {
+      checkOptions("an event of publishMany", event);
+      return events.encodeEvent(event.payload, events.withDefaults(event, options), this.#keyspace);
+    });
     const publishes = encoded.map((event) => this.#publisher.publish(topic, event, options));
     const results = await Promise.all(publishes.map((publish) => publish.catch((error: AlmanacError) => error)));
     const errors = results.filter((result) => result instanceof AlmanacError);
@@ -201,6 +218,7 @@ export class Almanac implements AsyncDisposable {
   }
 
   async cancel(topic: string, event: EventRef, options?: CallOptions): Promise<CancelOutcome> {
+    checkOptions("cancel", options);
     const request = { topic, events: [events.encodeRef(event)] };
     const { results } = await this.#connection.call(Events.method.cancel, request, write(options));
     return enumName(EventAnswer, results[0]?.answer ?? 0);
@@ -208,6 +226,7 @@ export class Almanac implements AsyncDisposable {
 
   /** Changes the due time of a pending event, and optionally its payload. */
   async reschedule(topic: string, event: EventRef, to: RescheduleOptions & CallOptions): Promise<RescheduleOutcome> {
+    checkOptions("reschedule", to);
     const request = events.encodeReschedule(topic, event, to);
     const { result } = await this.#connection.call(Events.method.reschedule, request, write(to));
     return enumName(EventAnswer, result?.answer ?? 0);
@@ -219,6 +238,7 @@ export class Almanac implements AsyncDisposable {
     event: EventRef,
     options?: CallOptions,
   ): Promise<StoredEvent<T> & { readonly groups: Record<string, Standing> }> {
+    checkOptions("getEvent", options);
     const request = { topic, event: events.encodeRef(event) };
     const response = await this.#connection.call(Events.method.get, request, read(options));
     if (!response.event) throw new AlmanacError("internal", "the response lacks the event");
@@ -231,6 +251,7 @@ export class Almanac implements AsyncDisposable {
     topic: string,
     options: EventFilter & CallOptions = {},
   ): AsyncGenerator<StoredEvent<T>, void> {
+    checkOptions("listEvents", options);
     const request = create(EventsListRequestSchema, { topic, filter: events.encodeFilter(options) });
     for await (const chunk of this.#connection.stream(Events.method.list, request, read(options))) {
       request.token = chunk.token;
@@ -270,17 +291,20 @@ export class Almanac implements AsyncDisposable {
    * Creates a schedule or replaces its definition. It is safe to call each time a program starts.
    */
   async putSchedule(topic: string, name: string, options: ScheduleDefinition & CallOptions): Promise<Schedule> {
+    checkOptions("putSchedule", options);
     const request = { topic, name, definition: encodeDefinition(options) };
     return decodeSchedule((await this.#connection.call(Schedules.method.put, request, write(options))).schedule);
   }
 
   /** Fails with "not_found" if there is no such schedule. */
   async getSchedule(topic: string, name: string, options?: CallOptions): Promise<Schedule> {
+    checkOptions("a call on schedules", options);
     return decodeSchedule((await this.#connection.call(Schedules.method.get, { topic, name }, read(options))).schedule);
   }
 
   /** Streams the schedules of a topic, ordered by name. */
   async *listSchedules(topic: string, options?: CallOptions): AsyncGenerator<Schedule, void> {
+    checkOptions("a call on schedules", options);
     let after = "";
     do {
       const policy = { ...read(options), patient: after !== "" };
@@ -292,14 +316,17 @@ export class Almanac implements AsyncDisposable {
 
   /** Runs whose time passes during the pause are never published. */
   async pauseSchedule(topic: string, name: string, options?: CallOptions): Promise<void> {
+    checkOptions("a call on schedules", options);
     await this.#connection.call(Schedules.method.setPaused, { topic, name, paused: true }, write(options));
   }
 
   async resumeSchedule(topic: string, name: string, options?: CallOptions): Promise<void> {
+    checkOptions("a call on schedules", options);
     await this.#connection.call(Schedules.method.setPaused, { topic, name, paused: false }, write(options));
   }
 
   async deleteSchedule(topic: string, name: string, options?: CallOptions): Promise<void> {
+    checkOptions("a call on schedules", options);
     await this.#connection.call(Schedules.method.delete, { topic, name }, write(options));
   }
 
@@ -314,7 +341,8 @@ export class Almanac implements AsyncDisposable {
     request: MessageInitShape<I>,
     options: CallOptions & Optional<{ idempotent: boolean }> = {},
   ): Promise<MessageShape<O>> {
-    return this.#connection.call(method, request, { ...options, kind: options.idempotent ? "idempotent" : "write" });
+    checkOptions("call", options);
+    return this.#connection.call(method, request, policyOf(options.idempotent ? "idempotent" : "write", options));
   }
 
   /** Calls a streaming method. It does not resume after a failure. */
@@ -323,11 +351,13 @@ export class Almanac implements AsyncDisposable {
     request: MessageInitShape<I>,
     options?: CallOptions,
   ): AsyncGenerator<MessageShape<O>, void> {
+    checkOptions("stream", options);
     return this.#connection.stream(method, create(method.input, request), write(options));
   }
 
   #startWorker<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
     if (this.#closing) throw closedError();
+    checkOptions("work", options);
     const updater = new Updater(this.#connection, topic, group);
     const worker: Worker = new PollingWorker(updater, runner, options, () => this.#workers.delete(worker));
     this.#workers.add(worker);

@@ -34,6 +34,11 @@ export interface Policy extends CallOptions {
   readonly awaitsResponse?: boolean;
 }
 
+/** Takes only the options of a call, so that no other one is mistaken for a part of the policy. */
+export function policyOf(kind: Policy["kind"], options: CallOptions | undefined): Policy {
+  return { kind, signal: options?.signal, timeout: options?.timeout };
+}
+
 /**
  * A client that has never reached a node gives up early, because its endpoints are probably wrong.
  */

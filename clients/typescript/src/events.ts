@@ -6,7 +6,7 @@ import {
   checkText,
   type Duration,
   decodeText,
-  durationField,
+  delayMillis,
   encodeKey,
   encodeValue,
   enumName,
@@ -150,13 +150,24 @@ export function encodeEvent(payload: Value, options: EventOptions, keyspace: str
   });
 }
 
+/** Fills in the options that an event of `publishMany` does not set itself. */
+export function withDefaults(event: NewEvent, defaults: EventOptions): EventOptions {
+  const { delay, at } = event.delay === undefined && event.at === undefined ? defaults : event;
+  const { key = defaults.key, headers = defaults.headers, replace = defaults.replace } = event;
+  const { onlyIf = defaults.onlyIf, keyspace = defaults.keyspace } = event;
+  return { id: event.id, delay, at, key, headers, replace, onlyIf, keyspace };
+}
+
 function encodeTiming({ delay, at }: Timing): { delayMs: bigint; dueMs: bigint } {
   if (delay !== undefined && at !== undefined) throw invalid("delay and at must not both be set");
-  return { delayMs: durationField(delay) ?? 0n, dueMs: timeField(at) };
+  return { delayMs: delay === undefined ? 0n : BigInt(delayMillis(delay)), dueMs: timeField(at) };
 }
 
 export function encodeHeaders(headers: EventHeaders = {}): { name: string; value: Uint8Array }[] {
-  return Object.entries(headers).map(([name, value]) => ({ name, value: encodeValue(value) }));
+  // A Map, or the Headers of fetch, has no properties.
+  const entries =
+    typeof headers.get === "function" ? [...(headers as unknown as Map<string, string>)] : Object.entries(headers);
+  return entries.map(([name, value]) => ({ name, value: encodeValue(value) }));
 }
 
 export function decodeHeaders(headers: readonly api.Header[]): Record<string, Uint8Array> {

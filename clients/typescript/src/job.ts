@@ -2,7 +2,7 @@ import { invalid } from "./errors.js";
 import { EventData, formatHandle, type Handle } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
 import { parseTraceparent, type SpanContext } from "./trace.js";
-import { type Duration, millis } from "./values.js";
+import { type Duration, delayMillis, millis } from "./values.js";
 
 /** An event that a worker has received. `T` is the type of `json()`, which is not checked. */
 export class Job<T = unknown> extends EventData<T> implements Handle {
@@ -52,8 +52,8 @@ export class Snooze extends Error {
   readonly delay: number;
 
   constructor(delay: Duration) {
-    super(`the job was snoozed for ${millis(delay)} ms`);
-    this.delay = millis(delay);
+    super(`the job was snoozed for ${delayMillis(delay)} ms`);
+    this.delay = delayMillis(delay);
     if (this.delay > maxSnooze) throw invalid("a snooze must not exceed 365 days", "publish a new event instead");
   }
 }

@@ -1,11 +1,14 @@
 import { create } from "@bufbuild/protobuf";
-import type { CallOptions, Policy } from "./call.js";
+import { onAbort } from "./abort.js";
+import { type CallOptions, type Policy, policyOf } from "./call.js";
+import { startTimer, stopTimer } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError, invalid } from "./errors.js";
 import { Compare_Target, CompareSchema } from "./gen/almanac/v1/compare_pb.js";
 import type { WatchRequest } from "./gen/almanac/v1/kv_pb.js";
 import { type KeyValue, KV, type Op, type ScanRequest, type TxnResponse } from "./gen/almanac/v1/kv_pb.js";
-import { checkText, decodeText, encodeKey, type Key, noBytes, type Optional } from "./values.js";
+import { checkOptions } from "./options.js";
+import { checkText, decodeText, encodeKey, type Key, millis, noBytes, type Optional } from "./values.js";
 
 /** One key, all keys with a prefix, or the keys from `start` up to but excluding `end`. */
 export type Span = { readonly key: Key } | { readonly prefix: Key } | { readonly start: Key; readonly end?: Key };
@@ -87,6 +90,7 @@ export function bounds(span: Span): { start: Uint8Array; end: Uint8Array } {
   if (["key" in span, "prefix" in span, "start" in span || "end" in span].filter(Boolean).length > 1) {
     throw invalid("a span must have only one of a key, a prefix, and a start with an optional end");
   }
+  checkOptions("a span", span);
   if ("start" in span) {
     const end = span.end === undefined ? undefined : encodeKey(span.end);
     if (end?.length === 0) throw invalid("the end of a span must not be empty", "omit it to select all later keys");
@@ -126,7 +130,7 @@ export async function writeIf(
   const condition = onlyIf === undefined ? "" : conditionText(onlyIf);
   // biome-ignore lint/suspicious/noThenProperty: the field has this name in the API
   const request = { keyspace, compares, condition, then: [op] };
-  const response = await connection.call(KV.method.txn, request, { ...options, kind: "write" });
+  const response = await connection.call(KV.method.txn, request, policyOf("write", options));
   if (response.succeeded) return response;
   const remedy = "read the current state, and decide whether to write again";
   throw new AlmanacError("compare_failed", "the condition of the write is false", { remedy });
@@ -150,8 +154,29 @@ export async function* scan(connection: Connection, request: ScanRequest, policy
 /** How often a node reports the progress of an idle watch. */
 const progressInterval = 5000;
 
-/** Yields each change once. After a failure, it resumes at the start of a revision. */
+/** Watches until the caller's timeout. The client's default timeout limits only the start. */
 export async function* watch(
+  connection: Connection,
+  request: WatchRequest,
+  { signal, timeout }: CallOptions,
+): AsyncGenerator<Change, void> {
+  if (timeout === undefined) return yield* changesOf(connection, request, { signal });
+  const abort = new AbortController();
+  const timedOut = new AlmanacError("deadline_exceeded", `the watch has reached its timeout of ${millis(timeout)} ms`);
+  const timer = startTimer(millis(timeout), () => abort.abort(timedOut)).unref();
+  const removeListener = onAbort(signal, () => abort.abort(signal?.reason));
+  try {
+    yield* changesOf(connection, request, { signal: abort.signal, timeout });
+  } catch (error) {
+    throw abort.signal.reason === timedOut ? timedOut : error;
+  } finally {
+    stopTimer(timer);
+    removeListener();
+  }
+}
+
+/** Yields each change once. After a failure, it resumes at the start of a revision. */
+async function* changesOf(
   connection: Connection,
   request: WatchRequest,
   options: CallOptions,

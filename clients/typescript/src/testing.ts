@@ -3,6 +3,7 @@ import type { Socket } from "node:net";
 import { Almanac } from "./almanac.js";
 import { startTimer, stopTimer } from "./clock.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";
+import { checkOptions } from "./options.js";
 import { type Duration, millis, type Optional, timeField, toDate } from "./values.js";
 
 export type DevNodeOptions = Optional<{
@@ -35,7 +36,9 @@ const startTimeout = 60_000;
 const endWithStdin = 'exec 3<&0; (read -r _ <&3; kill $$) 2>/dev/null & exec "$@"';
 
 /** Starts `almanac dev` on free ports. Any number of nodes can run at once. */
-export async function startDevNode({ at, binary }: DevNodeOptions = {}): Promise<DevNode> {
+export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNode> {
+  checkOptions("startDevNode", options);
+  const { at, binary } = options;
   const program = binary ?? (process.env.ALMANAC_BIN || "almanac");
   const args = ["dev", "--listen=127.0.0.1:0", "--http=127.0.0.1:0", ...(at ? [`--at=${at.toISOString()}`] : [])];
   const child = spawn("sh", ["-c", endWithStdin, "sh", program, ...args], { stdio: ["pipe", "ignore", "pipe"] });

@@ -1,9 +1,12 @@
 import type { MessageInitShape } from "@bufbuild/protobuf";
+import { type CallOptions, policyOf } from "./call.js";
+import type { Connection } from "./connection.js";
 import { invalid } from "./errors.js";
-import { type CreateTopicRequestSchema, StartRule } from "./gen/almanac/v1/events_pb.js";
-import type { GroupsCreateRequestSchema } from "./gen/almanac/v1/groups_pb.js";
+import { Events, StartRule } from "./gen/almanac/v1/events_pb.js";
+import { type GroupStartSchema, Groups } from "./gen/almanac/v1/groups_pb.js";
 import { GroupMode } from "./gen/almanac/v1/policy_pb.js";
 import { type Duration, durationField, type Optional, timeField } from "./values.js";
+import { warnOnce } from "./warnings.js";
 
 export type TopicOptions = Optional<{
   /** The default is 8. The number cannot change later. */
@@ -12,6 +15,8 @@ export type TopicOptions = Optional<{
   retention: Duration;
   /** How long the topic remembers a message ID. The default is 7 days. */
   dedupWindow: Duration;
+  /** Applies the stated settings if the topic exists with others. */
+  update: boolean;
 }>;
 
 export type GroupOptions = Optional<{
@@ -37,38 +42,86 @@ export type GroupOptions = Optional<{
   keyInFlight: number;
   /** The group's first event. The default is "earliest". */
   start: "earliest" | "latest" | Date;
+  /** Applies the stated settings if the group exists with others. */
+  update: boolean;
 }>;
 
-export function encodeTopic(name: string, options: TopicOptions): MessageInitShape<typeof CreateTopicRequestSchema> {
-  const { partitions = 0, retention, dedupWindow } = options;
-  const windows = { retentionMs: durationField(retention) ?? 0n, dedupWindowMs: durationField(dedupWindow) };
-  return { name, partitions, ifNotExists: true, ...windows };
+export async function createTopic(
+  connection: Connection,
+  name: string,
+  options: TopicOptions & CallOptions,
+): Promise<void> {
+  const call = policyOf("idempotent", options);
+  const { partitions = 0 } = options;
+  const settings = { retentionMs: durationField(options.retention), dedupWindowMs: durationField(options.dedupWindow) };
+  const request = { name, partitions, ifNotExists: true, ...settings, retentionMs: settings.retentionMs ?? 0n };
+  const { topic, created } = await connection.call(Events.method.createTopic, request, call);
+  if (created || !topic) return;
+  const fixed = differences({ partitions: partitions || undefined }, topic);
+  if (needsUpdate(`topic "${name}"`, fixed, differences(settings, topic), options.update)) {
+    await connection.call(Events.method.alterTopic, { name, ...settings }, call);
+  }
 }
 
-export function encodeGroup(
+export async function createGroup(
+  connection: Connection,
   topic: string,
   group: string,
-  { start = "earliest", ...options }: GroupOptions,
-): MessageInitShape<typeof GroupsCreateRequestSchema> {
-  const rule = typeof start === "string" && { earliest: StartRule.EARLIEST, latest: StartRule.LATEST }[start];
-  if (rule === undefined) throw invalid(`the start "${start}" is unknown`, 'use "earliest", "latest" or a Date');
-  return {
-    topic,
-    group,
-    ifNotExists: true,
-    start: rule ? { rule } : { atMs: timeField(start as Date) },
-    policy: {
-      mode: options.ordered ? GroupMode.ORDERED : GroupMode.SHARED,
-      ackDeadlineMs: durationField(options.ackDeadline),
-      maxAttempts: options.maxAttempts,
-      maxDeliveries: options.maxDeliveries,
-      backoffMs: durationField(options.backoff),
-      backoffMaxMs: durationField(options.maxBackoff),
-      maxInFlight: countField("maxInFlight", options.maxInFlight),
-      rateEvents: options.rateEvents,
-      keyInFlight: countField("keyInFlight", options.keyInFlight),
-    },
+  options: GroupOptions & CallOptions,
+): Promise<void> {
+  const call = policyOf("idempotent", options);
+  const { ordered, start = "earliest" } = options;
+  const settings = {
+    ackDeadlineMs: durationField(options.ackDeadline),
+    maxAttempts: options.maxAttempts,
+    maxDeliveries: options.maxDeliveries,
+    backoffMs: durationField(options.backoff),
+    backoffMaxMs: durationField(options.maxBackoff),
+    maxInFlight: countField("maxInFlight", options.maxInFlight),
+    rateEvents: options.rateEvents,
+    keyInFlight: countField("keyInFlight", options.keyInFlight),
   };
+  const policy = { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED, ...settings };
+  const request = { topic, group, ifNotExists: true, start: encodeStart(start), policy };
+  const response = await connection.call(Groups.method.create, request, call);
+  const existing = response.group?.policy;
+  if (response.created || !existing) return;
+  const fixed = differences({ ordered }, { ordered: existing.mode === GroupMode.ORDERED });
+  if (needsUpdate(`group "${group}" of topic "${topic}"`, fixed, differences(settings, existing), options.update)) {
+    await connection.call(Groups.method.alter, { topic, group, policy: settings }, call);
+  }
+}
+
+function encodeStart(start: "earliest" | "latest" | Date): MessageInitShape<typeof GroupStartSchema> {
+  if (typeof start !== "string") return { atMs: timeField(start) };
+  const rule = { earliest: StartRule.EARLIEST, latest: StartRule.LATEST }[start];
+  if (rule === undefined) throw invalid(`the start "${start}" is unknown`, 'use "earliest", "latest" or a Date');
+  return { rule };
+}
+
+/** Describes each stated field that the existing object has with another value. */
+function differences(stated: Record<string, unknown>, existing: Record<string, unknown>): string[] {
+  return Object.entries(stated).flatMap(([field, wanted]) => {
+    const actual = existing[field] ?? 0;
+    if (Number(wanted ?? actual) === Number(actual)) return [];
+    const option = field.replace(/Ms$/, "").replace("backoffMax", "maxBackoff");
+    const unit = field.endsWith("Ms") ? " ms" : "";
+    return `${option} ${actual}${unit} instead of ${wanted}${unit}`;
+  });
+}
+
+/** Reports whether to alter an existing object. It warns about the settings that stay different. */
+function needsUpdate(object: string, fixed: string[], changeable: string[], update = false): boolean {
+  if (fixed.length > 0) {
+    const message = `${object} exists with ${fixed.join(", ")}, which cannot change`;
+    const remedy = "use another name, or delete it first";
+    if (update) throw invalid(message, remedy);
+    warnOnce(`${message}; ${remedy}`);
+  }
+  if (changeable.length > 0 && !update) {
+    warnOnce(`${object} exists with ${changeable.join(", ")}; to apply the new settings, pass { update: true }`);
+  }
+  return changeable.length > 0 && update;
 }
 
 function countField(name: string, count: number | undefined): number | undefined {

@@ -11,6 +11,7 @@ import { KV, type ScanRequest, ScanRequestSchema, type TxnItemSchema } from "./g
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
 import { Transactions } from "./gen/almanac/v1/transactions_pb.js";
 import { bounds, Entry, type InKeyspace, isConditional, type ScanOrder, type Span, scan, successor } from "./keys.js";
+import { checkOptions } from "./options.js";
 import { backoff } from "./retry.js";
 import { encodeKey, encodeValue, enumName, type Key, millis, type Optional, type Value } from "./values.js";
 
@@ -99,6 +100,7 @@ export class TransactionRun implements Transaction {
   }
 
   async get(name: Key, options?: InKeyspace): Promise<Entry | undefined> {
+    checkOptions("tx.get", options);
     const read = { keyspace: this.#keyspaceOf(options), key: encodeKey(name) };
     const write = this.#writes.get(identify(read));
     if (write) return ownEntry(write);
@@ -124,6 +126,7 @@ export class TransactionRun implements Transaction {
   }
 
   async *scan(span: Span, options: InKeyspace & ScanOrder = {}): AsyncGenerator<Entry, void> {
+    checkOptions("tx.scan", options);
     const { reverse = false, keysOnly = false } = options;
     const request = create(ScanRequestSchema, {
       keyspace: this.#keyspaceOf(options),
@@ -153,25 +156,31 @@ export class TransactionRun implements Transaction {
   }
 
   put(key: Key, value: Value, options?: InKeyspace): void {
+    checkOptions("tx.put", options);
     this.#write(key, encodeValue(value), options);
   }
 
   delete(key: Key, options?: InKeyspace): void {
+    checkOptions("tx.delete", options);
     this.#write(key, undefined, options);
   }
 
   publish(topic: string, payload: Value, options: EventOptions = {}): PendingPublish {
+    checkOptions("tx.publish", options);
     this.#add({ item: { case: "publish", value: { topic, events: [encodeEvent(payload, options, this.#keyspace)] } } });
     const pending = { outcome: undefined };
     this.#publishes.push(pending);
     return pending;
   }
 
-  cancel(topic: string, event: EventRef, { ifPending = false }: Optional<{ ifPending: boolean }> = {}): void {
+  cancel(topic: string, event: EventRef, options: Optional<{ ifPending: boolean }> = {}): void {
+    checkOptions("tx.cancel", options);
+    const { ifPending = false } = options;
     this.#add({ item: { case: "cancel", value: { topic, events: [encodeRef(event)] } }, ifPending });
   }
 
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void {
+    checkOptions("tx.reschedule", to);
     this.#add({ item: { case: "reschedule", value: encodeReschedule(topic, event, to) } });
   }
 

@@ -1,5 +1,6 @@
 import { inspect, types } from "node:util";
 import { invalid } from "./errors.js";
+import { toJson } from "./json.js";
 
 /** A key: text, which is stored as UTF-8, or bytes. */
 export type Key = string | Uint8Array;
@@ -25,10 +26,13 @@ export function encodeValue(value: Value): Uint8Array {
   if (typeof value === "string") return Buffer.from(checkText("a value", value));
   if (ArrayBuffer.isView(value)) return new Uint8Array(value.buffer, value.byteOffset, value.byteLength).slice();
   if (types.isAnyArrayBuffer(value)) return new Uint8Array(value).slice();
-  if (types.isPromise(value) || types.isMap(value) || types.isSet(value) || value instanceof Blob) {
+  if (types.isPromise(value) || value instanceof Blob) {
     throw invalid(`${inspect(value, { depth: -1 })} would be stored as {}`, "await it, or convert it to plain data");
   }
-  const json: string | undefined = JSON.stringify(value);
+  const json = toJson(value);
+  if (json === "{}" && (types.isMap(value) || types.isSet(value)) && value.size > 0) {
+    throw invalid(`${inspect(value, { depth: -1 })} would be stored as {}`, "convert it to plain data");
+  }
   if (json === undefined) throw invalid(`${inspect(value)} cannot be stored as JSON`);
   return Buffer.from(json);
 }
@@ -58,6 +62,11 @@ export function millis(duration: Duration): number {
   }
   if (ms >= 0 && ms <= Number.MAX_SAFE_INTEGER) return Math.ceil(ms);
   throw invalid(`${inspect(duration)} is not a duration`, 'use milliseconds from 0, or text such as "90s" or "1d12h"');
+}
+
+/** A delay is often computed from a time that has just passed, so a negative one means now. */
+export function delayMillis(delay: Duration): number {
+  return millis(typeof delay === "number" && Number.isFinite(delay) ? Math.max(delay, 0) : delay);
 }
 
 /** Converts a duration for a field of a request. */

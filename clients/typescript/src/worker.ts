@@ -7,6 +7,7 @@ import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
 import { Lease } from "./lease.js";
+import { checkOptions } from "./options.js";
 import { backoff, isTransient } from "./retry.js";
 import type { Runner } from "./runners.js";
 import { withTraceparent } from "./trace.js";
@@ -81,7 +82,10 @@ export class PollingWorker<T> implements Worker {
     this.done = withTraceparent(undefined, () => this.#run()).finally(onEnd);
   }
 
-  async stop({ timeout }: Optional<{ timeout: Duration }> = {}): Promise<void> {
+  async stop(options: Optional<{ timeout: Duration }> = {}): Promise<void> {
+    // `stop` is often the listener of a signal, whose name it then receives.
+    if (typeof options !== "string") checkOptions("stop", options);
+    const { timeout } = options;
     if (timeout !== undefined) {
       const timer = startTimer(millis(timeout), () => this.#interrupt());
       const clearTimer = (): void => stopTimer(timer);

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
+import { ClientRequest } from "node:http";
 import { test } from "node:test";
 import { Almanac, UnknownOutcomeError } from "@almanacdb/client";
 import { Access } from "@almanacdb/client/api/access";
@@ -26,14 +27,13 @@ async function faulty(t, faults) {
 }
 
 test("a write gets a new request ID only until it has been sent", async (t) => {
-  const { fetch } = globalThis;
+  const { end } = ClientRequest.prototype;
   const syscalls = ["connect", "read", "connect"];
   const numbers = [];
-  t.mock.method(globalThis, "fetch", async (url, init) => {
+  t.mock.method(ClientRequest.prototype, "end", function (body) {
     const syscall =
-      url.endsWith("/Put") && syscalls[numbers.push(fromBinary(PutRequestSchema, init.body).requestId.number) - 1];
-    if (syscall) throw new TypeError("fetch failed", { cause: Object.assign(new Error("injected"), { syscall }) });
-    return fetch(url, init);
+      this.path.endsWith("/Put") && syscalls[numbers.push(fromBinary(PutRequestSchema, body).requestId.number) - 1];
+    return syscall ? this.destroy(Object.assign(new Error("injected"), { syscall })) : end.call(this, body);
   });
   await node.client.put("unsent", "v");
   assert.deepEqual(

@@ -1,0 +1,68 @@
+import { warnOnce } from "./warnings.js";
+
+// Plain JavaScript has no compiler that would reject a misspelled or misplaced option.
+
+const call = "signal timeout";
+const event = "delay at key headers replace onlyIf keyspace";
+const write = `ifAbsent ifRevision onlyIf keyspace ${call}`;
+const group =
+  "ordered ackDeadline maxAttempts maxDeliveries backoff maxBackoff maxInFlight rateEvents keyInFlight start";
+
+const optionNames = {
+  Almanac: "endpoints keyspace timeout token user password tls insecure",
+  get: `revision keyspace ${call}`,
+  put: write,
+  delete: write,
+  scan: `reverse keysOnly revision keyspace ${call}`,
+  watch: `fromRevision keyspace ${call}`,
+  "a span": "key prefix start end",
+  transaction: `keyspace ${call}`,
+  createTopic: `partitions retention dedupWindow update ${call}`,
+  createGroup: `${group} update ${call}`,
+  publish: `id ${event} ${call}`,
+  publishMany: `${event} ${call}`,
+  "an event of publishMany": `payload id ${event}`,
+  reschedule: `delay at payload ${call}`,
+  listEvents: `state from to idPrefix key headers ${call}`,
+  putSchedule: `cron timeZone every catchUp payload headers ${call}`,
+  work: "concurrency name onError",
+  stop: "timeout",
+  call: `idempotent ${call}`,
+  cancel: call,
+  getEvent: call,
+  revision: call,
+  stream: call,
+  "a call on schedules": call,
+  "tx.get": "keyspace",
+  "tx.put": "keyspace",
+  "tx.delete": "keyspace",
+  "tx.scan": "reverse keysOnly keyspace",
+  "tx.publish": `id ${event}`,
+  "tx.cancel": "ifPending",
+  "tx.reschedule": "delay at payload",
+  startDevNode: "at binary",
+};
+const known = new Map(Object.entries(optionNames).map(([place, names]) => [place, names.split(" ")]));
+
+/** The names that other job queues use. */
+const synonyms = new Map(Object.entries({ jobId: "id", runAt: "at", startAfter: "at", attempts: "maxAttempts" }));
+
+/** Warns about each option that has no effect in its place. */
+export function checkOptions(place: keyof typeof optionNames, options: unknown): void {
+  if (options === undefined || options === null) return;
+  const names = known.get(place) ?? [];
+  if (typeof options !== "object" || "getTime" in options) {
+    warnOnce(`${place} ignores options that are not an object with some of: ${names.join(", ")}`);
+    return;
+  }
+  for (const [name, value] of Object.entries(options)) {
+    if (value === undefined || names.includes(name)) continue;
+    warnOnce(`${place} ignores the option "${name}"; ${advice(synonyms.get(name) ?? name, names)}`);
+  }
+}
+
+function advice(name: string, names: string[]): string {
+  if (names.includes(name)) return `use "${name}"`;
+  if (group.split(" ").includes(name)) return `pass "${name}" to createGroup`;
+  return `it takes ${names.join(", ")}`;
+}
