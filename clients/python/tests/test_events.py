@@ -70,7 +70,6 @@ def test_event_keeps_its_fields(almanac, topic):
     ("options", "message"),
     [
         ({"at": datetime.fromisoformat("2099-01-01")}, "must have a time zone"),
-        ({"delay": -1}, "must not be negative"),
         ({"delay": "30m"}, "must be a timedelta"),
         ({"delay": 0, "at": datetime.now(timezone.utc)}, "must not both be set"),
         ({"only_if": ""}, "must not be empty"),

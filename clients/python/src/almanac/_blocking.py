@@ -1,7 +1,9 @@
 """The blocking client, which adapts the asyncio client and has no logic of its own."""
 
 import asyncio
+import atexit
 import contextvars
+import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -171,9 +173,25 @@ class Almanac(Wrapper[AsyncAlmanac]):
             worker = self._async.start_worker(topic, group, handle, concurrency=concurrency, name=name)
             threads = ThreadPool(concurrency, f"almanac-{group}")
             worker._task.add_done_callback(lambda _: threads.shutdown(wait=False))
+            _workers.add(worker)
+            worker._task.add_done_callback(lambda _: _workers.discard(worker))
             return worker
 
         return Worker(run(start()))
+
+
+_workers: set[AsyncWorker] = set()
+
+
+@atexit.register
+def _stop_workers() -> None:
+    """Report the results of the handlers that are running when the interpreter exits."""
+
+    async def stop() -> None:
+        await asyncio.gather(*(worker.stop() for worker in _workers), return_exceptions=True)
+
+    if any(worker._pid == os.getpid() for worker in _workers.copy()):
+        run(stop())
 
 
 def _call_handler(handler: Callable[[Job], object], job: Job) -> None:

@@ -9,6 +9,7 @@ import contextvars
 import functools
 import logging
 import os
+import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future
@@ -29,10 +30,40 @@ _loops: dict[int, asyncio.AbstractEventLoop] = {}
 
 class _IOThread(threading.Thread):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(target=loop.run_forever, name="almanac", daemon=True)
+        super().__init__(name="almanac", daemon=True)
+        self._loop = loop
         self.log_thread = ThreadPool(1, "almanac-log")
         # The loop resolves host names on these threads, also for calls from `atexit` functions.
         loop.set_default_executor(ThreadPool(32, "almanac-resolver", finish_at_exit=False))
+
+    def run(self) -> None:
+        greenlet = sys.modules.get("greenlet")
+        if greenlet and greenlet.getcurrent().parent is not None:
+            _hide_from_other_greenlets(greenlet, self._loop)
+        self._loop.run_forever()
+
+
+def _hide_from_other_greenlets(greenlet: Any, loop: asyncio.AbstractEventLoop) -> None:
+    """Make the loop count as running only while the current greenlet runs.
+
+    Under gevent, the I/O thread is a greenlet, and asyncio would report its loop to all others.
+    Django then refuses their queries, and `asyncio.run` fails.
+    """
+    own, host_loop = greenlet.getcurrent(), asyncio._get_running_loop()
+
+    def on_switch(event: str, greenlets: tuple[object, object]) -> None:
+        nonlocal host_loop
+        origin, target = greenlets
+        if target is own:
+            host_loop = asyncio._get_running_loop()
+            asyncio._set_running_loop(loop)
+        elif origin is own:
+            asyncio._set_running_loop(host_loop)
+        if previous:
+            previous(event, greenlets)
+
+    previous = greenlet.settrace(on_switch)
+    asyncio._set_running_loop(None)
 
 
 def _divert_record(record: logging.LogRecord) -> bool:

@@ -11,13 +11,14 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from almanac import _events, _http, _keys, _publish, _signals, _transaction, api
+from almanac import _events, _http, _keys, _publish, _signals, _topics, _transaction, api
 from almanac._batch import Batcher
 from almanac._callbacks import check_handler
 from almanac._encoding import (
     Duration,
     Headers,
     Key,
+    MessageId,
     duration_ms,
     encode_headers,
     encode_key,
@@ -251,16 +252,11 @@ class AsyncAlmanac:
         partitions: int | None = None,
         retention: Duration | None = None,
         dedup_window: Duration | None = None,
+        update: bool = False,
     ) -> None:
-        """Create a topic. If it already exists, it keeps its settings."""
-        request = api.CreateTopicRequest(
-            name=name,
-            partitions=partitions,
-            retention_ms=optional_ms(retention),
-            dedup_window_ms=optional_ms(dedup_window),
-            if_not_exists=True,
-        )
-        await self._write(api.Events.CreateTopic, request)
+        """Create a topic. If it exists with other settings, warn or `update` them."""
+        settings = {"retention_ms": optional_ms(retention), "dedup_window_ms": optional_ms(dedup_window)}
+        await _topics.create_topic(self._session, name, partitions, settings, update=update)
 
     async def create_group(
         self,
@@ -277,8 +273,9 @@ class AsyncAlmanac:
         rate_events: float | None = None,
         key_in_flight: int | None = None,
         start: Literal["earliest", "latest"] | datetime = "earliest",
+        update: bool = False,
     ) -> None:
-        """Create a consumer group. If it already exists, it keeps its settings.
+        """Create a consumer group. If it exists with other settings, warn or `update` them.
 
         `max_in_flight` and `rate_events` (per second) limit all workers together, and
         `key_in_flight` limits the jobs of each ordering key.
@@ -302,7 +299,7 @@ class AsyncAlmanac:
         else:
             position = api.GroupStart(rule=_choose("start", start, _START_RULES))
         request = api.GroupsCreateRequest(topic=topic, group=group, start=position, policy=policy, if_not_exists=True)
-        await self._write(api.Groups.Create, request)
+        await _topics.create_group(self._session, request, update=update)
 
     # Events
 
@@ -327,7 +324,7 @@ class AsyncAlmanac:
         return [result for result in results if isinstance(result, Published)]
 
     async def cancel(
-        self, topic: str, ref: EventRef | None = None, *, id: str | None = None, key: Key | None = None
+        self, topic: str, ref: EventRef | None = None, *, id: MessageId | None = None, key: Key | None = None
     ) -> CancelOutcome:
         """Cancel an event, given its `ref`, or its `id` and any ordering `key`."""
         request = api.EventsCancelRequest(topic=topic, events=[_events.encode_ref(ref, id, key)])
@@ -340,7 +337,7 @@ class AsyncAlmanac:
         topic: str,
         ref: EventRef | None = None,
         *,
-        id: str | None = None,
+        id: MessageId | None = None,
         key: Key | None = None,
         delay: Duration | None = None,
         at: datetime | None = None,
@@ -353,7 +350,7 @@ class AsyncAlmanac:
         return outcome
 
     async def get_event(
-        self, topic: str, ref: EventRef | None = None, *, id: str | None = None, key: Key | None = None
+        self, topic: str, ref: EventRef | None = None, *, id: MessageId | None = None, key: Key | None = None
     ) -> Event:
         """Return an event and its state in each group, or fail with `not_found`."""
         request = api.EventsGetRequest(topic=topic, event=_events.encode_ref(ref, id, key))

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
+from uuid import UUID
 
 from almanac import api
 
@@ -10,6 +11,8 @@ Key = str | bytes
 """Text, which is stored as UTF-8, or bytes."""
 Duration = timedelta | float
 """A timedelta, or a number of seconds."""
+MessageId = str | int | UUID
+"""A message ID. It is stored as text."""
 Headers = Mapping[str, str | bytes]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
@@ -23,6 +26,14 @@ def encode_key(key: Key) -> bytes:
     if isinstance(key, bytes | bytearray | memoryview):
         return bytes(key)
     raise TypeError(f"expected str or bytes, not {type(key).__name__}")
+
+
+def encode_id(id: MessageId | None) -> str | None:
+    if isinstance(id, bool):
+        raise TypeError("an ID must be a str, an int or a UUID, not bool")
+    if isinstance(id, int):
+        return f"{id:d}"
+    return str(id) if isinstance(id, UUID) else id
 
 
 def encode_value(value: object) -> bytes:
@@ -51,6 +62,12 @@ def duration_ms(duration: Duration) -> int:
     return -(-duration // _MILLISECOND)
 
 
+def delay_ms(delay: Duration) -> int:
+    """A delay is often computed from a time that has just passed, so a negative one means now."""
+    seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else duration_ms(delay)
+
+
 def optional_ms(duration: Duration | None) -> int | None:
     return None if duration is None else duration_ms(duration)
 
@@ -69,7 +86,7 @@ def time_ms(time: datetime | None) -> int:
 def due_and_delay_ms(at: datetime | None, delay: Duration | None) -> tuple[int, int]:
     if at is not None and delay is not None:
         raise ValueError("`at` and `delay` must not both be set")
-    return time_ms(at), optional_ms(delay) or 0
+    return time_ms(at), 0 if delay is None else delay_ms(delay)
 
 
 def decode_time(ms: int) -> datetime:

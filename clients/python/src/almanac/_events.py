@@ -11,10 +11,12 @@ from almanac._encoding import (
     Duration,
     Headers,
     Key,
+    MessageId,
     decode_headers,
     decode_time,
     due_and_delay_ms,
     encode_headers,
+    encode_id,
     encode_key,
     encode_value,
 )
@@ -39,7 +41,7 @@ _STANDINGS = _names("EVENT_STANDING_")
 class EventOptions(TypedDict, total=False):
     """The keyword arguments of `publish`, which `NewEvent` describes."""
 
-    id: str | None
+    id: MessageId | None
     key: Key | None
     headers: Headers | None
     delay: Duration | None
@@ -56,7 +58,7 @@ class NewEvent:
     payload: object = b""
     """Bytes, text, or any other value as JSON."""
     _: KW_ONLY
-    id: str | None = None
+    id: MessageId | None = None
     """The message ID, by which the topic detects duplicates."""
     key: Key | None = None
     """The ordering key."""
@@ -141,7 +143,7 @@ def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
         guard = api.Guard(text=event.only_if, keyspace=default_keyspace if event.keyspace is None else event.keyspace)
     return api.NewEvent(
         payload=encode_value(event.payload),
-        message_id=event.id,
+        message_id=encode_id(event.id),
         ordering_key=None if event.key is None else encode_key(event.key),
         headers=encode_headers(event.headers),
         due_ms=due_ms,
@@ -152,9 +154,9 @@ def encode_event(event: NewEvent, default_keyspace: str) -> api.NewEvent:
     )
 
 
-def encode_ref(ref: EventRef | None, id: str | None, key: Key | None) -> api.EventRef:
-    if ref is None and id:
-        return api.EventRef(message_id=id, ordering_key=None if key is None else encode_key(key))
+def encode_ref(ref: EventRef | None, id: MessageId | None, key: Key | None) -> api.EventRef:
+    if ref is None and (text := encode_id(id)):
+        return api.EventRef(message_id=text, ordering_key=None if key is None else encode_key(key))
     if isinstance(ref, EventRef) and id is None and key is None:
         return api.EventRef(partition=ref.partition, handle=api.Position(due_ms=ref.due_ms, sequence=ref.sequence))
     raise ValueError("identify the event either by an EventRef, or by id= and, if it has an ordering key, key=")

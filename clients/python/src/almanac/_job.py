@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from almanac import _tracing, api
-from almanac._encoding import Duration, decode_headers, decode_time, duration_ms
+from almanac._encoding import Duration, decode_headers, decode_time, delay_ms, duration_ms
 from almanac._events import EventRef, HasPayload
 
 _MAX_SNOOZE = timedelta(days=365)
@@ -16,7 +16,7 @@ class Snooze(Exception):
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(delay)
-        self.delay_ms = duration_ms(delay)
+        self.delay_ms = delay_ms(delay)
         if self.delay_ms > duration_ms(_MAX_SNOOZE):
             raise ValueError(f"a snooze must not exceed {_MAX_SNOOZE.days} days; publish a new event instead")
 

@@ -4,6 +4,7 @@ import asyncio
 import copy
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from almanac import _errors, api
@@ -44,6 +45,11 @@ class Updater:
             send = partial(self._send, elsewhere=elsewhere, patience=patience)
             self._batchers[key] = Batcher(send, patience * _UPDATE_TIMEOUT)
         return self._batchers[key].submit(update)
+
+    async def send_last(self, update: api.DeliveryUpdate) -> None:
+        """Try briefly to send an update, after the tasks of the batches have been cancelled."""
+        with suppress(AlmanacError):
+            await self._send([update], _UPDATE_TIMEOUT, elsewhere=False, patience=1)
 
     async def _send(
         self, updates: Sequence[api.DeliveryUpdate], timeout: float, *, elsewhere: bool, patience: int

@@ -7,10 +7,10 @@ import httpx
 
 
 class Rotation:
-    """A position in the list of nodes. The calls that share one fail over together."""
+    """A position in a list of distinct nodes. The calls that share one fail over together."""
 
     def __init__(self, nodes: Sequence[httpx.URL]) -> None:
-        self._nodes = list(dict.fromkeys(nodes))
+        self._nodes = nodes
         self.current = random.choice(self._nodes)
 
     def fail_over(self, failed: httpx.URL) -> None:

@@ -31,15 +31,26 @@ def stopping_workers() -> Iterator[None]:
         _users -= 1
         if not _users:
             for number, handler in _previous_handlers.items():
-                signal.signal(number, signal.SIG_DFL if handler is None else handler)
+                if signal.getsignal(number) in (_handle, signal.SIG_DFL):  # The host may have set a new one.
+                    signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
-def _handle(received: int, _: object) -> None:
-    for number in _SIGNALS:  # A second signal ends the process.
-        signal.signal(number, signal.SIG_DFL)
+def _host_handler(number: int) -> Callable[[int, Any], object] | None:
+    """Return the handler of the application or its server, but not Python's default for Ctrl-C."""
+    handler = _previous_handlers[number]
+    from_asyncio_run = getattr(getattr(handler, "func", None), "__module__", "") == "asyncio.runners"
+    is_default = handler is signal.default_int_handler or from_asyncio_run
+    return handler if callable(handler) and not is_default and handler is not _handle else None
+
+
+def _handle(received: int, frame: object) -> None:
+    for number in _SIGNALS:  # A second signal ends the process, unless the host handles it.
+        signal.signal(number, _host_handler(number) or signal.SIG_DFL)
     own = [stop for stop, pid in listeners.copy().items() if pid == os.getpid()]
     for stop in own:
         with suppress(RuntimeError):  # The worker's event loop was closed.
             stop()
-    if not own:  # For example, a handler has forked this process.
+    if host := _host_handler(received):
+        host(received, frame)
+    elif not own:  # For example, a handler has forked this process.
         signal.raise_signal(received)

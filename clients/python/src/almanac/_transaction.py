@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from almanac import _keys, api
 from almanac._callbacks import call_async
-from almanac._encoding import Duration, Key, encode_key, encode_value
+from almanac._encoding import Duration, Key, MessageId, encode_key, encode_value
 from almanac._errors import AlmanacError, ProxyError
 from almanac._events import (
     PUBLISH_OUTCOMES,
@@ -135,7 +135,7 @@ class AsyncTransaction:
         topic: str,
         ref: EventRef | None = None,
         *,
-        id: str | None = None,
+        id: MessageId | None = None,
         key: Key | None = None,
         if_pending: bool = False,
     ) -> None:
@@ -148,7 +148,7 @@ class AsyncTransaction:
         topic: str,
         ref: EventRef | None = None,
         *,
-        id: str | None = None,
+        id: MessageId | None = None,
         key: Key | None = None,
         delay: Duration | None = None,
         at: datetime | None = None,

@@ -194,7 +194,10 @@ class AsyncWorker:
         if self._stopping.done():
             raise JobLost
         _current_handler.set(asyncio.current_task())
-        await call_async(self._handler, job)
+        try:
+            await call_async(self._handler, job)
+        except SystemExit as error:  # It would otherwise end the application's event loop.
+            raise HandlerFailure(job, error) from None
 
     def _lose_all(self) -> None:
         for job in self._running:
@@ -227,6 +230,12 @@ class AsyncWorker:
                 keeper = keeper or asyncio.create_task(lease.keep(lose))
                 await asyncio.sleep(backoff(failures))
                 failures += 1
+        except asyncio.CancelledError:  # `asyncio.run` is ending, and has also cancelled the handler.
+            job.lost |= not handler.done() or handler.cancelled()
+            await asyncio.wait([handler])
+            if not job._acked:
+                await self._updater.send_last(_result(job, handler))
+            raise
         finally:
             del self._held[job]
             self._has_room.set()
