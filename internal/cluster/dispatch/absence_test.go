@@ -81,3 +81,21 @@ func TestExtensionAfterCloseTakesNoEventBack(t *testing.T) {
 		t.Errorf("the outcome is %v, %v, and %d events are in flight", outcomes, err, f.inFlight())
 	}
 }
+
+func TestSilentClientKeepsAnEventThatItMayJustHaveTaken(t *testing.T) {
+	f := newFixture(t, Options{}, timeline.Policy{AckDeadlineMS: 30_000})
+	f.due(0, 1)
+	f.openAs(1, roaming, 1)
+	f.send()
+	f.openAs(2, wire.Member{ID: 6}, 1)
+	const silentFrom = 20
+	seconds := 0
+	for ; f.inFlight() > 0 && seconds < 100; seconds++ {
+		f.tell(1, SessionUpdate{ClientSilent: seconds >= silentFrom})
+		f.tell(2, SessionUpdate{})
+		f.expire(time.Second)
+	}
+	if kept := seconds - silentFrom; kept <= 30 || kept > 35 {
+		t.Errorf("the silent client has kept its event for %d s", kept)
+	}
+}

@@ -102,7 +102,7 @@ func (d *Dispatcher) reassignStalled(now clock.Mono, s *session) {
 		}
 		l := del.item.owner
 		idle := func(o *session) bool { return o != s && o.idle() }
-		if d.opts.deadline(s.lastProgress, l.group.Policy.AckDeadlineMS).Add(d.opts.SessionTimeout/2) >= now ||
+		if d.opts.deadline(s.lastProgress, del.allowedMS).Add(d.opts.SessionTimeout/2) >= now ||
 			!slices.ContainsFunc(l.sessions, idle) {
 			return false
 		}

@@ -134,6 +134,10 @@ func (d *Dispatcher) Refresh(now clock.Mono, id SessionID, n SessionUpdate) (nex
 		return 0, false
 	}
 	s.lastSeen = now
+	if n.ClientSilent && !s.clientSilent {
+		// Until about now, the application could take prefetched events without reporting that.
+		s.lastProgress = now
+	}
 	s.clientSilent = n.ClientSilent
 	if n.Heartbeat > s.heartbeat {
 		s.heartbeat = n.Heartbeat
