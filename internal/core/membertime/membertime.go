@@ -9,7 +9,7 @@
 //   - Refresh < Contact < LeaderSilence. One late response does not end a session.
 //   - Contact + NodeSilence < Session, and LeaderSilence + Ping < Session. A client has discarded
 //     its prefetched events before another member gets them, whether its node falls silent or ends
-//     the stream.
+//     the stream. Only a saturated link can delay that.
 //   - 2 × TakenReport + Record < 1 s. A job is in the log after a second.
 package membertime
 

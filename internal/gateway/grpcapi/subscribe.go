@@ -38,17 +38,16 @@ func (s *eventsServer) Subscribe(stream almanacv1.Events_SubscribeServer) error 
 	if err != nil {
 		return s.status(err)
 	}
-	ctx, cancel := s.untilIsolated(stream.Context())
-	sub, err := s.events.Subscribe(ctx, open.GetTopic(), open.GetGroup(), as, who)
-	cancel()
+	sub, err := s.events.Subscribe(stream.Context(), open.GetTopic(), open.GetGroup(), as, who)
 	if err != nil {
-		return s.status(events.IsolationOr(ctx, err))
+		return s.status(err)
 	}
 	s.receivers.known.put(membership{open.GetTopic(), open.GetGroup()}, groupIDs{sub.Topic().ID, sub.Group().ID})
 	// Isolation ends a stream as a shutdown does, so the member keeps its events.
 	options := s.subscribers
-	options.Stopping, cancel = s.untilIsolated(options.Stopping)
+	stopping, cancel := s.untilIsolated(options.Stopping)
 	defer cancel()
+	options.Stopping = stopping
 	return s.status(subscriber.Serve(options, stream, open, limit, sub))
 }
 

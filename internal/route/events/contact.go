@@ -1,15 +1,14 @@
 package events
 
 import (
-	"slices"
-
 	"github.com/almanacdb/almanac/internal/core/clock"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
 
 // A member stays with its node while that reaches any leader of the topic, because a range without
-// a quorum looks the same from every node.
+// a quorum looks the same from every node. It leaves earlier if the node has also lost the system
+// range.
 
 // Ping notes that the client is alive, and whether its application has extended a deadline through
 // another connection. It reports whether to respond with a pong, or returns an Unavailable error if
@@ -41,13 +40,22 @@ func (s *Subscription) Ping(extended bool) (pong bool, err error) {
 	return inContact > 0, s.checkLeaders(now)
 }
 
-// checkLeaders returns an error if the node reaches no leader of the topic. The caller must hold
+// checkLeaders returns an error if the member is better off on another node. The caller must hold
 // mu.
 func (s *Subscription) checkLeaders(now clock.Mono) error {
-	if slices.ContainsFunc(s.ranges, func(l *rangeSubscription) bool { return !l.unreachable(now) }) {
-		return nil
+	unreachable := 0
+	for _, l := range s.ranges {
+		if l.unreachable(now) {
+			unreachable++
+		}
 	}
-	return s.unreachable("any leader")
+	switch {
+	case unreachable == len(s.ranges):
+		return s.unreachable("any leader")
+	case unreachable > 0 && !s.gateway.store.InContact(): // The node is probably in a minority.
+		return s.unreachable("the system range, nor all leaders")
+	}
+	return nil
 }
 
 func (s *Subscription) unreachable(leader string) error {

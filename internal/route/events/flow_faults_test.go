@@ -64,8 +64,11 @@ var outageFaults = map[string]func(o *outage){
 		o.partition(1)
 		o.noRival = o.plan.IntN(2) == 0
 	},
-	"two isolated nodes": func(o *outage) { o.partition(2) },
-	"silent nodes":       func(o *outage) { o.victim.cutUpTo.Store(1 + o.plan.Int64N(2)) },
+	"two isolated nodes": func(o *outage) {
+		o.partition(2)
+		o.noRival = o.plan.IntN(2) == 0
+	},
+	"silent nodes": func(o *outage) { o.victim.cutUpTo.Store(1 + o.plan.Int64N(2)) },
 	"worker cut off": func(o *outage) {
 		o.victim.cutUpTo.Store(5)
 		o.victimIsGone = true

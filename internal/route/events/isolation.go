@@ -23,17 +23,28 @@ func (g *Gateway) isolated() bool {
 // Unavailable error, on which clients move to another node. Two checks in a row must agree, so each
 // request gets a chance to reach a leader, also right after a start or a pause of the node.
 func (g *Gateway) UntilIsolated(parent context.Context) (context.Context, context.CancelFunc) {
+	return g.untilCutOff(parent, g.isolated, "any range")
+}
+
+// untilWithoutCatalogue is like UntilIsolated, for a request that needs the system range.
+func (g *Gateway) untilWithoutCatalogue(parent context.Context) (context.Context, context.CancelFunc) {
+	return g.untilCutOff(parent, func() bool { return !g.store.InContact() }, "the system range")
+}
+
+func (g *Gateway) untilCutOff(
+	parent context.Context, cutOff func() bool, from string,
+) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(parent)
 	first := time.AfterFunc(isolationInterval, func() {
 		tick := time.NewTicker(isolationInterval)
 		defer tick.Stop()
 		for checks := 0; ctx.Err() == nil; {
 			checks++
-			if !g.isolated() {
+			if !cutOff() {
 				checks = 0
 			}
 			if checks == 2 {
-				cancel(fault.New(fault.Unavailable, "node %d cannot reach the leader of any range", g.Node()).
+				cancel(fault.New(fault.Unavailable, "node %d cannot reach the leader of %s", g.Node(), from).
 					WithRemedy("use another node, or run `almanac cluster status`"))
 			}
 			select {

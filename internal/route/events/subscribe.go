@@ -93,9 +93,11 @@ const (
 func (g *Gateway) Subscribe(
 	ctx context.Context, topic, group string, as NewGroup, who Identity,
 ) (*Subscription, error) {
+	ctx, cancel := g.untilWithoutCatalogue(ctx)
+	defer cancel()
 	t, err := g.CachedTopic(ctx, topic)
 	if err != nil {
-		return nil, err
+		return nil, IsolationOr(ctx, err)
 	}
 	for {
 		s, err := g.subscribeTo(ctx, t, group, as, who)
@@ -103,7 +105,7 @@ func (g *Gateway) Subscribe(
 			return s, nil
 		}
 		if t, err = g.renew(ctx, &t, err); err != nil {
-			return nil, err
+			return nil, IsolationOr(ctx, err)
 		}
 	}
 }

@@ -1,0 +1,38 @@
+package events_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/network/wire"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Two of five nodes are cut off together, and still have the quorum of one of the topic's ranges.
+func TestMinorityWithALeaderSendsMembersAway(t *testing.T) {
+	inWorld(t, 5, 1, func(t *testing.T, w *world) {
+		w.well()
+		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 10}).Topic
+		<-time.After(30 * time.Second) // The system range grows to five replicas.
+		w.well()
+		d, err := w.at(1).router.RangeAt(t.Context(), keys.Partition(base.PartitionID{Topic: topic.ID}))
+		must(err)
+		g, as := w.at(d.Replicas[0].Node).events, events.NewGroup{Start: timeline.Start{Rule: timeline.StartEarliest}}
+		sub, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{Member: wire.Member{ID: 1}})
+		must(err)
+		defer sub.Close()
+		inMinority := func(n base.NodeID) bool { return n == d.Replicas[0].Node || n == d.Replicas[1].Node }
+		w.lose(func(from, to base.NodeID, _ *wire.Message) bool { return inMinority(from) != inMinority(to) })
+		<-time.After(15 * time.Second)
+		if _, err := sub.Ping(false); fault.KindOf(err) != fault.Unavailable {
+			t.Errorf("a member's ping has the result %v", err)
+		}
+		if _, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{}); fault.KindOf(err) != fault.Unavailable {
+			t.Errorf("a new member gets the error %v", err)
+		}
+	})
+}
