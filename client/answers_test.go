@@ -179,3 +179,28 @@ func TestNextSkipsEventsThatMayHaveMoved(t *testing.T) {
 		})
 	}
 }
+
+func TestCloseReleasesEventsWhileAnAckWaits(t *testing.T) {
+	f := &slowEvents{}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		_ = s.Ack(e)
+		if err := s.Close(within(t, 5*time.Second)); err == nil || f.nacked.Load() == 0 {
+			t.Errorf("Close has released %d events, and returned %v", f.nacked.Load(), err)
+		}
+	})
+}
+
+func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, _ *Event) {
+		s.mu.Lock()
+		s.deliver([]*almanacv1.Delivery{{Partition: 1, Attempt: 1, DeadlineMs: time.Hour.Milliseconds()}})
+		s.mu.Unlock()
+		f.frozen.Store(true)
+		ctx, stop := s.Hold(within(t, defaultAckTimeout), must[*Event](t)(s.Next(t.Context())))
+		defer stop()
+		if <-ctx.Done(); context.Cause(ctx) != ErrEventLost {
+			t.Error("the handler has outlived the deadline with which its event was sent")
+		}
+	})
+}

@@ -38,7 +38,8 @@ type delivery struct {
 	// depend on it: that is always takenAt plus inbox.timeout,
 	// because Extend shifts takenAt.
 	extendedBy time.Duration
-	extensions int // number of extensions so far
+	allowed    time.Duration // the group's ack deadline when the event was sent
+	extensions int           // number of extensions so far
 	// confirmedUntil is shortly before the last ack deadline that the cluster has confirmed.
 	confirmedUntil time.Time
 	holders        []*holder // while there are any, holdTimer extends the deadline
@@ -110,14 +111,17 @@ func (b *inbox) creditMessage(credits uint32) *almanacv1.SubscribeCredit {
 // stalled reports whether the application has left the queued events alone for so long that their
 // leaders may have given them to other members.
 func (b *inbox) stalled(now time.Time) bool {
-	limit := b.timeout + membertime.Relay - membertime.Refresh
-	return len(b.queue) > 0 && now.Sub(b.progressAt) > limit && now.Sub(b.queue[0].event.ReceivedAt) > limit
+	if len(b.queue) == 0 {
+		return false
+	}
+	limit := min(b.queue[0].allowed, b.timeout) + membertime.Relay - membertime.Refresh
+	return now.Sub(b.progressAt) > limit && now.Sub(b.queue[0].event.ReceivedAt) > limit
 }
 
 // overdue reports whether the ack deadline of a delivery has expired. It reports expiry slightly
 // early, as a safety margin, because the server measures the deadline with a different clock.
 func (b *inbox) overdue(d *delivery, now time.Time) bool {
-	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, b.timeout))/10
+	return now.Sub(d.takenAt) >= b.timeout-min(b.timeout, cmp.Or(d.extendedBy, d.allowed))/10
 }
 
 // expire frees the flow-control credits of events that have missed their ack deadline. The server
@@ -137,6 +141,7 @@ func (b *inbox) expire(now time.Time) {
 // the event or nacked this delivery, and is waiting for the server's confirmation.
 func (b *inbox) arrive(d *delivery, acked bool) {
 	d.usesCredit, d.attempt = true, d.event.Attempt
+	d.allowed = b.timeout
 	id := d.event.id()
 	h := b.held[id]
 	switch {
@@ -196,8 +201,8 @@ func (b *inbox) next(now time.Time) *Event {
 		return nil
 	}
 	d := b.pop()
-	d.takenAt = now
-	d.confirmedUntil = safeUntil(now, b.timeout)
+	d.takenAt = now.Add(d.allowed - b.timeout) // as in Extend
+	d.confirmedUntil = safeUntil(now, d.allowed)
 	d.event.taken = b.given
 	b.progressAt = now
 	b.given++

@@ -41,7 +41,7 @@ func TestDurationsRoundAwayFromZero(t *testing.T) {
 		-1: -1, -time.Millisecond: -1, -time.Millisecond - 1: -2,
 		math.MaxInt64: 9223372036855, math.MinInt64: -9223372036855,
 	} {
-		if got := (&NewEvent{Delay: d}).proto().GetDelayMs(); got != want {
+		if got := wholeMillis(d); got != want {
 			t.Errorf("%d ns: %d ms, want %d", d, got, want)
 		}
 	}

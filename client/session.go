@@ -84,7 +84,7 @@ func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e 
 	}
 	a.unreachable.since = time.Time{} // restart the connect timeout for the next stream
 	a.next = s.c.hinted(e)
-	if a.next == nil && (e.shouldFailOver() || broken) {
+	if a.next == nil && (e.shouldFailOver() || broken || e.Reason == ReasonDeadline) {
 		a.next = s.c.after(from)
 		// If the node has only lost this topic's leaders, the client's other calls must stay.
 		if e.outcome != rejected || e.Reason != ReasonUnavailable {

@@ -121,9 +121,10 @@ type Subscription struct {
 	settled   chan struct{}
 	started   bool // the application has called Next, so the server may deliver
 	closing   bool
-	err       *Error // why the subscription ended; nil while it runs or after Close
-	streamErr *Error // the error that explains why the subscription currently has no stream
-	notice    *Error // why the server last said it is not delivering events; cleared by the next delivery
+	closedAt  time.Time // when `closing` was set
+	err       *Error    // why the subscription ended; nil while it runs or after Close
+	streamErr *Error    // the error that explains why the subscription currently has no stream
+	notice    *Error    // why the server last said it is not delivering events; cleared by the next delivery
 
 	memberID           uint64  // identifies this member across its streams
 	streams            uint32  // number of streams opened so far
@@ -374,12 +375,13 @@ func (s *Subscription) Flush(ctx context.Context) error {
 // returned to the group.
 const closeTimeout = 250 * time.Millisecond
 
-// Close leaves the group. Unacked events return to the group immediately. Close waits until every
-// ack is committed, and fails if ctx ends first.
+// Close leaves the group. Unacked events return to the group without a failure. Close waits until
+// every ack is committed, and fails if ctx ends first.
 func (s *Subscription) Close(ctx context.Context) error {
 	s.mu.Lock()
 	if !s.closing {
 		s.closing = true
+		s.closedAt = time.Now()
 		close(s.closed)
 	}
 	s.wakeSender()
@@ -407,6 +409,19 @@ func (s *Subscription) Close(ctx context.Context) error {
 		return e
 	}
 	return nil
+}
+
+// releaseIfCloseWaits gives the unacked events back if Close is still waiting for an ack, whose
+// range may be unavailable. Normally the end of the stream does that. The caller must hold s.mu.
+func (s *Subscription) releaseIfCloseWaits() {
+	if !s.closing || !s.keepsEvents || len(s.unsettled) == 0 || time.Since(s.closedAt) < membertime.NodeSilence {
+		return
+	}
+	s.returnQueued()
+	for _, d := range s.inbox.held {
+		d.notifyLost()
+		s.nack(&d.event, &NackOptions{Snooze: true})
+	}
 }
 
 // wakeSender signals the sender goroutine without blocking.

@@ -33,7 +33,7 @@ type updateKey struct {
 // updateQueue holds the unconfirmed updates of one key. The mutex of the Subscription protects it.
 type updateQueue struct {
 	list []*update // a goroutine runs sendUpdates while this is not empty
-	node *server   // where the last call succeeded; nil means the stream's node
+	node *server   // where the last call succeeded, if it was during the current stream
 }
 
 // updateCall is one call of UpdateDeliveries.
@@ -55,7 +55,11 @@ func (s *Subscription) queueUpdate(partition uint32, u *update) {
 	}
 	q.list = append(q.list, u)
 	if len(q.list) == 1 {
-		go s.sendUpdates(q, cmp.Or(q.node, s.node))
+		first := s.node
+		if !key.extension { // The stream has already tried its own node.
+			first = s.c.after(first)
+		}
+		go s.sendUpdates(q, cmp.Or(q.node, first))
 	}
 }
 

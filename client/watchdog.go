@@ -101,6 +101,7 @@ func (s *Subscription) supervise(ctx context.Context) {
 		s.mu.Lock()
 		s.repeatLateAnswers()
 		s.checkSessionTimeout()
+		s.releaseIfCloseWaits()
 		s.mu.Unlock()
 	}
 }
