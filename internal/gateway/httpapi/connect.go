@@ -47,7 +47,8 @@ func (x *exchange) connect() error {
 	if s, ok := x.streams[method]; ok && !s.clientStreams {
 		x.streamType, x.marksEnd = acceptedStreamType(h.Get("Accept")), acceptsEndMarker(h.Get("Accept"))
 	}
-	if _, ok := x.calls[method]; !ok && x.streamType == "" {
+	batch := isBatch(x.r) && x.streams[method].clientStreams
+	if _, ok := x.calls[method]; !ok && x.streamType == "" && !batch {
 		return x.unknownMethodError(method)
 	}
 	if err := x.allow(http.MethodPost); err != nil {
@@ -91,6 +92,9 @@ func (x *exchange) connect() error {
 				WithRemedy("see the .proto files in api/almanac/v1; in JSON, bytes are in base64")
 		}
 		return nil
+	}
+	if batch {
+		return x.serveBatch(fill)
 	}
 	if x.streamType != "" {
 		return x.serveStream(method, fill, x.encodeStreamMessage)

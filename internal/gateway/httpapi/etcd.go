@@ -35,8 +35,6 @@ type EtcdOptions struct {
 	KeyBytes int
 	// Admission admits the streams, with the same limits as over gRPC.
 	Admission *admission.Registrar
-	// Stream is like Options.Unary, for streams.
-	Stream grpc.StreamServerInterceptor
 	// Metadata is added to the gRPC metadata of every call.
 	Metadata metadata.MD
 	// Health returns an error unless the node can serve a read.

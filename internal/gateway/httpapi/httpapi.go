@@ -41,6 +41,8 @@ type Options struct {
 	Status func(context.Context, error) error
 	// Unary is a gRPC interceptor. The server wraps every handler in it.
 	Unary grpc.UnaryServerInterceptor
+	// Stream is the interceptor for the handlers of bidirectional streams.
+	Stream grpc.StreamServerInterceptor
 	// Local is set if the server is reachable only from this machine. As a defence against DNS
 	// rebinding, the server then rejects requests whose Host header names another host.
 	Local bool

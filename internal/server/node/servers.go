@@ -114,7 +114,7 @@ func newServers(m *member) *servers {
 			Node: n.self.Identity().Node, MemoryLimiter: limiter,
 			RequestBytes: cmp.Or(l.EtcdBytes, etcd.MaxRequestBytes),
 		},
-		KeyBytes: s.gateway.Limits().KeyBytes, Admission: forEtcd, Stream: n.admin.Stream, Health: s.etcd.Health,
+		KeyBytes: s.gateway.Limits().KeyBytes, Admission: forEtcd, Health: s.etcd.Health,
 		Metadata: metadata.Pairs(etcd.NeedsResponseKey, "true"),
 	})
 	s.etcd.Register(s.json)
@@ -204,6 +204,7 @@ func (n *Node) newHTTPAPI(o httpapi.Options) *httpapi.Server {
 	o.Unary, o.Local, o.Streams, o.MaxWait = n.admin.Unary, n.ports.HTTP.Local(), n.ports.HTTP.Limit()/2,
 		n.opts.ClientTimeout
 	o.Authenticates = n.admin.AccessControlEnabled
+	o.Stream = n.admin.Stream
 	return httpapi.New(o)
 }
 
@@ -212,6 +213,7 @@ func (n *Node) newEtcdGateway(o httpapi.EtcdOptions) *httpapi.EtcdGateway {
 	o.Unary, o.Local, o.MaxWait = n.admin.Unary, n.ports.Client.Local(), n.opts.ClientTimeout
 	o.Host, _, _ = net.SplitHostPort(n.Address())
 	o.Authenticates, o.Status = n.admin.AccessControlEnabled, etcd.StatusOf
+	o.Stream = n.admin.Stream
 	o.Version, o.Logger = etcd.APIVersion, n.opts.Logger
 	if !n.opts.HTTPAPI {
 		o.Rejection = fault.New(fault.Unimplemented,
