@@ -1,4 +1,4 @@
-import { onAbort, sleep } from "./abort.js";
+import { Abort, onAbort, sleep } from "./abort.js";
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { type AlmanacError, cancelled, TransportError } from "./errors.js";
@@ -91,7 +91,7 @@ export class Call {
     const usual = this.#repeatable ? attemptShare(this.#timeout) + wait : this.#timeout;
     const share = Math.min(usual, firstAttemptTimeout * (1 + this.#retries / 2));
     const limit = (): number => Math.min(share, this.#deadline - now(), 3_600_000);
-    const abort = new AbortController();
+    const abort = new Abort();
     const interrupt = (): void => abort.abort(this.#interruption());
     this.#removeListeners = [onAbort(signal, interrupt), onAbort(closed, interrupt)];
     const timer = new SilenceTimer(() => abort.abort(noResponse(endpoint)));
@@ -100,7 +100,7 @@ export class Call {
     this.#startTimer();
     // The node gives up slightly earlier, so that its more precise error arrives in time.
     const deadline = streaming ? undefined : now() + limit() - Math.min(limit() / 10, 500);
-    return { endpoint, signal: abort.signal, deadline, onBytes: this.#startTimer };
+    return { endpoint, signal: abort, deadline, onBytes: this.#startTimer };
   }
 
   end(): void {
@@ -130,7 +130,9 @@ export class Call {
     this.uncertain ||= outcome === "unknown" && this.#policy.kind !== "read";
     if (this.#interruption()) return; // the next attempt reports it
     const endpointFailed = outcome === "not sent" || error instanceof TransportError || ruleFor(error).failOver;
-    if (endpointFailed) this.#nodes.failOver(attempt.endpoint);
+    // A worker has no other calls that could reveal a node in a minority.
+    const workerTimedOut = this.#policy.nodes && error.reason === "deadline_exceeded";
+    if (endpointFailed || workerTimedOut) this.#nodes.failOver(attempt.endpoint);
 
     const delay = backoff(this.#retries++) + (error.retryAfter ?? 0);
     const next = now() + delay;

@@ -11,10 +11,14 @@ import { Call, type Policy } from "./call.js";
 import { AlmanacError, closedError, invalid } from "./errors.js";
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
 import { isPrivate, parseEndpoint } from "./http.js";
+import { Multiplexer } from "./multiplexer.js";
 import { afterUnknownOutcome, Failure } from "./retry.js";
 import { Rotation } from "./rotation.js";
 import { type Credentials, Session } from "./session.js";
 import { type Duration, millis } from "./values.js";
+
+/** From this feature level on, every node accepts batches. */
+const batchLevel = 6;
 
 /** Makes calls to a cluster, with retries and with failover between its nodes. */
 export class Connection {
@@ -22,6 +26,7 @@ export class Connection {
   readonly timeout: number;
   readonly endpoints: readonly string[];
   readonly nodes: Rotation;
+  readonly #multiplexer: Multiplexer;
   readonly #closed = new AbortController();
 
   constructor(endpoints: readonly string[], timeout: Duration, credentials: Credentials) {
@@ -37,6 +42,7 @@ export class Connection {
     this.nodes = new Rotation(this.endpoints, first);
     this.timeout = millis(timeout);
     this.session = new Session(credentials, this.closed);
+    this.#multiplexer = new Multiplexer(this.session.http);
   }
 
   get closed(): AbortSignal {
@@ -68,8 +74,12 @@ export class Connection {
       try {
         await this.session.prepare(attempt);
         if (needsId) request.requestId = { ...(request.requestId ?? this.session.ids.next()), again: call.uncertain };
-        const body = await this.session.http.unary(attempt, method, encode(method.input, request));
-        const response = fromBinary(method.output, body);
+        const body = encode(method.input, request);
+        const shared =
+          this.session.level >= batchLevel ? await this.#multiplexer.send(attempt, method, body) : undefined;
+        const response =
+          (shared as MessageShape<O> | undefined) ??
+          fromBinary(method.output, await this.session.http.unary(attempt, method, body));
         check?.(response, call.uncertain);
         return response;
       } catch (failure) {

@@ -101,5 +101,23 @@ export function reported(reason: Reason, message: string, details: Details): Alm
 /** Converts the error of one item in a batch. */
 export function itemError({ message, detail }: ItemError): AlmanacError {
   const retryAfter = Number(detail?.retryAfterMs ?? 0);
-  return reported(detail?.reason || "internal", message, { remedy: detail?.remedy, retryAfter });
+  const refused = detail?.refused && refusal(detail.refused);
+  return reported(detail?.reason || "internal", message, { remedy: detail?.remedy, retryAfter, refused });
+}
+
+/** Converts a RefusedItem, whose JSON form omits empty fields. */
+export function refusal({
+  item = 0,
+  answer = "",
+  reason = "",
+}: {
+  item?: number;
+  answer?: string;
+  reason?: string;
+}): Refusal {
+  return {
+    index: item,
+    answer: answer.replace(/^(PUBLISH_OUTCOME|EVENT_ANSWER|ACK_OUTCOME)_/, "").toLowerCase(),
+    reason,
+  };
 }

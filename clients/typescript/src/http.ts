@@ -3,9 +3,10 @@ import * as https from "node:https";
 import { finished } from "node:stream/promises";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
 import type { DescMethod } from "@bufbuild/protobuf";
-import { onAbort } from "./abort.js";
+import { type Abort, onAbort } from "./abort.js";
 import { now } from "./clock.js";
-import { AlmanacError, invalid, type Reason, reported, TransportError } from "./errors.js";
+import { AlmanacError, invalid, type Reason, refusal, reported, TransportError } from "./errors.js";
+import { FrameReader } from "./frames.js";
 import { Failure } from "./retry.js";
 import { activeTraceparent } from "./trace.js";
 
@@ -15,7 +16,7 @@ export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key">;
 /** One request to one node. */
 export interface Attempt {
   readonly endpoint: string;
-  readonly signal: AbortSignal;
+  readonly signal: Abort;
   /** When the node should give up, on the monotonic clock. */
   readonly deadline?: number | undefined;
   /** Is called whenever a part of the response arrives. */
@@ -51,6 +52,25 @@ export class Http {
   async unary(attempt: Attempt, method: DescMethod, body: Uint8Array): Promise<Uint8Array> {
     try {
       return await readAll(await this.#post(attempt, method, body, "application/proto"), attempt);
+    } catch (error) {
+      throw networkFailure(attempt, error);
+    }
+  }
+
+  /** Makes a call whose response is a sequence of messages, each after its length. */
+  async frames(
+    attempt: Attempt,
+    method: DescMethod,
+    body: Uint8Array,
+    receive: (frame: Uint8Array) => void,
+  ): Promise<void> {
+    try {
+      const response = await this.#post(attempt, method, body, "application/x-protobuf-frames");
+      const reader = new FrameReader(receive);
+      for await (const chunk of response) {
+        attempt.onBytes?.();
+        reader.push(chunk);
+      }
     } catch (error) {
       throw networkFailure(attempt, error);
     }
@@ -166,9 +186,7 @@ function parseError(body: Uint8Array): ErrorBody | undefined {
 }
 
 function bodyError({ error, reason, remedy, retry_after_ms, refused }: ErrorBody): AlmanacError {
-  const answer = refused?.answer?.replace(/^(PUBLISH_OUTCOME|EVENT_ANSWER|ACK_OUTCOME)_/, "").toLowerCase() ?? "";
-  const refusal = refused && { index: refused.item ?? 0, answer, reason: refused.reason ?? "" };
-  return reported(reason, error, { remedy, retryAfter: retry_after_ms, refused: refusal });
+  return reported(reason, error, { remedy, retryAfter: retry_after_ms, refused: refused && refusal(refused) });
 }
 
 const checkEndpoint = "check that the endpoint is the HTTP address of a running node, by default port 7402";

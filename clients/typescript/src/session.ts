@@ -1,6 +1,6 @@
 import type { MessageInitShape, MessageShape } from "@bufbuild/protobuf";
 import { create, type DescMessage, type DescMethodUnary, fromBinary, toBinary } from "@bufbuild/protobuf";
-import { abortable, onAbort } from "./abort.js";
+import { Abort, abortable, onAbort } from "./abort.js";
 import { startTimer, stopTimer, wallTime } from "./clock.js";
 import { AlmanacError, hasReason, invalid } from "./errors.js";
 import { Access } from "./gen/almanac/v1/access_pb.js";
@@ -37,7 +37,7 @@ export class Session {
   readonly #closed: AbortSignal;
   #token: string | undefined;
   #renewAt = Number.POSITIVE_INFINITY;
-  #established = false;
+  #level = 0;
 
   constructor({ token, user, password, tls }: Credentials, closed: AbortSignal) {
     if ((user === undefined) !== (password === undefined)) throw invalid("user and password must be set together");
@@ -54,13 +54,18 @@ export class Session {
 
   /** Whether any node has ever accepted this client. */
   get established(): boolean {
-    return this.#established;
+    return this.#level > 0;
+  }
+
+  /** The cluster's feature level, as of the last setup. */
+  get level(): number {
+    return this.#level;
   }
 
   /** Gives an attempt its token. Concurrent attempts share one login and one check of the level. */
   async prepare(attempt: Attempt): Promise<void> {
     const { endpoint, signal } = attempt;
-    if (!this.#established || !this.ids.current || wallTime() >= this.#renewAt) {
+    if (!this.established || !this.ids.current || wallTime() >= this.#renewAt) {
       const setup = this.#setups.get(endpoint) ?? this.#startSetup(endpoint);
       await abortable(setup, signal).catch((thrown) => {
         const failure = thrown instanceof Failure ? thrown : new Failure(thrown, "unknown");
@@ -100,7 +105,7 @@ export class Session {
       const remedy = "check that a majority of the nodes is running: `almanac cluster status`";
       throw new Failure(new AlmanacError("unavailable", `${endpoint} does not know the cluster's time`, { remedy }));
     }
-    this.#established = true;
+    this.#level = level;
   }
 
   /** Logs in first if that is due. Like any call, it does so again if the login was revoked. */
@@ -128,12 +133,12 @@ export class Session {
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
   ): Promise<MessageShape<O>> {
-    const abort = new AbortController();
+    const abort = new Abort();
     const timer = startTimer(setupTimeout, () => abort.abort(noResponse(endpoint))).unref();
     const removeListener = onAbort(this.#closed, () => abort.abort(this.#closed.reason));
     const body = toBinary(method.input, create(method.input, request));
     try {
-      return fromBinary(method.output, await this.http.unary({ endpoint, token, signal: abort.signal }, method, body));
+      return fromBinary(method.output, await this.http.unary({ endpoint, token, signal: abort }, method, body));
     } finally {
       stopTimer(timer);
       removeListener();

@@ -16,8 +16,8 @@ from almanac._errors import AlmanacError
 Item = TypeVar("Item", bound=Message)
 Result = TypeVar("Result")
 
-_MAX_ITEMS = 1000
-_MAX_BYTES = 512 * 1024  # By default, nginx rejects a request of more than 1 MiB.
+MAX_ITEMS = 1000
+MAX_BYTES = 512 * 1024  # By default, nginx rejects a request of more than 1 MiB.
 # A batch waits this long for the previous one, so that a stalled request does not stall the next.
 _MAX_DELAY = 0.05
 # One item, or the size of the batch, can cause the rejection of a whole request with these reasons.
@@ -74,10 +74,10 @@ class Batcher(Generic[Item, Result]):
     def _take(self) -> list[_Call[Item, Result]]:
         batch: list[_Call[Item, Result]] = []
         size = 0
-        while self._queue and len(batch) < _MAX_ITEMS:
+        while self._queue and len(batch) < MAX_ITEMS:
             size += self._queue[0].item.ByteSize()
             # A request ends at its first deadline, which must not cost a later caller much time.
-            if batch and (size > _MAX_BYTES or self._queue[0].deadline - batch[0].deadline > self._timeout / 10):
+            if batch and (size > MAX_BYTES or self._queue[0].deadline - batch[0].deadline > self._timeout / 10):
                 break
             if not (call := self._queue.popleft()).future.cancelled():
                 batch.append(call)

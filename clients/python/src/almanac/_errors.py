@@ -70,14 +70,21 @@ def from_json(body: Mapping[str, Any]) -> AlmanacError:
     """Convert the body of a failed response, or the last line of a failed stream."""
     error = _new(body["reason"], body.get("error", ""), body.get("remedy", ""), body.get("retry_after_ms", 0))
     if refused := body.get("refused"):
-        outcome = refused.get("answer", "").split("_", 2)[-1].lower()  # from EVENT_ANSWER_ALREADY_DUE
-        error.refused = Refusal(refused.get("item", 0), outcome, refused.get("reason", ""))
+        error.refused = _refusal(refused.get("item", 0), refused.get("answer", ""), refused.get("reason", ""))
     return error
 
 
 def from_item(error: api.Error) -> AlmanacError:
     """Convert the error of one item in a batch."""
-    return _new(error.detail.reason, error.message, error.detail.remedy, error.detail.retry_after_ms)
+    detail = error.detail
+    converted = _new(detail.reason, error.message, detail.remedy, detail.retry_after_ms)
+    if detail.HasField("refused"):
+        converted.refused = _refusal(detail.refused.item, detail.refused.answer, detail.refused.reason)
+    return converted
+
+
+def _refusal(item: int, answer: str, reason: str) -> Refusal:
+    return Refusal(item, answer.split("_", 2)[-1].lower(), reason)  # from EVENT_ANSWER_ALREADY_DUE
 
 
 def _new(reason: str, message: str, remedy: str, retry_after_ms: int) -> AlmanacError:

@@ -151,6 +151,16 @@ async def read_lines(response: httpx.Response) -> AsyncIterator[bytes]:
         partial += rest
 
 
+async def read_frames(response: httpx.Response) -> AsyncIterator[bytes]:
+    """Split a body into messages, each of which follows its length in four big-endian bytes."""
+    rest = bytearray()
+    async for chunk in response.aiter_bytes():
+        rest += chunk
+        while len(rest) >= (end := 4 + int.from_bytes(rest[:4], "big")):
+            yield bytes(rest[4:end])
+            del rest[:end]
+
+
 @functools.lru_cache(1024)
 def _url(node: httpx.URL, path: str) -> httpx.URL:
     return httpx.URL(str(node).rstrip("/") + path)

@@ -16,13 +16,17 @@ from google.protobuf.message import DecodeError, Message
 
 from almanac import _errors, _tracing, api
 from almanac._errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError
-from almanac._http import ADDRESS_REMEDY, TLS, Connections, read_error, read_lines
+from almanac._http import ADDRESS_REMEDY, TLS, Connections, read_error, read_frames, read_lines
 from almanac._method import Method, Request, Response, StreamMethod
+from almanac._multiplexer import Multiplexer
 from almanac._retry import FAIL_OVER, TRANSIENT, Effect, Retry
 from almanac._rotation import Rotation
 
 # Earlier nodes would silently ignore some of the fields that this client sends, such as guards.
 _FEATURE_LEVEL = 5
+# From this feature level on, every node accepts batches.
+_BATCH_LEVEL = 6
+_BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-frames"
 # A burst of calls shares this many connections. A call that the cluster keeps waiting gives up its
 # slot after a while, because it may be waiting for one of the calls behind it.
 _SLOTS, _MAX_SLOT_TIME = 128, 0.25
@@ -93,7 +97,9 @@ class Session:
         self._slots = asyncio.Semaphore(_SLOTS)
         self._ids = RequestIds()
         self._preparing = asyncio.Lock()
-        self._reached = self._level_checked = self._closed = False
+        self._multiplexer = Multiplexer(self._send_batch)
+        self._level = 0
+        self._reached = self._closed = False
         self._token = settings.token
         self._renew_at = -math.inf if settings.user else math.inf
         self._rejected_login: tuple[float, AlmanacError] | None = None
@@ -128,12 +134,14 @@ class Session:
             )
             needs_id = request_id is not None and not request_id.number
             try:
-                async with nullcontext() if method.path in _UNLIMITED else self._slot():
-                    await self._prepare(retry, share, needs_time=needs_id)
-                    if request_id is not None:
-                        self._ids.assign(request_id)
-                        request_id.again |= retry.ambiguous is not None
-                    response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
+                await self._prepare(retry, share, needs_time=needs_id)
+                if request_id is not None:
+                    self._ids.assign(request_id)
+                    request_id.again |= retry.ambiguous is not None
+                response = await self._attempt_shared(method, request, min(retry.remaining, share + wait))
+                if response is None:
+                    async with nullcontext() if method.path in _UNLIMITED else self._slot():
+                        response = await self._attempt(method, request, min(retry.remaining, share + wait), nodes)
             except AlmanacError as error:
                 if request_id is not None and needs_id and isinstance(error, NotSentError):
                     request_id.Clear()  # No node has seen this ID, and it could expire during the outage.
@@ -212,7 +220,7 @@ class Session:
         self._check_open()
 
         def must_ask() -> bool:
-            return not self._level_checked or (needs_time and not self._ids.ready)
+            return not self._level or (needs_time and not self._ids.ready)
 
         # While one call renews a login that is still valid, the others do not wait for it.
         renewing = self._preparing.locked() and self._renew_at > -math.inf
@@ -238,7 +246,7 @@ class Session:
         if response.level < _FEATURE_LEVEL:
             message = f"this client needs feature level {_FEATURE_LEVEL}, but the cluster has level {response.level}"
             raise AlmanacError("unimplemented", message, "upgrade all nodes, and then run `almanac cluster finalize`")
-        self._level_checked = True
+        self._level = response.level
 
     async def _log_in(self, timeout: float) -> None:
         began = time.monotonic()
@@ -254,6 +262,30 @@ class Session:
         self._rejected_login = None
         self._token, self._renew_at = login.token, began + 0.8 * login.lasts_ms / 1000
 
+    async def _attempt_shared(
+        self, method: Method[Request, Response], request: Request, timeout: float
+    ) -> Response | None:
+        """Make an attempt with concurrent ones. Return None if it needs its own request."""
+        if self._level < _BATCH_LEVEL or timeout <= 0:
+            return None
+        node, token = self.nodes.current, self._token
+        try:
+            response: Response | None = await self._multiplexer.send(
+                method.path, request, min(timeout, _MAX_ATTEMPT_TIMEOUT)
+            )
+        except AlmanacError as error:
+            self._learn(error, self.nodes, node, token)
+            raise
+        return response
+
+    async def _send_batch(self, request: api.StreamRequest, timeout: float) -> AsyncGenerator[api.StreamResponse, None]:
+        async with (
+            self._slot(),
+            self._post(_BATCH_PATH, request, {"Accept": _BATCH_TYPE}, _silence(timeout)) as response,
+        ):
+            async for frame in read_frames(response):
+                yield api.StreamResponse.FromString(frame)
+
     async def _attempt(
         self, method: Method[Request, Response], request: Request, timeout: float, nodes: Rotation | None = None
     ) -> Response:
@@ -261,8 +293,7 @@ class Session:
             raise NotSentError("deadline_exceeded", "the call timed out before it was sent")
         timeout = min(timeout, _MAX_ATTEMPT_TIMEOUT)
         headers = {"Connect-Timeout-Ms": str(math.ceil(timeout * 1000))}
-        silence = timeout + min(timeout / 5, _RESPONSE_DELAY)
-        async with self._post(method.path, request, headers, silence, nodes) as response:
+        async with self._post(method.path, request, headers, _silence(timeout), nodes) as response:
             body = await response.aread()
             if response.headers.get("Content-Type") == "application/proto":
                 with suppress(DecodeError):
@@ -290,11 +321,20 @@ class Session:
                     raise await read_error(response, node)
                 yield response
         except AlmanacError as error:
-            if error.reason in FAIL_OVER or isinstance(error, ProxyError):
-                nodes.fail_over(node)
-            if error.reason == "unauthenticated" and self._settings.user and token == self._token:
-                self._renew_at = -math.inf
+            self._learn(error, nodes, node, token)
             raise
+
+    def _learn(self, error: AlmanacError, nodes: Rotation, node: httpx.URL, token: str | None) -> None:
+        """Leave the node or renew the login with which an attempt has failed, if that may help."""
+        worker_timed_out = nodes is not self.nodes and error.reason == "deadline_exceeded"
+        if error.reason in FAIL_OVER or isinstance(error, ProxyError) or worker_timed_out:
+            nodes.fail_over(node)
+        if error.reason == "unauthenticated" and self._settings.user and token == self._token:
+            self._renew_at = -math.inf
+
+
+def _silence(timeout: float) -> float:
+    return timeout + min(timeout / 5, _RESPONSE_DELAY)
 
 
 def _share(timeout: float, effect: Effect) -> float:
