@@ -81,6 +81,10 @@ type Server struct {
 	http       *http.Server
 }
 
+// idleTimeout exceeds those of common load balancers, of which Google Cloud's 10 minutes is the
+// longest. If the node closed a connection first, a request on its way would fail with status 502.
+const idleTimeout = 11 * time.Minute
+
 // New returns a server for a node that has not joined a cluster yet.
 func New(o Options) *Server {
 	o.Logger = cmp.Or(o.Logger, slog.New(slog.DiscardHandler))
@@ -109,7 +113,7 @@ func New(o Options) *Server {
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       10 * time.Second,
 		WriteTimeout:      30 * time.Second,
-		IdleTimeout:       time.Minute,
+		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          slog.NewLogLogger(o.Logger.Handler(), slog.LevelDebug),
 	}

@@ -268,11 +268,14 @@ func TestServerIsBounded(t *testing.T) {
 	h := New(Options{}).HTTPServer()
 	for name, d := range map[string]time.Duration{
 		"ReadHeaderTimeout": h.ReadHeaderTimeout, "ReadTimeout": h.ReadTimeout,
-		"WriteTimeout": h.WriteTimeout, "IdleTimeout": h.IdleTimeout,
+		"WriteTimeout": h.WriteTimeout,
 	} {
 		if d <= 0 || d > time.Minute {
 			t.Errorf("%s is %v", name, d)
 		}
+	}
+	if h.IdleTimeout <= 10*time.Minute {
+		t.Errorf("IdleTimeout is %v, but load balancers reuse a connection for 10 minutes", h.IdleTimeout)
 	}
 	if h.MaxHeaderBytes <= 0 || h.MaxHeaderBytes > 64<<10 {
 		t.Errorf("MaxHeaderBytes is %d", h.MaxHeaderBytes)

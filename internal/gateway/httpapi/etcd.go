@@ -63,7 +63,7 @@ func NewEtcdGateway(o EtcdOptions) *EtcdGateway {
 		},
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       10 * time.Second,
-		IdleTimeout:       5 * time.Minute,
+		IdleTimeout:       11 * time.Minute, // A load balancer must close first, as on the HTTP port.
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          slog.NewLogLogger(o.Logger.Handler(), slog.LevelDebug),
 		Protocols:         new(http.Protocols),
