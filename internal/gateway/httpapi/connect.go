@@ -100,7 +100,7 @@ func (x *exchange) connect() error {
 		return x.serveStream(method, fill, x.encodeStreamMessage)
 	}
 	if method == almanacv1.Events_Receive_FullMethodName {
-		release, err := x.acquireStreamSlot()
+		release, err := x.acquireStreamSlot(method)
 		if err != nil {
 			return err
 		}

@@ -38,7 +38,7 @@ func (x *exchange) receive(topic, group string) error {
 	if err != nil {
 		return err
 	}
-	release, err := x.acquireStreamSlot()
+	release, err := x.acquireStreamSlot(almanacv1.Events_Receive_FullMethodName)
 	if err != nil {
 		return err
 	}

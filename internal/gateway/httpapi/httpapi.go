@@ -53,6 +53,7 @@ type Options struct {
 	Authenticates func() bool
 	// Streams is the maximum number of concurrent streaming responses. Each stream occupies a
 	// connection until it ends, so the limit keeps some connections free for other requests.
+	// Watches may use three quarters of it.
 	Streams int
 	// RequestBytes is the maximum size of a request, and PayloadBytes is the maximum size of an
 	// event's payload. They match the limits that the services enforce. The server discards an
@@ -71,6 +72,7 @@ type Server struct {
 	crossOrigin *http.CrossOriginProtection
 
 	openStreams atomic.Int64 // number of streams and long polls in progress
+	openWatches atomic.Int64 // number of those that are in watchMethods
 
 	inFlight       sync.RWMutex    // read-locked by each request; Stop takes the write lock and never releases it
 	stopCtx        context.Context // cancelled when Stop's grace period ends

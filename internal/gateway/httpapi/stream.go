@@ -5,10 +5,12 @@ import (
 	"errors"
 	"mime"
 	"strings"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/printable"
 )
@@ -50,7 +52,7 @@ func acceptsEndMarker(accept string) bool {
 func (x *exchange) serveStream(
 	method string, fill func(proto.Message) error, encode func(proto.Message) ([]byte, error),
 ) error {
-	release, err := x.acquireStreamSlot()
+	release, err := x.acquireStreamSlot(method)
 	if err != nil {
 		return err
 	}
@@ -86,16 +88,47 @@ func (x *exchange) encodeStreamMessage(m proto.Message) ([]byte, error) {
 	return x.frame("", line), err
 }
 
+// watchMethods are the streams that can stay open for as long as their clients like.
+var watchMethods = map[string]bool{
+	almanacv1.KV_Watch_FullMethodName:       true,
+	almanacv1.Events_Replay_FullMethodName:  true,
+	almanacv1.Cluster_Routes_FullMethodName: true,
+}
+
 // acquireStreamSlot counts a long-running request against the limit Options.Streams. The caller
 // must call the returned function when the request ends.
-func (x *exchange) acquireStreamSlot() (release func(), err error) {
-	release = func() { x.openStreams.Add(-1) }
-	if x.openStreams.Add(1) > int64(x.opts.Streams) {
+func (x *exchange) acquireStreamSlot(method string) (release func(), err error) {
+	// A worker gives up its slot after each poll, and a watch never does. Without a lower limit,
+	// watches would end up with every slot.
+	releaseWatch := func() {}
+	if watchMethods[method] {
+		releaseWatch, err = x.acquireSlot(&x.openWatches, x.opts.Streams-x.opts.Streams/4, "for watches and replays")
+		if err != nil {
+			return nil, err
+		}
+	}
+	releaseStream, err := x.acquireSlot(&x.openStreams, x.opts.Streams, "including polls")
+	if err != nil {
+		releaseWatch()
+		return nil, err
+	}
+	return func() {
+		releaseStream()
+		releaseWatch()
+	}, nil
+}
+
+// acquireSlot increments a counter unless it has reached its limit. The error describes the counted
+// streams with `scope`.
+func (x *exchange) acquireSlot(open *atomic.Int64, limit int, scope string) (release func(), err error) {
+	release = func() { open.Add(-1) }
+	count := open.Add(1)
+	if count > int64(limit) {
 		release()
 		// A client that keeps retrying must not occupy the connections that are left for acks.
 		x.w.Header().Set("Connection", "close")
 		return nil, fault.New(fault.Busy,
-			"%d streams are open over HTTP, including polls, which is the limit of this node", x.opts.Streams).
+			"%d streams are open over HTTP, %s, which is the limit of this node", limit, scope).
 			WithRemedy("close some of them, use another node, or use gRPC on the node's client address")
 	}
 	return release, nil

@@ -7,6 +7,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -133,4 +134,37 @@ func TestReceiveCountsAsStream(t *testing.T) {
 	if a.wants(t, 429, `"reason":"busy"`); a.Header.Get("Connection") != "close" {
 		t.Error("the rejected poll keeps its connection")
 	}
+}
+
+// idleWatches keeps each watch open until it receives from `end`.
+type idleWatches struct {
+	*store
+	end chan struct{}
+}
+
+func (s idleWatches) Watch(*almanacv1.WatchRequest, grpc.ServerStreamingServer[almanacv1.WatchResponse]) error {
+	<-s.end
+	return nil
+}
+
+func TestWatchesLeaveSlotsForPollsAndScans(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const lines = "Accept: " + linesType
+		kv := idleWatches{&store{}, make(chan struct{})}
+		defer close(kv.end)
+		s := newServer(kv.store, Options{Streams: 4})
+		almanacv1.RegisterKVServer(s, kv)
+		almanacv1.RegisterEventsServer(s, almanacv1.UnimplementedEventsServer{})
+		for range 4 {
+			go do(t, s, "POST", "/almanac.v1.KV/Watch", "{}", isJSON, lines)
+			synctest.Wait()
+		}
+		do(t, s, "GET", "/v1/topics/t/tail", "").wants(t, 429, "3 streams are open")
+		do(t, s, "POST", "/almanac.v1.Events/Receive", "{}", isJSON).wants(t, 501, "Receive not implemented")
+		do(t, s, "POST", "/almanac.v1.KV/Scan", `{"keyspace":"empty"}`, isJSON, lines).wants(t, 200, "revision")
+
+		kv.end <- struct{}{}
+		synctest.Wait()
+		do(t, s, "GET", "/v1/topics/t/tail", "").wants(t, 501, "Replay not implemented")
+	})
 }
