@@ -81,6 +81,12 @@ func defaultEndpoints() []string {
 // Run executes one command line and returns its exit code.
 func (a *App) Run(ctx context.Context, root *cobra.Command, args []string) int {
 	a.In, a.Out = &stdinReader{from: a.In, ctx: ctx}, &stdoutWriter{to: a.Out, stop: ctx.Done()}
+	if IsTerminal(a.Out) {
+		a.Out = &escapingWriter{to: a.Out}
+	}
+	if IsTerminal(a.Err) {
+		a.Err = &escapingWriter{to: a.Err}
+	}
 	root.SetIn(a.In)
 	root.SetOut(a.Out)
 	root.SetErr(a.Err)

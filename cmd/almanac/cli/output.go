@@ -241,8 +241,8 @@ func (a *App) List(records []*Record) error {
 		}
 	case len(records) == 0:
 	case IsTerminal(a.Out):
-		b.WriteString(borderedTable(records))
-		b.WriteByte('\n')
+		_, err := fmt.Fprintln(Unescaped(a.Out), borderedTable(records))
+		return err
 	default:
 		writeAlignedTable(&b, records)
 	}
@@ -327,7 +327,11 @@ func borderedTable(records []*Record) string {
 			return cell
 		})
 	for _, r := range records {
-		t.Row(cells(r)...)
+		row := cells(r)
+		for i := range row {
+			row[i] = escapeControls(row[i])
+		}
+		t.Row(row...)
 	}
 	return t.String()
 }
@@ -338,6 +342,8 @@ func IsTerminal(stream any) bool { return terminal(stream) != nil }
 // terminal returns the file behind a stream if it is a terminal, and nil otherwise.
 func terminal(stream any) *os.File {
 	switch s := stream.(type) {
+	case *escapingWriter:
+		return terminal(s.to)
 	case *stdoutWriter:
 		stream = s.to
 	case *stdinReader:

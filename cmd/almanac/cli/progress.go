@@ -15,11 +15,11 @@ func NewMeter(a *App) meter {
 	if a.JSON() || !a.StderrIsTerminal() {
 		return meter{io.Discard}
 	}
-	return meter{a.Err}
+	return meter{Unescaped(a.Err)}
 }
 
 // Show displays the count n, followed by its unit.
-func (m meter) Show(n uint64, what string) { fmt.Fprintf(m.to, "\r%d %s", n, what) }
+func (m meter) Show(n uint64, what string) { fmt.Fprintf(m.to, "\r%d %s", n, escapeControls(what)) }
 
 // Clear erases the progress line, so that the command can print its result there.
 func (m meter) Clear() { fmt.Fprint(m.to, "\r\x1b[K") }

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"os"
 	"strings"
 
 	"charm.land/lipgloss/v2"
@@ -13,14 +12,12 @@ import (
 // visible after the program exits.
 func (a *App) Frame(lines []string) error {
 	width, height := 80, 24
-	if r, ok := a.Out.(*stdoutWriter); ok {
-		if f, ok := r.to.(*os.File); ok {
-			if w, h, err := term.GetSize(f.Fd()); err == nil {
-				width, height = w, h
-			}
+	if f := terminal(a.Out); f != nil {
+		if w, h, err := term.GetSize(f.Fd()); err == nil {
+			width, height = w, h
 		}
 	}
-	_, err := a.Out.Write([]byte(frame(lines, width, height)))
+	_, err := Unescaped(a.Out).Write([]byte(frame(lines, width, height)))
 	return err
 }
 
@@ -31,7 +28,7 @@ func frame(lines []string, width, height int) string {
 	var b strings.Builder
 	b.WriteString(home)
 	for _, line := range lines[:min(len(lines), max(height-1, 0))] {
-		b.WriteString(lipgloss.NewStyle().MaxWidth(width).Render(line) + clearLine)
+		b.WriteString(lipgloss.NewStyle().MaxWidth(width).Render(escapeControls(line)) + clearLine)
 	}
 	return b.String() + clearRest
 }

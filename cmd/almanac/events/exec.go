@@ -91,8 +91,9 @@ func signalled(ctx context.Context, status int) bool {
 // stop.
 func (f *subscribeFlags) runCommand(a *cli.App, e *client.Event) (status int, failure string, _ error) {
 	exited := make(chan struct{})
-	stdout, outErr := forwardOutput(a.Out, exited)
-	stderr, errErr := forwardOutput(a.Err, exited)
+	// The output is that of the user's own program, which may use colours.
+	stdout, outErr := forwardOutput(cli.Unescaped(a.Out), exited)
+	stderr, errErr := forwardOutput(cli.Unescaped(a.Err), exited)
 	if err := errors.Join(outErr, errErr); err != nil {
 		return 0, "", err
 	}
