@@ -84,6 +84,7 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 		if err != nil {
 			return err
 		}
+		f.ref.noteMissingKey(a, changes[0].Answer)
 		return a.Emit(a.Out, (&cli.Record{}).Str("answer", string(changes[0].Answer)), string(changes[0].Answer))
 	})
 }

@@ -53,6 +53,14 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 	return client.EventRef{Partition: f.partition, Handle: at}, err
 }
 
+// noteMissingKey explains the answer not_found if the cause may be a forgotten ordering key, which
+// determines the partition in which the event is looked up.
+func (f *refFlags) noteMissingKey(a *cli.App, answer client.EventAnswer) {
+	if answer == client.AnswerNotFound && f.id != "" && f.key == "" {
+		a.Note("if the event has an ordering key, pass it with --key")
+	}
+}
+
 func parsePosition(s string) (p client.Position, err error) {
 	due, sequence, ok := strings.Cut(s, "-")
 	if ok {
@@ -327,6 +335,7 @@ The command prints one of these results:
 				if err != nil {
 					return err
 				}
+				ref.noteMissingKey(a, change.Answer)
 				r, text := (&cli.Record{}).Str("answer", string(change.Answer)), string(change.Answer)
 				if change.Answer == client.AnswerMoved {
 					r.Str("position", change.Position.String()).Num("due_ms", change.Position.DueMS)
