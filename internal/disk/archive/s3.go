@@ -75,8 +75,8 @@ func openBucket(location string) (*bucket, error) {
 	if b.transport, err = config.transport(); err != nil {
 		return nil, err
 	}
-	b.credentials = credentials.NewChainCredentials(providers(u.RawQuery != ""))
-	if keys, err := b.credentials.GetWithContext(nil); err != nil || keys.SignerType.IsAnonymous() {
+	b.credentials = credentials.New(&credentialChain{sources: config.providers(u.RawQuery != "")})
+	if _, err := b.credentials.GetWithContext(nil); err != nil {
 		return nil, fault.Wrap(fault.Unauthenticated, err, "no credentials were found for %s", location).
 			WithRemedy("set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE; " +
 				"or append ?credentials=machine to the location to use this machine's IAM role")
@@ -116,16 +116,6 @@ func (b *bucket) checkPrefix() error {
 		}
 	}
 	return nil
-}
-
-// providers returns the sources of S3 credentials, in order of precedence. It includes the cloud's
-// instance metadata service only if `machine` is true. Users opt in to that by adding
-// ?credentials=machine to the location.
-func providers(machine bool) []credentials.Provider {
-	if machine {
-		return []credentials.Provider{&credentials.IAM{Client: &http.Client{Timeout: 5 * time.Second}}}
-	}
-	return []credentials.Provider{&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}}
 }
 
 func (b *bucket) sub(folder string) files { return &bucket{b.connection, b.prefix + folder} }
@@ -268,6 +258,9 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
+	case errors.As(err, new(credentialsError)):
+		return fault.Wrap(fault.Unauthenticated, err, "cannot renew the credentials for %s", b.server).
+			WithRemedy("check the source of the credentials, and run the command again")
 	case response.Code == minio.NoSuchKey:
 		return fmt.Errorf("%w: %w", fs.ErrNotExist, err)
 	case response.Code == minio.NoSuchBucket:

@@ -154,7 +154,7 @@ func TestS3WithoutCredentials(t *testing.T) {
 	if _, err := Open(place); fault.KindOf(err) != fault.Unauthenticated {
 		t.Errorf("got %v", err)
 	}
-	for _, p := range providers(false) {
+	for _, p := range new(s3Config).providers(false) {
 		if _, ok := p.(*credentials.IAM); ok {
 			t.Error("the cloud is asked although nobody wants it")
 		}

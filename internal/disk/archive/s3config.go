@@ -23,6 +23,8 @@ type s3Config struct {
 	endpoint *url.URL
 	region   string // empty if the S3 client must discover the region
 	caBundle string // a file with additional CA certificates, or empty
+	// credentialProcess is the command that prints the profile's keys, or empty.
+	credentialProcess string
 }
 
 // loadS3Config resolves each setting as the AWS CLI does: the environment overrides the profile.
@@ -52,6 +54,10 @@ func loadS3Config() (c s3Config, err error) {
 	}
 	c.region = cmp.Or(os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"), profile["region"])
 	c.caBundle = cmp.Or(os.Getenv("AWS_CA_BUNDLE"), profile["ca_bundle"])
+	// The profile's own keys and single sign-on take precedence.
+	if profile["aws_access_key_id"] == "" && profile["sso_role_name"] == "" {
+		c.credentialProcess = strings.TrimSpace(profile["credential_process"])
+	}
 	return c, nil
 }
 
