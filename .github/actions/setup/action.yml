@@ -5,7 +5,9 @@ runs:
   steps:
     - uses: actions/setup-go@v6
       with:
-        go-version-file: go.mod
+        # go.mod names the oldest version that works, which lacks the later security fixes.
+        go-version: 1.26.x
+        check-latest: true
         cache-dependency-path: "**/go.sum"
     - uses: actions/setup-node@v6
       with:

@@ -135,3 +135,12 @@ func TestCIScriptPassesOnlyIfEveryStepHasPassed(t *testing.T) {
 		})
 	}
 }
+
+func TestWorkflowsUseTheLatestPatchOfGo(t *testing.T) {
+	release := regexp.MustCompile(`(?m)^go (\d+\.\d+)`).FindStringSubmatch(document(t, "go.mod"))[1]
+	for _, want := range []string{"go-version: " + release + ".x\n", "check-latest: true\n"} {
+		if !strings.Contains(document(t, ".github/actions/setup/action.yml"), want) {
+			t.Errorf("the setup action lacks %q", want)
+		}
+	}
+}
