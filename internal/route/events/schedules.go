@@ -38,6 +38,11 @@ func (g Schedules) Change(
 	if err := g.router.AwaitLevel(ctx, command.ScheduleLevel, "schedules"); err != nil {
 		return 0, err
 	}
+	if c.Definition.Rule.HasLastDayOffset() {
+		if err := g.router.AwaitLevel(ctx, command.LastDayOffsetLevel, "days such as L-3 in cron rules"); err != nil {
+			return 0, err
+		}
+	}
 	if id, err = g.changeID(ctx, id); err != nil {
 		return 0, err
 	}

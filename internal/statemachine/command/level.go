@@ -152,6 +152,9 @@ const RepairLevel = 5
 // RelayLevel is the feature level from which nodes relay messages around broken links.
 const RelayLevel = 6
 
+// LastDayOffsetLevel is the feature level that introduced days such as L-3 in cron rules.
+const LastDayOffsetLevel = 6
+
 // RoamingLevel is the feature level from which a stream's member can be a timeline.RoamingMember,
 // and its deliveries have IDs.
 const RoamingLevel = 6

@@ -23,12 +23,27 @@ type cron struct {
 	// fixedHour is set unless the hour field is * or */n. It selects how the rule treats a daylight
 	// saving change; see Times.Next.
 	fixedHour bool
+	// lastDayOffset is the n of the day of the month L-n, or 0. The library lacks that form,
+	// so the expression then matches every day.
+	lastDayOffset int
 }
 
 // next returns the first matching wall clock reading at or after `from`. Both are in seconds since
 // 1970, as if the clock showed UTC.
 func (c *cron) next(from int64) (wall int64, ok bool) {
 	t := c.expression.Next(time.Unix(from-1, 0).UTC())
+	for c.lastDayOffset > 0 && !t.IsZero() {
+		nextMonth := time.Date(t.Year(), t.Month()+1, 1, 0, 0, 0, 0, time.UTC)
+		day := nextMonth.AddDate(0, 0, -1-c.lastDayOffset)
+		switch {
+		case t.Before(day):
+			t = c.expression.Next(day.Add(-time.Second))
+		case t.Before(day.AddDate(0, 0, 1)):
+			return t.Unix(), true
+		default: // The day has passed, or the month is too short to have it.
+			t = c.expression.Next(nextMonth.Add(-time.Second))
+		}
+	}
 	return t.Unix(), !t.IsZero()
 }
 
@@ -79,6 +94,9 @@ func parseCron(text string) (*cron, error) {
 	case strings.HasPrefix(text, "tz=") || strings.HasPrefix(text, "cron_tz="):
 		return nil, fault.New(fault.Invalid, "a cron rule must not contain its time zone").
 			WithRemedy("specify the time zone separately from the rule")
+	case len(fields) == 7:
+		return nil, fault.New(fault.Invalid, "cron rule %q must have five or six fields, or * as its seventh", text).
+			WithRemedy("a schedule cannot be limited to certain years; remove the last field")
 	case len(fields) != 5 && len(fields) != 6:
 		return nil, fault.New(fault.Invalid, "cron rule %q must have five or six fields, but has %d",
 			text, len(fields)).WithRemedy(cronRemedy)
@@ -87,6 +105,16 @@ func parseCron(text string) (*cron, error) {
 		fields = slices.Insert(fields, 0, "0")
 	}
 	c := &cron{fixedHour: fields[hourField][0] != '*' && fields[hourField] != "?"}
+	if offset, ok := strings.CutPrefix(fields[dayField], "l-"); ok {
+		n, err := strconv.ParseUint(offset, 10, 8)
+		anyWeekday := fields[weekdayField] == "*" || fields[weekdayField] == "?"
+		if err != nil || n < 1 || n > 30 || !anyWeekday {
+			return nil, fault.New(fault.Invalid, "cron rule %q has an invalid day of the month", text).
+				WithRemedy("use one of L-1 to L-30 as the whole field, with * or ? as the day of the week")
+		}
+		c.lastDayOffset = int(n)
+		fields[dayField] = "*"
+	}
 	for i := range fields {
 		var problem string
 		if fields[i], problem = cronFields[i].expand(fields[i], i == weekdayField); problem != "" {

@@ -87,7 +87,7 @@ func nameWeekdays(field string, sunday int) (named string, ok bool) {
 // Notes describes the parts of a valid rule that may not mean what its author expects. The rule
 // must be as the user wrote it, and not normalized.
 func (r Rule) Notes() (notes []string) {
-	if fields := strings.Fields(strings.ToLower(r.Cron)); len(fields) >= 5 {
+	if fields := strings.Fields(strings.ToLower(r.Normalize().Cron)); len(fields) >= 5 {
 		notes = dayNotes(fields[len(fields)-3], fields[len(fields)-1], len(fields) == 6)
 	}
 	if note := zoneNote(strings.TrimSpace(r.Zone)); note != "" {

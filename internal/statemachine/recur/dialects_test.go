@@ -61,6 +61,7 @@ func TestNotesNameOtherReadingsOfARule(t *testing.T) {
 	for rule, want := range map[Rule]string{
 		{Cron: "0 0 9 ? * 2-6"}:             "2-6 means tue-sat here, but mon-fri in Quartz",
 		{Cron: "0 0 9 * * 6#3"}:             "6#3 means sat#3 here, but fri#3 in Quartz",
+		{Cron: "0 0 9 ? * 2 *"}:             "2 means tue here, but mon in Quartz",
 		{Cron: "0 9 ? * 7"}:                 "7 means sun here, but sat in Quartz",
 		{Cron: "0 4 1-7 * */7"}:             "either 1-7 or */7, whereas Vixie cron",
 		{Cron: "0 4 */2 * 3"}:               "either */2 or 3, whereas Vixie cron",
@@ -135,4 +136,40 @@ func FuzzCompileRunning(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestCompileAcceptsQuartzYearAndLastDayOffset(t *testing.T) {
+	for cron, runs := range map[string]string{
+		"0 0 9 ? * MON *":    "27-01-04T09 27-01-11T09",
+		"0 0 0,23 L-3 * ? *": "27-01-28T00 27-01-28T23 27-02-25T00 27-02-25T23 27-03-28T00",
+		"0 9 l-1 feb *":      "27-02-27T09 28-02-28T09",
+		"0 9 L-30 * *":       "27-01-01T09 27-03-01T09 27-05-01T09",
+	} {
+		times, run := compile(t, Rule{Cron: cron}), millis(t, newYear)
+		for want := range strings.FieldsSeq(runs) {
+			run = times.Next(run)
+			if got := time.UnixMilli(run).UTC().Format("06-01-02T15"); got != want {
+				t.Errorf("%q runs at %s, want %s", cron, got, want)
+			}
+		}
+	}
+	for _, cron := range []string{
+		"0 9 L-0 * *", "0 9 L-31 * *", "0 9 L-3,5 * *", "0 9 5,L-3 * *", "0 9 L-3 * mon", "0 9 L-30 feb *",
+		"0 0 ? * * * *", "0 0 9 * * ? * *",
+	} {
+		if _, err := CompileRunning(Rule{Cron: cron}, 0); fault.KindOf(err) != fault.Invalid {
+			t.Errorf("%q: got %v", cron, err)
+		}
+	}
+}
+
+// Nodes of release 0.1.0 can parse neither a year nor L-3.
+func TestNormalizedRuleNeedsNewNodesOnlyForLastDayOffset(t *testing.T) {
+	rule := Rule{Cron: "0 0 9 L JUL-SEP ? *"}.Normalize()
+	if rule.Cron != "0 0 9 L JUL-SEP ?" || rule.HasLastDayOffset() {
+		t.Errorf("%q needs new nodes", rule.Cron)
+	}
+	if !(Rule{Cron: "0 9\tL-3 * *"}).HasLastDayOffset() {
+		t.Error("L-3 is not detected")
+	}
 }

@@ -32,15 +32,25 @@ const (
 
 // Normalize returns the canonical spelling of a rule, so that rules that differ only in white space
 // or in the name of UTC are equal. It replaces a UTC offset with the IANA name of a zone that
-// always has that offset, because nodes of every release can evaluate such a name.
+// always has that offset, and drops Quartz's year if it is *, so that nodes of every release can
+// evaluate the result.
 func (r Rule) Normalize() Rule {
-	r.Cron = strings.Join(strings.Fields(r.Cron), " ")
+	fields := strings.Fields(r.Cron)
+	if len(fields) == 7 && fields[6] == "*" {
+		fields = fields[:6]
+	}
+	r.Cron = strings.Join(fields, " ")
 	if r.Zone = strings.TrimSpace(r.Zone); strings.EqualFold(r.Zone, "UTC") {
 		r.Zone = ""
 	} else if name, ok := zoneAtOffset(r.Zone); ok {
 		r.Zone = name
 	}
 	return r
+}
+
+// HasLastDayOffset reports whether a valid rule has a day of the month such as L-3.
+func (r Rule) HasLastDayOffset() bool {
+	return strings.Contains(strings.ToLower(r.Normalize().Cron), " l-")
 }
 
 // Times computes the run times of one rule. It is not safe for concurrent use.
@@ -57,7 +67,7 @@ func Compile(r Rule) (*Times, error) { return new(Cache).Compile(r) }
 // CompileRunning is like Compile, but for a rule that a user submits. It also rejects a rule that
 // is written in another dialect, or has no run after nowMS.
 func CompileRunning(r Rule, nowMS int64) (*Times, error) {
-	if err := cmp.Or(checkQuestionMarks(r.Cron), checkOffset(r.Zone)); err != nil {
+	if err := cmp.Or(checkQuestionMarks(r.Normalize().Cron), checkOffset(r.Zone)); err != nil {
 		return nil, err
 	}
 	t, err := Compile(r)
