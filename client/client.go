@@ -309,6 +309,7 @@ type server struct {
 
 	load       readLoad
 	received   atomic.Uint64 // number of bytes
+	proxied    atomic.Bool   // a response has come through an HTTP proxy
 	level      atomic.Uint32 // the cluster's feature level, once checkLevel has needed it
 	avoidUntil atomic.Int64  // routing skips this server until this time, in Unix nanoseconds
 

@@ -143,6 +143,7 @@ func fromStatus(err error) *Error {
 	}
 	e.Remedy = remedyOf(e.Reason)
 	e.explainTooLarge()
+	e.explainProxyLimit()
 	return e
 }
 

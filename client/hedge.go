@@ -46,6 +46,12 @@ func (a *attempts) streamAttempt(
 	if e := expired(ctx, left); e != nil {
 		return nil, e
 	}
+	if s.proxied.Load() && proto.Size(call) > proxyBodyBytes {
+		reply, e, called := s.callUnary(ctx, deadline, call)
+		if called {
+			return reply, e
+		}
+	}
 	if a.target.to == Auto && a.id == nil {
 		s.load.reads.Add(1)
 		defer s.load.end(time.Now())

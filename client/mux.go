@@ -21,7 +21,7 @@ import (
 // these limits.
 const (
 	frameCalls = 512
-	frameBytes = 1 << 20
+	frameBytes = proxyBodyBytes
 )
 
 // maxCallBytes is the documented size limit of a request, plus room for framing. The client rejects
@@ -32,8 +32,11 @@ const maxCallBytes = 16<<20 + 64<<10
 // outgoing frame, so the calls that arrive while a frame is being sent are batched into the
 // following one. The mux does not retain the caller's buffers. It has two goroutines, a sender and
 // a receiver, which live as long as the stream.
+//
+// Behind a proxy, the sender replaces the stream from time to time (see proxyBodyBytes). The old
+// stream keeps its receiver until its calls have completed.
 type mux struct {
-	stream   grpc.ClientStream
+	stream   *muxStream // owned by the sender
 	cancel   context.CancelFunc
 	requests *requestIDs
 	server   *server
@@ -49,7 +52,21 @@ type mux struct {
 	sent     uint64 // number of frames given to the stream; frames are numbered from 1
 	frames   uint64 // number of frames created
 	received uint64 // number of responses received
+	draining int    // number of replaced streams that may still have calls in flight
 	err      *Error // why the stream ended; nil while it is open
+}
+
+// muxStream is one gRPC stream of a mux.
+type muxStream struct {
+	grpc.ClientStream
+	sentBytes int  // owned by the sender
+	replaced  bool // protected by mux.mu
+}
+
+func openMuxStream(ctx context.Context, s *server) (*muxStream, error) {
+	desc := &grpc.StreamDesc{StreamName: "Stream", ServerStreams: true, ClientStreams: true}
+	stream, err := s.conn.NewStream(ctx, desc, almanacv1.KV_Stream_FullMethodName, grpc.ForceCodecV2(frameCodec{}))
+	return &muxStream{ClientStream: stream}, err
 }
 
 // frame is an encoded StreamRequest.
@@ -95,8 +112,7 @@ var frames = sync.Pool{New: func() any { return new(frame) }}
 // sent.
 func openMux(s *server) (*mux, *Error) {
 	ctx, cancel := context.WithCancel(context.Background())
-	desc := &grpc.StreamDesc{StreamName: "Stream", ServerStreams: true, ClientStreams: true}
-	stream, err := s.conn.NewStream(ctx, desc, almanacv1.KV_Stream_FullMethodName, grpc.ForceCodecV2(frameCodec{}))
+	stream, err := openMuxStream(ctx, s)
 	if err != nil {
 		cancel()
 		return nil, fromStatus(err).with(notSent)
@@ -106,7 +122,7 @@ func openMux(s *server) (*mux, *Error) {
 		wake: make(chan struct{}, 1), ended: make(chan struct{}), inFlight: make(map[uint64]*flight),
 	}
 	go m.send(ctx)
-	go m.receive()
+	go m.receive(stream)
 	return m, nil
 }
 
@@ -300,7 +316,7 @@ func (m *mux) send(ctx context.Context) {
 			if f.calls == 0 {
 				continue
 			}
-			if err := m.stream.SendMsg(f); err != nil {
+			if err := m.sendFrame(ctx, f); err != nil {
 				if !errors.Is(err, io.EOF) { // on io.EOF, the receiving goroutine gets the actual error
 					m.fail(fromStatus(err))
 				}
@@ -310,16 +326,50 @@ func (m *mux) send(ctx context.Context) {
 	}
 }
 
-func (m *mux) receive() {
+// sendFrame sends a frame, on a new stream if a proxy might not forward it on the current one.
+func (m *mux) sendFrame(ctx context.Context, f *frame) error {
+	size := messageHeaderBytes + len(f.bytes)
+	if m.server.proxied.Load() && m.stream.sentBytes+size > proxyBodyBytes {
+		m.mu.Lock()
+		m.stream.replaced = true
+		m.draining++
+		m.mu.Unlock()
+		_ = m.stream.CloseSend() // The server ends the stream after its last reply.
+		next, err := openMuxStream(ctx, m.server)
+		if err != nil {
+			return err
+		}
+		m.stream = next
+		go m.receive(next)
+	}
+	m.stream.sentBytes += size
+	return m.stream.SendMsg(f)
+}
+
+// streamEnded fails the mux, unless a replaced stream has ended normally.
+func (m *mux) streamEnded(stream *muxStream, err error) {
+	if !errors.Is(err, io.EOF) {
+		m.fail(fromStatus(err))
+		return
+	}
+	m.mu.Lock()
+	expected := stream.replaced
+	if expected {
+		m.draining--
+	}
+	m.mu.Unlock()
+	if !expected {
+		m.fail(&Error{Reason: ReasonUnavailable, Message: "the server ended the stream", cause: err})
+	}
+}
+
+func (m *mux) receive(stream *muxStream) {
+	m.server.detectProxy(stream)
 	var completed []*flight
 	for {
 		response := new(almanacv1.StreamResponse)
-		if err := m.stream.RecvMsg(response); err != nil {
-			e := fromStatus(err)
-			if errors.Is(err, io.EOF) {
-				e = &Error{Reason: ReasonUnavailable, Message: "the server ended the stream", cause: err}
-			}
-			m.fail(e)
+		if err := stream.RecvMsg(response); err != nil {
+			m.streamEnded(stream, err)
 			return
 		}
 		if ms := response.GetOracleMs(); ms != 0 {
@@ -359,6 +409,10 @@ func (m *mux) fail(e *Error) {
 	defer m.mu.Unlock()
 	if m.err != nil {
 		return
+	}
+	if m.draining > 0 && e.Reason != ReasonClosed {
+		// The error of one stream does not prove that the calls on the others had no effect.
+		e = &Error{Reason: ReasonUnavailable, Message: e.Message, Remedy: e.Remedy, cause: e.cause}
 	}
 	m.err = e
 	close(m.ended)

@@ -64,7 +64,11 @@ func streamed[Request, Response any](
 			got = true
 		}
 	}
-	return got, fromStatus(err)
+	e = fromStatus(err)
+	if got && e.brokenStream() {
+		e.Reason = ReasonUnavailable
+	}
+	return got, e
 }
 
 // resumeWithProgress is like Client.resume, but for a write that reports progress. Each attempt

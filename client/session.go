@@ -78,7 +78,7 @@ func (s *Subscription) joinedBefore() bool {
 // resume decides whether to reconnect after a stream failed with the error e. If so, it waits for
 // the backoff delay and returns nil. Otherwise it returns the error that ends the subscription.
 func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e *Error, n int) *Error {
-	broken := e.cause != nil && e.Reason == ReasonInternal // gRPC itself reports a lost stream as Internal
+	broken := e.brokenStream()
 	if !transient(e) && !broken && !s.c.opts.auth.shouldRelogin(e, n) {
 		return e
 	}
@@ -152,6 +152,7 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 	if err != nil {
 		return fromStatus(err)
 	}
+	node.detectProxy(stream)
 	opened := first.GetOpened()
 	if opened == nil {
 		return &Error{
@@ -171,6 +172,7 @@ func (s *Subscription) runStream(ctx context.Context, node *server, open *almana
 		}
 	}
 	s.streamErr = nil
+	s.countSent(open)
 	s.adopt(opened)
 	s.mu.Unlock()
 	if !s.joinedBefore() {
@@ -315,6 +317,7 @@ func (s *Subscription) outgoing(ctx context.Context, report bool) (requests []*a
 	s.reportDue = false
 	requests = slices.Concat(s.outgoingCredit(report), s.outgoingAcks(), s.outgoingNacks(),
 		s.outgoingExtensions(), s.outgoingPing())
+	s.countSent(requests...)
 	// The pings must continue until all answers are confirmed, however slow the commits are.
 	return requests, s.closing && len(s.unsettled) == 0
 }
@@ -367,7 +370,7 @@ func (s *Subscription) handleResponse(ctx context.Context, response *almanacv1.S
 	if ctx.Err() != nil {
 		return nil
 	}
-	if s.keepsUntilDeadline { // DialOptions may hide the connection's bytes.
+	if s.keepsUntilDeadline && !s.heartbeat.mayBeCut() { // DialOptions may hide the connection's bytes.
 		s.heartbeat.responded = true
 	}
 	switch r := response.GetResponse().(type) {

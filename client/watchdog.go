@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/membertime"
 )
@@ -29,6 +31,22 @@ type heartbeat struct {
 	token     uint64 // of the latest pong
 	pingDue   bool
 	extended  bool // see almanacv1.SubscribePing
+	// proxiedBytes is the size of the messages that the stream has sent through a proxy.
+	proxiedBytes int
+}
+
+// mayBeCut reports whether a proxy may have stopped forwarding the client's messages. Only a pong
+// disproves that.
+func (h *heartbeat) mayBeCut() bool { return h.proxiedBytes > proxyBodyBytes }
+
+// countSent updates heartbeat.proxiedBytes. The caller must hold s.mu.
+func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
+	if !s.node.proxied.Load() {
+		return
+	}
+	for _, request := range requests {
+		s.heartbeat.proxiedBytes += messageHeaderBytes + proto.Size(request)
+	}
 }
 
 // watch pings the node of the current stream. It returns true when the node is silent, and false
@@ -71,6 +89,8 @@ func (s *Subscription) showsLife(bytes uint64) bool {
 	switch {
 	case s.heartbeat.responded || !s.keepsEvents:
 		return true
+	case s.heartbeat.mayBeCut():
+		return false
 	case s.keepsUntilDeadline && s.heartbeat.opened: // The node ends the stream if it reaches no leader.
 		return bytes > 0
 	}
