@@ -166,6 +166,15 @@ groups:
         annotations:
           summary: A node reaches the node in the label `peer` only through a third node.
           description: Check the network and the firewalls between the two nodes.
+      - alert: AlmanacDiskFilling
+        expr: >-
+          almanac_node_disk_free_bytes / almanac_node_disk_size_bytes < 0.2
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A node's disk is more than 80 % full.
+          description: Delete data, enlarge the disk or add a node before writes fail.
       - alert: AlmanacDiskFull
         expr: >-
           almanac_node_disk_scarce == 1

@@ -51,6 +51,18 @@ tests:
           - {labels: '{alertname="AlmanacClusterVanished"}', value: 1}
           - {labels: '{alertname="AlmanacDiskStalled"}', value: 1}
           - {labels: '{alertname="AlmanacLinkBroken"}', value: 1}
+  - name: a filling disk fires an alert while writes still succeed
+    interval: 1m
+    input_series:
+      - {series: 'almanac_node_disk_size_bytes{job="almanac",instance="a"}', values: 100x30}
+      - {series: 'almanac_node_disk_free_bytes{job="almanac",instance="a"}', values: 40-1x30}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 15m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="AlmanacDiskFilling"}', value: 1}
   - name: backups that stop fire an alert, and a cluster without backups does not
     interval: 1m
     input_series:

@@ -234,8 +234,9 @@ scrape_configs: [{job_name: database, static_configs: [{targets: [%q, %q, %q]}]}
 	// A healthy cluster has no alerts, not even pending ones. Three alerts report the gap between
 	// two leaders, which a scrape may see during a leadership transfer, so those only have to
 	// clear.
-	awaitPage(t, 30*time.Second, query+"count_over_time(ALERTS[5s])", `"result":[]`)
-	const others = `count_over_time(ALERTS{alertname!~"AlmanacRangeWithoutLeader|AlmanacNoTimestamps|AlmanacNodeDead"}[5m])`
+	// AlmanacDiskFilling depends on the machine that runs the test.
+	awaitPage(t, 30*time.Second, query+`count_over_time(ALERTS{alertname!="AlmanacDiskFilling"}[5s])`, `"result":[]`)
+	const others = `count_over_time(ALERTS{alertname!~"Almanac(RangeWithoutLeader|NoTimestamps|NodeDead|DiskFilling)"}[5m])`
 	if page := awaitPage(t, 10*time.Second, query+others, "success"); strings.Contains(page, "Almanac") {
 		t.Errorf("a healthy cluster had alerts: %s", page)
 	}
