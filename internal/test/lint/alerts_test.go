@@ -46,3 +46,12 @@ func TestAlertsAreCompleteAndNameExistingMetrics(t *testing.T) {
 		}
 	}
 }
+
+// The Prometheus Operator sets the label "service" itself, and ours becomes "exported_service".
+func TestGrafanaQueriesRestoreTheServiceLabel(t *testing.T) {
+	for line := range strings.Lines(document(t, "ops/grafana/almanac.json")) {
+		if strings.Contains(line, "{{service}}") && !strings.Contains(line, "exported_service") {
+			t.Errorf("this query ignores exported_service: %s", line)
+		}
+	}
+}
