@@ -194,6 +194,21 @@ func TestChartPassesLintAndRejectsBadValues(t *testing.T) {
 	}
 }
 
+func TestChartMountsTrustedCAsInNodesAndBackups(t *testing.T) {
+	for _, template := range []string{"statefulset", "backup"} {
+		for _, source := range []string{"none", "secrets"} {
+			a := run(t, time.Minute, "", needHelm(t), "template", "db", chartDir,
+				"--show-only", "templates/"+template+".yaml", "--set", "image.repository=almanac,tls.source="+source,
+				"--set", "backup.enabled=true,backup.s3=s3://bucket,trustedCAs.configMap.name=company")
+			for _, want := range []string{`{"name":"company"}`, "mountPath: /certs/trusted", "SSL_CERT_DIR"} {
+				if !strings.Contains(a.out, want) {
+					t.Errorf("%s with TLS from %s lacks %s: %+v", template, source, want, a)
+				}
+			}
+		}
+	}
+}
+
 func TestChartStartsUpdatesAndBacksUpWithTLS(t *testing.T) {
 	c := startChartCluster(t)
 	c.helm("tls.source=secrets,serviceMonitor.enabled=true,backup.enabled=true,backup.s3=s3://bucket/prefix,"+

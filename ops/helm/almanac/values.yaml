@@ -35,6 +35,9 @@ resources:
 config: {}
 # Further environment variables of the nodes.
 env: []
+# A volume with the PEM certificates of private CAs, for push targets, S3 and trace collectors. They
+# are trusted in addition to the public CAs, but cannot authenticate users or nodes.
+trustedCAs: {} # such as {configMap: {name: company-ca}} or {secret: {secretName: company-ca}}
 
 zones:
   # Whether a pod may start in a zone that already has more than its share: ScheduleAnyway or DoNotSchedule.

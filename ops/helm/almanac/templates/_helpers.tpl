@@ -74,6 +74,9 @@ securityContext:
 {{/* Every pod has these volumes, mounts and variables, so that its commands run as the user root. */}}
 {{- define "almanac.volumes" -}}
 - {name: tmp, emptyDir: {}}
+{{- with .Values.trustedCAs }}
+- {{ merge (dict "name" "trusted-cas") . | toJson }}
+{{- end }}
 {{- if include "almanac.tls" . }}
 - {name: root-certs, secret: {secretName: {{ include "almanac.rootSecret" . | quote }}, defaultMode: 0440}}
 {{- end }}
@@ -81,6 +84,9 @@ securityContext:
 
 {{- define "almanac.mounts" -}}
 - {name: tmp, mountPath: /tmp}
+{{- if .Values.trustedCAs }}
+- {name: trusted-cas, mountPath: /certs/trusted, readOnly: true}
+{{- end }}
 {{- if include "almanac.tls" . }}
 - {name: root-certs, mountPath: /certs/root, readOnly: true}
 {{- end }}
@@ -89,5 +95,8 @@ securityContext:
 {{- define "almanac.certsVariable" -}}
 {{- if include "almanac.tls" . -}}
 - {name: ALMANAC_CERTS, value: /certs/root}
+{{- end -}}
+{{- if .Values.trustedCAs }}
+- {name: SSL_CERT_DIR, value: "/etc/ssl/certs:/certs/trusted"}
 {{- end -}}
 {{- end -}}
