@@ -384,6 +384,9 @@ func (s *Inspector) countTopics(
 		t := &almanacv1.TopicOverview{
 			Name: name, Pending: apimsg.EventCount(&c.all), Hours: c.hours[:], NextDueMs: c.nextMS,
 		}
+		if c.failed != nil {
+			t.Pending.Estimated = true // The dashboard shows an estimate of zero as unknown.
+		}
 		var sum timeline.Backlog
 		for name, b := range lags {
 			if name.topic == t.Name {

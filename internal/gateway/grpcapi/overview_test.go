@@ -208,9 +208,13 @@ func TestOverviewWithASlowTopic(t *testing.T) {
 		if err != nil || len(r.Nodes) != 3 || len(r.Problems) < 2 || len(r.Topics) != 2 {
 			t.Fatalf("%v, %v", r, err)
 		}
-		return slices.ContainsFunc(r.Missing, func(m string) bool {
+		counting := slices.ContainsFunc(r.Missing, func(m string) bool {
 			return strings.Contains(m, "topic slow is missing: its events are being counted")
 		})
+		if counting && !r.Topics[1].Pending.Estimated {
+			t.Errorf("an unfinished count is reported as exact: %v", r.Topics[1])
+		}
+		return counting
 	}
 	if !missing() {
 		t.Error("an overview has counts that nobody has finished")

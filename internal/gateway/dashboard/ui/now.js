@@ -12,6 +12,9 @@ let latest = {}; // the latest Overview response
 // hasNoKeys reports whether the default keyspace is empty.
 const hasNoKeys = () => fetch('/v1/kv/default/?limit=1').then(async a => a.ok && await a.text() === '', () => false);
 
+// isUncounted reports whether the node is still counting a topic's events, or has failed to.
+const isUncounted = t => t.pending?.estimated && !+t.pending.count;
+
 const chart = new Timeline($('.timeline'), {
   count: () => [...(latest.due ?? []).map(c => toBar(c, 'due')), ...(latest.pending ?? []).map(c => toBar(c, 'pending'))],
   changed: () => chart.load(),
@@ -36,6 +39,7 @@ const load = poll(async () => {
   $('#details').hidden = false;
   $('#events').hidden = $('#topics').hidden = !latest.topicsTotal;
   for (const f of $$('.figure')) renderMetric(f, latest.series?.find(s => s.metric === f.dataset.metric)?.points ?? []);
+  chart.counting = topics.some(isUncounted);
   if (latest.topicsTotal) await chart.load();
 
   render($('#which'), (latest.topicsTotal > topics.length ? `${topics.length} of ${int(latest.topicsTotal)}, ` : '') + 'topics with problems first, then by size');
@@ -111,7 +115,7 @@ function failingRow(g) {
 function topicRow(t) {
   const hasProblem = latest.problems?.some(p => p.topic === t.name), colour = hasProblem ? ' late' : +t.waiting ? '' : ' quiet', left = t.nextDueMs - now(), pending = +(t.pending?.count ?? 0);
   return el('tr', { 'data-id': t.name },
-    el('td', { class: 'name' }, topicLink(t.name)), el('td', {}, sparkline(t.hours.map(Number))), el('td', { class: 'n' }, (t.pending?.estimated ? '~' : '') + int(pending)),
+    el('td', { class: 'name' }, topicLink(t.name)), el('td', {}, sparkline(t.hours.map(Number))), el('td', { class: 'n' }, isUncounted(t) ? 'counting…' : (t.pending?.estimated ? '~' : '') + int(pending)),
     el('td', { class: 'n wide' }, +t.nextDueMs ? left < 1000 ? '0 s' : formatDuration(left) : '–'),
     el('td', { class: 'n' + colour }, int(t.waiting ?? 0)), el('td', { class: 'n wide' + colour }, +t.oldestMs ? formatDuration(now() - t.oldestMs) : '–'),
     el('td', { class: 'n wide' + (+t.dead ? '' : ' quiet') }, int(t.dead ?? 0)));

@@ -136,7 +136,9 @@ export class Timeline {
     put('line', { class: 'grid', x1: 0, x2: W, y1: base, y2: base });
     const right = narrow && nowX > 0 && nowX < 140;
     put('text', { x: right ? W : 0, y: top - 5, 'text-anchor': right ? 'end' : 'start' }, int(max) + ' per ' + stepName(step));
-    const sum = k => bars.reduce((n, v) => n + v[k], 0), about = bars.some(v => v.estimated) ? 'about ' : '', pending = about + int(sum('pending')) + ' pending', due = about + int(sum('due')) + ' fell due';
+    const sum = k => bars.reduce((n, v) => n + v[k], 0), about = bars.some(v => v.estimated) ? 'about ' : '';
+    const total = (k, label) => this.counting ? 'counting…' : `${about}${int(sum(k))} ${label}`;
+    const pending = total('pending', 'pending'), due = total('due', 'fell due');
     if (nowVisible) {
       put('line', { class: 'now', x1: nowX, x2: nowX, y1: 20 * scale, y2: strip ? full : base });
       put('text', { class: 'nowlabel', x: nowX, y: 14 * scale, 'text-anchor': 'middle' }, narrow ? 'now' : 'now ' + formatClock(t, true));
