@@ -200,6 +200,8 @@ func (g *Gateway) explainQuota(items []timeline.Item, err error) error {
 	for i := range items {
 		if it := &items[i]; it.Publish != nil && it.Partition == partition {
 			bytes += uint64(it.Publish.Contents())
+		} else if it.Move != nil && it.Partition == partition {
+			bytes += uint64(len(it.Move.Payload))
 		}
 	}
 	topic := g.topics.byID(partition.Topic)

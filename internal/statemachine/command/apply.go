@@ -186,7 +186,7 @@ func checkSpan(r *base.RangeDescriptor, c *Command) *fault.Error {
 func isRejection(k fault.Kind) bool {
 	switch k {
 	case fault.Invalid, fault.NotFound, fault.AlreadyExists, fault.CompareFailed, fault.Conflict, fault.TooLarge,
-		fault.ItemRefused, fault.PermissionDenied,
+		fault.ItemRefused, fault.PermissionDenied, fault.QuotaExceeded,
 		fault.WrongRange, fault.Locked, fault.Busy, fault.Compacted, fault.FutureRevision,
 		fault.Unimplemented:
 		return true

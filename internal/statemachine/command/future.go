@@ -58,9 +58,13 @@ func decodeMove(d bodyDecoder) (*timeline.Move, error) {
 
 func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	m.Marked = a.state.Locks > 0
+	policy := a.state.Policy
+	if a.state.FeatureLevel < GrowthLevel {
+		policy.QuotaBytes = 0 // Replicas of earlier releases accept every move.
+	}
 	part := timeline.Part{Request: a.Request, Events: 1}
 	res.Changes, err = timeline.ChangeOnce(a.view, m.Partition, part, func() ([]timeline.Changed, error) {
-		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, m)
+		c, err := timeline.ApplyMove(a.view, a.state.Clock, a.Timestamp, &policy, m)
 		if err == nil && a.Effects != nil && c.Result == timeline.ResultMoved {
 			// Assume that the event has a guard (a delivery condition), instead of checking.
 			moved := NewEvents{Partition: m.Partition, Guarded: true}

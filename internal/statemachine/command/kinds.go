@@ -63,7 +63,7 @@ type kind struct {
 	loads          bool   // the command is allowed while the range is being restored from a backup
 	internal       bool   // the range's own leader can propose the command with SpanEpoch left at 0
 	level          uint32 // the minimum feature level at which a range accepts the command
-	changedAt      uint32 // the feature level at which the command's semantics changed
+	changedAt      levels // the feature levels at which the command's semantics changed
 
 	// grows reports whether a command with this body stores new data, and so needs free disk space.
 	// grows is nil for kinds that never store new data.
@@ -76,6 +76,8 @@ type kind struct {
 	apply  func(application, any) (Result, error)
 }
 
+type levels []uint32
+
 // kinds describes each kind of command, and is indexed by Kind. Unused kind numbers have an entry
 // without a name.
 var kinds = [...]kind{
@@ -85,13 +87,14 @@ var kinds = [...]kind{
 		encodeTxn, decodeTxn, applyTxn),
 	KindUpdate: withBody(kind{
 		name: "update", needsTimestamp: true, raisesClock: true, gated: true, grows: updatePuts,
-		level: UpdateLevel, changedAt: TraceLevel,
+		level: UpdateLevel, changedAt: levels{TraceLevel},
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
-		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, changedAt: timeline.Level, grows: always,
+		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
+		changedAt: levels{timeline.Level},
 	},
 		encodePublish, decodePublish, applyPublish),
-	KindSettle: withBody(kind{name: "ack or nack", raisesClock: true, internal: true, changedAt: JobsLevel},
+	KindSettle: withBody(kind{name: "ack or nack", raisesClock: true, internal: true, changedAt: levels{JobsLevel}},
 		encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
@@ -101,13 +104,13 @@ var kinds = [...]kind{
 		encodeSettle, decodeSettle, applySettle),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),
-	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: JobsLevel},
+	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: levels{JobsLevel}},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
 	KindCreateGroup: withBody(kind{
-		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: timeline.Level,
+		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: levels{timeline.Level},
 	},
 		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
-	KindChangeGroup: withBody(kind{name: "group change", raisesClock: true, changedAt: timeline.Level},
+	KindChangeGroup: withBody(kind{name: "group change", raisesClock: true, changedAt: levels{timeline.Level}},
 		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
 	KindOpenGroup: withBody(kind{name: "opening of groups", internal: true},
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
@@ -125,16 +128,18 @@ var kinds = [...]kind{
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
 	KindSweep: withBody(kind{name: "sweep", raisesClock: true, internal: true}, encodeSweep, decodeSweep,
 		applySweep),
-	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: timeline.Level}, encodeCancel, decodeCancel,
-		applyCancel),
-	KindMove: withBody(kind{name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always},
-		encodeMove, decodeMove, applyMove),
+	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: levels{timeline.Level}},
+		encodeCancel, decodeCancel, applyCancel),
+	KindMove: withBody(kind{
+		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
+		changedAt: levels{GrowthLevel},
+	}, encodeMove, decodeMove, applyMove),
 	// A prewrite bypasses admission control, because it must not be delayed while its transaction
 	// holds locks in other ranges. Instead, the coordinator goes through admission control once for
 	// the whole transaction.
 	KindPrewrite: withBody(kind{
 		name: "prewrite", needsTimestamp: true, raisesClock: true, grows: prewriteGrows,
-		level: TwophaseLevel, changedAt: CancelIfPendingLevel,
+		level: TwophaseLevel, changedAt: levels{CancelIfPendingLevel, GrowthLevel},
 	}, encodePrewrite, decodePrewrite, applyPrewrite),
 	KindResolve: withBody(kind{name: "transaction resolution", unlocks: true, level: TwophaseLevel}, encodeResolve,
 		decodeResolve, applyResolve),
@@ -155,7 +160,7 @@ var kinds = [...]kind{
 		decodeNothing[twophase.Close], applyClose),
 	KindChangeSchedule: withBody(kind{
 		name: "schedule change", needsTimestamp: true, raisesClock: true, gated: true, grows: putsSchedule,
-		level: ScheduleLevel, changedAt: ForgetMovesLevel,
+		level: ScheduleLevel, changedAt: levels{ForgetMovesLevel, GrowthLevel},
 	}, encodeChangeSchedule, decodeChangeSchedule, applyChangeSchedule),
 	KindPlan: withBody(kind{
 		name: "runs of schedules", needsTimestamp: true, raisesClock: true, internal: true, level: ScheduleLevel,

@@ -166,16 +166,22 @@ const NodeHealthLevel = 6
 // SnapshotKeepaliveLevel is the feature level that introduced wire.MethodSnapshotKeepalive.
 const SnapshotKeepaliveLevel = 6
 
+// GrowthLevel is the feature level from which moves and schedules need their topic's quota.
+const GrowthLevel = 6
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //
 // The semantics of some commands changed at a later level. For such a command, Level returns that
 // later level as soon as every node supports it.
 func (k Kind) Level(all uint32) uint32 {
-	if changed := k.row().changedAt; changed <= all {
-		return max(k.row().level, changed)
+	level := k.row().level
+	for _, changed := range k.row().changedAt {
+		if changed <= all {
+			level = max(level, changed)
+		}
 	}
-	return k.row().level
+	return level
 }
 
 // Supports returns an error if this binary does not support the given feature level. The argument

@@ -40,6 +40,7 @@ func putsSchedule(body any) bool { return body.(*timeline.ChangeSchedule).Op == 
 
 func applyChangeSchedule(a application, c *timeline.ChangeSchedule) (res Result, err error) {
 	c.Marked, c.Old = a.state.Locks > 0, a.state.FeatureLevel < ForgetMovesLevel
+	c.CheckQuota = a.state.FeatureLevel >= GrowthLevel
 	part := timeline.Part{Request: a.Request, Events: 1}
 	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
 		changed, err := timeline.ApplyChangeSchedule(a.view, a.state.Clock, a.Timestamp, &a.state.Policy, c)

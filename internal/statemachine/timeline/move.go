@@ -24,8 +24,8 @@ type Move struct {
 // current time, which this command has already advanced. `revision` is the event's new revision.
 //
 // If the new due time or payload violates the topic's limits, the command is rejected with
-// fault.Invalid or fault.TooLarge. If a transaction has locked the event, the command is rejected
-// with fault.Locked. Every other error is fatal.
+// fault.Invalid, fault.TooLarge or fault.QuotaExceeded. If a transaction has locked the event, the
+// command is rejected with fault.Locked. Every other error is fatal.
 func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
 	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision}
 	if m.Marked {
@@ -49,6 +49,11 @@ func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.Topi
 	moved := m.apply(&ev)
 	if f := p.check(&moved, false); f != nil {
 		return Changed{}, f
+	}
+	if growth := m.growth(&ev); growth > 0 {
+		if err := p.checkGrowth(growth); err != nil {
+			return Changed{}, err
+		}
 	}
 	was := ev.Position
 	if err := p.move(&ev, size, &moved); err != nil {
@@ -77,6 +82,14 @@ func (m *Move) apply(ev *Event) NewEvent {
 		to.Payload = m.Payload
 	}
 	return to
+}
+
+// growth returns the number of bytes by which the move enlarges the event's payload.
+func (m *Move) growth(ev *Event) int64 {
+	if !m.Replace {
+		return 0
+	}
+	return int64(len(m.Payload) - len(ev.Payload))
 }
 
 // alreadyApplied reports whether the event already has the requested due time and payload. If so,

@@ -14,6 +14,7 @@ import (
 // range. Call its methods in this order: AlreadyApplied, Locked, Rejected, Mark.
 type Preparation struct {
 	ReportDead bool // see Settle.ReportDead
+	CheckQuota bool // a move with a larger payload needs quota; depends on the feature level
 
 	view    storage.View
 	clock   base.Timestamp
@@ -227,7 +228,7 @@ func (t *Preparation) validatePartition(p *partition, items []Item, targets []ta
 		case it.Decide != nil:
 			f, err = a.validateDecision(it)
 		case it.Ack == nil && !it.IfPending:
-			f, err = a.validateChange(it)
+			f, err = a.validateChange(it, t.CheckQuota)
 		}
 		if f != nil || err != nil {
 			return f, err
@@ -260,7 +261,7 @@ func (a *publisher) validatePublish(it *Item) (*fault.Error, error) {
 	return nil, nil
 }
 
-func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
+func (a *publisher) validateChange(it *Item, checkQuota bool) (*fault.Error, error) {
 	ref, _ := it.ref()
 	ev, size, c, err := a.changeable(ref)
 	if err != nil {
@@ -280,7 +281,11 @@ func (a *publisher) validateChange(it *Item) (*fault.Error, error) {
 	}
 	if it.Move != nil {
 		moved := it.Move.apply(&ev)
-		if f := a.check(&moved, false); f != nil {
+		f := a.check(&moved, false)
+		if f == nil && checkQuota {
+			f = a.admit(it.Move.growth(&ev))
+		}
+		if f != nil {
 			return it.rejection(0, f, "cannot move the event"), nil
 		}
 	}

@@ -46,10 +46,36 @@ func (a *publisher) reserve(e *NewEvent, j *evaluation) {
 	}
 }
 
+// admit reserves quota for a change that adds `growth` bytes to the partition, or returns the
+// rejection. The caller must have called openQuota.
+func (a *publisher) admit(growth int64) *fault.Error {
+	if f := a.overQuota(growth); f != nil {
+		return f
+	}
+	a.quota.reserved += growth
+	return nil
+}
+
+// checkGrowth checks the quota for a command that makes a single change. Every error other than
+// fault.QuotaExceeded is fatal.
+func (a *publisher) checkGrowth(growth int64) error {
+	if err := a.openQuota(); err != nil {
+		return fatal(err)
+	}
+	if f := a.overQuota(growth); f != nil {
+		return f
+	}
+	return nil
+}
+
 // overQuota checks whether the partition has room for `growth` more bytes within its share of the
-// topic's quota. If not, it returns a fault.QuotaExceeded error.
+// topic's quota. If not, it returns a fault.QuotaExceeded error. Every request that adds or
+// enlarges events must pass this check.
 func (a *publisher) overQuota(growth int64) *fault.Error {
 	q := &a.quota
+	if q.share == 0 {
+		return nil
+	}
 	if growth <= 0 && !a.old || int64(a.meta.Bytes+q.dead)+q.reserved+growth <= int64(q.share) {
 		return nil
 	}

@@ -48,3 +48,33 @@ func TestQuotaOfAnEventThatReplacesAnother(t *testing.T) {
 	limits.QuotaBytes = 1000
 	want(send(false, 1200, 1600), OutcomeReplaced, OutcomeRejected)
 }
+
+func TestQuotaCoversAllMovesOfATransaction(t *testing.T) {
+	v, limits := newView(t), base.TopicPolicy{QuotaBytes: 3000}
+	b := Batch{Partition: testPartition}
+	var items []Item
+	for i, id := range []string{"a", "b"} {
+		b.Events = append(b.Events, NewEvent{MessageID: id, DueMS: 1000})
+		items = append(items, Item{Index: uint32(i), Partition: testPartition, Move: &Move{
+			Event: Ref{MessageID: id}, DueMS: 2000, Replace: true, Payload: make([]byte, 2000),
+		}})
+	}
+	if _, err := ApplyPublish(v, at(100), at(100), &limits, &Publish{Batches: []Batch{b}}); err != nil {
+		t.Fatal(err)
+	}
+	p, err := Prepare(v, at(200), &limits, items)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := p.Rejected(base.RequestID{}); err != nil {
+		t.Errorf("below the feature level: %v", err)
+	}
+	p.CheckQuota = true
+	err = p.Rejected(base.RequestID{})
+	if fault.KindOf(err) != fault.ItemRefused {
+		t.Fatalf("got %v, want a refused item", err)
+	}
+	if item := fault.As(err).Item; item.Index != 1 || item.Reason != fault.QuotaExceeded {
+		t.Errorf("refused %+v, want the second move to exceed the quota", item)
+	}
+}

@@ -22,6 +22,9 @@ type ChangeSchedule struct {
 	// Old selects the behaviour of earlier releases, in which a moved run stays spent although the
 	// change deletes its event. It depends on the range's feature level, and is not encoded.
 	Old bool
+	// CheckQuota makes a put need quota for the runs that it adds or enlarges. It depends on the
+	// range's feature level, and is not encoded.
+	CheckQuota bool
 }
 
 // ScheduleOp is the operation of a ChangeSchedule. The values are stored on disk; never renumber
@@ -42,8 +45,8 @@ const (
 //
 // A pause or a deletion deletes the schedule's pending runs. A put gives them its payload and
 // headers, but a new rule deletes the next run unless a user has moved it. The command is rejected
-// with fault.Locked if a transaction has locked one, and with fault.TooLarge or fault.Invalid if
-// the definition violates a limit. Every other error is fatal.
+// with fault.Locked if a transaction has locked one, and with fault.TooLarge, fault.Invalid or
+// fault.QuotaExceeded if the definition violates a limit. Every other error is fatal.
 func ApplyChangeSchedule(
 	v storage.View, clock, at base.Timestamp, policy *base.TopicPolicy, c *ChangeSchedule,
 ) (Changed, error) {
@@ -68,6 +71,12 @@ func ApplyChangeSchedule(
 	if c.Op == PutSchedule {
 		if f := s.checkRuns(policy); f != nil {
 			return Changed{}, f
+		}
+	}
+	if c.Op == PutSchedule && c.CheckQuota {
+		p := publisher{editor: e}
+		if err := p.checkGrowth(s.growth(old)); err != nil {
+			return Changed{}, err
 		}
 	}
 	if c.AwaitPlan && exists && stored.indexed() && stored.PlannedMS < e.clockMS && !c.keepsPlan(&stored) {
@@ -179,6 +188,18 @@ func (c *ChangeSchedule) changeRun(e *editor, handle base.Position, old, s *Sche
 	e.meta.sub(e.sum(&ev, size))
 	e.meta.add(e.sum(&ev, len(e.value)))
 	return false, e.v.Set(e.p.eventKey(ev.Position), e.value)
+}
+
+// growth returns the number of bytes that the pending runs gain when s replaces the schedule `old`,
+// which may be nil. The next run counts even if it is not published yet, because a Plan is exempt
+// from the quota.
+func (s *Schedule) growth(old *Schedule) int64 {
+	run := s.run(s.PlannedMS)
+	if old == nil {
+		return int64(run.Contents())
+	}
+	oldRun := old.run(s.PlannedMS)
+	return int64(run.Contents()-oldRun.Contents()) * int64(1+len(old.Postponed))
 }
 
 // checkRuns returns an error if the schedule's runs would not be valid events of the topic.

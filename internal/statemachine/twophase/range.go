@@ -26,6 +26,7 @@ type Range struct {
 	Locks         *uint64           // number of locks in the range, on keys or on events
 	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
 	ReportDead    bool              // see timeline.Settle.ReportDead
+	CheckQuota    bool              // see timeline.Preparation.CheckQuota
 	Ended         []timeline.Ended  // output: the event changes made by the transactions that this command resolved
 	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
 }
@@ -51,6 +52,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 			return Response{}, err
 		}
 		t.ReportDead = r.ReportDead
+		t.CheckQuota = r.CheckQuota
 		events := partitioned{Preparation: t}
 		if p.ReportOutcomes {
 			events.outcomes = &outcomes
