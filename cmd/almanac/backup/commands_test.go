@@ -125,3 +125,10 @@ func TestCreateWaitsForSnapshot(t *testing.T) {
 		}
 	})
 }
+
+func TestRestoreCountsRetriesOnce(t *testing.T) {
+	due, suffix := countDue([]*almanacv1.GroupPartition{{Lag: 5, Retrying: 3}, {Lag: 2, LagMore: true}})
+	if due != 7 || suffix != "+" {
+		t.Errorf("got %d%s, want 7+", due, suffix)
+	}
+}

@@ -266,12 +266,7 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			due, more := uint64(0), ""
-			for _, p := range known.GetPartitions() {
-				if due += p.GetLag() + uint64(p.GetRetrying()); p.GetLagMore() {
-					more = "+"
-				}
-			}
+			due, more := countDue(known.GetPartitions())
 			of := fault.ShellQuote(t.Name) + " --group " + fault.ShellQuote(g.GetName())
 			list = append(list, (&cli.Record{}).Str("topic", t.Name).Str("group", g.GetName()).
 				Num("due", int64(due)).Shown(fmt.Sprint(due, more)).
@@ -283,4 +278,16 @@ func (w *restoreRun) showPausedGroups(ctx context.Context) error {
 		return nil
 	}
 	return w.app.List(list)
+}
+
+// countDue returns the number of events that a group has yet to process. The suffix is "+" if that
+// number is a lower bound.
+func countDue(partitions []*almanacv1.GroupPartition) (due uint64, suffix string) {
+	for _, p := range partitions {
+		due += p.GetLag() // The lag includes the retry list.
+		if p.GetLagMore() {
+			suffix = "+"
+		}
+	}
+	return due, suffix
 }
