@@ -140,6 +140,11 @@ func (s *Store) reclaim(span base.Span) {
 	if !s.disk.crowded.Load() || bytes.Equal(span.Start, span.End) {
 		return
 	}
+	s.CompactDeleted(span)
+}
+
+// CompactDeleted frees the space of a deleted span in the background.
+func (s *Store) CompactDeleted(span base.Span) {
 	s.flusher.flush(func() {
 		s.opts.After(0, func() {
 			for _, f := range keys.SpanFamilies {

@@ -72,6 +72,22 @@ func (d *Dir) DropKeptStates() (err error) {
 	return err
 }
 
+// QuarantinedBytes returns the size of the quarantined stores, including the files that they still
+// share with the state store. It skips files that it cannot examine.
+func (d *Dir) QuarantinedBytes() (total uint64) {
+	for _, suffix := range Quarantined(d.path) {
+		for _, store := range []string{d.State(), d.Log(), d.OldLog()} {
+			entries, _ := os.ReadDir(store + suffix)
+			for _, e := range entries {
+				if info, err := e.Info(); err == nil {
+					total += uint64(info.Size())
+				}
+			}
+		}
+	}
+	return total
+}
+
 // Quarantined returns the suffixes that the names of the quarantined stores in a data directory
 // have, newest first.
 func Quarantined(path string) (suffixes []string) {

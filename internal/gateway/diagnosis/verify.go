@@ -61,7 +61,7 @@ func (s *Inspector) Verify(ctx context.Context, id uint64) (*almanacv1.VerifyRes
 // DamagedReplicas returns the text of the problem that a node has damaged replicas of some ranges.
 func DamagedReplicas(node base.NodeID, of []base.RangeID) string {
 	return fmt.Sprintf(
-		"%s a damaged replica on node %d; check its disk; if the repair does not finish, no other replica is "+
-			"reachable, intact and recent enough",
+		"%s a damaged replica on node %d; check its disk; if the repair does not finish, that disk lacks space, "+
+			"or no other replica is reachable, intact and recent enough",
 		enumerate("range", "has", "have", of), node)
 }

@@ -34,6 +34,9 @@ func (d *Development) fullError() *fault.Error {
 
 // disk returns the size and the free space of the node's storage.
 func (n *Node) disk() (size, free uint64) {
+	if n.opts.diskSpace != nil {
+		return n.opts.diskSpace()
+	}
 	d := n.opts.Development
 	if d == nil {
 		c := n.stores.space()

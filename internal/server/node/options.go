@@ -97,6 +97,9 @@ type Options struct {
 	// Storage is an optional hook that adjusts a store's options before the store is opened. The
 	// argument `store` is "log" or "state". Tests use the hook to inject disk failures.
 	Storage func(store string, o *pebbleengine.Options)
+
+	// diskSpace replaces the measurement of the disk. Only tests set it.
+	diskSpace func() (size, free uint64)
 }
 
 const (

@@ -161,15 +161,30 @@ func (m *member) confirmRebuild(ctx context.Context, node base.NodeID, request u
 	if err != nil {
 		return fault.Wrap(fault.Unavailable, err, "the list of its ranges cannot be read")
 	}
-	var others []base.NodeID
-	instance := make(map[base.NodeID]base.InstanceID)
-	for _, n := range m.directory.Members() {
-		instance[n.Node] = n.Instance
-	}
+	instance := m.instances()
 	ranges = slices.DeleteFunc(ranges, func(d base.RangeDescriptor) bool {
 		own, member := d.ReplicaOn(node)
 		return !member || own.Instance != instance[node] // the latter was lost in an earlier rebuild
 	})
+	return m.verifyOtherReplicas(ctx, node, ranges, request)
+}
+
+// instances returns the current instance ID of each node.
+func (m *member) instances() map[base.NodeID]base.InstanceID {
+	instance := make(map[base.NodeID]base.InstanceID)
+	for _, n := range m.directory.Members() {
+		instance[n.Node] = n.Instance
+	}
+	return instance
+}
+
+// verifyOtherReplicas returns nil once the given ranges have enough verified replicas to survive
+// without a node. The caller polls by repeating the call with the same request ID.
+func (m *member) verifyOtherReplicas(
+	ctx context.Context, node base.NodeID, ranges []base.RangeDescriptor, request uint64,
+) error {
+	var others []base.NodeID
+	instance := m.instances()
 	for _, d := range ranges {
 		if own, _ := d.ReplicaOn(node); d.Voters() < 2 && own.Role.Settled() {
 			return fault.New(fault.NotFound, "it holds the only copy of range %d", d.Range)

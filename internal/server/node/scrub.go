@@ -42,16 +42,6 @@ func (m *member) scrub(ctx context.Context) {
 	}
 }
 
-// dropKeptStates frees the space of the quarantined state stores once no replica is damaged.
-func (m *member) dropKeptStates(ctx context.Context) {
-	s := &m.node.stores
-	if await(ctx, func() bool { return len(m.store.Damaged()) == 0 }) && s.supportsRepair() {
-		if err := s.dir.DropKeptStates(); err != nil {
-			s.logger.Warn("cannot delete a quarantined state store", "err", err)
-		}
-	}
-}
-
 // await waits until a condition holds. It returns false if ctx is done first.
 func await(ctx context.Context, holds func() bool) bool {
 	for !holds() {

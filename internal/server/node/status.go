@@ -40,6 +40,9 @@ func (m *member) problems() []string {
 	if damaged := m.store.Damaged(); len(damaged) > 0 {
 		list = append(list, diagnosis.DamagedReplicas(m.store.Node(), damaged))
 	}
+	if problem := m.quarantineProblem(); problem != "" {
+		list = append(list, problem)
+	}
 	if disk := m.store.DiskHealth(); disk.Slow() {
 		list = append(list, fmt.Sprintf(
 			"the disk of node %d is stalled or very slow: a write has waited for %.1f s; check or replace the disk",
