@@ -24,7 +24,7 @@ func newVerifyCommand(a *cli.App) *cobra.Command {
 slowly, once a week.
 
 A node that finds corruption exits, and repairs itself when it is started again. The command waits for
-that, and fails if a replica stays damaged or a node does not respond.`,
+that, and fails if a replica stays damaged or missing, or a node does not respond.`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -60,7 +60,7 @@ func verify(
 			damaged += len(n.GetDamagedRanges())
 			if (n.GetError() != "" || len(n.GetDamagedRanges()) > 0) && !noted[n.GetNodeId()] {
 				noted[n.GetNodeId()] = true
-				a.Note(fmt.Sprintf("node %d is down or damaged; check its log and its disk", n.GetNodeId()))
+				a.Note(fmt.Sprintf("node %d is down, damaged or rebuilding; check its log and its disk", n.GetNodeId()))
 			}
 			if n.GetDone() && len(n.GetDamagedRanges()) == 0 {
 				sound++

@@ -64,12 +64,19 @@ func (d *Dir) QuarantineState(now time.Time) (string, error) {
 // older one may hold a replica that the rebuild has discarded instead of repairing it.
 func (d *Dir) DropKeptStates() (err error) {
 	for _, suffix := range Quarantined(d.path) {
-		if exists(d.Log()+suffix) || exists(d.OldLog()+suffix) {
+		if d.hasQuarantinedLog(suffix) {
 			break
 		}
 		err = errors.Join(err, os.RemoveAll(d.State()+suffix))
 	}
 	return err
+}
+
+// Rebuilt reports whether the directory holds the stores that a rebuild has quarantined.
+func (d *Dir) Rebuilt() bool { return slices.ContainsFunc(Quarantined(d.path), d.hasQuarantinedLog) }
+
+func (d *Dir) hasQuarantinedLog(suffix string) bool {
+	return exists(d.Log()+suffix) || exists(d.OldLog()+suffix)
 }
 
 // QuarantinedBytes returns the size of the quarantined stores, including the files that they still

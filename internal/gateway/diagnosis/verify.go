@@ -7,6 +7,7 @@ import (
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 )
 
@@ -41,7 +42,7 @@ func (s *Inspector) Verify(ctx context.Context, id uint64) (*almanacv1.VerifyRes
 	response, results := &almanacv1.VerifyResponse{}, VerifyNodes(ctx, s.Node, nodes, id)
 	for _, node := range nodes {
 		v := results[node]
-		if node == own.ID && v.Err != nil { // such as an upgrade that is not finalized
+		if node == own.ID && fault.KindOf(v.Err) == fault.Unimplemented { // The upgrade is not finalized.
 			return nil, v.Err
 		}
 		n := &almanacv1.NodeVerification{

@@ -37,6 +37,8 @@ type catchUp struct {
 
 	// constraint returns the locality to which a range's policy confines its replicas, or "".
 	constraint func(context.Context, *base.RangeDescriptor) (string, error)
+	// awaitSpace makes the node also wait for the replicas that its disk has no room for.
+	awaitSpace bool
 
 	mu     sync.Mutex
 	passed []byte // the end key of the last range that has passed
@@ -67,7 +69,8 @@ func (c *catchUp) mayReceive(ctx context.Context, d *base.RangeDescriptor, n *wi
 	if n == nil {
 		return true, nil
 	}
-	if n.Status.State == allocator.Draining || n.Status.State == allocator.Drained || n.Heartbeat.Capacity.LowDisk() {
+	full := n.Heartbeat.Capacity.LowDisk() && !c.awaitSpace
+	if n.Status.State == allocator.Draining || n.Status.State == allocator.Drained || full {
 		return false, nil
 	}
 	in, err := c.constraint(ctx, d)

@@ -65,6 +65,7 @@ type member struct {
 	upgrades   *upgrade.Upgrades
 	authorizer *auth.Authorizer
 	scrubber   *scrub.Scrubber
+	refilling  atomic.Pointer[fault.Error] // why the node still lacks replicas; see watchRefill
 	stats      *statsServer
 	servers    *servers
 	// stopping is set during shutdown. The node's heartbeats then ask the placement service to
@@ -219,6 +220,7 @@ func (m *member) start(ctx context.Context) error {
 	n.work.Go(func() { m.servers.sweep(ctx) })
 	n.work.Go(func() { m.events.RestoreLostCursors(ctx) })
 	n.work.Go(func() { m.upgrades.Run(ctx) })
+	m.watchRefill(ctx) // It comes first, so that no verification can pass before it.
 	n.work.Go(func() { m.scrub(ctx) })
 	if n.opts.OwnsProcess && n.opts.Development == nil {
 		n.work.Go(func() { n.stores.keepBallast(ctx) })

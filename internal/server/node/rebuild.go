@@ -211,7 +211,7 @@ func (m *member) verifyOtherReplicas(
 			case r.Instance != instance[r.Node]:
 				reason = "has lost its stores"
 			case v.Err != nil:
-				reason = "does not respond"
+				reason = "does not respond, or still lacks replicas"
 			case !v.Done:
 				reason = "is still verifying its files"
 			case slices.Contains(v.Damaged, d.Range):

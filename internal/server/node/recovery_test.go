@@ -53,3 +53,35 @@ func TestRepairFreesQuarantinedStoreOnceOthersAreVerified(t *testing.T) {
 	poll.True(t, "the repair ends", func() bool { return len(m.store.Damaged()) == 0 })
 	poll.True(t, "the node has the data", func() bool { return localValue(t, n, "a") == "1" })
 }
+
+func TestVerifyWaitsForReplicasOfRebuiltNode(t *testing.T) {
+	t.Parallel()
+	options, nodes := three(t)
+	put(t, connect(t, nodes...), "a", "1")
+	stop(nodes[0])
+	if err := os.WriteFile(filepath.Join(options[0].DataDir, "DAMAGED"), []byte("force"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	crowdDisk(t, &options[0])
+	m := memberOf(start(t, options[0]))
+	sound := func() bool {
+		v, err := status{m}.Verify(t.Context(), m.store.Node(), 1)
+		return err == nil && v.Done
+	}
+	poll.True(t, "the scrub ends", func() bool { return m.scrubber.Request(1).Done })
+	if sound() {
+		t.Error("the node is sound without its replicas")
+	}
+	if _, err := connect(t, m.node).Cluster.Verify(t.Context(), 1); err != nil {
+		t.Errorf("the node cannot report the progress of the verification: %v", err)
+	}
+	for _, dir := range aside(t, options[0].DataDir) {
+		if err := os.RemoveAll(dir); err != nil {
+			t.Fatal(err)
+		}
+	}
+	poll.True(t, "the node is sound", sound)
+	if m.store.Replica(base.DefaultRange) == nil {
+		t.Error("the node became sound before it had its replicas")
+	}
+}

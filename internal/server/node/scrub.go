@@ -7,6 +7,7 @@ import (
 
 	"github.com/almanacdb/almanac/internal/cluster/rpc"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/server/scrub"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
@@ -26,6 +27,10 @@ func newScrubber(m *member) *scrub.Scrubber {
 			return
 		}
 		p := scrubber.Request(req.ID)
+		if f := m.refilling.Load(); f != nil {
+			done(nil, f)
+			return
+		}
 		done(wire.Encode(command.RepairLevel, &wire.Verification{
 			// A node that has found corruption is about to restart, and is not sound until then.
 			Done: p.Done && m.node.failure.get() == nil, Bytes: p.Bytes, Total: p.Total, Damaged: m.store.Damaged(),
@@ -40,6 +45,31 @@ func (m *member) scrub(ctx context.Context) {
 	if await(ctx, m.node.stores.supportsRepair) {
 		m.scrubber.Run(ctx)
 	}
+}
+
+// watchRefill makes the verification of a rebuilt or empty node fail until the node has received
+// its replicas, because intact files prove nothing about data that is missing. Other nodes are
+// exempt, so that they can be verified without a quorum.
+func (m *member) watchRefill(ctx context.Context) {
+	empty := len(m.store.Replicas()) == 0 && len(m.store.Damaged()) == 0
+	if !empty && !m.node.stores.dir.Rebuilt() {
+		return
+	}
+	const text = "it has not received all its replicas yet"
+	m.refilling.Store(fault.New(fault.Unavailable, text))
+	progress := m.newCatchUp()
+	progress.awaitSpace = true
+	refilled := func() bool {
+		ctx, cancel := context.WithTimeout(ctx, recoveryCheckTimeout)
+		defer cancel()
+		if err := progress.CaughtUp(ctx); err != nil {
+			m.refilling.Store(fault.New(fault.Unavailable, "%s: %v", text, err))
+			return false
+		}
+		m.refilling.Store(nil)
+		return true
+	}
+	m.node.work.Go(func() { await(ctx, refilled) })
 }
 
 // await waits until a condition holds. It returns false if ctx is done first.
