@@ -280,21 +280,29 @@ keyspace as it was before that time. The disk space is freed within minutes.`,
 func newKeyspaceDeleteCommand(a *cli.App) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
-		Use:     "delete KEYSPACE",
-		Short:   "Delete a keyspace with all its keys",
-		Long:    `Delete a keyspace with all its keys. On a terminal, the command asks for confirmation.`,
+		Use:   "delete KEYSPACE",
+		Short: "Delete a keyspace with all its keys",
+		Long: `Delete a keyspace with all its keys. On a terminal, the command asks for confirmation.
+
+The keyspace "default" always exists. Deleting it only replaces its permanently lost or damaged
+ranges with empty ones, and fails if it has none.`,
 		Example: "almanac keyspace delete orders",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes, false,
-				fmt.Sprintf("deleting keyspace %s with all its keys", cli.Printable([]byte(args[0])))); err != nil {
+			action := fmt.Sprintf("deleting keyspace %s with all its keys", cli.Printable([]byte(args[0])))
+			outcome := "deleted " + args[0]
+			if args[0] == "default" {
+				action = "deleting the lost ranges of keyspace default"
+				outcome = "replaced the lost ranges of default with empty ones; its other ranges keep their keys"
+			}
+			if err := a.Confirm(yes, false, action); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				if err := c.Keyspaces.Delete(cmd.Context(), args[0]); err != nil {
 					return err
 				}
-				return a.Emit(a.Out, (&cli.Record{}).Str("keyspace", args[0]).Flag("deleted", true), "deleted "+args[0])
+				return a.Emit(a.Out, (&cli.Record{}).Str("keyspace", args[0]).Flag("deleted", true), outcome)
 			})
 		},
 	}

@@ -145,8 +145,7 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 		return err
 	}
 	if k.ID == base.DefaultKeyspace {
-		return fault.New(fault.Invalid, "the keyspace %q can't be deleted: etcd's clients use it", name).
-			WithRemedy("delete the keyspace's keys instead: almanac kv del --prefix ''")
+		return t.deleteLostRanges(r, k)
 	}
 	t.drop(r, catalogue.Deletion{Keyspace: k.ID})
 	return nil

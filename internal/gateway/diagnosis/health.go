@@ -220,7 +220,8 @@ func (v *Survey) summarize(resp *almanacv1.StatusResponse) (problems []wire.Prob
 	}{
 		{v.Leaderless, "has", "have", "no known leader" + salvageHint},
 		{v.Unrepairable, "has", "have", "only damaged replicas; restore the data from a backup, and delete the " +
-			"keyspace or topic; until then the damaged files are kept, but salvage cannot read them"},
+			"keyspace or topic; for the keyspace default, run almanac keyspace delete default first; " +
+			"until then the damaged files are kept, but salvage cannot read them"},
 		{v.UnderReplicated, "has", "have", "fewer replicas than the policy requires"},
 		{v.Waiting, "waits", "wait",
 			"for the only nodes that have all the data; run almanac cluster chains to see which nodes, and " +

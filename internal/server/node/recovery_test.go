@@ -1,12 +1,17 @@
 package node
 
 import (
+	"context"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/store"
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/test/poll"
 )
 
@@ -83,5 +88,62 @@ func TestVerifyWaitsForReplicasOfRebuiltNode(t *testing.T) {
 	poll.True(t, "the node is sound", sound)
 	if m.store.Replica(base.DefaultRange) == nil {
 		t.Error("the node became sound before it had its replicas")
+	}
+}
+
+func TestDeletingDefaultReplacesOnlyItsLostRanges(t *testing.T) {
+	t.Parallel()
+	options, nodes := three(t)
+	c := connect(t, nodes...)
+	for _, n := range nodes {
+		awaitLevel(t, n)
+	}
+	cut := keys.User(base.DefaultKeyspace, []byte("m"))
+	if err := memberOf(nodes[0]).router.SplitAt(poll.Context(t, 20*time.Second), [][]byte{cut}); err != nil {
+		t.Fatal(err)
+	}
+	put(t, c, "a", "lost")
+	put(t, c, "z", "kept")
+	if c.Keyspaces.Delete(t.Context(), "default") == nil {
+		t.Fatal("an intact default keyspace was deleted")
+	}
+	for _, n := range nodes {
+		poll.True(t, "the split is applied", func() bool { return len(memberOf(n).store.Replicas()) == 3 })
+		flush(t, n)
+	}
+	for _, n := range nodes {
+		stop(n)
+		damageRange(t, n, base.DefaultRange)
+	}
+	nodes = startAll(t, options)
+	c = connect(t, nodes...)
+	poll.Until(t, 20*time.Second, "the deletion", func(ctx context.Context) error {
+		// The lookup leaves a route to the lost range in the node's cache.
+		if _, err := memberOf(nodes[0]).router.Lookup(ctx, keys.User(base.DefaultKeyspace, []byte("a"))); err != nil {
+			return err
+		}
+		return c.Keyspaces.Delete(ctx, "default")
+	})
+	put(t, c, "b", "new")
+	for _, n := range nodes {
+		wantValue(t, connect(t, n), "b", "new")
+		wantValue(t, connect(t, n), "z", "kept")
+		if got := localValue(t, n, "a"); got != "" {
+			t.Errorf("a key of the lost range has the value %q", got)
+		}
+		poll.True(t, "the damaged replica is gone", func() bool { return len(memberOf(n).store.Damaged()) == 0 })
+	}
+}
+
+// damageRange makes a stopped node give up the state of one range at its next start.
+func damageRange(t *testing.T, n *Node, r base.RangeID) {
+	t.Helper()
+	s := &n.stores
+	if err := s.openLog(); err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(store.MarkDamaged(s.log, []base.RangeID{r}), s.closeEngines(),
+		os.WriteFile(filepath.Join(n.opts.DataDir, "REPAIR"), nil, 0o600)); err != nil {
+		t.Fatal(err)
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/almanacdb/almanac/internal/cluster/replica"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/gateway/diagnosis"
@@ -97,9 +98,18 @@ func (s etcdStatus) ClusterID() base.ClusterID { return s.node.self.Identity().B
 // NodeID implements etcd.Node.
 func (s etcdStatus) NodeID() base.NodeID { return s.store.Node() }
 
+// firstReplica returns the local replica of the default keyspace's first range, or nil. That range
+// has a fixed ID, unless it was lost and replaced.
+func (s etcdStatus) firstReplica() *replica.Visible {
+	if v := s.store.Replica(base.DefaultRange); v != nil {
+		return v
+	}
+	return s.store.ReplicaOf(keys.KeyspaceSpan(base.DefaultKeyspace).Start)
+}
+
 // Term implements etcd.Node.
 func (s etcdStatus) Term() uint64 {
-	if v := s.store.Replica(base.DefaultRange); v != nil {
+	if v := s.firstReplica(); v != nil {
 		return v.Term
 	}
 	return 0
@@ -108,7 +118,7 @@ func (s etcdStatus) Term() uint64 {
 // Status implements etcd.Node.
 func (s etcdStatus) Status(ctx context.Context) (etcd.Status, error) {
 	st := etcd.Status{Version: s.node.opts.Version, AlsoFull: s.othersFull(ctx)}
-	if v := s.store.Replica(base.DefaultRange); v != nil {
+	if v := s.firstReplica(); v != nil {
 		st.Leader, st.Applied, st.Revision = v.Leader, v.Applied.Index, v.LastTimestamp
 		st.Commit = base.LogMark{Index: v.Commit, Term: v.Term}
 	} else {

@@ -109,6 +109,12 @@ func (h Hosts) KeyspaceRanges(cuts [][]byte, c *catalogue.Counters) []base.Range
 	return ranges
 }
 
+// Replacement returns the descriptor of a new range with the span of a lost one. It allocates the
+// range ID from the counters c.
+func (h Hosts) Replacement(lost *base.RangeDescriptor, c *catalogue.Counters) base.RangeDescriptor {
+	return h.place(lost.Span, lost.Keyspace, lost.Topic, c)
+}
+
 // place creates the descriptor of a new range. It spreads the replicas over as many failure domains
 // as possible, and prefers the nodes with the fewest replicas, so that rebalancing has nothing to
 // correct. Ties go to a different node for each range.

@@ -169,6 +169,10 @@ const SnapshotKeepaliveLevel = 6
 // GrowthLevel is the feature level from which moves and schedules need their topic's quota.
 const GrowthLevel = 6
 
+// ReplaceLevel is the feature level from which an empty range can replace a lost one. See
+// ReplacementEpoch.
+const ReplaceLevel = 6
+
 // Level returns the feature level that a range must reach before its log can accept this kind of
 // command. The parameter `all` is the highest level that every node supports.
 //

@@ -30,8 +30,17 @@ var FirstMark = base.LogMark{Index: 10, Term: base.FirstEpoch - 1}
 // created. If so, a new replica can start from the range's initial state, and needs no data from
 // other replicas.
 func IsInitial(d *base.RangeDescriptor) bool {
-	return d.SpanEpoch <= 1 && (d.ConfigEpoch <= 1 || d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
+	firstMembers := d.ConfigEpoch <= 1 || (d.ConfigEpoch == base.FirstEpoch && d.Term == d.ConfigEpoch)
+	return d.SpanEpoch%replacementStride <= 1 && firstMembers
 }
+
+// replacementStride is the distance between the span epochs at which a range can start empty.
+// Splits and merges advance an epoch by one, so they never cover that distance.
+const replacementStride = 1 << 32
+
+// ReplacementEpoch returns the span epoch of an empty range that replaces a lost one. It supersedes
+// the lost range's epoch in every route cache, and still satisfies IsInitial.
+func ReplacementEpoch(lost uint64) uint64 { return (lost/replacementStride+1)*replacementStride + 1 }
 
 func encodeSplit(s *Split) parts {
 	return parts{
