@@ -223,14 +223,14 @@ func TestFailureOfAnotherMemberIsExpired(t *testing.T) {
 
 	other, err := apimsg.ParseDeliveryID(d.Id)
 	p.check(other, err)
-	other.Member++
+	other.Member.ID++
 	update(other.String(), almanacv1.DeliveryAction_DELIVERY_ACTION_RELEASE, expired)
 	update(other.String(), almanacv1.DeliveryAction_DELIVERY_ACTION_GIVE_UP, expired)
 
 	stream, err := p.events.Subscribe(p.ctx)
 	p.check(stream, err)
 	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{
-		Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g", MemberId: other.Member},
+		Open: &almanacv1.SubscribeOpen{Topic: "t", Group: "g", MemberId: other.Member.ID},
 	}}))
 	p.check(nil, stream.Send(&almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Nacks{
 		Nacks: &almanacv1.SubscribeNacks{Nacks: []*almanacv1.Nack{{
