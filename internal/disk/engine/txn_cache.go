@@ -9,7 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/keys"
 )
 
-// txnCache holds all committed locks and transaction records of an engine. They are few and
+// txnCache holds all committed locks, intents and transaction records. They are few and
 // short-lived, but two-phase commit looks them up several times per key, mostly to learn that they
 // do not exist. Because the cache is complete, it can answer those lookups too.
 //
@@ -30,10 +30,30 @@ type txnCache struct {
 // lookupsPerLoad is a variable, so that tests can lower it.
 var lookupsPerLoad = int64(20_000)
 
-// The cached keys are those in [txnLower, txnUpper).
-var txnLower, txnUpper = []byte{byte(keys.FamilyLock)}, []byte{byte(keys.FamilyTxn) + 1}
+// txnSpans contains the cached keys.
+var txnSpans = [...]struct{ lower, upper []byte }{
+	{[]byte{byte(keys.FamilyLock)}, []byte{byte(keys.FamilyTxn) + 1}},
+	{[]byte{byte(keys.FamilyIntent)}, []byte{byte(keys.FamilyIntent) + 1}},
+}
 
-func isTxnKey(key []byte) bool { return len(key) > 0 && key[0] >= txnLower[0] && key[0] < txnUpper[0] }
+func isTxnKey(key []byte) bool {
+	for _, s := range txnSpans {
+		if len(key) > 0 && key[0] >= s.lower[0] && key[0] < s.upper[0] {
+			return true
+		}
+	}
+	return false
+}
+
+// containsTxnKeys reports whether a cached key can lie in [lower, upper).
+func containsTxnKeys(lower, upper []byte) bool {
+	for _, s := range txnSpans {
+		if bytes.Compare(lower, s.upper) < 0 && bytes.Compare(upper, s.lower) > 0 {
+			return true
+		}
+	}
+	return false
+}
 
 // get is like KV.Get. If `known` is false, the caller must ask the engine.
 func (c *txnCache) get(key []byte) (value []byte, ok, known bool) {
@@ -58,13 +78,17 @@ func (c *txnCache) load() {
 		return
 	}
 	c.records = make(map[string][]byte)
-	if c.engine.Scan(txnLower, txnUpper, func(key, value []byte) error {
+	add := func(key, value []byte) error {
 		if c.set(string(key), append([]byte{}, value...)); c.bytes > c.limit {
 			return errCacheFull
 		}
 		return nil
-	}) != nil {
-		c.unload() // the lookups themselves will report a failure of the engine
+	}
+	for _, s := range txnSpans {
+		if c.engine.Scan(s.lower, s.upper, add) != nil {
+			c.unload() // the lookups themselves will report a failure of the engine
+			return
+		}
 	}
 }
 

@@ -18,7 +18,7 @@ func TestTxnCacheMatchesEngine(t *testing.T) {
 	defer func(n int64) { lookupsPerLoad = n }(lookupsPerLoad)
 	lookupsPerLoad = 5
 	var all [][]byte
-	for _, family := range []keys.Family{keys.FamilyLock, keys.FamilyTxn} {
+	for _, family := range []keys.Family{keys.FamilyLock, keys.FamilyTxn, keys.FamilyIntent} {
 		all = append(all, keys.AppendPrefix(nil, family, []byte("a")), keys.AppendPrefix(nil, family, []byte("b")))
 	}
 	property.Check(t, func(t *rapid.T) {
@@ -43,7 +43,7 @@ func TestTxnCacheMatchesEngine(t *testing.T) {
 			case 3:
 				err = b.Delete(key)
 			case 4:
-				err = b.DeleteRange(key, txnUpper)
+				err = b.DeleteRange(key, []byte{key[0] + 1})
 			case 5:
 				err, b = b.Close(), e.NewBatch(true)
 			case 6:

@@ -346,7 +346,7 @@ func (b *cachedBatch) DeleteRange(lower, upper []byte) error {
 		bytes.Compare(upper, []byte{byte(keys.FamilyVersion)}) > 0 {
 		b.cache.invalidateSpan(lower, upper, &b.touched)
 	}
-	if bytes.Compare(lower, txnUpper) < 0 && bytes.Compare(upper, txnLower) > 0 {
+	if containsTxnKeys(lower, upper) {
 		b.txnWrites.unknown = true
 	}
 	return b.Batch.DeleteRange(lower, upper)
