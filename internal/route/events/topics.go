@@ -27,9 +27,10 @@ type topicCache struct {
 }
 
 type cachedTopic struct {
-	topic catalogue.Topic
-	gone  bool // the topic was deleted, so a delayed lookup must not cache it again
-	until clock.Mono
+	topic  catalogue.Topic
+	gone   bool // the topic was deleted, so a delayed lookup must not cache it again
+	until  clock.Mono
+	groups map[string]base.GroupID // see ackedGroup
 }
 
 const topicCacheTTL = 10 * time.Second
@@ -53,6 +54,25 @@ func (c *topicCache) byID(id base.TopicID) catalogue.Topic {
 	return catalogue.Topic{}
 }
 
+// group returns the cached ID of one of t's groups, or 0.
+func (c *topicCache) group(t *catalogue.Topic, name string) base.GroupID {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if cached := c.byName[t.Name]; cached.topic.ID == t.ID {
+		return cached.groups[name]
+	}
+	return 0
+}
+
+// putGroup caches the ID of one of t's groups for as long as t is cached. The ID 0 means unknown.
+func (c *topicCache) putGroup(t *catalogue.Topic, name string, id base.GroupID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if cached, ok := c.byName[t.Name]; ok && cached.topic.ID == t.ID {
+		cached.groups[name] = id
+	}
+}
+
 // put adds a topic to the cache.
 func (c *topicCache) put(t catalogue.Topic, now clock.Mono) { c.set(cachedTopic{topic: t}, now) }
 
@@ -71,6 +91,7 @@ func (c *topicCache) set(t cachedTopic, now clock.Mono) {
 		clear(c.byName)
 	}
 	t.until = now.Add(topicCacheTTL)
+	t.groups = make(map[string]base.GroupID)
 	c.byName[t.topic.Name] = t
 }
 

@@ -72,6 +72,15 @@ func (g *Gateway) WithTxnItems(
 		if err == nil {
 			copyOutcomes(ops, items)
 		}
+		if refusedAck(items, err, timeline.NotFound) != nil {
+			// The catalogue can tell a deleted group from a missing event.
+			for i := range ops {
+				g.topics.putGroup(topics[ops[i].Topic], ops[i].Group, 0)
+			}
+			if _, gone := g.items(ctx, by, topics, ops); fault.KindOf(gone) == fault.NotFound {
+				err = gone
+			}
+		}
 		g.ackIfFinished(ctx, items, err)
 		if err == nil || !perhapsGone(err) {
 			return err
@@ -94,21 +103,15 @@ func (g *Gateway) WithTxnItems(
 // has finished with it. That changes nothing in the log. But if the event was cancelled, it tells
 // the leader that the member no longer blocks the event's ordering key.
 func (g *Gateway) ackIfFinished(ctx context.Context, items []timeline.Item, err error) {
-	if fault.KindOf(err) != fault.ItemRefused || !g.KeepsEvents() {
+	it := refusedAck(items, err, timeline.Already)
+	if it == nil || !g.KeepsEvents() {
 		return
 	}
-	refused := fault.As(err).Item
-	for i := range items {
-		it := &items[i]
-		if a := it.Ack; a != nil && refused != nil && it.Index == refused.Index &&
-			refused.Result == uint8(timeline.Already) {
-			// If this fails, the ack deadline frees the key.
-			_, _ = g.Settle(ctx, []timeline.SettleBatch{{
-				Partition: it.Partition, Group: a.Group, Generation: a.Generation, Acks: []base.Position{a.Position},
-				Attempts: []uint32{a.Attempt},
-			}})
-		}
-	}
+	// If this fails, the ack deadline frees the key.
+	_, _ = g.Settle(ctx, []timeline.SettleBatch{{
+		Partition: it.Partition, Group: it.Ack.Group, Generation: it.Ack.Generation,
+		Acks: []base.Position{it.Ack.Position}, Attempts: []uint32{it.Ack.Attempt},
+	}})
 }
 
 // copyOutcomes sets Op.Outcomes from the items into which the operations were translated.
@@ -152,23 +155,15 @@ func (g *Gateway) items(
 			m.Partition, m.Event = in(p), a.Move.Ref
 			items = append(items, timeline.Item{Partition: m.Partition, Move: &m})
 		case len(a.Ack) > 0:
-			group, err := g.group(ctx, t, a.Group)
+			group, err := g.ackedGroup(ctx, t, a)
 			if err != nil {
 				return nil, err
-			}
-			if a.TopicID != 0 && (a.TopicID != t.ID || a.GroupID != group.ID) {
-				return nil, fault.New(fault.NotFound,
-					"the delivery ID does not belong to group %q of topic %q, or that group was deleted and recreated",
-					a.Group, a.Topic).WithRemedy("specify the topic and group from which the event was received")
-			}
-			if a.GroupID != 0 && a.GroupID != group.ID {
-				return nil, groupDeleted(a.Group)
 			}
 			for _, ack := range a.Ack {
 				if uint32(ack.Partition) >= t.Partitions {
 					return nil, noPartition(t, ack.Partition)
 				}
-				ack.Group = group.ID
+				ack.Group = group
 				items = append(items, timeline.Item{Partition: in(ack.Partition), Ack: &ack.Ack})
 			}
 		default:
@@ -186,6 +181,47 @@ func (g *Gateway) items(
 		}
 	}
 	return items, nil
+}
+
+// ackedGroup returns the ID of the group to which an operation's acks belong. Permissions name the
+// group, so an ID from the client must match that name. A group keeps its name for life, and the
+// partitions refuse the acks of a deleted group, so one lookup in the catalogue is enough.
+func (g *Gateway) ackedGroup(ctx context.Context, t *catalogue.Topic, a *Op) (base.GroupID, error) {
+	sameTopic := a.TopicID == 0 || a.TopicID == t.ID
+	if sameTopic && a.GroupID != 0 && a.GroupID == g.topics.group(t, a.Group) {
+		return a.GroupID, nil
+	}
+	group, err := g.group(ctx, t, a.Group)
+	if err != nil {
+		return 0, err
+	}
+	if a.TopicID != 0 && (!sameTopic || a.GroupID != group.ID) {
+		return 0, fault.New(fault.NotFound,
+			"the delivery ID does not belong to group %q of topic %q, or that group was deleted and recreated",
+			a.Group, a.Topic).WithRemedy("specify the topic and group from which the event was received")
+	}
+	if a.GroupID != 0 && a.GroupID != group.ID {
+		return 0, groupDeleted(a.Group)
+	}
+	g.topics.putGroup(t, a.Group, group.ID)
+	return group.ID, nil
+}
+
+// refusedAck returns the ack that has failed a transaction with the given outcome, or nil.
+func refusedAck(items []timeline.Item, err error, outcome timeline.Outcome) *timeline.Item {
+	if fault.KindOf(err) != fault.ItemRefused {
+		return nil
+	}
+	refused := fault.As(err).Item
+	if refused == nil || refused.Result != uint8(outcome) {
+		return nil
+	}
+	for i := range items {
+		if it := &items[i]; it.Ack != nil && it.Index == refused.Index {
+			return it
+		}
+	}
+	return nil
 }
 
 // explainQuota detects a quota error that no retry can fix, and changes its reason to

@@ -112,6 +112,9 @@ func TestAckOfDeletedGroupSparesNewGroup(t *testing.T) {
 			check(err)
 		}
 		if topic == "transaction" {
+			// The node caches the group's ID at the first ack.
+			_, err = member.Update(ctx, func(tx *client.Tx) error { return tx.Ack(s, e) })
+			check(err)
 			recreate()
 			_, err = member.Update(ctx, func(tx *client.Tx) error { return tx.Ack(s, e) })
 		} else {
