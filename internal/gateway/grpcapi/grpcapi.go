@@ -185,6 +185,7 @@ func New(o Options) *Server {
 		LargeEventDelay: cmp.Or(o.LargeEventDelay, subscriber.DefaultLargeEventDelay),
 	}
 	s.kv = &kvServer{
+		workers:      newWorkerPool(stopping),
 		errorEncoder: errs,
 		keyResolver:  resolver,
 		authorizer:   o.Authorizer,

@@ -29,6 +29,7 @@ type kvServer struct {
 	watches    Watches
 	memory     *admission.MemoryLimiter
 	stopping   context.Context
+	workers    workerPool
 	// publisher and txns handle the publish and transaction calls that arrive on a KV stream.
 	publisher *eventsServer
 	txns      *transactionsServer

@@ -37,8 +37,7 @@ const maxCallsPerBatch = 64
 // carries a batch of calls or replies.
 //
 // A reader goroutine receives the frames. The reader itself starts the calls that cannot block,
-// such as most gets and puts. It passes all other calls to worker goroutines. There are never more
-// workers than calls in flight. Workers are reused, which avoids growing a new stack for each call.
+// such as most gets and puts. It passes all other calls to worker goroutines.
 //
 // A call is in flight until its reply has been sent. The reader stops reading while the calls in
 // flight are too many or use too much memory. gRPC flow control then applies backpressure to the
@@ -54,8 +53,7 @@ type kvStream struct {
 	kv            *kvServer
 	stream        almanacv1.KV_StreamServer
 	memory        *admission.MemoryLimiter // limits how much of the node's request memory this stream uses
-	work          chan *almanacv1.StreamCall
-	maxReplyBytes int // the client's receive limit
+	maxReplyBytes int                      // the client's receive limit
 
 	mu       sync.Mutex
 	changed  sync.Cond // signalled when `calls` or `bytes` decreases, and when `err` or `ending` is set
@@ -65,7 +63,6 @@ type kvStream struct {
 	holding  bool        // the reader goroutine is collecting replies for one frame, and will send them itself
 	calls    int         // number of calls in flight
 	bytes    int         // total size of the calls in flight and their replies
-	idle     int         // number of idle workers
 	err      error       // why the stream is broken; once it is set, replies are dropped
 	ending   bool        // the stream is draining and starts no more calls
 	meter    *auth.Meter // the user's rate limits when the last call started
@@ -89,7 +86,6 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 		kv:            s,
 		stream:        stream,
 		memory:        s.memory.Part(),
-		work:          make(chan *almanacv1.StreamCall, s.limits.StreamCalls),
 		maxReplyBytes: limit,
 	}
 	k.changed.L = &k.mu
@@ -98,10 +94,7 @@ func (s *kvServer) Stream(stream almanacv1.KV_StreamServer) error {
 	timer := time.NewTimer(k.sendOracleTime()) // send the timestamp oracle's time in the first frame
 	defer timer.Stop()
 	read := make(chan error, 1)
-	go func() {
-		defer close(k.work)
-		read <- k.read()
-	}()
+	go func() { read <- k.read() }()
 	for {
 		select {
 		case <-timer.C:
@@ -295,26 +288,12 @@ func (k *kvStream) complete(call *almanacv1.StreamCall, admitted *admission.Call
 	}
 }
 
-// submitToWorker passes a call to an idle worker, or to a new one if none is idle.
+// submitToWorker executes a call in another goroutine.
 func (k *kvStream) submitToWorker(call *almanacv1.StreamCall) {
-	k.mu.Lock()
-	spawn := k.idle == 0
-	if !spawn {
-		k.idle--
-	}
-	k.mu.Unlock()
-	k.work <- call // never blocks: the channel has capacity for all calls in flight
-	if spawn {
-		go k.serve()
-	}
-}
-
-// serve is the loop of a worker. It executes calls until the stream ends.
-func (k *kvStream) serve() {
-	for call := range k.work {
+	k.kv.workers.run(func() {
 		admitted := k.memory.Begin()
 		k.finish(call, admitted, k.kv.execute(k.stream.Context(), admitted, call))
-	}
+	})
 }
 
 // finish queues the reply to a call that a worker has executed. If no other goroutine is sending,
@@ -325,7 +304,6 @@ func (k *kvStream) finish(call *almanacv1.StreamCall, admitted *admission.Call, 
 	if k.queue(call, admitted, m) {
 		k.send()
 	}
-	k.idle++
 }
 
 // queue adds a reply to the send queue. If it returns true, no other goroutine is sending, and the
