@@ -84,7 +84,9 @@ class Multiplexer:
             loop.call_soon(self._start, self._next, context=Context())
         batch, result = self._next, loop.create_future()
         fields: dict[str, Any] = {_FIELDS[path]: request, "traceparent": _tracing.traceparent()}
-        batch.request.calls.append(api.StreamCall(id=len(batch.results), timeout_ms=math.ceil(timeout * 1000), **fields))
+        batch.request.calls.append(
+            api.StreamCall(id=len(batch.results), timeout_ms=math.ceil(timeout * 1000), **fields)
+        )
         batch.results.append(result)
         batch.bytes += size + _CALL_OVERHEAD
         return await result
