@@ -1,22 +1,30 @@
-"""Runs each phase of each driver against a fresh server, and prints a table.
+"""Runs each phase of each driver against a fresh server, and prints two tables.
 
 A driver takes the arguments SYSTEM ADDRESS PHASE SECONDS, and prints one line of JSON. The phases:
 
 schedule  64 concurrent callers each add one job at a time, with a delay of an hour.
 process   One worker process with a concurrency of 100 runs a backlog of empty jobs.
 lateness  A running worker receives 100 jobs per second, each due a second after it was added.
+
+publish, put and transaction are like schedule. Each call adds a due job with an ID, writes a key
+or row, or does both atomically. process-in-transaction is like process, but each job reads and
+writes a key in the transaction that acks it.
 """
 
 import argparse
 import json
+import os
+import shutil
+import signal
 import socket
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +37,14 @@ ROWS = [
     ("celery", "Celery on Redis", "python", "celery"),
     ("blocking", "Almanac, Python with threads", "python", "almanac"),
     ("asyncio", "Almanac, Python with asyncio", "python", "almanac-asyncio"),
+    ("pg-boss", "pg-boss on PostgreSQL", "node", "pg-boss"),
 ]
+TRANSACTION_PHASES = ["publish", "put", "transaction", "process", "process-in-transaction"]
+# pg-boss polls at intervals, so the rate of its workers would only reflect their settings.
+TRANSACTION_ROWS = {"typescript": TRANSACTION_PHASES, "asyncio": TRANSACTION_PHASES, "pg-boss": TRANSACTION_PHASES[:3]}
+
+Row = tuple[str, str, Callable[[str], Any]]
+"""A name, a title, and a function that measures a phase."""
 
 
 def free_ports(count: int) -> list[int]:
@@ -44,15 +59,22 @@ def server(system: str) -> Iterator[str]:
     port, grpc, peer = free_ports(3)
     address, is_almanac = f"127.0.0.1:{port}", system.startswith("almanac")
     with tempfile.TemporaryDirectory() as data, tempfile.TemporaryFile("w+") as log:
+        user, stop = None, signal.SIGKILL
         if is_almanac:
             command = ["almanac", "start", f"--data-dir={data}", f"--http={address}"]
             command += [f"--listen=127.0.0.1:{grpc}", f"--peer=127.0.0.1:{peer}"]
+        elif system == "pg-boss":
+            user, stop = "nobody" if os.getuid() == 0 else None, signal.SIGQUIT
+            if user:
+                shutil.chown(data, user)
+            subprocess.run(["initdb", "-A", "trust", "-U", "bench", data], stdout=log, user=user, cwd=data, check=True)
+            command = ["postgres", "-D", data, "-h", "127.0.0.1", "-p", str(port), "-k", data]
         else:
             command = ["redis-server", "--dir", data, "--bind", "127.0.0.1", "--port", str(port)]
             command += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-        with subprocess.Popen(command, stdout=log, stderr=log) as process:
+        with subprocess.Popen(command, stdout=log, stderr=log, user=user, cwd=data) as process:
             try:
-                while not listening(port):
+                while not ready(system, port):
                     if process.poll() is not None:
                         log.seek(0)
                         raise RuntimeError(f"{command[0]} did not start: {log.read()}")
@@ -62,10 +84,12 @@ def server(system: str) -> Iterator[str]:
                         almanac.create_topic("bench")
                 yield address
             finally:
-                process.kill()
+                process.send_signal(stop)
 
 
-def listening(port: int) -> bool:
+def ready(system: str, port: int) -> bool:
+    if system == "pg-boss":
+        return subprocess.call(["pg_isready", "-q", "-h", "127.0.0.1", "-p", str(port)]) == 0
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
@@ -76,12 +100,34 @@ def measure(driver: list[str], system: str, phase: str, seconds: int) -> Any:
     return json.loads(output.splitlines()[-1])
 
 
+def rate(result: Any) -> str:
+    return f"{result['jobs'] / result['seconds']:,.0f}"
+
+
+def print_jobs(rows: list[Row]) -> None:
+    print("| system | jobs scheduled/s | jobs processed/s | median lateness | p99 lateness |\n|---|--:|--:|--:|--:|")
+    for name, title, run in rows:
+        if name != "pg-boss":
+            rates = " | ".join(rate(run(phase)) for phase in ("schedule", "process"))
+            percentiles = statistics.quantiles(run("lateness")["lateness_ms"], n=100, method="inclusive")
+            print(f"| {title} | {rates} | {percentiles[49]:.1f} ms | {percentiles[98]:.1f} ms |", flush=True)
+
+
+def print_transactions(rows: list[Row]) -> None:
+    print(f"\n| per second | {' | '.join(TRANSACTION_PHASES)} |\n|---|{'--:|' * len(TRANSACTION_PHASES)}")
+    for name, title, run in rows:
+        if phases := TRANSACTION_ROWS.get(name):
+            rates = " | ".join(rate(run(phase)) if phase in phases else "" for phase in TRANSACTION_PHASES)
+            print(f"| {title} | {rates} |", flush=True)
+
+
 def main() -> None:
     names = [name for name, *_ in ROWS]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("node_driver", help="the path of the installed driver.mjs")
     parser.add_argument("--seconds", type=int, default=5, help="the length of each phase")
     parser.add_argument("--only", type=lambda text: text.split(","), default=names, help=f"some of {','.join(names)}")
+    parser.add_argument("--table", choices=["jobs", "transactions"], help="print only this table")
     options = parser.parse_args()
     if unknown := set(options.only) - set(names):
         parser.error(f"unknown systems: {', '.join(sorted(unknown))}")
@@ -89,19 +135,15 @@ def main() -> None:
         "node": ["node", options.node_driver],
         "python": [sys.executable, str(Path(__file__).with_name("driver.py"))],
     }
-
-    print("| system | jobs scheduled/s | jobs processed/s | median lateness | p99 lateness |\n|---|--:|--:|--:|--:|")
-    for name, title, language, system in ROWS:
-        if name in options.only:
-            scheduled, processed, late = (
-                measure(drivers[language], system, phase, options.seconds)
-                for phase in ("schedule", "process", "lateness")
-            )
-            rates = [f"{result['jobs'] / result['seconds']:,.0f}" for result in (scheduled, processed)]
-            percentiles = statistics.quantiles(late["lateness_ms"], n=100, method="inclusive")
-            print(
-                f"| {title} | {' | '.join(rates)} | {percentiles[49]:.1f} ms | {percentiles[98]:.1f} ms |", flush=True
-            )
+    rows: list[Row] = [
+        (name, title, partial(measure, drivers[language], system, seconds=options.seconds))
+        for name, title, language, system in ROWS
+        if name in options.only
+    ]
+    if options.table != "transactions":
+        print_jobs(rows)
+    if options.table != "jobs":
+        print_transactions(rows)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
 """Measures one phase for Celery or for one of the Python clients. See compare.py."""
 
 import asyncio
+import itertools
 import json
 import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime, timedelta, timezone
@@ -14,11 +15,12 @@ from typing import Any, Protocol
 
 from celery import Celery
 
-from almanac import Almanac, AsyncAlmanac, Job, NewEvent
+from almanac import Almanac, AsyncAlmanac, AsyncTransaction, Job, NewEvent
 
 CALLERS = 64
 CONCURRENCY = 100
 HOUR = timedelta(hours=1)
+NUMBERS = itertools.count()
 
 Handler = Callable[[Any], None]
 
@@ -59,7 +61,7 @@ class Blocking:
 
     def fill(self, seconds: int) -> int:
         for _ in range(10 * seconds):
-            self.almanac.publish_many("bench", [NewEvent({"n": n}) for n in range(1000)])
+            self.almanac.publish_many("bench", [NewEvent({"n": next(NUMBERS)}) for _ in range(1000)])
         return 10_000 * seconds
 
     def worker(self, handler: Handler) -> AbstractContextManager[object]:
@@ -71,7 +73,7 @@ class Asyncio(Blocking):
         async def caller(almanac: AsyncAlmanac) -> int:
             added = 0
             while time.monotonic() < until:
-                await almanac.publish("bench", {"n": added}, delay=HOUR)
+                await self.call(almanac, next(NUMBERS))
                 added += 1
             return added
 
@@ -81,6 +83,20 @@ class Asyncio(Blocking):
 
         return asyncio.run(main())
 
+    def call(self, almanac: AsyncAlmanac, n: int) -> Awaitable[object]:
+        async def both(tx: AsyncTransaction) -> None:
+            tx.put(f"orders/{n}", "open")
+            tx.publish("bench", {"n": n}, id=f"job-{n}")
+
+        match phase:
+            case "publish":
+                return almanac.publish("bench", {"n": n}, id=f"job-{n}")
+            case "put":
+                return almanac.put(f"orders/{n}", "open")
+            case "transaction":
+                return almanac.transaction(both)
+        return almanac.publish("bench", {"n": n}, delay=HOUR)
+
     @contextmanager
     def worker(self, handler: Handler) -> Iterator[None]:
         stop = threading.Event()
@@ -88,9 +104,15 @@ class Asyncio(Blocking):
         async def handle(job: Job) -> None:
             handler(job.json())
 
+        async def update(job: Job, tx: AsyncTransaction) -> None:
+            key = f"orders/{job.json()['n']}"
+            tx.put(key, "seen again" if await tx.get(key) else "seen")
+            await handle(job)
+
         async def main() -> None:
             async with AsyncAlmanac(self.address) as almanac:
-                almanac.start_worker("bench", "workers", handle, concurrency=CONCURRENCY)
+                chosen = almanac.transactional(update) if phase == "process-in-transaction" else handle
+                almanac.start_worker("bench", "workers", chosen, concurrency=CONCURRENCY)
                 await asyncio.to_thread(stop.wait)
 
         with ThreadPoolExecutor(1) as thread:
@@ -175,6 +197,7 @@ def lateness(system: System, seconds: int) -> dict[str, Any]:
 if __name__ == "__main__":
     name, address, phase, seconds = sys.argv[1:]
     systems = {"almanac": Blocking, "almanac-asyncio": Asyncio, "celery": CeleryOnRedis}
-    phases = {"schedule": schedule, "process": process, "lateness": lateness}
+    phases = {"process": process, "process-in-transaction": process, "lateness": lateness}
+    phases |= dict.fromkeys(["schedule", "publish", "put", "transaction"], schedule)
     print(json.dumps(phases[phase](systems[name](address), int(seconds))), flush=True)
     os._exit(0)  # Celery's worker is still running.

@@ -1,13 +1,14 @@
-// Usage: node driver.mjs almanac|bullmq HOST:PORT schedule|process|lateness SECONDS
+// Usage: node driver.mjs almanac|bullmq|pg-boss HOST:PORT PHASE SECONDS
 //
-// Runs one phase of the benchmark against fresh servers, and prints its result as JSON.
+// Runs one phase of the benchmark against fresh servers, and prints its result as JSON. compare.py
+// describes the phases.
 import { setTimeout as sleep } from "node:timers/promises";
 
 const [system, address, phase] = process.argv.slice(2);
 const seconds = Number(process.argv[5]);
 const concurrency = 100;
 
-/** Each system has the same four operations. `work` returns a function that stops the worker. */
+/** Each system has the operations of its phases. `work` returns a function that stops the worker. */
 const systems = {
   async almanac() {
     const { Almanac } = await import("@almanacdb/client");
@@ -23,6 +24,22 @@ const systems = {
         ),
       work(handler) {
         const worker = almanac.work("bench", "workers", (job) => handler(job.json()), { concurrency });
+        return () => worker.stop();
+      },
+      publish: (n) => almanac.publish("bench", { n }, { id: `job-${n}` }),
+      put: (n) => almanac.put(`orders/${n}`, "open"),
+      transaction: (n) =>
+        almanac.transaction((tx) => {
+          tx.put(`orders/${n}`, "open");
+          tx.publish("bench", { n }, { id: `job-${n}` });
+        }),
+      workInTransaction(count) {
+        const handler = async (job, tx) => {
+          const key = `orders/${job.json().n}`;
+          tx.put(key, `${(await tx.get(key))?.text()}, seen`);
+          count();
+        };
+        const worker = almanac.workInTransaction("bench", "workers", handler, { concurrency });
         return () => worker.stop();
       },
       close: () => almanac.close(),
@@ -45,6 +62,29 @@ const systems = {
       close: () => queue.close(),
     };
   },
+
+  async "pg-boss"() {
+    const [{ default: PgBoss }, { default: pg }] = await Promise.all([import("pg-boss"), import("pg")]);
+    const pool = new pg.Pool({ connectionString: `postgres://bench@${address}/postgres`, max: 20 });
+    const through = (connection) => ({ db: { executeSql: (text, values) => connection.query(text, values) } });
+    const boss = await new PgBoss(through(pool)).start();
+    await boss.createQueue("bench");
+    await pool.query("CREATE TABLE orders (id bigint PRIMARY KEY, state text)");
+    const insert = (n) => ({ name: "insert", text: "INSERT INTO orders VALUES ($1, 'open')", values: [n] });
+    return {
+      publish: (n) => boss.send("bench", { n }),
+      put: (n) => pool.query(insert(n)),
+      async transaction(n) {
+        const connection = await pool.connect();
+        await connection.query("BEGIN");
+        await connection.query(insert(n));
+        await boss.send("bench", { n }, through(connection));
+        await connection.query("COMMIT");
+        connection.release();
+      },
+      close: () => boss.stop({ graceful: false }).then(() => pool.end()),
+    };
+  },
 };
 
 const since = (start) => (performance.now() - start) / 1000;
@@ -53,16 +93,27 @@ async function until(condition) {
   while (!condition()) await sleep(2);
 }
 
-const phases = {
-  async schedule(queue) {
-    const start = performance.now();
-    let jobs = 0;
+/** Calls a function from 64 callers. The first second only warms up the compiler and the connections. */
+async function callConcurrently(call) {
+  let n = 0;
+  const run = async (duration) => {
+    const [start, before] = [performance.now(), n];
     const caller = async () => {
-      while (since(start) < seconds) await queue.add({ n: jobs++ }, 3_600_000);
+      while (since(start) < duration) await call(n++);
     };
     await Promise.all(Array.from({ length: 64 }, caller));
-    return { jobs, seconds: since(start) };
-  },
+    return { jobs: n - before, seconds: since(start) };
+  };
+  await run(1);
+  return run(seconds);
+}
+
+const phases = {
+  schedule: (queue) => callConcurrently((n) => queue.add({ n }, 3_600_000)),
+  publish: (queue) => callConcurrently(queue.publish),
+  put: (queue) => callConcurrently(queue.put),
+  transaction: (queue) => callConcurrently(queue.transaction),
+  "process-in-transaction": (queue) => phases.process({ ...queue, work: queue.workInTransaction }),
 
   async process(queue) {
     const total = Math.ceil(10 * seconds) * 1000;
