@@ -102,6 +102,7 @@ func applySettle(a application, s *timeline.Settle) (res Result, err error) {
 	}
 	s.Old, s.Marked, s.ReportDead = a.legacyEvents(), a.state.Locks > 0, a.state.FeatureLevel >= JobsLevel
 	s.LongLists = a.state.FeatureLevel >= FlowLevel
+	s.Details = a.state.FeatureLevel >= timeline.WaitingLevel
 	res.Outcomes, err = timeline.ApplySettle(a.view, a.state.Clock, s)
 	if err == nil && a.Effects != nil {
 		a.Effects.settled(s, res.Outcomes)
@@ -137,6 +138,7 @@ func decodeDeadLetterOp(d bodyDecoder) (*timeline.DeadLetterOp, error) {
 func applyDeadLetterOp(a application, l *timeline.DeadLetterOp) (Result, error) {
 	l.KeepBackoff, l.ClockMS = a.state.FeatureLevel < JobsLevel, a.state.Clock.Millis()
 	l.LongLists = a.state.FeatureLevel >= FlowLevel
+	l.Details = a.state.FeatureLevel >= timeline.WaitingLevel
 	outcomes, retrying, err := timeline.ApplyDeadLetterOp(a.view, l)
 	if a.Effects != nil && len(retrying) > 0 {
 		a.Effects.Groups = append(a.Effects.Groups,

@@ -94,8 +94,9 @@ var kinds = [...]kind{
 		changedAt: levels{timeline.Level},
 	},
 		encodePublish, decodePublish, applyPublish),
-	KindSettle: withBody(kind{name: "ack or nack", raisesClock: true, internal: true, changedAt: levels{JobsLevel}},
-		encodeSettle, decodeSettle, applySettle),
+	KindSettle: withBody(kind{
+		name: "ack or nack", raisesClock: true, internal: true, changedAt: levels{JobsLevel, timeline.WaitingLevel},
+	}, encodeSettle, decodeSettle, applySettle),
 	KindSettleSparing: withBody(kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
 	},
@@ -104,7 +105,7 @@ var kinds = [...]kind{
 		encodeSettle, decodeSettle, applySettle),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),
-	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: levels{JobsLevel}},
+	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: levels{JobsLevel, timeline.WaitingLevel}},
 		encodeDeadLetterOp, decodeDeadLetterOp, applyDeadLetterOp),
 	KindCreateGroup: withBody(kind{
 		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: levels{timeline.Level},

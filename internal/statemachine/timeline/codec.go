@@ -25,6 +25,7 @@ const (
 	copiesFormat       = 1
 	retryFormatUntaken = 2 // adds the number of deliveries that were prefetched but never processed
 	retryFormatRound   = 3 // adds the round
+	retryFormatDetails = 4 // adds RetryDetails
 
 	checkpointFormat = 1
 

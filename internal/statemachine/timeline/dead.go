@@ -175,6 +175,7 @@ type DeadLetterOp struct {
 	// These fields are not part of the encoded command.
 	KeepBackoff bool  // the range's feature level is too low for rounds, and for ending a backoff
 	LongLists   bool  // see Settle.LongLists
+	Details     bool  // see Settle.Details
 	ClockMS     int64 // the range's replicated current time
 }
 
@@ -206,6 +207,7 @@ func ApplyDeadLetterOp(v storage.View, l *DeadLetterOp) (out []Outcome, retrying
 	}
 	s := redriver{settler: settler{v: v, p: p, g: g, clockMS: l.ClockMS}, keepBackoff: l.KeepBackoff}
 	s.longLists = l.LongLists
+	s.details = l.Details
 	for i := range out {
 		out[i] = NotFound
 		if !ok || g.Deleted() {
@@ -345,6 +347,9 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 	entry := Retry{Position: e.Position, KeyHash: KeyHash(e.OrderingKey), Replayed: true}
 	if !s.keepBackoff {
 		entry.Round = newRound(s.clockMS)
+	}
+	if s.details {
+		entry.IDHash = KeyHash([]byte(e.MessageID))
 	}
 	if !here {
 		entry.Event = string(appendEvent(nil, e))

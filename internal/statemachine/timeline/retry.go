@@ -24,6 +24,32 @@ type Retry struct {
 	Event       string // the encoded event, if retention has deleted it from the timeline
 	Replayed    bool   // the group had finished the event, and a redrive or replay queued it again
 	Round       uint16 // distinguishes that from earlier redrives and replays; 0 below feature level 5
+	RetryDetails
+}
+
+// RetryDetails holds the fields of a Retry that are written from WaitingLevel on.
+type RetryDetails struct {
+	FailedMS int64  // when the last failure was recorded; 0 if there was none, or the time is unknown
+	Overdue  uint32 // how many of the failures were missed deadlines
+	Snoozed  bool   // NotBeforeMS is the end of a snooze, and not of a backoff
+	Kept     bool   // retention has written the copy in Event, which Group.KeptBytes counts
+	IDHash   uint64 // hash of the event's message ID; 0 if it has none
+}
+
+// WaitingLevel is the feature level from which a job keeps its ID, and does not stop retention,
+// however long it waits.
+const WaitingLevel = 6
+
+// add updates the details for one failure.
+func (d *RetryDetails) add(kind FailureKind, clockMS int64) {
+	d.Snoozed = kind == FailureSnooze
+	switch kind {
+	case FailureOverdue:
+		d.Overdue++
+		d.FailedMS = clockMS
+	case FailureNack, FailureGiveUp, FailureLost:
+		d.FailedMS = clockMS
+	}
 }
 
 // RetriedEvent returns an event that is in a group's retry list; ok is false if there is none.
@@ -73,6 +99,10 @@ func (s *settler) fail(entry Retry, listed bool) (Outcome, error) {
 		return Already, s.removeObsolete(entry.Position, listed)
 	}
 	entry.KeyHash = KeyHash(e.OrderingKey)
+	if s.details {
+		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.RetryDetails.add(f.Kind, s.clockMS)
+	}
 	reason := entry.add(&s.g.Policy, f, s.clockMS)
 	switch {
 	case reason != 0:
@@ -198,9 +228,12 @@ func ScanRetriesAfter(
 // feature level supports it.
 func appendRetry(b []byte, e *Retry) []byte {
 	format := byte(retryFormat)
-	if e.Round > 0 {
+	switch {
+	case e.RetryDetails != RetryDetails{}:
+		format = retryFormatDetails
+	case e.Round > 0:
 		format = retryFormatRound
-	} else if e.Untaken > 0 {
+	case e.Untaken > 0:
 		format = retryFormatUntaken
 	}
 	b = codec.AppendNumbers(append(b, format), uint64(e.Deliveries), uint64(e.Failures), uint64(e.NotBeforeMS),
@@ -209,8 +242,13 @@ func appendRetry(b []byte, e *Retry) []byte {
 	if format >= retryFormatUntaken {
 		b = binary.AppendUvarint(b, uint64(e.Untaken))
 	}
-	if format == retryFormatRound {
+	if format >= retryFormatRound {
 		b = binary.AppendUvarint(b, uint64(e.Round))
+	}
+	if format == retryFormatDetails {
+		b = codec.AppendNumbers(b, uint64(e.FailedMS), uint64(e.Overdue), e.IDHash)
+		b = codec.AppendBool(b, e.Snoozed)
+		b = codec.AppendBool(b, e.Kept)
 	}
 	return b
 }
@@ -218,7 +256,7 @@ func appendRetry(b []byte, e *Retry) []byte {
 func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, error) {
 	r := codec.NewReader(value)
 	format := byte(retryFormat)
-	if len(value) > 0 && (value[0] == retryFormatUntaken || value[0] == retryFormatRound) {
+	if len(value) > 0 && value[0] >= retryFormatUntaken && value[0] <= retryFormatDetails {
 		format = r.Byte()
 	} else {
 		r.Format(retryFormat, "a retry entry")
@@ -239,10 +277,18 @@ func decodeRetry(p base.PartitionID, pos base.Position, value []byte) (Retry, er
 				"between 1 and the total number of deliveries (%d)", e.Untaken, e.Deliveries)
 		}
 	}
-	if format == retryFormatRound {
+	if format >= retryFormatRound {
 		round := r.Uint32()
-		if e.Round = uint16(round); round == 0 || round >= AnyRound {
+		if e.Round = uint16(round); (round == 0 && format == retryFormatRound) || round >= AnyRound {
 			r.Fail("the round %d is out of range", round)
+		}
+	}
+	if format == retryFormatDetails {
+		e.RetryDetails = RetryDetails{
+			FailedMS: int64(r.Uvarint()), Overdue: r.Uint32(), IDHash: r.Uvarint(), Snoozed: r.Bool(), Kept: r.Bool(),
+		}
+		if e.RetryDetails == (RetryDetails{}) || e.Overdue > e.Failures {
+			r.Fail("the details %+v are not valid for %d failures", e.RetryDetails, e.Failures)
 		}
 	}
 	if e.NotBeforeMS < 0 {

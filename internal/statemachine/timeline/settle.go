@@ -23,6 +23,8 @@ type Settle struct {
 	// LongLists lets retry lists be indexed, and grow without bound unless a user has limited them.
 	// It depends on the range's feature level too.
 	LongLists bool
+	// Details is set from WaitingLevel on. The command then records RetryDetails.
+	Details bool
 }
 
 // SettleBatch holds the acks and failures of one group in one partition.
@@ -168,6 +170,7 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 	}
 	s := settler{v: v, p: p, g: g, clockMS: clockMS, old: of.Old, mayHaveLocks: of.Marked, marks: &positions{}}
 	s.longLists = of.LongLists
+	s.details = of.Details
 	if err := s.settle(b, out); err != nil {
 		return err
 	}
@@ -228,6 +231,7 @@ type settler struct {
 	prevalidated bool   // a transaction's prewrite has already validated the acks
 	generation   uint64 // that of the deliveries
 	longLists    bool   // see Settle.LongLists
+	details      bool   // see Settle.Details
 	pending      []settlement
 	events       *positions
 	marks        *positions // the group's stored out-of-order acks; never nil
