@@ -95,3 +95,38 @@ func TestTransactionReservesOnlyTheKeysThatItsUserMayWrite(t *testing.T) {
 		t.Errorf("locking a read-only key: %v", err)
 	}
 }
+
+func TestTransactionCancelsJobsWhoseIDsHaveExpired(t *testing.T) {
+	const day = 24 * time.Hour
+	s := almanactest.Start(t)
+	c, ctx := s.Client(), t.Context()
+	check := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	check(c.Events.CreateTopic(ctx, "t", client.TopicOptions{Partitions: 1}))
+	sub, err := c.Events.Subscribe(ctx, client.SubscribeOptions{Topic: "t", Group: "g"})
+	check(nil, err)
+	defer sub.Close(ctx)
+	for _, id := range []string{"cancelled", "kept"} {
+		check(c.Events.Publish(ctx, "t", client.NewEvent{MessageID: id, Delay: 8 * day}))
+		s.Advance(9 * day)
+		e, err := sub.Next(ctx)
+		check(nil, err)
+		check(nil, sub.Nack(client.NackOptions{Delay: 100 * day}, e))
+		check(nil, sub.Flush(ctx))
+	}
+	check(c.Groups.Reset(ctx, &almanacv1.GroupsResetRequest{
+		Topic: "t", Group: "g", To: &almanacv1.GroupStart{AtMs: s.Now().Add(-time.Hour).UnixMilli()}, KeepWaiting: true,
+	}))
+	s.Advance(30 * day)
+	check(c.Update(ctx, func(tx *client.Tx) error {
+		return tx.CancelIfUnfinished("t", client.EventRef{MessageID: "cancelled"}, client.EventRef{MessageID: "none"})
+	}))
+	s.Advance(100 * day)
+	if e, err := sub.Next(ctx); err != nil || e.MessageID != "kept" {
+		t.Errorf("the next job is %+v, %v", e, err)
+	}
+}

@@ -13,7 +13,7 @@ import (
 // Refusal identifies the event operation that caused a transaction to be rejected.
 type Refusal struct {
 	// Call identifies the rejected operation by its position in the transaction. The transaction
-	// numbers its calls of Publish, Cancel, CancelIfPending, Reschedule and Ack in order, starting
+	// numbers its calls of Publish, Reschedule, Ack and all cancels in order, starting
 	// at 0. Calls without events get no number.
 	Call  int
 	Event int // zero-based index of the rejected event among the events passed to that call
@@ -73,8 +73,19 @@ func (tx *Tx) Publish(topic string, events ...NewEvent) error {
 
 // Cancel cancels events when the transaction commits. All of the events must still be pending at
 // that point, or Update fails with ReasonItemRefused. To commit even if an event has fallen due,
-// use [Tx.CancelIfPending].
-func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(topic, refs, false) }
+// use [Tx.CancelIfUnfinished].
+func (tx *Tx) Cancel(topic string, refs ...EventRef) error {
+	return tx.cancel(topic, refs, &almanacv1.TxnItem{})
+}
+
+// CancelIfUnfinished does what [Events.Cancel] does, when the transaction commits. It also stops
+// events that are queued, snoozed, in backoff or dead, and skips those that do not exist. A job
+// that is already running is not delivered again.
+//
+// It requires that an upgrade from 0.1.0 has been finalized.
+func (tx *Tx) CancelIfUnfinished(topic string, refs ...EventRef) error {
+	return tx.cancel(topic, refs, &almanacv1.TxnItem{IfUnfinished: true})
+}
 
 // CancelIfPending is like [Tx.Cancel], but it skips events that are not pending instead of failing
 // the transaction. An event is not pending if it is already due, was cancelled or does not exist.
@@ -82,15 +93,15 @@ func (tx *Tx) Cancel(topic string, refs ...EventRef) error { return tx.cancel(to
 //
 // Until all nodes of the cluster support CancelIfPending, it behaves exactly like [Tx.Cancel].
 func (tx *Tx) CancelIfPending(topic string, refs ...EventRef) error {
-	return tx.cancel(topic, refs, true)
+	return tx.cancel(topic, refs, &almanacv1.TxnItem{IfPending: true})
 }
 
-func (tx *Tx) cancel(topic string, refs []EventRef, ifPending bool) error {
+func (tx *Tx) cancel(topic string, refs []EventRef, item *almanacv1.TxnItem) error {
 	r := &almanacv1.EventsCancelRequest{Topic: topic, Events: make([]*almanacv1.EventRef, len(refs))}
 	for i := range refs {
 		r.Events[i] = refs[i].proto()
 	}
-	item := &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Cancel{Cancel: r}, IfPending: ifPending}
+	item.Item = &almanacv1.TxnItem_Cancel{Cancel: r}
 	return tx.addEventOp(len(refs), checkText(r), txEventOp{item: item})
 }
 

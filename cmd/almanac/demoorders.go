@@ -53,7 +53,7 @@ func (d *demo) pay(ctx context.Context, c *client.Client, order int) error {
 			client.NewEvent{MessageID: fmt.Sprintf("order-%d", order), Payload: []byte("thank you")}); err != nil {
 			return err
 		}
-		return tx.CancelIfPending(demoTopic, client.EventRef{MessageID: fmt.Sprintf("pay-%d", order)})
+		return tx.CancelIfUnfinished(demoTopic, client.EventRef{MessageID: fmt.Sprintf("pay-%d", order)})
 	})
 	return err
 }

@@ -103,7 +103,7 @@ groups:
           description: Run `almanac cluster status`, and check the node's CPU and disk.
       - alert: AlmanacGroupFallingBehind
         expr: >-
-          max by (job, topic, group) (almanac_group_lag_seconds > 60 and delta(almanac_group_lag_seconds[5m]) > 0)
+          max by (job, topic, group) (almanac_group_ready_seconds > 60 and delta(almanac_group_ready_seconds[5m]) > 0)
         for: 10m
         labels:
           severity: warning

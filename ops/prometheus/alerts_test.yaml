@@ -14,7 +14,7 @@ tests:
       - {series: 'almanac_oracle_phase{job="almanac",instance="a",phase="issuing"}', values: 0x40}
       - {series: 'almanac_oracle_clocks_outside{job="almanac",instance="a"}', values: 1x40}
       - {series: 'almanac_events_overdue_seconds{job="almanac",instance="a"}', values: 5x40}
-      - {series: 'almanac_group_lag_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 0+60x40}
+      - {series: 'almanac_group_ready_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 0+60x40}
       - {series: 'almanac_schedule_runs_total{job="almanac",instance="a",result="skipped"}', values: 0+1x40}
       - {series: 'almanac_events_settled_total{job="almanac",instance="a",as="dead"}', values: 0x20 1x20}
       - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0+1x40}
@@ -102,7 +102,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'almanac_node_certificate_end_seconds{job="almanac",instance="a"}', values: 0x40}
-      - {series: 'almanac_group_lag_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 9000-60x40}
+      - {series: 'almanac_group_ready_seconds{job="almanac",instance="a",topic="t",group="g"}', values: 9000-60x40}
       - {series: 'almanac_events_settled_total{job="almanac",instance="a",as="failed"}', values: 0+1x40}
       - {series: 'almanac_push_requests_total{job="almanac",instance="a",result="failed"}', values: 0x5 1x35}
       - {series: 'almanac_store_slow_operations_total{job="almanac",instance="a",store="log"}', values: 0x5 1x35}

@@ -1019,7 +1019,10 @@ type GroupOverview struct {
 	State GroupState `protobuf:"varint,7,opt,name=state,proto3,enum=almanac.v1.GroupState" json:"state,omitempty"`
 	// When the group's newest dead letter was created, in milliseconds since 1970. It is 0 if the
 	// group has none, or if an upgrade from a release without this field has not been finalized.
-	LastDeadMs    int64 `protobuf:"varint,8,opt,name=last_dead_ms,json=lastDeadMs,proto3" json:"last_dead_ms,omitempty"`
+	LastDeadMs int64 `protobuf:"varint,8,opt,name=last_dead_ms,json=lastDeadMs,proto3" json:"last_dead_ms,omitempty"`
+	// The earliest time from which an unfinished job may run, in milliseconds since 1970. It lies in
+	// the future if all jobs are snoozed or in backoff, and is 0 if there are none.
+	ReadySinceMs  int64 `protobuf:"varint,9,opt,name=ready_since_ms,json=readySinceMs,proto3" json:"ready_since_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1110,6 +1113,13 @@ func (x *GroupOverview) GetLastDeadMs() int64 {
 	return 0
 }
 
+func (x *GroupOverview) GetReadySinceMs() int64 {
+	if x != nil {
+		return x.ReadySinceMs
+	}
+	return 0
+}
+
 // Series is a time series of one metric, aggregated over all nodes. Each point covers an interval
 // of step_ms, and the last point covers the most recent complete interval.
 type Series struct {
@@ -1194,7 +1204,10 @@ type TopicOverview struct {
 	// 1970; 0 if there is none.
 	OldestMs int64 `protobuf:"varint,6,opt,name=oldest_ms,json=oldestMs,proto3" json:"oldest_ms,omitempty"`
 	// Number of dead letters of the topic's groups.
-	Dead          uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
+	Dead uint64 `protobuf:"varint,7,opt,name=dead,proto3" json:"dead,omitempty"`
+	// The earliest time from which an unfinished job may run, in milliseconds since 1970. It lies in
+	// the future if all jobs are snoozed or in backoff, and is 0 if there are none.
+	ReadySinceMs  int64 `protobuf:"varint,8,opt,name=ready_since_ms,json=readySinceMs,proto3" json:"ready_since_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1274,6 +1287,13 @@ func (x *TopicOverview) GetOldestMs() int64 {
 func (x *TopicOverview) GetDead() uint64 {
 	if x != nil {
 		return x.Dead
+	}
+	return 0
+}
+
+func (x *TopicOverview) GetReadySinceMs() int64 {
+	if x != nil {
+		return x.ReadySinceMs
 	}
 	return 0
 }
@@ -5076,7 +5096,7 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\awaiting\x18\x03 \x01(\x04R\awaiting\x1a6\n" +
 	"\bNowEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xea\x01\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x90\x02\n" +
 	"\rGroupOverview\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +
@@ -5086,11 +5106,12 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\x04dead\x18\x06 \x01(\x04R\x04dead\x12,\n" +
 	"\x05state\x18\a \x01(\x0e2\x16.almanac.v1.GroupStateR\x05state\x12 \n" +
 	"\flast_dead_ms\x18\b \x01(\x03R\n" +
-	"lastDeadMs\"Q\n" +
+	"lastDeadMs\x12$\n" +
+	"\x0eready_since_ms\x18\t \x01(\x03R\freadySinceMs\"Q\n" +
 	"\x06Series\x12\x16\n" +
 	"\x06metric\x18\x01 \x01(\tR\x06metric\x12\x17\n" +
 	"\astep_ms\x18\x02 \x01(\x03R\x06stepMs\x12\x16\n" +
-	"\x06points\x18\x03 \x03(\x01R\x06points\"\xd6\x01\n" +
+	"\x06points\x18\x03 \x03(\x01R\x06points\"\xfc\x01\n" +
 	"\rTopicOverview\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
 	"\apending\x18\x02 \x01(\v2\x16.almanac.v1.EventCountR\apending\x12\x14\n" +
@@ -5098,7 +5119,8 @@ const file_almanac_v1_cluster_proto_rawDesc = "" +
 	"\vnext_due_ms\x18\x04 \x01(\x03R\tnextDueMs\x12\x18\n" +
 	"\awaiting\x18\x05 \x01(\x04R\awaiting\x12\x1b\n" +
 	"\toldest_ms\x18\x06 \x01(\x03R\boldestMs\x12\x12\n" +
-	"\x04dead\x18\a \x01(\x04R\x04dead\"a\n" +
+	"\x04dead\x18\a \x01(\x04R\x04dead\x12$\n" +
+	"\x0eready_since_ms\x18\b \x01(\x03R\freadySinceMs\"a\n" +
 	"\fNodesRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12%\n" +

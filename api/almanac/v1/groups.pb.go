@@ -1165,7 +1165,10 @@ type GroupsResetRequest struct {
 	// Reset only this partition. If absent, all partitions are reset.
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// Change nothing, and only report the effect that the reset would have.
-	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Keep the skipped events that are snoozed, in backoff or set aside behind their keys. The call
+	// fails if an upgrade from 0.1.0 has not been finalized, but nodes of that release ignore the field.
+	KeepWaiting   bool `protobuf:"varint,6,opt,name=keep_waiting,json=keepWaiting,proto3" json:"keep_waiting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1235,6 +1238,13 @@ func (x *GroupsResetRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *GroupsResetRequest) GetKeepWaiting() bool {
+	if x != nil {
+		return x.KeepWaiting
+	}
+	return false
+}
+
 // GroupsResetResponse describes the effect of a reset. The server computes the effect just before
 // it resets the group.
 type GroupsResetResponse struct {
@@ -1298,7 +1308,12 @@ type GroupReset struct {
 	// Normally 0. Set if retention has already deleted the events at the requested position. The
 	// group then restarts after the last deleted event, and this field holds that event's due time,
 	// in milliseconds since 1970.
-	GoneMs        int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
+	GoneMs int64 `protobuf:"varint,5,opt,name=gone_ms,json=goneMs,proto3" json:"gone_ms,omitempty"`
+	// How many of the skipped events `keep_waiting` would keep. Like `woken`, it is 0 until an upgrade
+	// from 0.1.0 is finalized.
+	DroppedWaiting uint64 `protobuf:"varint,6,opt,name=dropped_waiting,json=droppedWaiting,proto3" json:"dropped_waiting,omitempty"`
+	// Number of waiting events after the new cursor. The reset ends their snoozes and backoffs.
+	Woken         uint64 `protobuf:"varint,7,opt,name=woken,proto3" json:"woken,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1364,6 +1379,20 @@ func (x *GroupReset) GetSkipped() uint64 {
 func (x *GroupReset) GetGoneMs() int64 {
 	if x != nil {
 		return x.GoneMs
+	}
+	return 0
+}
+
+func (x *GroupReset) GetDroppedWaiting() uint64 {
+	if x != nil {
+		return x.DroppedWaiting
+	}
+	return 0
+}
+
+func (x *GroupReset) GetWoken() uint64 {
+	if x != nil {
+		return x.Woken
 	}
 	return 0
 }
@@ -1542,26 +1571,29 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x10\n" +
 	"\x03lag\x18\x04 \x01(\x04R\x03lag\x12\x1f\n" +
 	"\vlateness_ms\x18\x05 \x01(\x03R\n" +
-	"latenessMs\"\xb2\x01\n" +
+	"latenessMs\"\xd5\x01\n" +
 	"\x12GroupsResetRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12&\n" +
 	"\x02to\x18\x03 \x01(\v2\x16.almanac.v1.GroupStartR\x02to\x12!\n" +
 	"\tpartition\x18\x04 \x01(\rH\x00R\tpartition\x88\x01\x01\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRunB\f\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12!\n" +
+	"\fkeep_waiting\x18\x06 \x01(\bR\vkeepWaitingB\f\n" +
 	"\n" +
 	"_partition\"M\n" +
 	"\x13GroupsResetResponse\x126\n" +
 	"\n" +
 	"partitions\x18\x01 \x03(\v2\x16.almanac.v1.GroupResetR\n" +
-	"partitions\"\xa1\x01\n" +
+	"partitions\"\xe0\x01\n" +
 	"\n" +
 	"GroupReset\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12,\n" +
 	"\x06cursor\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\x06cursor\x12\x14\n" +
 	"\x05again\x18\x03 \x01(\x04R\x05again\x12\x18\n" +
 	"\askipped\x18\x04 \x01(\x04R\askipped\x12\x17\n" +
-	"\agone_ms\x18\x05 \x01(\x03R\x06goneMs\"A\n" +
+	"\agone_ms\x18\x05 \x01(\x03R\x06goneMs\x12'\n" +
+	"\x0fdropped_waiting\x18\x06 \x01(\x04R\x0edroppedWaiting\x12\x14\n" +
+	"\x05woken\x18\a \x01(\x04R\x05woken\"A\n" +
 	"\x13GroupsDeleteRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"\x16\n" +

@@ -38,3 +38,9 @@ def test_negative_delay_means_now(almanac, topic):
     first = almanac.publish(topic, delay=timedelta(milliseconds=-3))
     assert first.due <= almanac.publish(topic).due
     assert Snooze(-0.003).delay_ms == 0
+
+
+def test_transaction_cancels_a_due_event(almanac, topic):
+    almanac.publish(topic, id="due")
+    almanac.transaction(lambda tx: tx.cancel(topic, id="due", if_unfinished=True))
+    assert almanac.cancel(topic, id="due") == "already_cancelled"

@@ -38,7 +38,7 @@ const optionNames = {
   "tx.delete": "keyspace",
   "tx.scan": "reverse keysOnly keyspace",
   "tx.publish": `id ${event}`,
-  "tx.cancel": "ifPending",
+  "tx.cancel": "ifPending ifUnfinished",
   "tx.reschedule": "delay at payload",
   startDevNode: "at binary",
 };

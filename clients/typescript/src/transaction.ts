@@ -29,9 +29,11 @@ export interface Transaction {
   delete(key: Key, options?: InKeyspace): void;
   publish(topic: string, payload: Value, options?: EventOptions): PendingPublish;
   /**
-   * Unless `ifPending` is set, the commit fails with "item_refused" if the event is not pending.
+   * By default, the commit fails with "item_refused" if the event is not pending. With
+   * `ifUnfinished`, it never fails, and also stops a job that is queued, snoozed or in backoff. With
+   * `ifPending`, it never fails, but leaves such a job alone.
    */
-  cancel(topic: string, event: EventRef, options?: Optional<{ ifPending: boolean }>): void;
+  cancel(topic: string, event: EventRef, options?: Optional<{ ifPending: boolean; ifUnfinished: boolean }>): void;
   /** The commit fails with "item_refused" if the event is not pending. */
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void;
 }
@@ -173,10 +175,10 @@ export class TransactionRun implements Transaction {
     return pending;
   }
 
-  cancel(topic: string, event: EventRef, options: Optional<{ ifPending: boolean }> = {}): void {
+  cancel(topic: string, event: EventRef, options: Optional<{ ifPending: boolean; ifUnfinished: boolean }> = {}): void {
     checkOptions("tx.cancel", options);
-    const { ifPending = false } = options;
-    this.#add({ item: { case: "cancel", value: { topic, events: [encodeRef(event)] } }, ifPending });
+    const { ifPending = false, ifUnfinished = false } = options;
+    this.#add({ item: { case: "cancel", value: { topic, events: [encodeRef(event)] } }, ifPending, ifUnfinished });
   }
 
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void {

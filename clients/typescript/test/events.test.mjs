@@ -36,6 +36,9 @@ test("an event can be deduplicated, replaced, rescheduled and cancelled", async 
     { reason: "item_refused", refused },
   );
   await client.transaction((tx) => tx.cancel("life", ref, { ifPending: true }));
+  await client.publish("life", "", { id: "due" });
+  await client.transaction((tx) => tx.cancel("life", { id: "due" }, { ifUnfinished: true }));
+  assert.equal(await client.cancel("life", { id: "due" }), "already_cancelled");
 });
 
 test("concurrent publishes share requests, and keep their order", async (t) => {

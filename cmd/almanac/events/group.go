@@ -452,7 +452,7 @@ func warnDeletedEvents(to io.Writer, partitions []*almanacv1.GroupReset) {
 func newGroupResetCommand(a *cli.App) *cobra.Command {
 	var name, to string
 	var partition uint32
-	var yes, dryRun bool
+	var yes, dryRun, keepWaiting bool
 	cmd := &cobra.Command{
 		Use:   "reset TOPIC --group GROUP --to PLACE",
 		Short: "Move a consumer group backward or forward in its topic, to redeliver or skip events",
@@ -467,6 +467,9 @@ PLACE is the point from which the group continues. It is one of:
 The group skips all events before that point. It receives all events after that point, including
 events that it has already acknowledged (acked). Deliveries that are in progress during the
 reset are cancelled. The dead-letter queue is not changed.
+
+A waiting job is one that is snoozed, in backoff or set aside behind its key. The reset drops
+those before that point, unless you pass --keep-waiting. Those after it stop waiting.
 
 The command prints how many events are redelivered and how many are skipped. On a terminal, it
 first asks for confirmation. To see the numbers without changing anything, pass --dry-run.`,
@@ -487,11 +490,12 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				request := &almanacv1.GroupsResetRequest{
-					Topic:     args[0],
-					Group:     name,
-					To:        place,
-					Partition: cli.Given(cmd, "partition", &partition),
-					DryRun:    dryRun,
+					Topic:       args[0],
+					Group:       name,
+					To:          place,
+					Partition:   cli.Given(cmd, "partition", &partition),
+					DryRun:      dryRun,
+					KeepWaiting: keepWaiting,
 				}
 				partitions, err := c.Groups.Reset(cmd.Context(), request)
 				if err != nil {
@@ -504,6 +508,7 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 				}
 				r := (&cli.Record{}).Str("topic", args[0]).Str("group", name).Flag("reset", !dryRun).
 					Num("again", int64(again)).Num("skipped", int64(skipped))
+				reportWaitingJobs(a.Err, r, partitions)
 				done := "reset " + cli.Printable([]byte(name))
 				if dryRun {
 					done = "a reset of " + cli.Printable([]byte(name)) + " would do this"
@@ -517,8 +522,25 @@ first asks for confirmation. To see the numbers without changing anything, pass 
 		"point from which the group continues: \"earliest\", \"latest\", a time or an event position")
 	cmd.Flags().Uint32Var(&partition, "partition", 0, "reset only this partition (default: all)")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only print how many events would be redelivered or skipped")
+	cmd.Flags().BoolVar(&keepWaiting, "keep-waiting", false, "do not skip jobs that are snoozed or in backoff")
 	cli.YesFlag(cmd, &yes)
 	return cmd
+}
+
+// reportWaitingJobs warns about the waiting jobs that a reset affects, and adds their numbers to r.
+func reportWaitingJobs(warn io.Writer, r *cli.Record, partitions []*almanacv1.GroupReset) {
+	var dropped, woken int64
+	for _, p := range partitions {
+		dropped += int64(p.GetDroppedWaiting())
+		woken += int64(p.GetWoken())
+	}
+	r.Num("dropped_waiting", dropped).Num("woken", woken)
+	if dropped > 0 {
+		fmt.Fprintf(warn, "warning: the reset drops waiting jobs (%d); one with --keep-waiting keeps them\n", dropped)
+	}
+	if woken > 0 {
+		fmt.Fprintf(warn, "warning: the reset ends the snoozes and backoffs of the jobs after that point (%d)\n", woken)
+	}
 }
 
 func newGroupDeleteCommand(a *cli.App) *cobra.Command {

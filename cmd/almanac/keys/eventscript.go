@@ -43,7 +43,7 @@ func (p *parser) publish() error {
 }
 
 // cancel parses the rest of a cancel statement. That is a topic, the options that identify an
-// event, and optionally the words "if pending".
+// event, and optionally the words "if unfinished" or "if pending".
 func (p *parser) cancel() error {
 	topic, err := p.Next("the topic")
 	if err != nil {
@@ -59,11 +59,16 @@ func (p *parser) cancel() error {
 	}
 	cancel := (*client.Tx).Cancel
 	if condition, ok := o["if"]; ok {
-		if !strings.EqualFold(condition.Text, "pending") {
-			return fmt.Errorf("column %d: expected \"pending\" after \"if\" in a \"cancel\" statement, but found %q",
+		switch strings.ToLower(condition.Text) {
+		case "pending":
+			cancel = (*client.Tx).CancelIfPending
+		case "unfinished":
+			cancel = (*client.Tx).CancelIfUnfinished
+		default:
+			return fmt.Errorf(
+				`column %d: expected "pending" or "unfinished" after "if" in a "cancel" statement, but found %q`,
 				condition.Column, condition.Text)
 		}
-		cancel = (*client.Tx).CancelIfPending
 	}
 	p.addEvent(func(tx *client.Tx) error { return cancel(tx, topic.Text, ref) })
 	return p.checkEventUnchanged(topic.Text, o)

@@ -38,7 +38,7 @@ Statements on keys:
 Statements on events:
   publish TOPIC PAYLOAD [in DURATION | at TIME] [id ID] [key KEY] [only if CONDITION]
       publish an event that is due now, after DURATION, or at TIME
-  cancel TOPIC id ID [key KEY] [if pending]
+  cancel TOPIC id ID [key KEY] [if unfinished | if pending]
       cancel an event
   move TOPIC id ID [key KEY] (in DURATION | at TIME)
       change the due time of an event
@@ -64,7 +64,7 @@ Example script:
   del carts/17
   publish receipts "order 17" in 1m id r-17
   publish reminders "order 17" in 30m only if orders/17 value = paid and parcels/17 absent
-  cancel reminders id pay-17 if pending
+  cancel reminders id pay-17 if unfinished
   move reminders id ship-17 in 2h
   else
   get orders/17
@@ -80,7 +80,8 @@ event is delivered only if the condition holds at that time. To require several 
 them with "and".
 
 Events that are no longer pending: "cancel" and "move" fail the whole script if the event is
-already due or does not exist. To make "cancel" skip such an event instead, add "if pending".
+already due or does not exist. With "if unfinished", "cancel" never fails, and also stops a job
+that is queued, snoozed or in backoff. With "if pending", it leaves such a job alone.
 
 Reading your own writes: "get" sees the writes of earlier statements in the script. Those writes
 are not committed yet, so their revision is shown as 0.

@@ -22,6 +22,11 @@ func (s *Store) ReadEvents(r base.RangeID, req *wire.EventRead) (*wire.EventRead
 	snapshot := s.opts.Engine.NewSnapshot()
 	defer snapshot.Close()
 	reply, err := readEvents(snapshot, s.opts.Engine.DiskUsage, r, req)
+	if err == nil && s.Level() < timeline.WaitingLevel {
+		for i := range reply.Resets {
+			reply.Resets[i].WaitingEffect = timeline.WaitingEffect{} // The gateway may be unable to decode it.
+		}
+	}
 	return reply, s.redirect(s.failIfCorrupt(err), r, req.Span())
 }
 

@@ -28,20 +28,24 @@ import (
 
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
 // adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs, the
-// flow limits of groups, and the rounds and indexes of retry lists. A backup has the lowest format
-// that can describe it, so that earlier releases can restore it if possible.
-const Format = 3
+// flow limits of groups, and the rounds and indexes of retry lists. Format 4 adds the details of
+// retry entries, and the indexes of jobs by ID. A backup has the lowest format that can describe
+// it, so that earlier releases can restore it if possible.
+const Format = 4
 
 // format returns the lowest format version that can describe the backup.
 func (m *Manifest) format() int {
 	extended := func(record []byte) bool { return bytes.HasPrefix(record, []byte{catalogue.Extended}) }
+	extendedTwice := func(record []byte) bool { return extended(record) && extended(record[1:]) }
 	format := 1
 	for _, o := range m.Owners {
 		switch {
+		case slices.ContainsFunc(o.Groups, extendedTwice):
+			return 4
 		case slices.ContainsFunc(o.Groups, extended):
-			return 3
+			format = 3
 		case extended(o.Record):
-			format = 2
+			format = max(format, 2)
 		}
 	}
 	return format

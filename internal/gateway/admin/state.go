@@ -190,16 +190,19 @@ func (s state) collectBacklogs(ch sink, m Member, load *dispatch.Load) {
 	pending, groups := m.Backlogs(context.Background(), s.opts.Groups)
 	nowMS, undelivered := oracleNow(m).Milliseconds(), -int64(load.InFlight)
 	retrying, dead := uint64(0), uint64(0)
+	age := func(sinceMS int64) float64 {
+		if sinceMS == 0 {
+			return 0
+		}
+		return float64(max(0, nowMS-sinceMS)) / 1000
+	}
 	for _, g := range groups {
 		undelivered += int64(g.Lag - g.Retrying)
 		retrying, dead = retrying+g.Retrying, dead+g.Dead
-		age := 0.0
-		if g.OldestMS > 0 {
-			age = float64(max(0, nowMS-g.OldestMS)) / 1000
-		}
 		name := cmp.Or(g.Group, "other")
 		ch.put(groupLag, float64(g.Lag), g.Topic, name)
-		ch.put(groupAge, age, g.Topic, name)
+		ch.put(groupAge, age(g.OldestMS), g.Topic, name)
+		ch.put(groupReadyAge, age(g.ReadyMS), g.Topic, name)
 	}
 	ch.put(eventsPending, float64(pending))
 	ch.put(eventsRetrying, float64(retrying))

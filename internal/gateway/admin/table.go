@@ -248,6 +248,9 @@ var (
 	groupAge = read("almanac_group_lag_seconds", gauge, "seconds", []string{"topic", "group"},
 		"Age of the oldest event that a consumer group has not finished processing, measured from the event's "+
 			"due time.")
+	groupReadyAge = read("almanac_group_ready_seconds", gauge, "seconds", []string{"topic", "group"},
+		"How long a consumer group's oldest unfinished job has been ready or running. Snoozes and backoffs do not "+
+			"count, and neither do the jobs of an ordered group that wait behind them.")
 	eventsPublished = counted("almanac_events_published_total", counter, "events", []string{"result"},
 		"Events that publishers sent to this node, by result: accepted, duplicate or failed.").
 		draw(chartIncrease, "accepted")

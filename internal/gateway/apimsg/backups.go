@@ -100,6 +100,9 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 		if o.NeedsLevel5(&o.Groups[i]) {
 			record = append([]byte{catalogue.Extended}, record...)
 		}
+		if o.IndexedJobs {
+			record = append([]byte{catalogue.Extended}, record...)
+		}
 		m.Groups = append(m.Groups, record)
 	}
 	return m

@@ -174,6 +174,7 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 				sum := state.lags[groupName{g.Topic, g.Group}]
 				sum.Add(timeline.Backlog{
 					Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS, LastDeadMS: g.LastDeadMS,
+					ReadyMS: cmp.Or(g.ReadyMS, g.OldestMS),
 				})
 				state.lags[groupName{g.Topic, g.Group}] = sum
 			}
@@ -227,7 +228,7 @@ func (o *overviewCache) addNodes(state *inspection, resp *almanacv1.OverviewResp
 func groupOverview(name groupName, b timeline.Backlog) *almanacv1.GroupOverview {
 	return &almanacv1.GroupOverview{
 		Topic: name.topic, Group: name.group, Lag: b.Lag, OldestMs: b.OldestMS, Retrying: b.Retrying, Dead: b.Dead,
-		LastDeadMs: b.LastDeadMS,
+		LastDeadMs: b.LastDeadMS, ReadySinceMs: b.ReadyMS,
 	}
 }
 
@@ -247,8 +248,8 @@ func failingGroups(lags map[groupName]timeline.Backlog) (groups []*almanacv1.Gro
 }
 
 // mostLagging returns the consumer groups that are furthest behind, with their states. It returns
-// at most MaxOverviewGroups groups, and omits those without a backlog. The group whose oldest event
-// has waited longest comes first.
+// at most MaxOverviewGroups groups, and omits those without a backlog. The group with the job that
+// has been ready longest comes first.
 func (s *Inspector) mostLagging(
 	ctx context.Context, lags map[groupName]timeline.Backlog,
 ) (groups []*almanacv1.GroupOverview) {
@@ -258,7 +259,8 @@ func (s *Inspector) mostLagging(
 		}
 	}
 	slices.SortFunc(groups, func(a, b *almanacv1.GroupOverview) int {
-		return cmp.Or(cmp.Compare(a.OldestMs, b.OldestMs), cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
+		return cmp.Or(cmp.Compare(a.ReadySinceMs, b.ReadySinceMs),
+			cmp.Compare(a.Topic, b.Topic), cmp.Compare(a.Group, b.Group))
 	})
 	groups = groups[:min(MaxOverviewGroups, len(groups))]
 	var queries errgroup.Group
@@ -394,6 +396,7 @@ func (s *Inspector) countTopics(
 			}
 		}
 		t.Waiting, t.OldestMs, t.Dead = sum.Lag, sum.OldestMS, sum.Dead
+		t.ReadySinceMs = sum.ReadyMS
 		resp.Topics = append(resp.Topics, t)
 		due, pending = append(due, c.due...), append(pending, c.pending...)
 	}

@@ -73,6 +73,7 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
 		record, marked := bytes.CutPrefix(m.GetGroups()[i], []byte{catalogue.Extended})
+		record, o.IndexedJobs = bytes.CutPrefix(record, []byte{catalogue.Extended})
 		g, err = catalogue.GroupTable.Decode(record)
 		o.Retrying = o.Retrying || marked && !o.NeedsLevel5(&g)
 		o.Groups = append(o.Groups, g)

@@ -96,7 +96,7 @@ type Groups interface {
 	Alter(ctx context.Context, topic, name string, alter func(*catalogue.Group) error) (catalogue.Group, error)
 	Delete(ctx context.Context, topic, name string) error
 	Reset(
-		ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
+		ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, o events.ResetOptions,
 	) ([]timeline.ResetEffect, error)
 	List(ctx context.Context, topic string) ([]catalogue.Group, error)
 	Describe(ctx context.Context, topic, name string) (catalogue.Group, []events.Progress, error)

@@ -127,15 +127,18 @@ func (s *groupsServer) Reset(
 	if err != nil {
 		return nil, s.status(err)
 	}
-	effects, err := s.groups.Reset(ctx, r.Topic, r.Group, partitionOf(r.Partition), to, r.DryRun)
+	options := events.ResetOptions{DryRun: r.DryRun, KeepWaiting: r.KeepWaiting}
+	effects, err := s.groups.Reset(ctx, r.Topic, r.Group, partitionOf(r.Partition), to, options)
 	resp := &almanacv1.GroupsResetResponse{}
 	for _, e := range effects {
 		resp.Partitions = append(resp.Partitions, &almanacv1.GroupReset{
-			Partition: uint32(e.Partition),
-			Cursor:    &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
-			Again:     e.Again,
-			Skipped:   e.Skipped,
-			GoneMs:    e.GoneMS(&to),
+			Partition:      uint32(e.Partition),
+			Cursor:         &almanacv1.Position{DueMs: e.Cursor.DueMS, Sequence: e.Cursor.Seq},
+			Again:          e.Again,
+			Skipped:        e.Skipped,
+			GoneMs:         e.GoneMS(&to),
+			DroppedWaiting: e.Dropped,
+			Woken:          e.Woken,
 		})
 	}
 	return resp, s.status(err)

@@ -9,6 +9,7 @@ import (
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/gateway/apimsg"
+	"github.com/almanacdb/almanac/internal/route/events"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -73,7 +74,7 @@ type resets struct {
 }
 
 func (r resets) Reset(
-	context.Context, string, string, *base.Partition, timeline.Start, bool,
+	context.Context, string, string, *base.Partition, timeline.Start, events.ResetOptions,
 ) ([]timeline.ResetEffect, error) {
 	return []timeline.ResetEffect{r.effect}, nil
 }

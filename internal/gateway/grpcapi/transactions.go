@@ -114,11 +114,11 @@ func (s *transactionsServer) updateOf(
 	var eventItems []eventItem
 	opCount := 0
 	for i, item := range r.Items {
-		if item.GetIfPending() && item.GetCancel() == nil {
+		if (item.GetIfPending() || item.GetIfUnfinished()) && item.GetCancel() == nil {
 			return nil, nil, fault.New(fault.Invalid,
-				"item %d of the transaction sets if_pending, which is valid only for an item that cancels events",
+				"item %d of the transaction sets if_pending or if_unfinished, but does not cancel events",
 				i).
-				WithRemedy("set if_pending only together with cancel")
+				WithRemedy("set these fields only together with cancel")
 		}
 		switch item.GetItem().(type) {
 		case *almanacv1.TxnItem_Put, *almanacv1.TxnItem_Delete:

@@ -44,6 +44,7 @@ func (s *transactionsServer) eventItemOf(
 		a.resultName = func(n uint8) string { return almanacv1.PublishOutcome(n).String() }
 	case *almanacv1.TxnItem_Cancel:
 		a.Topic, a.resultName, a.IfPending = o.Cancel.GetTopic(), changeResultName, item.GetIfPending()
+		a.IfUnfinished = item.GetIfUnfinished()
 		a.Cancel, err = s.validator.cancelRefs(o.Cancel)
 	case *almanacv1.TxnItem_Reschedule:
 		a.Topic, a.resultName, a.Move = o.Reschedule.GetTopic(), changeResultName, new(events.Ref)

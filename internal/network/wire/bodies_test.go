@@ -251,6 +251,7 @@ func TestBodiesRoundTrip(t *testing.T) {
 			if reply, ok := want.(*EventReadReply); ok {
 				for i := range reply.Status {
 					reply.Status[i].Group.Indexed = false // only the range's replicas need it
+					reply.Status[i].Group.KeptBytes = 0
 				}
 			}
 			if err := decode(encode(level, want), got); err != nil {

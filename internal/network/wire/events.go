@@ -2,6 +2,7 @@ package wire
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -53,6 +54,10 @@ type EventReadReply struct {
 	Resets      []timeline.ResetEffect // the preview that EventRead.Reset asked for, with one entry per partition
 	Schedules   []timeline.FoundSchedule
 	NextSeqs    []uint64 // one for each partition, starting with EventRead.From
+}
+
+func (x *EventReadReply) resetsWaitingJobs() bool {
+	return slices.ContainsFunc(x.Resets, func(e timeline.ResetEffect) bool { return e.Dropped|e.Woken != 0 })
 }
 
 // Scans reports whether the query may read many events.
@@ -147,7 +152,13 @@ func (x *EventReadReply) Append(b []byte) []byte {
 		return codec.AppendNumbers(codec.AppendPosition(binary.AppendUvarint(b, uint64(e.Partition)), e.Cursor),
 			e.Again, e.Skipped)
 	})
-	b = append(codec.AppendList(b, x.Status, appendStatus), flags(x.DeadLetters != nil, len(x.NextSeqs) > 0))
+	b = codec.AppendList(b, x.Status, appendStatus)
+	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.resetsWaitingJobs()))
+	if x.resetsWaitingJobs() {
+		for _, e := range x.Resets {
+			b = codec.AppendNumbers(b, e.Dropped, e.Woken)
+		}
+	}
 	if p := x.DeadLetters; p != nil {
 		b = binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendDeadLetter), p.Next)
 	}
@@ -188,8 +199,17 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	var hasDeadLetters, hasNextSeqs bool
-	if readFlags(&d, &hasDeadLetters, &hasNextSeqs); hasDeadLetters {
+	var hasDeadLetters, hasNextSeqs, hasWaiting bool
+	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasWaiting)
+	if hasWaiting {
+		for i := range x.Resets {
+			x.Resets[i].WaitingEffect = timeline.WaitingEffect{Dropped: d.Uvarint(), Woken: d.Uvarint()}
+		}
+		if !x.resetsWaitingJobs() {
+			d.Fail("the optional counts of waiting jobs must not all be 0 when present")
+		}
+	}
+	if hasDeadLetters {
 		x.DeadLetters = &timeline.DeadLetterPage{DeadLetters: codec.List(&d, 16, readDeadLetter), Next: d.Uvarint()}
 	}
 	if hasNextSeqs {
@@ -208,24 +228,23 @@ func (x *EventReadReply) Decode(b []byte) error {
 	return d.End("EventReadReply")
 }
 
-// flags packs two booleans into a byte. The second one extends a byte that earlier releases read as
-// a single boolean, so it may be true only at the feature level of its field.
-func flags(first, second bool) (b byte) {
-	if first {
-		b = 1
-	}
-	if second {
-		b |= 2
+// flags packs booleans into a byte. All but the first extend a byte that earlier releases read as a
+// single boolean, so each may be true only at the feature level of its field.
+func flags(list ...bool) (b byte) {
+	for i, set := range list {
+		b |= codec.Flag(1<<i, set)
 	}
 	return b
 }
 
-func readFlags(d *codec.Reader, first, second *bool) {
+func readFlags(d *codec.Reader, list ...*bool) {
 	b := d.Byte()
-	if b > 3 {
-		d.Fail("a flags byte has the value %#x, but only its two lowest bits are defined", b)
+	if b>>len(list) != 0 {
+		d.Fail("a flags byte has the value %#x, but only its %d lowest bits are defined", b, len(list))
 	}
-	*first, *second = b&1 != 0, b&2 != 0
+	for i, set := range list {
+		*set = b&(1<<i) != 0
+	}
 }
 
 // appendSome appends a flag that tells whether x is present. If x is not nil, it then encodes x

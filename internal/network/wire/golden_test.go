@@ -29,6 +29,7 @@ var level5 = []string{
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
 	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
+	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes",
 }
 
 // flow are the fields that feature level 5 added for flow limits.

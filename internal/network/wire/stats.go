@@ -28,6 +28,7 @@ type GroupLag struct {
 	Lag, Retrying, Dead uint64
 	OldestMS            int64 // due time of the first event that is not settled; 0 if there is none
 	LastDeadMS          int64 // see timeline.Backlog; sent only from command.ProtobufLevel on
+	ReadyMS             int64 // see timeline.Backlog; nodes up to 0.1.0 neither send nor read it
 }
 
 // Problems is the response to MethodProblems. It lists the problems that a node has diagnosed in

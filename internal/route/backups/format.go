@@ -12,13 +12,14 @@ import (
 	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
 // maxParallelProbes is the number of ranges that MarkExtended reads at a time.
 const maxParallelProbes = 8
 
 // MarkExtended sets Owner.Extended for the topics that have schedules or push groups in a snapshot,
-// and for the keyspaces that have key leases. It also sets Owner.Retrying.
+// and for the keyspaces that have key leases. It also sets Owner.Retrying and Owner.IndexedJobs.
 //
 // If a range cannot be read, the snapshot is probably lost, and the client will find out and start
 // again. MarkExtended then marks all owners, because a needless mark is harmless.
@@ -26,6 +27,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	var mu sync.Mutex
 	scheduled, leased := make(map[base.TopicID]bool), make(map[base.KeyspaceID]bool)
 	retrying, level5 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.FlowLevel
+	dead, level6 := make(map[base.TopicID]bool), b.opts.Store.Level() >= timeline.WaitingLevel
 	probes, ctx := errgroup.WithContext(ctx)
 	probes.SetLimit(maxParallelProbes)
 	for _, r := range s.Ranges {
@@ -50,6 +52,9 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 		case ctx.Err() != nil:
 		case r.Topic == 0:
 			probe(keys.FamilyLease, func() { leased[r.Keyspace] = true })
+		case level6:
+			probe(keys.FamilyDead, func() { dead[r.Topic] = true })
+			fallthrough
 		case level5:
 			probe(keys.FamilyRetry, func() { retrying[r.Topic] = true })
 			fallthrough
@@ -61,6 +66,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	for i := range owners {
 		o := &owners[i]
 		o.Retrying = level5 && o.Topic != nil && (failed || retrying[o.Topic.ID])
+		o.IndexedJobs = level6 && o.Topic != nil && (o.Retrying || dead[o.Topic.ID])
 		o.Extended = failed || o.Keyspace != nil && leased[o.Keyspace.ID] || o.Topic != nil && scheduled[o.Topic.ID] ||
 			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" })
 	}

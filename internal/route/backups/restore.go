@@ -40,6 +40,9 @@ type Owner struct {
 	// Retrying is set if the topic had retry entries at feature level 5, which may have rounds and
 	// indexes.
 	Retrying bool
+	// IndexedJobs is set if the topic had retry entries or dead letters at timeline.WaitingLevel.
+	// The backup then has format 4.
+	IndexedJobs bool
 	// Automatic holds the logical keys of the keyspace's boundaries that automatic splits created.
 	Automatic map[string]bool
 }
@@ -53,9 +56,9 @@ func (o *Owner) Span() base.Span {
 }
 
 // NeedsLevel5 reports whether only a cluster at feature level 5 can restore one of the topic's
-// groups. The backup then has format 3.
+// groups. The backup then has at least format 3.
 func (o *Owner) NeedsLevel5(g *catalogue.Group) bool {
-	return o.Retrying || g.Push.Prefixes != "" || g.Policy.Extended()
+	return o.Retrying || o.IndexedJobs || g.Push.Prefixes != "" || g.Policy.Extended()
 }
 
 func (o *Owner) hasLevel5Group() bool {
@@ -305,6 +308,8 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 		return fault.New(fault.Unimplemented,
 			"%s %q has schedules, push groups or key leases, but not all nodes have reported that they support them",
 			t.Owner.kind(), t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
+	case t.Owner.IndexedJobs && b.opts.Store.Level() < timeline.WaitingLevel:
+		return command.NotEnabled(timeline.WaitingLevel, "the waiting and dead jobs in this backup")
 	case t.Owner.hasLevel5Group() && b.opts.Store.Level() < command.FlowLevel:
 		return fault.New(fault.Unimplemented,
 			"topic %q has a group that requires feature level %d, but the cluster has level %d",

@@ -64,6 +64,7 @@ func inferOutcomes(items []timeline.Item, redundant map[int]int) {
 //   - If a second publish would be dropped as a duplicate, the second publish is redundant.
 //   - If a second publish replaces an event that is not due yet, the first publish is redundant.
 //   - If a second cancel has IfPending set, it would find nothing to cancel, so it is redundant.
+//     With IfUnfinished, it does all that the first one does, so that one is redundant.
 //
 // In all other cases both items are kept, and the range rejects the transaction.
 func (g *Gateway) redundantItems(items []timeline.Item) map[int]int {
@@ -74,14 +75,17 @@ func (g *Gateway) redundantItems(items []timeline.Item) map[int]int {
 		id        string
 	}
 	latest, redundant := map[name]int{}, map[int]int{}
-	cancelled := map[name]bool{}
+	cancelled := map[name]int{}
 	for i := range items {
 		if c := items[i].Cancel; c != nil && items[i].IfPending && c.MessageID != "" {
 			n := name{items[i].Partition, c.MessageID}
-			if cancelled[n] {
+			if first, seen := cancelled[n]; seen && !items[i].IfUnfinished {
 				redundant[i] = repeated
+				continue
+			} else if seen {
+				redundant[first] = repeated
 			}
-			cancelled[n] = true
+			cancelled[n] = i
 		}
 		e := items[i].Publish
 		if e == nil || e.MessageID == "" {

@@ -313,12 +313,22 @@ func (g Groups) Delete(ctx context.Context, topic, name string) error {
 	})
 }
 
+// ResetOptions modify Groups.Reset.
+type ResetOptions struct {
+	DryRun      bool // only compute the effects
+	KeepWaiting bool // see timeline.ChangeGroup
+}
+
 // Reset moves a group's cursor in the partition `only`, or in all partitions if `only` is nil. It
-// returns the effect on each partition, as computed just before the reset. If `dry` is true, Reset
-// computes the effects but changes nothing.
+// returns the effect on each partition, as computed just before the reset.
 func (g Groups) Reset(
-	ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, dry bool,
+	ctx context.Context, topic, name string, only *base.Partition, to timeline.Start, o ResetOptions,
 ) (effects []timeline.ResetEffect, err error) {
+	if o.KeepWaiting {
+		if err := g.router.AwaitLevel(ctx, timeline.WaitingLevel, "resets that keep waiting jobs"); err != nil {
+			return nil, err
+		}
+	}
 	err = g.onTopic(ctx, topic, func(t *catalogue.Topic) error {
 		group, err := g.group(ctx, t, name)
 		if err != nil {
@@ -350,7 +360,7 @@ func (g Groups) Reset(
 			}
 			return err
 		})
-		if err != nil || dry {
+		if err != nil || o.DryRun {
 			return err
 		}
 		// A range rejects a start position that is later than its own clock, and that clock stops
@@ -358,10 +368,16 @@ func (g Groups) Reset(
 		// which brings the clock up to date.
 		h := command.Header{Kind: command.KindChangeGroup, Timed: true}
 		err = g.eachRange(ctx, t, whole, func(partitions []base.PartitionID) (command.Header, any) {
-			return h, &timeline.ChangeGroup{Group: group.ID, To: to, Partitions: partitions}
+			return h, &timeline.ChangeGroup{Group: group.ID, To: to, KeepWaiting: o.KeepWaiting, Partitions: partitions}
 		})
 		return fault.Partial(err, "the group may have been reset in only some partitions", "retry the reset")
 	})
+	if o.KeepWaiting {
+		for i := range effects {
+			effects[i].Skipped -= effects[i].Dropped
+			effects[i].Dropped = 0
+		}
+	}
 	slices.SortFunc(effects, func(a, b timeline.ResetEffect) int { return cmp.Compare(a.Partition, b.Partition) })
 	return effects, err
 }

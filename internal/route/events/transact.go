@@ -15,17 +15,18 @@ import (
 // Op is one operation of a transaction on the events of one topic. Exactly one of Publish, Cancel,
 // Move and Ack is set.
 type Op struct {
-	Topic     string
-	Publish   []timeline.NewEvent
-	Partition *uint32 // see Batch.Partition
-	Cancel    []Ref
-	IfPending bool // if set, cancelling an event that is not pending is a no-op instead of an error
-	Move      *Ref
-	To        timeline.Move // used with Move: the new due time and payload; its other fields are ignored
-	Group     string        // name of the group that Ack applies to
-	GroupID   base.GroupID  // if not 0, the ack fails unless the group still has this ID
-	TopicID   base.TopicID  // if not 0, Ack comes from delivery IDs, which contain this ID and GroupID
-	Ack       []Acked
+	Topic        string
+	Publish      []timeline.NewEvent
+	Partition    *uint32 // see Batch.Partition
+	Cancel       []Ref
+	IfPending    bool // if set, cancelling an event that is not pending is a no-op instead of an error
+	IfUnfinished bool // like IfPending, but due events are cancelled too
+	Move         *Ref
+	To           timeline.Move // used with Move: the new due time and payload; its other fields are ignored
+	Group        string        // name of the group that Ack applies to
+	GroupID      base.GroupID  // if not 0, the ack fails unless the group still has this ID
+	TopicID      base.TopicID  // if not 0, Ack comes from delivery IDs, which contain this ID and GroupID
+	Ack          []Acked
 	// Outcomes is an output: timeline.Item.Outcome for each event in Publish, after the commit.
 	Outcomes []timeline.PublishOutcome
 }
@@ -170,13 +171,22 @@ func (g *Gateway) items(
 			// Drop the IfPending flag if some replicas are too old to decode it. This is safe,
 			// because a cancel without the flag either has the same effect or fails.
 			ifPending := a.IfPending && g.store.Level() >= command.CancelIfPendingLevel
+			if a.IfUnfinished {
+				const feature = "transactions that cancel due events"
+				if err := g.router.AwaitLevel(ctx, timeline.WaitingLevel, feature); err != nil {
+					return nil, err
+				}
+				ifPending = true
+			}
 			for i := range a.Cancel {
 				ref := &a.Cancel[i]
 				p, err := ref.partition(t)
 				if err != nil {
 					return nil, err
 				}
-				items = append(items, timeline.Item{Partition: in(p), Cancel: &ref.Ref, IfPending: ifPending})
+				items = append(items, timeline.Item{
+					Partition: in(p), Cancel: &ref.Ref, IfPending: ifPending, IfUnfinished: a.IfUnfinished,
+				})
 			}
 		}
 	}

@@ -114,6 +114,9 @@ func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 		e := &list[i]
 		fx.Released = append(fx.Released, e.Partition)
 		fx.Committed, fx.CommittedBytes = fx.Committed+e.New, fx.CommittedBytes+e.Bytes
+		if len(e.Cancelled) > 0 {
+			fx.Cancelled = append(fx.Cancelled, Cancelled{e.Partition, e.Cancelled})
+		}
 		if len(e.Placed) > 0 {
 			events := NewEvents{Partition: e.Partition, Guarded: e.Guarded}
 			for _, pos := range e.Placed {

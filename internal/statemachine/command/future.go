@@ -32,6 +32,7 @@ func decodeCancel(d bodyDecoder) (*timeline.Cancel, error) {
 }
 
 func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
+	c.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
 	c.Marked = a.state.Locks > 0
 	part := timeline.Part{Request: a.Request, First: c.First, Events: uint32(len(c.Events))}
 	res.Changes, err = timeline.ChangeOnce(a.view, c.Partition, part, func() ([]timeline.Changed, error) {
@@ -58,6 +59,7 @@ func decodeMove(d bodyDecoder) (*timeline.Move, error) {
 
 func applyMove(a application, m *timeline.Move) (res Result, err error) {
 	m.Marked = a.state.Locks > 0
+	m.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
 	policy := a.state.Policy
 	if a.state.FeatureLevel < GrowthLevel {
 		policy.QuotaBytes = 0 // Replicas of earlier releases accept every move.

@@ -40,7 +40,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
-				"Failure.Member")...)
+				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Move.KeepJobs")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}
@@ -76,6 +76,10 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 		Partition: part.Partition, Failures: []timeline.Failure{{Kind: timeline.FailureNack, Attempt: 1, Member: 2}},
 	}}}
 	encodings["nack with a member"] = mustEncode(t, SettleHeader(nack), nack)
+	encodings["reset that keeps waiting jobs"] = mustEncode(t, Header{Kind: KindChangeGroup, SpanEpoch: 1},
+		&timeline.ChangeGroup{Group: 2, KeepWaiting: true})
+	encodings["cancel of a due event"] = timeline.AppendItem(nil,
+		&timeline.Item{Cancel: &part.Events[0], IfPending: true, IfUnfinished: true})
 	put := new(timeline.ChangeSchedule)
 	fuzztest.Fill(put)
 	put.Op = timeline.PutSchedule

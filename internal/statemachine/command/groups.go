@@ -171,12 +171,19 @@ func applyCreateGroup(a application, c *timeline.CreateGroup) (Result, error) {
 func encodeChangeGroup(c *timeline.ChangeGroup) (p parts) {
 	p.body = timeline.AppendStart(codec.AppendBool(binary.AppendUvarint(p.body, uint64(c.Group)), c.Delete), &c.To)
 	p.each(c.Partitions)
+	if c.KeepWaiting {
+		p.body = codec.AppendBool(p.body, true)
+	}
 	return p
 }
 
 func decodeChangeGroup(d bodyDecoder) (*timeline.ChangeGroup, error) {
 	c := &timeline.ChangeGroup{Group: base.GroupID(d.Uvarint()), Delete: d.Bool(), To: timeline.ReadStart(&d.Reader)}
 	c.Partitions = d.each()
+	c.KeepWaiting = d.Len() > 0
+	if c.KeepWaiting && !d.Bool() {
+		d.Fail("the optional flag that keeps waiting jobs must be set when present")
+	}
 	return c, d.finish()
 }
 
@@ -241,6 +248,7 @@ func applySweep(a application, s *timeline.Sweep) (Result, error) {
 			"a command that deletes events past their retention must carry the leader's current time")
 	}
 	s.Old = a.legacyEvents()
+	s.KeepJobs = a.state.FeatureLevel >= timeline.WaitingLevel
 	swept, err := timeline.ApplySweep(a.view, a.state.Clock, &a.state.Policy, s)
 	if err == nil && a.Effects != nil {
 		a.Effects.swept(swept)

@@ -91,7 +91,7 @@ var kinds = [...]kind{
 	}, encodeUpdate, decodeUpdate, applyUpdate),
 	KindPublish: withBody(kind{
 		name: "publish", needsTimestamp: true, raisesClock: true, gated: true, grows: always,
-		changedAt: levels{timeline.Level},
+		changedAt: levels{timeline.Level, timeline.WaitingLevel},
 	},
 		encodePublish, decodePublish, applyPublish),
 	KindSettle: withBody(kind{
@@ -101,8 +101,9 @@ var kinds = [...]kind{
 		name: "return of untaken deliveries", level: TakenLevel, raisesClock: true, internal: true,
 	},
 		encodeSettle, decodeSettle, applySettle),
-	KindSnooze: withBody(kind{name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true},
-		encodeSettle, decodeSettle, applySettle),
+	KindSnooze: withBody(kind{
+		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true, changedAt: levels{timeline.WaitingLevel},
+	}, encodeSettle, decodeSettle, applySettle),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),
 	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: levels{JobsLevel, timeline.WaitingLevel}},
@@ -111,8 +112,9 @@ var kinds = [...]kind{
 		name: "group creation", needsTimestamp: true, raisesClock: true, changedAt: levels{timeline.Level},
 	},
 		encodeCreateGroup, decodeCreateGroup, applyCreateGroup),
-	KindChangeGroup: withBody(kind{name: "group change", raisesClock: true, changedAt: levels{timeline.Level}},
-		encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
+	KindChangeGroup: withBody(kind{
+		name: "group change", raisesClock: true, changedAt: levels{timeline.Level, timeline.WaitingLevel},
+	}, encodeChangeGroup, decodeChangeGroup, applyChangeGroup),
 	KindOpenGroup: withBody(kind{name: "opening of groups", internal: true},
 		encodeOpenGroup, decodeOpenGroup, applyOpenGroup),
 	KindSetGCThreshold: withBody(kind{name: "GC threshold", raisesClock: true},
@@ -127,9 +129,10 @@ var kinds = [...]kind{
 	KindCountLive: withBody(kind{name: "count of live bytes", level: 1}, encodeCountLive, decodeCountLive,
 		applyCountLive),
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
-	KindSweep: withBody(kind{name: "sweep", raisesClock: true, internal: true}, encodeSweep, decodeSweep,
-		applySweep),
-	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: levels{timeline.Level}},
+	KindSweep: withBody(kind{
+		name: "sweep", raisesClock: true, internal: true, changedAt: levels{timeline.WaitingLevel},
+	}, encodeSweep, decodeSweep, applySweep),
+	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: levels{timeline.Level, timeline.WaitingLevel}},
 		encodeCancel, decodeCancel, applyCancel),
 	KindMove: withBody(kind{
 		name: "move", needsTimestamp: true, raisesClock: true, gated: true, grows: always,

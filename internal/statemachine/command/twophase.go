@@ -300,6 +300,7 @@ func (a application) transactions() *twophase.Range {
 		Span:          st.Descriptor.Span,
 		Clock:         st.Clock,
 		ReportDead:    st.FeatureLevel >= JobsLevel,
+		KeepJobs:      st.FeatureLevel >= timeline.WaitingLevel,
 		CheckQuota:    st.FeatureLevel >= GrowthLevel,
 		LastTimestamp: &st.LastTimestamp,
 		Locks:         &st.Locks,

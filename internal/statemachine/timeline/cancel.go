@@ -13,6 +13,8 @@ type Cancel struct {
 	// Marked is true if the range might contain transaction locks. The command then has to check
 	// whether its events are locked. This field is not part of the encoded command.
 	Marked bool
+	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
+	KeepJobs bool
 }
 
 // Changed is the result of cancelling or moving one event, or of changing a schedule.
@@ -62,11 +64,11 @@ func ApplyCancel(v storage.View, clock base.Timestamp, policy *base.TopicPolicy,
 		for i := range c.Events {
 			items[i] = Item{Partition: c.Partition, Cancel: &c.Events[i]}
 		}
-		if err := lockedFor(v, clock, items); err != nil {
+		if err := lockedFor(v, clock, c.KeepJobs, items); err != nil {
 			return nil, err
 		}
 	}
-	e := editor{v: v, policy: policy, clockMS: clock.Millis()}
+	e := editor{v: v, policy: policy, clockMS: clock.Millis(), keepJobs: c.KeepJobs}
 	if err := e.open(c.Partition); err != nil {
 		return nil, fatal(err)
 	}
@@ -101,6 +103,9 @@ func (e *editor) cancel(ref *Ref) (c Changed, err error) {
 	if size == 0 {
 		return c, nil
 	}
+	if ev.Position.Compare(e.meta.Floor) <= 0 {
+		return e.cancelDeleted(ev.Position)
+	}
 	c = Changed{ResultCancelled, ev.Position}
 	if ev.mutable(e.clockMS) {
 		return c, e.remove(&ev, size)
@@ -132,7 +137,11 @@ func (e *editor) cancelDeleted(pos base.Position) (Changed, error) {
 // The partition may still remember the message ID of an event that retention has deleted. For such
 // an event, ev.Position is the event's former position.
 func (e *editor) changeable(ref *Ref) (ev Event, size int, c Changed, err error) {
-	pos, value, taken, err := e.p.find(e.v, e.clockMS, ref)
+	find := e.p.find
+	if e.keepJobs {
+		find = e.p.findJob
+	}
+	pos, value, taken, err := find(e.v, e.clockMS, ref)
 	if err != nil {
 		return ev, 0, c, err
 	}

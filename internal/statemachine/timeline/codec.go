@@ -241,28 +241,40 @@ func readPosition(r *codec.Reader) base.Position {
 // appendGroup appends the record of a consumer group. It omits the group ID, which is part of the
 // key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
-	b = append(b, groupFormat, byte(g.Start)|codec.Flag(indexedFlag, g.Indexed))
+	b = append(b, groupFormat, byte(g.Start)|codec.Flag(indexedFlag, g.Indexed)|codec.Flag(keptFlag, g.KeptBytes > 0))
 	if g.Deleted() {
 		return b
 	}
 	b = codec.AppendPosition(binary.AppendUvarint(b, g.Generation), g.Cursor)
 	b = codec.AppendNumbers(b, uint64(g.Acked), uint64(g.Retrying), g.Dead, g.NextDead, g.DeadBytes, g.Dropped)
+	if g.KeptBytes > 0 {
+		b = binary.AppendUvarint(b, g.KeptBytes)
+	}
 	return AppendPolicy(b, &g.Policy)
 }
 
-// indexedFlag stores Group.Indexed in the byte of the start rule.
-const indexedFlag = 0x80
+// These flags share the byte of the start rule.
+const (
+	indexedFlag = 0x80 // stores Group.Indexed
+	keptFlag    = 0x40 // the record has Group.KeptBytes
+)
 
 func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
 	r := codec.NewReader(value)
 	r.Format(groupFormat, "a group's record")
 	start := r.Byte()
-	g := Group{Group: id, Start: StartRule(start &^ indexedFlag), Indexed: start&indexedFlag != 0}
+	g := Group{Group: id, Start: StartRule(start &^ (indexedFlag | keptFlag)), Indexed: start&indexedFlag != 0}
 	if !g.Deleted() {
 		g.Generation, g.Cursor = r.Uvarint(), readPosition(&r)
 		g.Acked, g.Retrying, g.Dead, g.NextDead = r.Uint32(), r.Uint32(), r.Uvarint(), r.Uvarint()
 		g.DeadBytes, g.Dropped = r.Uvarint(), r.Uvarint()
+		if start&keptFlag != 0 {
+			g.KeptBytes = r.Uvarint()
+		}
 		g.Policy = ReadPolicy(&r)
+	}
+	if start&keptFlag != 0 && g.KeptBytes == 0 {
+		r.Fail("the optional size of the kept events must not be 0 when present")
 	}
 	if err := r.End("a group's record"); err != nil {
 		return Group{}, corruptRecord(err, "cannot decode group %d in partition %v", id, p)

@@ -54,6 +54,11 @@ func (s *settler) deadLetter(e *Retry, reason DeadReason, event *Event, value []
 			return err
 		}
 	}
+	if s.details && event.MessageID != "" {
+		if err := s.v.Set(s.p.deadIDKey(s.g.Group, event.MessageID, d.Number), nil); err != nil {
+			return err
+		}
+	}
 	s.g.DeadBytes += uint64(len(record))
 	s.g.NextDead++
 	s.g.Dead++
@@ -350,6 +355,7 @@ func (s *redriver) redrive(e *Event) (Outcome, error) {
 	}
 	if s.details {
 		entry.IDHash = KeyHash([]byte(e.MessageID))
+		entry.Kept = !here
 	}
 	if !here {
 		entry.Event = string(appendEvent(nil, e))

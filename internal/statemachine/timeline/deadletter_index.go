@@ -52,6 +52,11 @@ func decodeCopies(p base.PartitionID, value []byte) ([]uint64, error) {
 // indexCopy updates the index that maps each event to its dead letters. It adds the dead letter
 // with the given number if `there` is true, and removes it otherwise.
 func (p *partition) indexCopy(v storage.View, g base.GroupID, number uint64, e *Event, there bool) error {
+	if !there && e.MessageID != "" {
+		if err := v.Delete(p.deadIDKey(g, e.MessageID, number)); err != nil {
+			return err
+		}
+	}
 	for _, seq := range e.sequences() {
 		numbers, err := p.copies(v, g, seq)
 		if err != nil {

@@ -18,6 +18,8 @@ type editor struct {
 	meta    Stats
 	before  Stats  // a copy of the stored meta record, used to detect changes
 	value   []byte // scratch buffer for encoding values
+
+	keepJobs bool // the range has reached WaitingLevel
 }
 
 // open selects the partition to edit and reads its meta record.

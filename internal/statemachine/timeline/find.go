@@ -47,7 +47,7 @@ const (
 // replicated current time.
 func Find(r storage.Reader, id base.PartitionID, clockMS int64, ref *Ref) (f Found, ok bool, err error) {
 	p := newPartition(id)
-	pos, value, _, err := p.find(r, clockMS, ref)
+	pos, value, _, err := p.findJob(r, clockMS, ref)
 	if value == nil || err != nil {
 		return Found{}, false, err
 	}
@@ -86,13 +86,12 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 		}
 	}
 	s.DeliveryState = Acked
-	if g.Dead > 0 {
-		err = ScanDead(r, p.id, g.Group, 0, func(d DeadLetter) bool {
-			if d.Event.Position == pos {
-				s.DeliveryState = DeadLettered
-			}
-			return s.DeliveryState == Acked
-		})
+	if g.Dead == 0 {
+		return s, nil
+	}
+	letters, err := p.copies(r, g.Group, pos.Seq)
+	if len(letters) > 0 {
+		s.DeliveryState = DeadLettered
 	}
 	return s, err
 }

@@ -87,6 +87,10 @@ func (m *machine) checkFind(t *rapid.T, id base.PartitionID, mp *modelPartition)
 	}
 	for name, taken := range mp.ids {
 		f, ok, err := Find(m.e, id, m.clock.Millis(), &Ref{MessageID: name})
+		unfinished := slices.ContainsFunc(f.Groups, func(g GroupState) bool { return g.DeliveryState != Acked })
+		if unfinished && f.MessageID == name && (taken.free <= m.clock.Millis() || mp.find(taken.now) < 0) {
+			continue // see TestUnfinishedJobsKeepTheirNames
+		}
 		if err != nil || ok != (taken.free > m.clock.Millis() && mp.find(taken.now) >= 0) ||
 			ok && (f.Position != taken.now || f.MessageID != name) {
 			t.Fatalf("event %q is %+v, %v, %v; want it at %v", name, f, ok, err, taken)

@@ -45,6 +45,9 @@ type ChangeGroup struct {
 	Partitions []base.PartitionID
 	Delete     bool
 	To         Start // the new cursor; ignored if Delete is set
+	// KeepWaiting makes a reset keep the retry entries up to the new cursor. It requires
+	// WaitingLevel.
+	KeepWaiting bool
 	// Old makes the command behave as it did in earlier releases. It is not part of the command's
 	// encoding, but is set when the range's feature level is below timeline.Level.
 	Old bool
@@ -63,6 +66,7 @@ type Group struct {
 	Dead       uint64        // number of stored dead letters
 	NextDead   uint64        // number to assign to the next dead letter
 	DeadBytes  uint64        // total encoded size of the stored dead letters
+	KeptBytes  uint64        // total size of the events in retry entries that are Kept
 	Dropped    uint64        // number of events that retention deleted before the group had finished with them
 	Policy     Policy
 }
@@ -172,9 +176,10 @@ func (p *partition) start(r storage.Reader, clockMS int64, s *Start) (base.Posit
 
 // ApplyChangeGroup resets or deletes a group in the partitions of c.
 //
-// A reset moves the cursor, and clears the out-of-order acks and the retry list, but keeps the dead
-// letters. It also increments the group's generation, which invalidates acks and nacks that are in
-// flight. A deletion leaves a permanent tombstone.
+// A reset moves the cursor, and clears the out-of-order acks. It keeps the dead letters, and the
+// retry entries that KeepWaiting or Start.needsCopy selects. It also increments the group's
+// generation, which invalidates acks and nacks that are in flight. A deletion leaves a permanent
+// tombstone.
 //
 // The command is rejected with fault.Invalid if the new start position is invalid. Every other
 // error is fatal.
@@ -197,15 +202,18 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 	if err != nil || !ok && !c.Delete || g.Deleted() && ok {
 		return err
 	}
-	families := []keys.Family{keys.FamilyAcked, keys.FamilyRetry}
+	families := []keys.Family{keys.FamilyAcked}
 	if c.Delete {
-		g, families = Group{}, append(families, keys.FamilyDead)
+		g, families = Group{}, append(families, keys.FamilyRetry, keys.FamilyDead)
 	} else {
 		if g.Cursor, err = p.start(v, clockMS, &c.To); err != nil {
 			return err
 		}
 		g.Generation++
-		g.Acked, g.Retrying, g.Indexed = 0, 0, false
+		g.Acked = 0
+		if err := p.resetRetries(v, &g, c); err != nil {
+			return err
+		}
 	}
 	if err := p.voidAcks(v, c.Group); err != nil {
 		return err

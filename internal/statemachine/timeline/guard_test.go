@@ -16,7 +16,7 @@ func decide(t *testing.T, v storage.View, atMS int64, list ...Decision) error {
 	for i := range list {
 		items[i] = Item{Index: uint32(i), Partition: testPartition, Decide: &list[i]}
 	}
-	p, err := Prepare(v, at(atMS), &untilDue, items)
+	p, err := Prepare(v, at(atMS), &untilDue, true, items)
 	if err == nil {
 		err = p.Rejected(base.RequestID{})
 	}

@@ -2,11 +2,13 @@ package timeline
 
 import (
 	"bytes"
+	"math"
 	"math/bits"
 	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
@@ -41,6 +43,10 @@ func bucketAt(level uint8, ms int64) bucket {
 
 func (b bucket) next() bucket { return bucket{b.level, b.number + 1} }
 
+func (b bucket) nextLevel() bucket { return bucket{level: b.level + 1} }
+
+func (b bucket) endMS() int64 { return int64(b.number+1) * (shortestBucketMS << b.level) }
+
 // bucketFor returns the bucket for a message ID that is recorded at nowMS and expires at freeMS.
 func bucketFor(nowMS, freeMS int64) bucket {
 	return bucketAt(uint8(bits.Len64(uint64(freeMS-nowMS-1)/shortestBucketMS)), freeMS)
@@ -50,6 +56,8 @@ func bucketFor(nowMS, freeMS int64) bucket {
 // buckets, only two consecutive buckets can hold unexpired IDs. Each level therefore needs only two
 // bits: one for its even-numbered bucket, and one for its odd-numbered bucket.
 type buckets uint64
+
+const bucketLevels = 32
 
 func (b bucket) bit() buckets { return 1 << (2*uint64(b.level) + b.number&1) }
 
@@ -203,16 +211,18 @@ func (a *publisher) writeTaken() error {
 }
 
 // dropBuckets deletes the buckets whose message IDs expired while the range's replicated clock
-// advanced from fromMS to toMS.
+// advanced from fromMS to toMS. With keepJobs, it only excludes them from deduplication, and
+// leaves the rest to dropPassedBuckets.
 func (e *editor) dropBuckets(fromMS, toMS int64) error {
 	return e.meta.Buckets.each(func(level uint8) error {
 		now := bucketAt(level, toMS)
 		if bucketAt(level, fromMS) == now {
 			return nil
 		}
-		lower := bytes.Clone(e.p.bucketKey(bucket{level: level}))
-		if err := e.v.DeleteRange(lower, e.p.bucketKey(now)); err != nil {
-			return err
+		if !e.keepJobs {
+			if err := e.deleteBucketsBefore(now); err != nil {
+				return err
+			}
 		}
 		// Each bit in e.meta.Buckets is shared by several buckets, including the deleted ones. Keep
 		// a bit set only if the current or the next bucket still has entries.
@@ -227,6 +237,62 @@ func (e *editor) dropBuckets(fromMS, toMS int64) error {
 		}
 		return nil
 	})
+}
+
+// deleteBucketsBefore deletes the earlier buckets of the same level.
+func (e *editor) deleteBucketsBefore(b bucket) error {
+	lower := bytes.Clone(e.p.bucketKey(bucket{level: b.level}))
+	return e.v.DeleteRange(lower, e.p.bucketKey(b))
+}
+
+// dropPassedBuckets deletes the expired buckets whose events every cursor has passed. An ID never
+// expires before its event is due, so a bucket's end bounds the due times of its events.
+func (e *editor) dropPassedBuckets(groups []Group) error {
+	neededMS, err := e.p.firstUnpassed(e.v, groups, e.clockMS)
+	if err != nil {
+		return err
+	}
+	return e.p.eachBucket(e.v, func(first bucket) (next bucket, err error) {
+		if needed := bucketAt(first.level, min(neededMS, e.clockMS)); first.number < needed.number {
+			err = e.deleteBucketsBefore(needed)
+		}
+		return first.nextLevel(), err
+	})
+}
+
+// firstUnpassed returns the due time of the first due event that lies after some group's cursor,
+// or math.MaxInt64.
+func (p *partition) firstUnpassed(r storage.Reader, groups []Group, clockMS int64) (int64, error) {
+	w, err := p.events(r, lowestCursor(groups, clockMS), endOf(clockMS))
+	if err != nil {
+		return 0, err
+	}
+	if !w.ok {
+		return math.MaxInt64, w.Close()
+	}
+	return w.at.DueMS, w.Close()
+}
+
+// eachBucket calls fn for the first stored bucket, whether or not it has expired. It continues with
+// the first one at or after the bucket that fn returns.
+func (p *partition) eachBucket(r storage.Reader, fn func(bucket) (bucket, error)) (err error) {
+	prefix := bytes.Clone(p.prefix(keys.FamilyMessageID))
+	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
+	if err != nil {
+		return err
+	}
+	defer closeInto(&err, it)
+	for next := (bucket{}); it.SeekGE(bytes.Clone(p.bucketKey(next))); {
+		suffix := it.Key()[len(prefix):]
+		number, _, err := keys.DecodeOrdered(suffix[1:])
+		if err != nil || suffix[0] >= bucketLevels {
+			return fault.New(fault.Corrupt, "key %x of partition %v is not a valid message ID key", it.Key(), p.id)
+		}
+		if next, err = fn(bucket{suffix[0], number}); err != nil {
+			return err
+		}
+	}
+	return it.Error()
 }
 
 func appendID(b []byte, t *takenID) []byte {

@@ -22,6 +22,9 @@ type Item struct {
 	// whole transaction fail. With IfPending, the Cancel does nothing instead. It still locks the
 	// message ID, so that no other request can publish the event before the commit.
 	IfPending bool
+	// IfUnfinished extends IfPending, which must be set too, to events that are already due. The
+	// Cancel then acts like the command. It requires WaitingLevel.
+	IfUnfinished bool
 	// Outcome is an output: the result of a Publish once the transaction has committed, or 0 if
 	// that is unknown. It is not encoded.
 	Outcome PublishOutcome
@@ -98,7 +101,8 @@ const (
 	itemAck     = 4
 	itemDecide  = 5
 
-	itemCancelIfPending = 6
+	itemCancelIfPending    = 6
+	itemCancelIfUnfinished = 7
 )
 
 // AppendItem appends the encoding of an item, without the item's partition. Commands use this
@@ -108,6 +112,8 @@ func AppendItem(b []byte, it *Item) []byte {
 	switch {
 	case it.Publish != nil:
 		return AppendNewEvent(append(b, itemPublish), it.Publish)
+	case it.Cancel != nil && it.IfUnfinished:
+		return AppendRef(append(b, itemCancelIfUnfinished), it.Cancel)
 	case it.Cancel != nil && it.IfPending:
 		return AppendRef(append(b, itemCancelIfPending), it.Cancel)
 	case it.Cancel != nil:
@@ -129,8 +135,10 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 	case itemPublish:
 		it.Publish = new(NewEvent)
 		ReadNewEvent(r, it.Publish)
-	case itemCancel, itemCancelIfPending:
-		it.Cancel, it.IfPending = new(Ref), kind == itemCancelIfPending
+	case itemCancel, itemCancelIfPending, itemCancelIfUnfinished:
+		it.Cancel = new(Ref)
+		it.IfPending = kind != itemCancel
+		it.IfUnfinished = kind == itemCancelIfUnfinished
 		ReadRef(r, it.Cancel)
 	case itemMove:
 		it.Move = &Move{Partition: p}

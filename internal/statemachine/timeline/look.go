@@ -4,7 +4,6 @@ import (
 	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
-	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -15,6 +14,7 @@ func NextSweep(
 	r storage.Reader, id base.PartitionID, level uint32, policy *base.TopicPolicy, clockMS int64,
 ) (atMS int64, err error) {
 	l := sweepProbe{r: r, p: newPartition(id), old: level < Level, policy: policy, clockMS: clockMS}
+	l.keepJobs = level >= WaitingLevel
 	ok := false
 	if l.meta, ok, err = l.p.readMeta(r); !ok || err != nil {
 		return 0, err
@@ -45,6 +45,8 @@ type sweepProbe struct {
 	clockMS int64
 	meta    Stats
 	groups  []Group
+
+	keepJobs bool // the range has reached WaitingLevel
 }
 
 // requests returns the next time at which records for deduplicating publish requests expire.
@@ -53,17 +55,20 @@ func (l *sweepProbe) requests() (int64, error) { return l.p.oldRequests(l.r) }
 // ids returns the next time at which a whole bucket of reserved message IDs expires, rounded up to
 // a whole minute.
 func (l *sweepProbe) ids() (atMS int64, err error) {
-	err = l.meta.Buckets.each(func(level uint8) error {
-		suffix, err := firstUnder(l.r, append(l.p.prefix(keys.FamilyMessageID), level))
-		if suffix == nil || err != nil {
-			return err
+	neededMS := int64(math.MaxInt64)
+	if l.keepJobs {
+		if neededMS, err = l.p.firstUnpassed(l.r, l.groups, l.clockMS); err != nil {
+			return 0, err
 		}
-		number, _, err := keys.DecodeOrdered(suffix)
-		end := int64(number+1) * (shortestBucketMS << level)
-		if end = (end + minuteMS - 1) / minuteMS * minuteMS; atMS == 0 || end < atMS {
+	}
+	err = l.p.eachBucket(l.r, func(first bucket) (bucket, error) {
+		end := (first.endMS() + minuteMS - 1) / minuteMS * minuteMS
+		// Below WaitingLevel, a sweep ignores the levels that only a restored backup has filled.
+		swept := l.keepJobs || l.meta.Buckets.has(first) || l.meta.Buckets.has(first.next())
+		if swept && first.endMS() <= neededMS && (atMS == 0 || end < atMS) {
 			atMS = end
 		}
-		return err
+		return first.nextLevel(), nil
 	})
 	return atMS, err
 }
@@ -135,7 +140,11 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 		return 0, err
 	}
 	if !l.policy.RetentionHard && pos.DueMS <= l.clockMS {
-		if unneeded, err := l.p.unneeded(l.r, &l.meta, l.groups, l.clockMS); err != nil || unneeded.Compare(pos) < 0 {
+		unneeded := lowestCursor(l.groups, l.clockMS)
+		if !l.keepJobs {
+			unneeded, err = l.p.unneeded(l.r, &l.meta, l.groups, l.clockMS)
+		}
+		if err != nil || unneeded.Compare(pos) < 0 {
 			return 0, err
 		}
 	}

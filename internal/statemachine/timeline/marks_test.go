@@ -18,7 +18,7 @@ func prepare(t *testing.T, v storage.View, request, attempt uint64, it Item) err
 	t.Helper()
 	it.Partition = testPartition
 	id := base.RequestID{Client: request, Number: base.RequestNumberAt(1000)}
-	p, err := Prepare(v, at(1000), &keyIndexed, []Item{it})
+	p, err := Prepare(v, at(1000), &keyIndexed, true, []Item{it})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -184,7 +184,7 @@ func TestFixOutcomesKeepsDuplicateAfterItsIDExpires(t *testing.T) {
 	_, _, err := e.In(span)
 	want(t, err, 0)
 
-	p, err := Prepare(v, at(1000), &keyIndexed, []Item{{Partition: testPartition, Publish: &NewEvent{MessageID: "a"}}})
+	p, err := Prepare(v, at(1000), &keyIndexed, true, []Item{{Partition: testPartition, Publish: &NewEvent{MessageID: "a"}}})
 	want(t, err, 0)
 	want(t, p.Rejected(base.RequestID{}), 0)
 	if got := p.FixOutcomes(); got[0] != OutcomeDuplicate {

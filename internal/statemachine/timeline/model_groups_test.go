@@ -237,6 +237,11 @@ func (m *machine) checkReset(t *rapid.T, group base.GroupID, to *Start) {
 	}
 	want := ResetEffect{Partition: id.Partition, Cursor: mp.start(clockMS, *to)}
 	for pos := range g.retries {
+		if pos.Compare(want.Cursor) <= 0 {
+			want.Dropped++
+		} else {
+			want.Woken++
+		}
 		if mp.find(pos) < 0 && pos.Compare(want.Cursor) <= 0 {
 			want.Skipped++ // the list has its only copy
 		}

@@ -18,6 +18,8 @@ type Move struct {
 	// Marked is set if the range might contain transaction locks. Only then does ApplyMove check
 	// whether the event is locked. The field is not part of the command's encoding.
 	Marked bool
+	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
+	KeepJobs bool
 }
 
 // ApplyMove reschedules an event and returns its new position. `clock` is the range's replicated
@@ -28,8 +30,9 @@ type Move struct {
 // command is rejected with fault.Locked. Every other error is fatal.
 func ApplyMove(v storage.View, clock, revision base.Timestamp, policy *base.TopicPolicy, m *Move) (Changed, error) {
 	p := publisher{editor: editor{v: v, policy: policy, clockMS: clock.Millis()}, revision: revision}
+	p.keepJobs = m.KeepJobs
 	if m.Marked {
-		if err := lockedFor(v, clock, []Item{{Partition: m.Partition, Move: m}}); err != nil {
+		if err := lockedFor(v, clock, m.KeepJobs, []Item{{Partition: m.Partition, Move: m}}); err != nil {
 			return Changed{}, err
 		}
 	}

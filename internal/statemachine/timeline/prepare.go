@@ -21,6 +21,8 @@ type Preparation struct {
 	policy  *base.TopicPolicy
 	items   []Item   // sorted by partition
 	targets []target // targets[i] belongs to items[i]
+
+	keepJobs bool // the range has reached WaitingLevel
 }
 
 // target identifies everything that one transaction item must lock.
@@ -33,9 +35,13 @@ type target struct {
 
 // Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
 // they need. It writes nothing. The caller must sort the items by partition. The argument `clock`
-// is the range's replicated current time. Every error is fatal.
-func Prepare(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, items []Item) (*Preparation, error) {
+// is the range's replicated current time, and keepJobs is set from WaitingLevel on. Every error is
+// fatal.
+func Prepare(
+	v storage.View, clock base.Timestamp, policy *base.TopicPolicy, keepJobs bool, items []Item,
+) (*Preparation, error) {
 	t := &Preparation{view: v, clock: clock, policy: policy, items: items, targets: make([]target, len(items))}
+	t.keepJobs = keepJobs
 	var p *partition
 	for i := range items {
 		if p == nil || p.id != items[i].Partition {
@@ -88,12 +94,16 @@ func (t *Preparation) AlreadyApplied(id base.RequestID) (at base.Timestamp, err 
 // Locked returns a fault.Locked error if another transaction holds a lock that one of the items
 // needs. It returns the same error if another attempt of this request is in progress.
 func (t *Preparation) Locked(id base.RequestID) error {
-	return t.each(func(p *partition, _ []Item, targets []target) error {
+	return t.each(func(p *partition, items []Item, targets []target) error {
 		if err := p.locked(t.view, p.requestLockKeys(id)...); err != nil {
 			return err
 		}
 		for i := range targets {
-			if err := p.locked(t.view, append(targets[i].lockKeys, p.eventLockKey(targets[i].event))...); err != nil {
+			event := targets[i].event
+			if ack := items[i].Ack; ack != nil && t.keepJobs {
+				event = ack.Position // Another transaction may be cancelling it.
+			}
+			if err := p.locked(t.view, append(targets[i].lockKeys, p.eventLockKey(event))...); err != nil {
 				return err
 			}
 		}
@@ -103,8 +113,8 @@ func (t *Preparation) Locked(id base.RequestID) error {
 
 // lockedFor is the lock check for non-transactional commands. It returns a fault.Locked error if a
 // transaction holds a lock that one of the items needs. Every other error is fatal.
-func lockedFor(v storage.View, clock base.Timestamp, items []Item) error {
-	t, err := Prepare(v, clock, nil, items)
+func lockedFor(v storage.View, clock base.Timestamp, keepJobs bool, items []Item) error {
+	t, err := Prepare(v, clock, nil, keepJobs, items)
 	if err != nil {
 		return err
 	}
@@ -138,7 +148,11 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	if it.Publish != nil && !it.Publish.Replace {
 		return a, nil
 	}
-	pos, value, _, err := p.find(t.view, t.clock.Millis(), ref)
+	find := p.find
+	if t.keepJobs && it.Publish == nil {
+		find = p.findJob
+	}
+	pos, value, _, err := find(t.view, t.clock.Millis(), ref)
 	if value == nil || err != nil {
 		return a, err
 	}
@@ -207,6 +221,7 @@ func rejectDuplicateTargets(items []Item, targets []target) error {
 // but discards the writes.
 func (t *Preparation) validatePartition(p *partition, items []Item, targets []target) (*fault.Error, error) {
 	a := publisher{editor: editor{v: readOnly{t.view}, policy: t.policy, clockMS: t.clock.Millis()}}
+	a.keepJobs = t.keepJobs
 	if err := a.open(p.id); err != nil {
 		return nil, err
 	}
@@ -394,7 +409,10 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		for i := range items {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
-			if !targets[i].mutable {
+			// In an intent, IfUnfinished means that the event was already due at the prewrite.
+			cancelsDue := items[i].IfUnfinished && !targets[i].mutable && at != base.Position{}
+			in.items[i].IfUnfinished = cancelsDue
+			if !targets[i].mutable && !cancelsDue {
 				continue // no pending event needs a lock: the item adds an event, acks one, or does nothing
 			}
 			in.items[i].at = at

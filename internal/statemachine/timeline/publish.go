@@ -20,7 +20,7 @@ func ApplyPublish(
 		n += len(p.Batches[i].Events)
 	}
 	a := publisher{
-		editor:       editor{v: v, policy: policy, clockMS: clock.Millis()},
+		editor:       editor{v: v, policy: policy, clockMS: clock.Millis(), keepJobs: p.KeepJobs},
 		old:          p.Old,
 		mayHaveLocks: p.Marked,
 		revision:     revision,
@@ -120,7 +120,7 @@ func (a *publisher) unlessLocked(atomic bool, events []NewEvent) (done bool, err
 		for i := range events {
 			items[i] = Item{Partition: a.p.id, Publish: &events[i]}
 		}
-		if err := lockedFor(a.v, base.TimestampAt(a.clockMS), items); fault.KindOf(err) == fault.Locked {
+		if err := lockedFor(a.v, base.TimestampAt(a.clockMS), a.keepJobs, items); fault.KindOf(err) == fault.Locked {
 			for range events {
 				a.results = append(a.results, Published{Outcome: OutcomeRejected, Rejection: fault.As(err)})
 			}

@@ -62,7 +62,7 @@ func TestQuotaCoversAllMovesOfATransaction(t *testing.T) {
 	if _, err := ApplyPublish(v, at(100), at(100), &limits, &Publish{Batches: []Batch{b}}); err != nil {
 		t.Fatal(err)
 	}
-	p, err := Prepare(v, at(200), &limits, items)
+	p, err := Prepare(v, at(200), &limits, true, items)
 	if err != nil {
 		t.Fatal(err)
 	}

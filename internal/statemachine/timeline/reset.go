@@ -1,9 +1,12 @@
 package timeline
 
 import (
+	"bytes"
+	"cmp"
 	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
 	"github.com/almanacdb/almanac/internal/statemachine/storage"
 )
 
@@ -14,6 +17,54 @@ type ResetEffect struct {
 	Cursor    base.Position // the group's cursor after the reset
 	Again     uint64        // number of events that the group has already processed, and will now receive again
 	Skipped   uint64        // number of events that the group has not processed, and will now never receive
+	WaitingEffect
+}
+
+// WaitingEffect counts the retry entries that a reset without KeepWaiting removes.
+type WaitingEffect struct {
+	Dropped uint64 // their events are among the skipped ones
+	Woken   uint64 // their events lie after the new cursor, and so are delivered without further delay
+}
+
+// needsCopy reports whether a reset must keep a retry entry, because the user asks to receive its
+// event, and no cursor can go back below the retention floor.
+func (s *Start) needsCopy(e *Retry) bool {
+	return e.Kept && s.Rule != StartLatest && e.Position.Compare(s.Behind) > 0
+}
+
+// resetRetries removes the retry entries that a reset does not keep. g has the new cursor.
+func (p *partition) resetRetries(v storage.View, g *Group, c *ChangeGroup) (err error) {
+	keeps := func(e *Retry) bool {
+		return e.Position.Compare(g.Cursor) <= 0 && (c.KeepWaiting || c.To.needsCopy(e))
+	}
+	keepsAny := false
+	if c.KeepWaiting || (g.KeptBytes > 0 && c.To.Rule != StartLatest) {
+		err = ScanRetries(v, p.id, g.Group, func(e Retry) bool {
+			keepsAny = keeps(&e)
+			return !keepsAny && e.Position.Compare(g.Cursor) < 0
+		})
+		if err != nil {
+			return err
+		}
+	}
+	if !keepsAny {
+		g.Retrying, g.KeptBytes, g.Indexed = 0, 0, false
+		lower := bytes.Clone(p.groupPrefix(keys.FamilyRetry, g.Group))
+		return v.DeleteRange(lower, base.PrefixEnd(lower))
+	}
+	s := settler{v: v, p: p, g: *g}
+	var keptUpTo base.Position
+	if c.KeepWaiting {
+		keptUpTo = g.Cursor
+	}
+	failed := ScanRetriesAfter(v, p.id, g.Group, keptUpTo, func(e Retry) bool {
+		if !keeps(&e) {
+			err = s.removeRetry(e.Position)
+		}
+		return err == nil
+	})
+	*g = s.g
+	return cmp.Or(err, failed)
 }
 
 // GoneMS checks whether a reset reaches back to events that retention has already deleted. If so,
@@ -72,8 +123,10 @@ func ReadReset(
 	err = ScanRetries(r, id, group, func(entry Retry) bool {
 		if entry.Position.Compare(e.Cursor) > 0 {
 			again--
-		} else {
+			e.Woken++
+		} else if !to.needsCopy(&entry) {
 			skipped++
+			e.Dropped++
 		}
 		return true
 	})

@@ -29,6 +29,7 @@ type Ended struct {
 	New       int             // number of published events
 	Bytes     int             // total size of the published events
 	Acked     []SettleBatch   // the acks that took effect
+	Cancelled []Changed       // the results of cancelling events that were already due
 	Guarded   bool            // some of the events in Placed may have guards
 }
 
@@ -156,6 +157,15 @@ func (a *publisher) changes(items []intentItem, done *Ended) (err error) {
 			named = append(named, *it.Publish)
 		}
 		if it.at == (base.Position{}) {
+			continue
+		}
+		if it.IfUnfinished {
+			c, err := a.cancel(&Ref{Position: it.at})
+			if err != nil {
+				return err
+			}
+			done.Cancelled = append(done.Cancelled, c)
+			due = append(due, it.at)
 			continue
 		}
 		ok := false

@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -10,8 +11,8 @@ import (
 
 // Retention deletes the oldest events of a partition with one range delete. It then raises the
 // retention floor, which is the position up to which all events are deleted. Normally, retention
-// stops before the first event that a consumer group still needs. Hard retention
-// (TopicPolicy.RetentionHard) deletes such events too.
+// stops at the lowest cursor, and copies the events in retry lists into their entries. Hard
+// retention (TopicPolicy.RetentionHard) deletes unfinished events too.
 //
 // The partition keeps exact totals of its events and bytes, so retention must know how much it
 // deletes. To avoid reading every deleted event, it uses count checkpoints. Each checkpoint stores
@@ -38,12 +39,12 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 }
 
 // used returns how many bytes count toward the partition's size limits. That is the size of its
-// events plus the size of its groups' dead letters.
-func (m *Stats) used(groups []Group) uint64 { return m.Bytes + deadBytes(groups) }
+// events plus the size of its groups' copies of events.
+func (m *Stats) used(groups []Group) uint64 { return m.Bytes + copyBytes(groups) }
 
-func deadBytes(groups []Group) (n uint64) {
+func copyBytes(groups []Group) (n uint64) {
 	for i := range groups {
-		n += groups[i].DeadBytes
+		n += groups[i].DeadBytes + groups[i].KeptBytes
 	}
 	return n
 }
@@ -78,18 +79,71 @@ func (s *sweeper) retain(groups []Group) error {
 	}
 	if s.policy.RetentionHard {
 		unneeded = settled
+	} else if s.keepJobs {
+		unneeded = lesser(settled, lowestCursor(groups, s.clockMS))
 	}
 	if at, total, err = s.skipByEvents(&x, at, total, unneeded); err != nil || at == s.meta.Floor {
 		return err
 	}
+	pass := s.keepRetries
 	if s.policy.RetentionHard {
-		for i := range groups {
-			if err := s.overtake(&groups[i], at); err != nil {
-				return err
-			}
+		pass = s.overtake
+	}
+	for i := range groups {
+		if err := pass(&groups[i], at); err != nil {
+			return err
 		}
 	}
 	return s.raiseFloor(at, total)
+}
+
+// keepRetries copies events into a group's retry entries, before the floor rises to `to`. The read
+// budget bounds this work too, because only skipByEvents passes such events.
+func (s *sweeper) keepRetries(g *Group, to base.Position) (err error) {
+	if g.Retrying == 0 {
+		return nil
+	}
+	t := settler{v: s.v, p: s.p, g: *g, clockMS: s.clockMS}
+	failed := ScanRetriesAfter(s.v, s.p.id, g.Group, s.meta.Floor, func(entry Retry) bool {
+		if entry.Position.Compare(to) > 0 {
+			return false
+		}
+		err = t.keep(&entry)
+		return err == nil
+	})
+	if err = cmp.Or(err, failed); err != nil || t.g == *g {
+		return err
+	}
+	*g = t.g
+	return s.v.Set(s.p.groupKey(g.Group), appendGroup(nil, g))
+}
+
+// keep gives a retry entry its own copy of its event.
+func (s *settler) keep(entry *Retry) error {
+	e, ok, err := ReadEvent(s.v, s.p.id, entry.Position)
+	if !ok || err != nil {
+		return err
+	}
+	entry.Event = string(appendEvent(nil, &e))
+	entry.Kept = true
+	entry.IDHash = KeyHash([]byte(e.MessageID))
+	return s.putRetry(entry, true)
+}
+
+// lowestCursor returns the position up to which all events are due, and behind every cursor.
+func lowestCursor(groups []Group, clockMS int64) base.Position {
+	lowest := endOf(clockMS)
+	for i := range groups {
+		lowest = lesser(lowest, groups[i].Cursor)
+	}
+	return lowest
+}
+
+func lesser(a, b base.Position) base.Position {
+	if a.Compare(b) < 0 {
+		return a
+	}
+	return b
 }
 
 // skipByCheckpoints finds how far retention can delete events without reading them. It uses count
@@ -250,12 +304,9 @@ func (s *settler) skip(to base.Position) (err error) {
 func (p *partition) unneeded(
 	r storage.Reader, meta *Stats, groups []Group, clockMS int64,
 ) (last base.Position, err error) {
-	last = endOf(clockMS)
+	last = lowestCursor(groups, clockMS)
 	for i := range groups {
 		g := &groups[i]
-		if g.Cursor.Compare(last) < 0 {
-			last = g.Cursor
-		}
 		if g.Retrying == 0 {
 			continue
 		}

@@ -32,7 +32,7 @@ type RetryDetails struct {
 	FailedMS int64  // when the last failure was recorded; 0 if there was none, or the time is unknown
 	Overdue  uint32 // how many of the failures were missed deadlines
 	Snoozed  bool   // NotBeforeMS is the end of a snooze, and not of a backoff
-	Kept     bool   // retention has written the copy in Event, which Group.KeptBytes counts
+	Kept     bool   // Event has a copy, which counts for the quota, and which a rewind keeps
 	IDHash   uint64 // hash of the event's message ID; 0 if it has none
 }
 
@@ -170,6 +170,14 @@ func (e *Retry) add(p *Policy, f *Failure, clockMS int64) DeadReason {
 // Taken returns the number of deliveries that Policy.MaxDeliveries limits. It excludes those that
 // were snoozed, or got no further than a client's prefetch buffer.
 func (e *Retry) Taken() uint32 { return e.Deliveries - e.Untaken }
+
+// keptBytes returns what the entry adds to Group.KeptBytes.
+func (e *Retry) keptBytes() uint64 {
+	if !e.Kept {
+		return 0
+	}
+	return uint64(len(e.Event))
+}
 
 // KeyHash returns a non-zero hash of an ordering key, or 0 if the key is empty.
 func KeyHash(key []byte) uint64 {

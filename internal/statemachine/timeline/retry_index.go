@@ -18,6 +18,12 @@ const (
 	byKey  = 0xff // maps that hash and the position to the retry time; omits events without a key
 )
 
+// These indexes cover short lists too. Their values are 0.
+const (
+	byID     = 0xfd // has the hash of the message ID, for entries with an IDHash
+	byHandle = 0xfc // has the original sequence number, for moved events that retention has copied
+)
+
 // LongList returns the number of entries from which a retry list is indexed. The list then stays
 // indexed until it is empty, so a group with few failures never pays for the indexes. The
 // number is small, because the unindexed lists of all partitions must fit into a leader's memory.
@@ -53,6 +59,10 @@ func (s *settler) putRetry(e *Retry, listed bool) (err error) {
 		return err
 	}
 	if err := s.v.Set(s.p.retryKey(s.g.Group, e.Position), appendRetry(nil, e)); err != nil {
+		return err
+	}
+	s.g.KeptBytes += e.keptBytes()
+	if err := s.eachAlias(e, func(key []byte) error { return s.v.Set(key, make([]byte, 8)) }); err != nil {
 		return err
 	}
 	if s.g.Indexed {
@@ -92,15 +102,34 @@ func (s *settler) index(e *Retry) error {
 	return s.v.Set(s.p.retryIndexKey(s.g.Group, byKey, e.KeyHash, e.Position), binary.BigEndian.AppendUint64(nil, ms))
 }
 
-// unindex deletes the index records of the stored entry of an event, if the list is indexed.
-func (s *settler) unindex(pos base.Position) error {
-	if !s.g.Indexed {
+// eachAlias calls fn with the keys of an entry in the indexes byID and byHandle.
+func (s *settler) eachAlias(e *Retry, fn func(key []byte) error) error {
+	if e.IDHash != 0 {
+		if err := fn(s.p.retryIndexKey(s.g.Group, byID, e.IDHash, e.Position)); err != nil {
+			return err
+		}
+	}
+	if !e.Kept {
 		return nil
 	}
-	e, _, err := s.p.readRetry(s.v, s.g.Group, pos)
-	if err == nil {
-		err = s.v.Delete(s.p.retryIndexKey(s.g.Group, byTime, uint64(e.NotBeforeMS), pos))
+	event, err := decodeEvent(e.Position, []byte(e.Event))
+	if err != nil || event.Handle == e.Position {
+		return err
 	}
+	return fn(s.p.retryIndexKey(s.g.Group, byHandle, event.Handle.Seq, e.Position))
+}
+
+// unindex removes the stored entry of an event from all indexes, and from Group.KeptBytes.
+func (s *settler) unindex(pos base.Position) error {
+	e, _, err := s.p.readRetry(s.v, s.g.Group, pos)
+	if err != nil {
+		return err
+	}
+	s.g.KeptBytes -= e.keptBytes()
+	if err := s.eachAlias(&e, s.v.Delete); err != nil || !s.g.Indexed {
+		return err
+	}
+	err = s.v.Delete(s.p.retryIndexKey(s.g.Group, byTime, uint64(e.NotBeforeMS), pos))
 	if e.KeyHash == 0 || err != nil {
 		return err
 	}
@@ -126,14 +155,16 @@ func ScanRetriesOfKey(
 	r storage.Reader, id base.PartitionID, g base.GroupID, key uint64, from base.Position, fn func(RetryTurn) bool,
 ) error {
 	lower := newPartition(id).retryIndexKey(g, byKey, key, from)
-	upper := base.PrefixEnd(lower[:len(lower)-16])
+	upper := base.PrefixEnd(lower[:len(lower)-positionBytes])
 	return scanRetryIndex(r, lower, upper, func(_ uint64, pos base.Position, ms uint64) bool {
 		return fn(RetryTurn{int64(ms), pos})
 	})
 }
 
 // retryIndexSuffix is the length of the number and the position at the end of an index key.
-const retryIndexSuffix = 8 + 16
+const retryIndexSuffix = 8 + positionBytes
+
+const positionBytes = 16
 
 func scanRetryIndex(r storage.Reader, lower, upper []byte, fn func(uint64, base.Position, uint64) bool) (err error) {
 	it, err := r.NewIter(lower, upper)
@@ -161,4 +192,4 @@ func scanRetryIndex(r storage.Reader, lower, upper []byte, fn func(uint64, base.
 
 // isRetryIndex reports whether a key of keys.FamilyRetry belongs to an index. `rest` is the part of
 // the key after the group ID.
-func isRetryIndex(rest []byte) bool { return len(rest) == 1+retryIndexSuffix && rest[0] >= byTime }
+func isRetryIndex(rest []byte) bool { return len(rest) == 1+retryIndexSuffix && rest[0] >= byHandle }

@@ -88,7 +88,7 @@ func ApplyChangeSchedule(
 		for _, handle := range stored.handles() {
 			items = append(items, Item{Partition: c.Partition, Cancel: &Ref{Position: handle}})
 		}
-		if err := lockedFor(v, clock, items); err != nil {
+		if err := lockedFor(v, clock, false, items); err != nil {
 			return Changed{}, err
 		}
 	}

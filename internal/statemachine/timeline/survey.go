@@ -23,15 +23,17 @@ type Backlog struct {
 	OldestMS int64  // due time of the group's oldest unfinished event; 0 if there is none
 	// LastDeadMS is when the newest of the dead letters was created, or 0 if there are none.
 	LastDeadMS int64
+	// ReadyMS is the earliest time from which one of the events in Lag may run, or 0 if there is
+	// none. It can lie in the future, because the clock of an idle range stands still.
+	ReadyMS int64
 }
 
 // Add adds the backlog o, which belongs to other partitions, to b.
 func (b *Backlog) Add(o Backlog) {
 	b.Lag, b.Retrying, b.Dead = b.Lag+o.Lag, b.Retrying+o.Retrying, b.Dead+o.Dead
 	b.LastDeadMS = max(b.LastDeadMS, o.LastDeadMS)
-	if b.OldestMS == 0 || o.OldestMS != 0 && o.OldestMS < b.OldestMS {
-		b.OldestMS = o.OldestMS
-	}
+	b.OldestMS = earliest(b.OldestMS, o.OldestMS)
+	b.ReadyMS = earliest(b.ReadyMS, o.ReadyMS)
 }
 
 // ReadSurvey computes a Survey of the partitions in the given span. It reads only a few events even
@@ -102,6 +104,9 @@ func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err err
 		return b, err
 	}
 	if b.OldestMS, err = c.p.oldest(c.r, g, c.clockMS); err != nil || b.OldestMS == 0 {
+		return b, err
+	}
+	if b.ReadyMS, err = c.p.readySince(c.r, g, c.clockMS); err != nil {
 		return b, err
 	}
 	passed, err := c.upTo(meta, g.Cursor)

@@ -16,6 +16,8 @@ type Sweep struct {
 	// Old selects the behaviour of earlier releases. It is set if the range's feature level is
 	// below timeline.Level. The field is not part of the encoded command.
 	Old bool
+	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
+	KeepJobs bool
 }
 
 // Swept is the result of a Sweep for one partition.
@@ -46,6 +48,7 @@ func ApplySweep(v storage.View, clock base.Timestamp, policy *base.TopicPolicy, 
 	}
 	out := make([]Swept, len(s.Partitions))
 	a.old = s.Old
+	a.keepJobs = s.KeepJobs
 	for i, id := range s.Partitions {
 		a.result = &out[i]
 		a.result.Partition = id
@@ -92,6 +95,11 @@ func (s *sweeper) partition(id base.PartitionID) error {
 	}
 	if err := s.retain(groups); err != nil {
 		return err
+	}
+	if s.keepJobs {
+		if err := s.dropPassedBuckets(groups); err != nil {
+			return err
+		}
 	}
 	if at, err := s.p.nextCheckpointTime(s.v, &s.meta, s.clockMS); err != nil {
 		return err

@@ -83,6 +83,8 @@ type Publish struct {
 	// Marked is set if transactions might hold locks in the range. The command must then check for
 	// locks. The field is not encoded in the command.
 	Marked bool
+	// KeepJobs is set from WaitingLevel on. It is not part of the encoded command.
+	KeepJobs bool
 }
 
 // Published is the result of publishing one NewEvent. A Publish command returns its results in the

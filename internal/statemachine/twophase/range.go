@@ -26,6 +26,7 @@ type Range struct {
 	Locks         *uint64           // number of locks in the range, on keys or on events
 	Policy        *base.TopicPolicy // the topic's policy; nil if the range belongs to a keyspace
 	ReportDead    bool              // see timeline.Settle.ReportDead
+	KeepJobs      bool              // the range has reached timeline.WaitingLevel
 	CheckQuota    bool              // see timeline.Preparation.CheckQuota
 	Ended         []timeline.Ended  // output: the event changes made by the transactions that this command resolved
 	TxnTable      *TxnTable         // in-memory index of the range's transactions; may be nil
@@ -47,7 +48,7 @@ func (p *Prewrite) Apply(r *Range) (Response, error) {
 	var in contents = keyed{&mvcc.Update{Snapshot: p.Snapshot, Reads: p.Reads, Writes: p.Writes}}
 	var outcomes []timeline.PublishOutcome
 	if r.Policy != nil {
-		t, err := timeline.Prepare(r.View, r.Clock, r.Policy, p.Items)
+		t, err := timeline.Prepare(r.View, r.Clock, r.Policy, r.KeepJobs, p.Items)
 		if err != nil {
 			return Response{}, err
 		}

@@ -138,10 +138,15 @@ class AsyncTransaction:
         id: MessageId | None = None,
         key: Key | None = None,
         if_pending: bool = False,
+        if_unfinished: bool = False,
     ) -> None:
-        """Cancel an event. Unless `if_pending` is set, the commit fails if it is not pending."""
+        """Cancel an event. By default, the commit fails if it is not pending.
+
+        With `if_unfinished`, it never fails, and also stops a job that is queued, snoozed or in
+        backoff. With `if_pending`, it never fails, but leaves such a job alone.
+        """
         request = api.EventsCancelRequest(topic=topic, events=[encode_ref(ref, id, key)])
-        self._add(api.TxnItem(cancel=request, if_pending=if_pending))
+        self._add(api.TxnItem(cancel=request, if_pending=if_pending, if_unfinished=if_unfinished))
 
     def reschedule(
         self,

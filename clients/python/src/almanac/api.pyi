@@ -1052,7 +1052,8 @@ class GroupsResetRequest(Message):
     to: GroupStart
     partition: b.int
     dry_run: b.bool
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., to: GroupStart | None = ..., partition: b.int | None = ..., dry_run: b.bool | None = ...) -> None: ...
+    keep_waiting: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., to: GroupStart | None = ..., partition: b.int | None = ..., dry_run: b.bool | None = ..., keep_waiting: b.bool | None = ...) -> None: ...
 
 class GroupsResetResponse(Message):
     partitions: MutableSequence[GroupReset]
@@ -1064,7 +1065,9 @@ class GroupReset(Message):
     again: b.int
     skipped: b.int
     gone_ms: b.int
-    def __init__(self, *, partition: b.int | None = ..., cursor: Position | None = ..., again: b.int | None = ..., skipped: b.int | None = ..., gone_ms: b.int | None = ...) -> None: ...
+    dropped_waiting: b.int
+    woken: b.int
+    def __init__(self, *, partition: b.int | None = ..., cursor: Position | None = ..., again: b.int | None = ..., skipped: b.int | None = ..., gone_ms: b.int | None = ..., dropped_waiting: b.int | None = ..., woken: b.int | None = ...) -> None: ...
 
 class GroupsDeleteRequest(Message):
     topic: b.str
@@ -1185,7 +1188,8 @@ class GroupOverview(Message):
     dead: b.int
     state: b.int
     last_dead_ms: b.int
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., lag: b.int | None = ..., oldest_ms: b.int | None = ..., retrying: b.int | None = ..., dead: b.int | None = ..., state: b.int | None = ..., last_dead_ms: b.int | None = ...) -> None: ...
+    ready_since_ms: b.int
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., lag: b.int | None = ..., oldest_ms: b.int | None = ..., retrying: b.int | None = ..., dead: b.int | None = ..., state: b.int | None = ..., last_dead_ms: b.int | None = ..., ready_since_ms: b.int | None = ...) -> None: ...
 
 class Series(Message):
     metric: b.str
@@ -1201,7 +1205,8 @@ class TopicOverview(Message):
     waiting: b.int
     oldest_ms: b.int
     dead: b.int
-    def __init__(self, *, name: b.str | None = ..., pending: EventCount | None = ..., hours: Iterable[b.int] | None = ..., next_due_ms: b.int | None = ..., waiting: b.int | None = ..., oldest_ms: b.int | None = ..., dead: b.int | None = ...) -> None: ...
+    ready_since_ms: b.int
+    def __init__(self, *, name: b.str | None = ..., pending: EventCount | None = ..., hours: Iterable[b.int] | None = ..., next_due_ms: b.int | None = ..., waiting: b.int | None = ..., oldest_ms: b.int | None = ..., dead: b.int | None = ..., ready_since_ms: b.int | None = ...) -> None: ...
 
 class NodesRequest(Message):
     after: b.int
@@ -2018,7 +2023,8 @@ class TxnItem(Message):
     reschedule: EventsRescheduleRequest
     ack: TxnAck
     if_pending: b.bool
-    def __init__(self, *, put: PutRequest | None = ..., delete: DeleteRequest | None = ..., publish: PublishRequest | None = ..., cancel: EventsCancelRequest | None = ..., reschedule: EventsRescheduleRequest | None = ..., ack: TxnAck | None = ..., if_pending: b.bool | None = ...) -> None: ...
+    if_unfinished: b.bool
+    def __init__(self, *, put: PutRequest | None = ..., delete: DeleteRequest | None = ..., publish: PublishRequest | None = ..., cancel: EventsCancelRequest | None = ..., reschedule: EventsRescheduleRequest | None = ..., ack: TxnAck | None = ..., if_pending: b.bool | None = ..., if_unfinished: b.bool | None = ...) -> None: ...
 
 class TxnAck(Message):
     topic: b.str

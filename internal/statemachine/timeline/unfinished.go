@@ -1,0 +1,208 @@
+package timeline
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// An event that some group has not finished can outlive both its deduplication entry and its place
+// in the timeline. This file finds it anyway, at no cost to a publish:
+//   - Until every cursor has passed the event, the bucket with its expired ID is kept.
+//   - Afterwards, the event is in a retry list or a dead-letter queue, which index their IDs.
+
+// findJob is like find, but also finds unfinished events whose IDs have expired, and those that
+// exist only as copies. The position of a copy is at or below the retention floor.
+func (p *partition) findJob(
+	r storage.Reader, clockMS int64, ref *Ref,
+) (pos base.Position, value []byte, taken bool, err error) {
+	pos, value, taken, err = p.find(r, clockMS, ref)
+	if value != nil || err != nil {
+		return pos, value, taken, err
+	}
+	s := jobSearch{r: r, p: p}
+	if s.groups, err = p.liveGroups(r); err != nil {
+		return pos, nil, false, err
+	}
+	switch {
+	case taken:
+		err = s.byPosition(pos)
+	case ref.MessageID == "":
+		err = s.byPosition(ref.Position)
+	default:
+		err = s.byID(ref.MessageID)
+	}
+	if s.newest == nil || err != nil {
+		return pos, nil, taken, err
+	}
+	return s.newest.Position, appendEvent(nil, s.newest), taken, nil
+}
+
+// jobSearch collects the newest of the unfinished events that match a reference.
+type jobSearch struct {
+	r      storage.Reader
+	p      *partition
+	groups []Group
+	newest *Event
+}
+
+func (s *jobSearch) add(e Event) {
+	if s.newest == nil || e.Position.Seq > s.newest.Position.Seq {
+		s.newest = &e
+	}
+}
+
+// addIfNamed adds an event that has the ID and can still run, and reports whether it did.
+func (s *jobSearch) addIfNamed(e Event, id string) bool {
+	if e.MessageID != id || e.Flags.Withdrawn() {
+		return false
+	}
+	s.add(e)
+	return true
+}
+
+// byPosition looks for copies of the event whose current or original position is pos.
+func (s *jobSearch) byPosition(pos base.Position) error {
+	for i := range s.groups {
+		g := &s.groups[i]
+		if err := s.retryAt(g, pos); err != nil {
+			return err
+		}
+		err := s.p.eachCopy(s.r, g, pos, func(d *DeadLetter) error {
+			s.add(d.Event)
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *jobSearch) retryAt(g *Group, pos base.Position) error {
+	if g.Retrying == 0 || pos.DueMS < 0 {
+		return nil
+	}
+	e, ok, err := RetriedEvent(s.r, s.p.id, g.Group, pos)
+	if err != nil {
+		return err
+	}
+	if ok {
+		s.add(e)
+		return nil
+	}
+	return s.eachRetry(g, byHandle, pos.Seq, func(e Event) bool {
+		if e.Handle == pos {
+			s.add(e)
+		}
+		return true
+	})
+}
+
+func (s *jobSearch) byID(id string) error {
+	hash := KeyHash([]byte(id))
+	add := func(e Event) bool { return s.addIfNamed(e, id) }
+	for i := range s.groups {
+		g := &s.groups[i]
+		if err := cmp.Or(s.eachRetry(g, byID, hash, add), s.eachDead(g, hash, add)); err != nil {
+			return err
+		}
+	}
+	return s.p.eachBucket(s.r, func(in bucket) (bucket, error) { return in.next(), s.inBucket(in, id) })
+}
+
+// inBucket adds the event to which a bucket maps the ID, unless all groups have finished it.
+func (s *jobSearch) inBucket(in bucket, id string) error {
+	entry, ok, err := s.p.readID(s.r, in, id)
+	if !ok || err != nil {
+		return err
+	}
+	e, ok, err := ReadEvent(s.r, s.p.id, entry.now)
+	if !ok || err != nil {
+		return err
+	}
+	for i := range s.groups {
+		state, err := s.p.deliveryState(s.r, &s.groups[i], e.Position)
+		if err != nil {
+			return err
+		}
+		if state.DeliveryState != Acked {
+			s.addIfNamed(e, id)
+			break
+		}
+	}
+	return nil
+}
+
+// eachRetry passes the events that an index of a retry list has for a number to `found`, from the
+// last to the first, until it returns true.
+func (s *jobSearch) eachRetry(g *Group, index byte, number uint64, found func(Event) bool) error {
+	if g.Retrying == 0 {
+		return nil
+	}
+	key := s.p.retryIndexKey(g.Group, index, number, base.Position{})
+	return searchBackwards(s.r, key[:len(key)-positionBytes], func(suffix []byte) (bool, error) {
+		pos, _, err := keys.DecodePosition(suffix)
+		if err != nil {
+			return false, err
+		}
+		e, ok, err := RetriedEvent(s.r, s.p.id, g.Group, pos)
+		return ok && found(e), err
+	})
+}
+
+// eachDead is like eachRetry, for the dead letters whose message IDs have the given hash.
+func (s *jobSearch) eachDead(g *Group, hash uint64, found func(Event) bool) error {
+	if g.Dead == 0 {
+		return nil
+	}
+	return searchBackwards(s.r, s.p.deadIDPrefix(g.Group, hash), func(suffix []byte) (bool, error) {
+		number, _, err := keys.DecodeOrdered(suffix)
+		if err != nil {
+			return false, err
+		}
+		d, ok, err := ReadDead(s.r, s.p.id, g.Group, number)
+		return ok && found(d.Event), err
+	})
+}
+
+// searchBackwards passes the rest of each key with the prefix to `found`, in descending order,
+// until it returns true or an error.
+func searchBackwards(r storage.Reader, prefix []byte, found func(suffix []byte) (bool, error)) (err error) {
+	prefix = bytes.Clone(prefix)
+	it, err := r.NewIter(prefix, base.PrefixEnd(prefix))
+	if err != nil {
+		return err
+	}
+	defer closeInto(&err, it)
+	for ok := it.Last(); ok; ok = it.Prev() {
+		if done, err := found(it.Key()[len(prefix):]); done || err != nil {
+			return err
+		}
+	}
+	return it.Error()
+}
+
+func (p *partition) deadIDPrefix(g base.GroupID, hash uint64) []byte {
+	p.buf = binary.BigEndian.AppendUint64(append(p.groupPrefix(keys.FamilyDead, g), byEvent, byID), hash)
+	return p.buf
+}
+
+// deadIDKey returns the key of the empty record that finds a dead letter by its message ID.
+func (p *partition) deadIDKey(g base.GroupID, id string, number uint64) []byte {
+	return keys.AppendOrdered(p.deadIDPrefix(g, KeyHash([]byte(id))), number)
+}
+
+// isDeadID reports whether a key of keys.FamilyDead, without its group ID, is a deadIDKey.
+func isDeadID(rest []byte) bool {
+	const prefix = 2 + 8
+	if len(rest) <= prefix || rest[0] != byEvent || rest[1] != byID {
+		return false
+	}
+	_, rest, err := keys.DecodeOrdered(rest[prefix:])
+	return err == nil && len(rest) == 0
+}
