@@ -23,6 +23,7 @@ type slowEvents struct {
 	level6                   bool
 	frozen                   atomic.Bool
 	streams, nacked, updated atomic.Int64
+	dials                    atomic.Int64
 }
 
 const slowCommit = 3 * time.Second
@@ -95,7 +96,10 @@ func (f *slowEvents) run(t *testing.T, test func(*testing.T, *Subscription, *Eve
 		go func() { _ = server.Serve(port) }()
 		defer server.Stop()
 		c := must[*Client](t)(Open(t.Context(), Options{DialOptions: []grpc.DialOption{
-			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return port.DialContext(ctx) }),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+				f.dials.Add(1)
+				return port.DialContext(ctx)
+			}),
 		}}))
 		defer c.Close()
 		s := must[*Subscription](t)(c.Events.Subscribe(t.Context(), SubscribeOptions{Topic: "t", Group: "g", Prefetch: 2}))
@@ -201,6 +205,24 @@ func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 		defer stop()
 		if <-ctx.Done(); context.Cause(ctx) != ErrEventLost {
 			t.Error("the handler has outlived the deadline with which its event was sent")
+		}
+	})
+}
+
+// Behind a load balancer, only a new connection reaches another node.
+func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
+	f := &slowEvents{level6: true}
+	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+		f.frozen.Store(true)
+		<-time.After(defaultAckTimeout / 3)
+		synctest.Wait()
+		if streams, dials := f.streams.Load(), f.dials.Load(); streams < 2 || dials != streams {
+			t.Errorf("%d streams have used %d connections", streams, dials)
+		}
+		_ = s.Ack(e)
+		<-time.After(defaultAckTimeout / 2)
+		if n := f.dials.Load() - f.streams.Load(); n < 2 {
+			t.Errorf("%d updates have used %d connections", f.updated.Load(), n)
 		}
 	})
 }

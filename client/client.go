@@ -209,11 +209,6 @@ func (c *Client) Close() error {
 // necessary.
 func (c *Client) server(address string) (*server, error) { return c.serverNamed(address, address) }
 
-// secondConnection returns another entry for a server, whose calls never wait behind deliveries.
-func (c *Client) secondConnection(s *server) (*server, error) {
-	return c.serverNamed("second "+s.address, s.address)
-}
-
 func (c *Client) serverNamed(name, address string) (*server, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -295,9 +290,10 @@ func (c *Client) candidates(first *server) []*server {
 
 // server is the client's view of one node: a gRPC connection, and the stream that KV calls share.
 type server struct {
-	address  string
-	conn     *grpc.ClientConn
-	requests *requestIDs
+	address   string
+	createdAt time.Time
+	conn      *grpc.ClientConn
+	requests  *requestIDs
 	// lastDial is the result of the last connection attempt. It is nil before the first attempt. It
 	// also stays nil if DialOptions replace the client's dialer.
 	lastDial atomic.Pointer[dialResult]
@@ -319,7 +315,7 @@ type server struct {
 }
 
 func newServer(address string, requests *requestIDs, opts Options) (*server, error) {
-	s := &server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth}
+	s := &server{address: address, createdAt: time.Now(), requests: requests, certs: opts.Certs, auth: opts.auth}
 	dial := s.dial
 	if len(opts.DialOptions) > 0 {
 		dial = s.dialCounting

@@ -108,15 +108,15 @@ func (s *Subscription) fail(e *Error) {
 // the stream without an error.
 func (s *Subscription) session(ctx context.Context, node *server) *Error {
 	ctx, cancel := context.WithCancel(ctx)
-	open := s.restart(node)
+	via, open := s.restart(ctx, node)
 	ended := make(chan *Error)
 	go func() {
-		e := s.runStream(ctx, node, open)
+		e := s.runStream(ctx, via, open)
 		cancel()
 		ended <- e
 	}()
 	// The patience grows, so that a slow cluster is reached in the end.
-	silent := s.watch(ctx, node, time.Duration(s.silentOpenings)*membertime.Ping)
+	silent := s.watch(ctx, via, time.Duration(s.silentOpenings)*membertime.Ping)
 	cancel()
 	e := <-ended
 
@@ -201,10 +201,10 @@ func (s *Subscription) adopt(opened *almanacv1.SubscribeOpened) {
 	}
 }
 
-// restart resets the subscription's state for a new stream, and returns the first message to send
-// on that stream. It queues unconfirmed acks for resending. It also drops the prefetched events,
+// restart resets the subscription's state for a new stream, and returns its connection and its
+// first message. It queues unconfirmed acks for resending. It also drops the prefetched events,
 // because the server will redeliver them.
-func (s *Subscription) restart(node *server) *almanacv1.SubscribeRequest {
+func (s *Subscription) restart(ctx context.Context, node *server) (*server, *almanacv1.SubscribeRequest) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.joinedBefore() { // a node checks the policy only for a member's first stream
@@ -212,8 +212,11 @@ func (s *Subscription) restart(node *server) *almanacv1.SubscribeRequest {
 	}
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
+	s.heartbeat = heartbeat{via: node}
+	if s.streamErr != nil {
+		s.heartbeat.via = s.c.ownConnection(ctx, node)
+	}
 	s.node = node
-	s.heartbeat = heartbeat{}
 	for _, q := range s.updates {
 		q.node = nil
 	}
@@ -241,7 +244,7 @@ func (s *Subscription) restart(node *server) *almanacv1.SubscribeRequest {
 	if s.inbox.demand.limited { // only a credit message can say how many deliveries are wanted
 		s.inbox.credit, open.Credits = open.Credits, 0
 	}
-	return &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
+	return s.heartbeat.via, &almanacv1.SubscribeRequest{Request: &almanacv1.SubscribeRequest_Open{Open: open}}
 }
 
 // heldEvents lists the events that the member claims on a new stream. The caller must hold s.mu.

@@ -26,9 +26,10 @@ func silentNode() *Error {
 
 // heartbeat is the state of one stream's pings. The mutex of the Subscription protects it.
 type heartbeat struct {
-	opened    bool   // the node has confirmed the stream
-	responded bool   // it has done that, or has sent a pong, since the last ping
-	token     uint64 // of the latest pong
+	via       *server // the stream's connection; after a failure, the stream has its own
+	opened    bool    // the node has confirmed the stream
+	responded bool    // it has done that, or has sent a pong, since the last ping
+	token     uint64  // of the latest pong
 	pingDue   bool
 	extended  bool // see almanacv1.SubscribePing
 	// proxiedBytes is the size of the messages that the stream has sent through a proxy.
@@ -41,7 +42,7 @@ func (h *heartbeat) mayBeCut() bool { return h.proxiedBytes > proxyBodyBytes }
 
 // countSent updates heartbeat.proxiedBytes. The caller must hold s.mu.
 func (s *Subscription) countSent(requests ...*almanacv1.SubscribeRequest) {
-	if !s.node.proxied.Load() {
+	if !s.heartbeat.via.proxied.Load() {
 		return
 	}
 	for _, request := range requests {
@@ -91,6 +92,10 @@ func (s *Subscription) showsLife(bytes uint64) bool {
 		return true
 	case s.heartbeat.mayBeCut():
 		return false
+	case s.heartbeat.via.proxied.Load():
+		// A proxy sends control frames itself, and the main connection also carries other nodes'
+		// data.
+		return s.heartbeat.via != s.node && bytes >= minDataBytes
 	case s.keepsUntilDeadline && s.heartbeat.opened: // The node ends the stream if it reaches no leader.
 		return bytes > 0
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
+	"net/http"
 	"strconv"
 	"time"
 
@@ -88,6 +89,10 @@ func (x *exchange) respond(contentType string, status int, body []byte) {
 	h := x.w.Header()
 	h.Set("Content-Type", contentType)
 	h.Set("Content-Length", strconv.Itoa(len(body)))
+	if status == http.StatusServiceUnavailable || status == http.StatusGatewayTimeout {
+		// Behind a load balancer, only a new connection takes the retry to another node.
+		h.Set("Connection", "close")
+	}
 	x.w.WriteHeader(status)
 	_, _ = x.Write(body) // fails only if the client has disconnected
 }

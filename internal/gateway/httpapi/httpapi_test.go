@@ -222,7 +222,11 @@ func TestStopWaits(t *testing.T) {
 	for s.inFlight.TryRLock() { // until Stop waits
 		s.inFlight.RUnlock()
 	}
-	do(t, s, "GET", "/v1/kv/default/k", "").wants(t, 503, "is not accepting client requests")
+	refused := do(t, s, "GET", "/v1/kv/default/k", "")
+	refused.wants(t, 503, "is not accepting client requests")
+	if refused.Header.Get("Connection") != "close" {
+		t.Error("a load balancer would send the retry to the same node")
+	}
 	select {
 	case <-stopped:
 		t.Error("Stop did not wait")
