@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/fault"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -33,6 +34,38 @@ func TestMinorityWithALeaderSendsMembersAway(t *testing.T) {
 		}
 		if _, err := g.Subscribe(t.Context(), "t", "g", as, events.Identity{}); fault.KindOf(err) != fault.Unavailable {
 			t.Errorf("a new member gets the error %v", err)
+		}
+	})
+}
+
+func TestMemberThatLeavesDuringAnElectionFreesItsJob(t *testing.T) {
+	inWorld(t, 3, 1, func(t *testing.T, w *world) {
+		w.well()
+		topic := w.at(1).create(t, wire.CreateTopic{Name: "t", Partitions: 1}).Topic
+		must(failed(w.at(1).events.Publish(t.Context(), events.Batch{Topic: "t", Events: make([]timeline.NewEvent, 1)})))
+		<-time.After(30 * time.Second) // The leaders settle.
+		route, _ := w.at(1).router.CachedRoute(keys.Partition(base.PartitionID{Topic: topic.ID}))
+		leader := w.at(1).router.Leader(route)
+		ports, stopServing := w.serveClients()
+		defer stopServing()
+		c := new(link).connect(t, ports, leader%3+1)
+		defer c.Close()
+		var subs [2]*client.Subscription
+		for i := range subs {
+			var err error
+			subs[i], err = c.Events.Subscribe(t.Context(), client.SubscribeOptions{Topic: "t", Group: "g"})
+			must(err)
+			defer subs[i].Close(t.Context())
+		}
+		_, err := subs[0].Next(t.Context())
+		must(err)
+		<-time.After(3 * time.Second) // The leader records the delivery.
+
+		w.lose(func(from, to base.NodeID, _ *wire.Message) bool { return (from == leader) != (to == leader) })
+		must(subs[0].Close(t.Context()))
+		closed := time.Now()
+		if _, err := subs[1].Next(t.Context()); err != nil || time.Since(closed) > 10*time.Second {
+			t.Errorf("the job has returned after %v: %v", time.Since(closed), err)
 		}
 	})
 }

@@ -28,6 +28,9 @@ type rangeSubscription struct {
 	// goroutine that executes rangeSubscription.run uses these two fields.
 	at     base.RangeID
 	leader base.NodeID
+	// released receives the response to the message that tells a leader that the member has left.
+	// It is nil if none was sent.
+	released chan error
 
 	// sub.mu guards the following fields.
 	unusedCredit int              // credits granted to the range and not used yet
@@ -231,6 +234,7 @@ func (l *rangeSubscription) run(ctx context.Context) {
 		if err == nil {
 			continue
 		}
+		l.released = nil // No leader knows that session.
 		if gone := l.sub.gateway.topicGone(ctx, &l.sub.topic, err); fault.KindOf(gone) == fault.NotFound &&
 			gone != err {
 			l.sub.fail(gone)
@@ -354,10 +358,27 @@ func (l *rangeSubscription) close() {
 	if l.id == 0 {
 		return
 	}
-	m := l.end()
+	m, result := l.end(), make(chan error, 1)
+	if !m.Keep {
+		l.released = result
+	}
 	l.sub.gateway.peers.Call(l.leader, wire.MethodSessionClose, l.at, m.Append(nil), time.Second,
-		func([]byte, error) {})
+		func(_ []byte, err error) { result <- err })
 	l.sub.gateway.store.Sessions().Close(m.Session)
+}
+
+// ensureReleased tells the next leader that the member has left, unless the last one has confirmed
+// that. The member's jobs would otherwise wait for their deadlines. The caller must wait until
+// rangeSubscription.run has returned.
+func (l *rangeSubscription) ensureReleased(ctx context.Context) {
+	if l.released != nil && <-l.released == nil {
+		return
+	}
+	l.sub.mu.Lock()
+	l.unusedCredit = 0
+	l.sub.mu.Unlock()
+	_ = l.openSession(ctx) // The session takes over the member's jobs. If it fails, their deadlines apply.
+	l.close()
 }
 
 func (l *rangeSubscription) begin(sink *sessionSink, id uint64) {

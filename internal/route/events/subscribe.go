@@ -436,7 +436,8 @@ func (s *Subscription) Detach() { s.end(!s.returns && !s.identity.Polls()) }
 
 func (s *Subscription) end(release bool) {
 	s.mu.Lock()
-	s.released = release
+	first := !s.released
+	s.released = s.released || release
 	s.mu.Unlock()
 	s.fail(fault.New(fault.Cancelled, "the subscription was closed"))
 	s.cancel()
@@ -444,4 +445,9 @@ func (s *Subscription) end(release bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.release()
+	if m := s.Member(); first && release && m.Roams() && s.passed > 0 {
+		for _, l := range s.ranges {
+			go l.ensureReleased(context.WithoutCancel(s.running))
+		}
+	}
 }
