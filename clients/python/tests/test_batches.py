@@ -6,7 +6,7 @@ from almanac import AsyncAlmanac, api
 
 
 def test_concurrent_calls_share_a_request_but_not_an_outcome(proxy, topic):
-    large = b"x" * 300_000  # Its reply arrives in many chunks.
+    large = b"x" * 300_000  # Its reply would delay the others.
 
     async def main():
         async with AsyncAlmanac(proxy.endpoint) as almanac:
@@ -19,7 +19,7 @@ def test_concurrent_calls_share_a_request_but_not_an_outcome(proxy, topic):
             )
 
     entry, absent, refused = asyncio.run(main())
-    assert [method for method, *_ in proxy.requests][-2:] == ["Put", "Stream"]
+    assert [method for method, *_ in proxy.requests][-3:] == ["Put", "Stream", "Get"]
     assert (entry.value, absent.reason, refused.refused.outcome) == (large, "compare_failed", "not_found")
 
 

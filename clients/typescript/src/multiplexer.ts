@@ -138,7 +138,11 @@ class Batch {
   #receive(frame: Uint8Array): void {
     for (const { id, response } of fromBinary(StreamResponseSchema, frame).replies) {
       const result = response.case === "error" ? new Failure(itemError(response.value)) : response.value;
-      if (result) this.#calls.get(Number(id))?.finish(result);
+      const call = this.#calls.get(Number(id));
+      const tooLarge = result instanceof Failure && result.error.reason === "too_large";
+      // A node leaves out a value that would delay the other replies.
+      if (tooLarge && call?.fieldNumber === field.get.number) call.finish(undefined);
+      else if (result) call?.finish(result);
     }
   }
 

@@ -12,7 +12,7 @@ test("concurrent calls share a request, but keep their own outcomes", async (t) 
   const methods = [];
   const client = await clientThrough(t, node, ({ method, forward }) => methods.push(method) && forward());
   await client.createTopic("t");
-  const large = "x".repeat(300_000); // Its reply arrives in many chunks.
+  const large = "x".repeat(300_000); // Its reply would delay the others.
   await client.put("large", large);
   await client.put("taken", "");
   assert.equal(methods.splice(0).at(-1), "Put");
@@ -23,7 +23,7 @@ test("concurrent calls share a request, but keep their own outcomes", async (t) 
     client.get("k", { keyspace: "missing" }),
     client.transaction((tx) => tx.cancel("t", { id: "none" })),
   ]);
-  assert.deepEqual(methods, ["Stream"]);
+  assert.deepEqual(methods, ["Stream", "Get"]);
   assert.equal(get.value.text(), large);
   assert.equal(put.value, (await client.get("new")).revision);
   assert.deepEqual([absent.reason.reason, missing.reason.reason], ["compare_failed", "not_found"]);

@@ -7,6 +7,7 @@ import (
 	"net/http"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -55,6 +56,31 @@ type batchStream struct {
 
 	calls      []*almanacv1.StreamCall // until the handler has received them
 	unanswered int
+	largeBytes int // the total size of the large values that gets have read
+}
+
+// Each reply delays those behind it, so a batch carries only a few large values.
+const (
+	largeValueBytes = 4 << 10
+	maxLargeBytes   = 64 << 10
+)
+
+var sendAlone = &almanacv1.StreamReply_Error{Error: &almanacv1.Error{
+	Code:    int32(codes.ResourceExhausted),
+	Message: "the value is too large to share a response",
+	Detail:  &almanacv1.ErrorDetail{Reason: "too_large", Remedy: "send this get in its own request"},
+}}
+
+// omitIfLarge replaces the reply to a get with an error if its value exceeds the batch's budget.
+func (b *batchStream) omitIfLarge(reply *almanacv1.StreamReply) {
+	size := len(reply.GetGet().GetKv().GetValue())
+	if size < largeValueBytes {
+		return
+	}
+	b.largeBytes += size
+	if b.largeBytes > maxLargeBytes {
+		reply.Response = sendAlone
+	}
 }
 
 // Context implements grpc.ServerStream.
@@ -75,6 +101,9 @@ func (b *batchStream) SendMsg(m any) error {
 	response := m.(*almanacv1.StreamResponse)
 	if len(response.Replies) == 0 {
 		return nil // A header has the cluster's time.
+	}
+	for _, reply := range response.Replies {
+		b.omitIfLarge(reply)
 	}
 	frame, err := proto.MarshalOptions{}.MarshalAppend(make([]byte, 4), response)
 	if err != nil {

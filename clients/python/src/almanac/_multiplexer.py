@@ -49,10 +49,15 @@ class _Batch:
         result, field = self.results[reply.id], reply.WhichOneof("response")
         if result.done() or not field:
             return
-        if field == "error":
+        if field == "error" and reply.error.detail.reason == "too_large" and self._is_get(reply.id):
+            result.set_result(None)  # A node leaves out a value that would delay the other replies.
+        elif field == "error":
             result.set_exception(_errors.from_item(reply.error))
         else:
             result.set_result(getattr(reply, field))
+
+    def _is_get(self, id: int) -> bool:
+        return self.request.calls[id].HasField("get")
 
     def finish(self, error: Exception | None) -> None:
         for result in self.results:
