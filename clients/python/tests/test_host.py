@@ -35,6 +35,20 @@ asyncio.run(AsyncAlmanac(endpoint).work(topic, "g", lambda _: os.kill(os.getpid(
 assert received == [1]
 """
 
+HOST_EXITS_ON_SIGTERM = """
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+async def handle(_):
+    os.kill(os.getpid(), signal.SIGTERM)
+    await asyncio.sleep(0.3)
+asyncio.run(AsyncAlmanac(endpoint).work(topic, "g", handle))
+sys.exit(1)
+"""
+
+LATE_PATCH = """
+import gevent.monkey; gevent.monkey.patch_all()
+Almanac(endpoint).transaction(lambda tx: tx.get(topic))
+"""
+
 GEVENT = """
 loops, done = [], threading.Event()
 with Almanac(endpoint).start_worker(topic, "g", lambda _: (loops.append(asyncio._get_running_loop()), done.set())):
@@ -47,6 +61,8 @@ SCRIPTS = {
     "exit": PRELUDE + EXITS_DURING_A_JOB,
     "loop": PRELUDE + LOOP_ENDS_AFTER_A_JOB,
     "sigterm": PRELUDE + HOST_HANDLES_SIGTERM,
+    "sigterm and exit": PRELUDE + HOST_EXITS_ON_SIGTERM,
+    "gevent after the import": PRELUDE + LATE_PATCH + GEVENT,
     "gevent": "import gevent.monkey; gevent.monkey.patch_all()" + PRELUDE + GEVENT,
 }
 

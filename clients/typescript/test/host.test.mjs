@@ -1,6 +1,7 @@
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { test } from "node:test";
-import { inspect } from "node:util";
+import { inspect, promisify } from "node:util";
 import { deferred, sharedNode } from "./support.mjs";
 
 const node = sharedNode();
@@ -29,4 +30,14 @@ test("an error that cannot be printed fails only its job", async () => {
   await failed.promise;
   await worker.stop();
   assert.ok(["retrying", "in_flight"].includes((await client.getEvent("unprintable", event)).groups.g));
+});
+
+test("calls work if the timers were faked before the import", async () => {
+  const script = `
+    (await import("node:test")).mock.timers.enable();
+    const { Almanac } = await import("@almanacdb/client");
+    await new Almanac({ endpoints: ["${node.endpoint}"] }).put("early fakes", "works");
+    process.exit();`;
+  await promisify(execFile)(process.execPath, ["--input-type=module", "-e", script]);
+  assert.equal((await node.client.get("early fakes")).text(), "works");
 });

@@ -9,12 +9,12 @@ import contextvars
 import functools
 import logging
 import os
+import queue  # gevent may patch this module after the import.
 import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import suppress
-from queue import SimpleQueue
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from almanac._callbacks import call_blocking
@@ -138,7 +138,7 @@ def run_with_callback(
     start: Callable[[Callable[[A], Awaitable[Any]]], Coroutine[Any, Any, T]], callback: Callable[[A], object]
 ) -> T:
     """Like `run`, but give the coroutine a function that calls `callback` on the calling thread."""
-    calls: SimpleQueue[tuple[A, Future[object]] | None] = SimpleQueue()
+    calls: queue.SimpleQueue[tuple[A, Future[object]] | None] = queue.SimpleQueue()
 
     def call_back(argument: A) -> Awaitable[object]:
         result: Future[object] = Future()

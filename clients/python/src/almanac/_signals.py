@@ -13,6 +13,8 @@ listeners: dict[Callable[[], object], int] = {}
 """The function that stops each worker, and the ID of the worker's process."""
 _previous_handlers: dict[int, Any] = {}
 _users = 0
+_deferred: list[BaseException] = []
+"""What the host's handler has raised, such as SystemExit. It must not interrupt running jobs."""
 
 
 @contextmanager
@@ -33,6 +35,8 @@ def stopping_workers() -> Iterator[None]:
             for number, handler in _previous_handlers.items():
                 if signal.getsignal(number) in (_handle, signal.SIG_DFL):  # The host may have set a new one.
                     signal.signal(number, signal.SIG_DFL if handler is None else handler)
+            if _deferred:
+                raise _deferred.pop()
 
 
 def _host_handler(number: int) -> Callable[[int, Any], object] | None:
@@ -44,13 +48,18 @@ def _host_handler(number: int) -> Callable[[int, Any], object] | None:
 
 
 def _handle(received: int, frame: object) -> None:
-    for number in _SIGNALS:  # A second signal ends the process, unless the host handles it.
-        signal.signal(number, _host_handler(number) or signal.SIG_DFL)
+    for number in _SIGNALS:  # A second signal ends the process.
+        signal.signal(number, signal.SIG_DFL)
     own = [stop for stop, pid in listeners.copy().items() if pid == os.getpid()]
     for stop in own:
         with suppress(RuntimeError):  # The worker's event loop was closed.
             stop()
     if host := _host_handler(received):
-        host(received, frame)
+        try:
+            host(received, frame)
+        except BaseException as raised:
+            if not own:
+                raise
+            _deferred.append(raised)
     elif not own:  # For example, a handler has forked this process.
         signal.raise_signal(received)

@@ -1,11 +1,11 @@
 """Thread pools that keep working after the main thread has ended."""
 
 import atexit
+import queue  # gevent may patch this module after the import.
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakSet
 
@@ -22,7 +22,7 @@ class ThreadPool(ThreadPoolExecutor):
 
     def __init__(self, size: int, name: str, *, finish_at_exit: bool = True) -> None:
         self._size, self._name = size, name
-        self._calls: SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = SimpleQueue()
+        self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], object]] | None] = queue.SimpleQueue()
         self._started: list[threading.Thread] = []
         self._idle = threading.Semaphore(0)
         self._lock = threading.Lock()
