@@ -18,8 +18,11 @@ func (c *Client) warnIfDifferent(object string, request, existing proto.Message)
 		return
 	}
 	slices.Sort(list)
-	message := fmt.Sprintf("%s exists with %s; alter or recreate it to apply the new settings",
-		object, strings.Join(list, ", "))
+	c.warnOnce(fmt.Sprintf("%s exists with %s; alter or recreate it to apply the new settings",
+		object, strings.Join(list, ", ")))
+}
+
+func (c *Client) warnOnce(message string) {
 	if _, repeated := c.warned.LoadOrStore(message, true); repeated {
 		return
 	}

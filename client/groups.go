@@ -26,7 +26,11 @@ func (g *Groups) Create(ctx context.Context, r *almanacv1.GroupsCreateRequest) (
 	case err != nil:
 		return nil, err
 	case r.GetIfNotExists() && !response.GetCreated():
-		g.c.warnIfDifferent(fmt.Sprintf("group %q of topic %q", r.GetGroup(), r.GetTopic()), r, response.GetGroup())
+		object := fmt.Sprintf("group %q of topic %q", r.GetGroup(), r.GetTopic())
+		g.c.warnIfDifferent(object, r, response.GetGroup())
+		if r.GetStart() != nil && response.GetOtherStart() {
+			g.c.warnOnce(object + " exists with another start; to move it, reset it")
+		}
 		return response.GetGroup(), nil
 	}
 	return response.GetGroup(), checkPush(r.GetPush(), response.GetGroup())

@@ -44,3 +44,10 @@ def test_transaction_cancels_a_due_event(almanac, topic):
     almanac.publish(topic, id="due")
     almanac.transaction(lambda tx: tx.cancel(topic, id="due", if_unfinished=True))
     assert almanac.cancel(topic, id="due") == "already_cancelled"
+
+
+def test_other_start_of_an_existing_group_is_reported(almanac, topic, caplog):
+    for group, first in ("same", "latest"), ("other", "earliest"):
+        almanac.create_group(topic, group, start=first)
+        almanac.create_group(topic, group, start="latest")
+        assert ("another start" in caplog.text) == (group == "other")

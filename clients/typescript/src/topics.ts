@@ -86,6 +86,9 @@ export async function createGroup(
   const response = await connection.call(Groups.method.create, request, call);
   const existing = response.group?.policy;
   if (response.created || !existing) return;
+  if (options.start !== undefined && response.otherStart) {
+    warnOnce(`group "${group}" of topic "${topic}" exists with another start; to move it, use "almanac group reset"`);
+  }
   const fixed = differences({ ordered }, { ordered: existing.mode === GroupMode.ORDERED });
   if (needsUpdate(`group "${group}" of topic "${topic}"`, fixed, differences(settings, existing), options.update)) {
     await connection.call(Groups.method.alter, { topic, group, policy: settings }, call);

@@ -74,6 +74,7 @@ test("a value keeps its contents, or causes a warning", async (t) => {
   assert.deepEqual((await client.get("v")).json(), { to: ["kim"], by: { 1: [] }, empty: {}, none: null });
   assert.equal(warnings(), "");
   const lossy = [Promise.resolve(), Number.NaN, new Error(), new Date(""), new Map([[{}, 1]]), new Set([1n]), /a/];
+  lossy.push(new Set([1]).values(), Object.assign(new TypeError(), { code: 1 }), () => 1);
   for (const value of lossy) {
     await client.put("v", { value });
     assert.match(warnings(), /is stored as/);

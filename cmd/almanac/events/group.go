@@ -194,6 +194,9 @@ almanac group create reports --group hook --push https://example.com/hook --push
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
 				r := &almanacv1.GroupsCreateRequest{Topic: args[0], Group: name, Start: from, Policy: p, Push: push}
+				if !cmd.Flags().Changed("start") {
+					r.Start = nil // The default must not cause a warning about an existing group.
+				}
 				// The first request omits IfNotExists, because the client library does not report
 				// whether the group existed, and createGroup must warn only about a new group.
 				g, err := createGroup(cmd.Context(), c, a.Err, r)

@@ -45,7 +45,9 @@ func (s *groupsServer) Create(
 	if existed := fault.KindOf(err) == fault.AlreadyExists && group.ID != 0; err != nil && !(existed && r.IfNotExists) {
 		return nil, s.status(err)
 	}
-	return &almanacv1.GroupsCreateResponse{Group: s.groupMessage(&group), Created: err == nil}, nil
+	return &almanacv1.GroupsCreateResponse{
+		Group: s.groupMessage(&group), Created: err == nil, OtherStart: err != nil && group.Start != start,
+	}, nil
 }
 
 // Alter implements almanacv1.GroupsServer.

@@ -38,6 +38,8 @@ async def create_group(session: Session, request: api.GroupsCreateRequest, *, up
     lacks_order = request.policy.mode == api.GROUP_MODE_ORDERED != existing.mode
     fixed = ["ordered False instead of True"] if lacks_order else []
     name = f"group {request.group!r} of topic {request.topic!r}"
+    if response.other_start and request.start.rule != api.START_RULE_EARLIEST:  # That is the default.
+        _warn_once(f"{name} exists with another start; to move it, use `almanac group reset`")
     if _needs_update(name, fixed, _differences(settings, existing), update=update):
         alter = api.GroupsAlterRequest(topic=request.topic, group=request.group, policy=api.GroupPolicy(**settings))
         await session.call(api.Groups.Alter, alter, Effect.IDEMPOTENT_WRITE)
