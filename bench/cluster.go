@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localpostgres"
 )
 
 // system is a system that the benchmark compares.
@@ -78,7 +79,7 @@ func build(ctx context.Context, root, dir string) (programs, error) {
 		almanac:  filepath.Join(dir, "almanac"),
 		etcd:     filepath.Join(dir, "etcd"),
 		nats:     filepath.Join(dir, "nats-server"),
-		postgres: findPostgres(),
+		postgres: localpostgres.Find(),
 	}
 	if _, err := output(ctx, root, "env", "CGO_ENABLED=0", "go", "build", "-trimpath", "-o", p.almanac,
 		"./cmd/almanac"); err != nil {

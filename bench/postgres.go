@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -15,6 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/harness/localpostgres"
 )
 
 // postgresSettings make a commit wait for the primary and one of the two standbys, which is a
@@ -24,27 +23,9 @@ var postgresSettings = []string{
 	"shared_buffers=512MB", "max_wal_size=4GB", "checkpoint_timeout=15min", "random_page_cost=1.1",
 }
 
-// findPostgres returns the directory of PostgreSQL's server programs, or "" if it is not installed.
-func findPostgres() string {
-	if path, err := exec.LookPath("initdb"); err == nil {
-		return filepath.Dir(path)
-	}
-	debian, _ := filepath.Glob("/usr/lib/postgresql/*/bin") // the pattern is valid
-	if len(debian) == 0 {
-		return ""
-	}
-	return debian[len(debian)-1]
-}
-
-// postgresCommand returns the command that runs one of PostgreSQL's programs. They refuse to run as
-// root, so root runs them as the user postgres.
+// postgresCommand returns the command that runs one of PostgreSQL's programs.
 func (p programs) postgresCommand(name string, args ...string) (string, []string) {
-	program := filepath.Join(p.postgres, name)
-	if os.Geteuid() != 0 {
-		return program, args
-	}
-	return "setpriv", slices.Concat(
-		[]string{"--reuid=postgres", "--regid=postgres", "--clear-groups", "--pdeathsig=keep", program}, args)
+	return localpostgres.Command(filepath.Join(p.postgres, name), args...)
 }
 
 // layOutPostgres creates the data directories of a primary and two standbys.
