@@ -18,6 +18,7 @@ const (
 	route
 	gateway
 	server
+	connector
 	harness
 	cmd
 	public // api and client, which must not import any other layer
@@ -35,6 +36,7 @@ var folders = [...]string{
 	route:        "internal/route",
 	gateway:      "internal/gateway",
 	server:       "internal/server",
+	connector:    "internal/connector",
 	harness:      "internal/harness",
 	cmd:          "cmd",
 }
@@ -102,6 +104,8 @@ var siblingImports = map[string][]string{
 	"server/config":  {"node", "userinput"},
 	"server/salvage": {"node"},
 	"server/dev":     {"node"},
+
+	"harness/localpostgres": {"localcluster"},
 }
 
 // layerOf returns the layer of a package. dir is relative to the module's root.
@@ -159,7 +163,7 @@ func mayImport(from, to string) bool {
 	case isUnder(to, "api"):
 		return a >= network
 	case isUnder(to, "client"):
-		return a >= harness
+		return a >= connector
 	case a == b && a != cmd:
 		return slices.Contains(siblingImports[strings.TrimPrefix(from, "internal/")], path.Base(to))
 	}
@@ -180,6 +184,7 @@ var libraryImporters = map[string][]string{
 	"github.com/knadh/koanf":            {"internal/server/config"},
 	"charm.land/lipgloss":               {"cmd/almanac"},
 	"github.com/hashicorp/cronexpr":     {"internal/statemachine/recur"},
+	"github.com/jackc/pgx":              {"internal/connector/outbox", "internal/harness/localpostgres"},
 	"filippo.io/age":                    {"internal/disk/archive"},
 	"code.dny.dev/ssrf":                 {"internal/gateway/push"},
 	"github.com/standard-webhooks":      {"internal/gateway/push"},

@@ -1,0 +1,86 @@
+package outbox
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// Almanac reports one refusal for each attempt. After maxLargeAttempts, a batch shrinks to
+// smallBatchRows, which limits both the number and the cost of its further attempts.
+const (
+	maxLargeAttempts = 8
+	smallBatchRows   = 16
+)
+
+// apply commits a batch of at least one of the rows, and returns it with its receipt.
+func (l ledger) apply(ctx context.Context, topic string, from head, rows []*row) (batch, *receipt, error) {
+	for attempt := 1; ; attempt++ {
+		b := newBatch(rows)
+		r, err := l.commit(ctx, topic, from, b)
+		if err == nil {
+			return b, r, nil
+		}
+		rows, err = avoidRejection(rows, b, err)
+		if err != nil {
+			return batch{}, nil, err
+		}
+		if attempt == maxLargeAttempts {
+			rows = rows[:min(len(rows), smallBatchRows)]
+		}
+	}
+}
+
+// avoidRejection returns the rows for the next attempt after the commit of b has failed. It either
+// changes the result of one row, or returns fewer rows. If neither can help, it returns the error.
+func avoidRejection(rows []*row, b batch, err error) ([]*row, error) {
+	e, ok := errors.AsType[*client.Error](err)
+	if !ok || len(b.calls) == 0 {
+		return nil, err
+	}
+	reason := e.Reason
+	if reason == client.ReasonItemRefused && e.Refused != nil && e.Refused.Call < len(b.calls) {
+		refused := b.calls[e.Refused.Call]
+		changesEvent := refused.operation == opReschedule || refused.operation == opCancel
+		reason = e.Refused.Reason
+		switch {
+		case reason == "" && changesEvent:
+			refused.result = skipped
+			return rows, nil
+		case reason == client.ReasonInvalid:
+			refused.fail(err)
+			return rows, nil
+		}
+	}
+	// The size of the batch can cause these errors, so a row is at fault only if it is alone.
+	invalid := reason == client.ReasonInvalid || reason == client.ReasonTooLarge
+	fewerMayPass := invalid || reason == client.ReasonQuotaExceeded
+	switch {
+	case fewerMayPass && len(b.calls) > 1:
+		middle := b.calls[len(b.calls)/2]
+		return rows[:slices.Index(rows, middle)], nil
+	case invalid:
+		b.calls[0].fail(err)
+		return rows, nil
+	}
+	return nil, err
+}
+
+func (r *row) fail(err error) {
+	r.result = failed
+	r.failure = describe(err)
+}
+
+// describe returns the text of an error with its remedy.
+func describe(err error) string {
+	if e, ok := errors.AsType[*client.Error](err); ok && e.Remedy != "" {
+		return err.Error() + "; " + e.Remedy
+	}
+	if e, ok := errors.AsType[*fault.Error](err); ok && e.Remedy != "" {
+		return err.Error() + "; " + e.Remedy
+	}
+	return err.Error()
+}

@@ -1,0 +1,70 @@
+package outbox
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+// batch is the content of one transaction in Almanac.
+type batch struct {
+	rows  []*row // the rows that leave the outbox
+	calls []*row // those of them that need a call in the transaction
+}
+
+// newBatch takes as many rows as it can, and always the first. A transaction accepts one operation
+// for each message ID, so a repetition waits for a later batch. To keep their order, so do all
+// later rows that share an ID or an ordering key with a waiting row.
+func newBatch(rows []*row) batch {
+	var b batch
+	callOfID := make(map[string]int) // indexes in b.calls
+	waitingIDs, waitingKeys := make(map[string]bool), make(map[string]bool)
+	for _, r := range rows {
+		if r.result != applied {
+			b.rows = append(b.rows, r)
+			continue
+		}
+		id, key := r.event.MessageID, string(r.event.OrderingKey)
+		earlier, repeated := callOfID[id]
+		collides := repeated && !r.overwrites(b.calls[earlier])
+		if collides || waitingIDs[id] || waitingKeys[key] {
+			waitingIDs[id] = id != ""
+			waitingKeys[key] = key != ""
+			continue
+		}
+		if repeated {
+			b.calls[earlier] = nil
+		}
+		if id != "" {
+			callOfID[id] = len(b.calls)
+		}
+		b.rows = append(b.rows, r)
+		b.calls = append(b.calls, r)
+	}
+	b.calls = slices.DeleteFunc(b.calls, func(r *row) bool { return r == nil })
+	return b
+}
+
+// overwrites reports whether r leaves no trace of an earlier row with the same message ID. Without
+// this rule, an ID that an application debounces would drain at one row per batch.
+func (r *row) overwrites(earlier *row) bool {
+	return r.operation == opReplace && earlier.operation == opReplace &&
+		bytes.Equal(r.event.OrderingKey, earlier.event.OrderingKey) &&
+		earlier.event.Due.After(r.calledAt)
+}
+
+// call makes exactly one call in the transaction, so that a refusal's number identifies the row.
+func (r *row) call(tx *client.Tx, topic string) error {
+	ref := client.EventRef{MessageID: r.event.MessageID, OrderingKey: r.event.OrderingKey}
+	switch r.operation {
+	case opPublish, opReplace:
+		return tx.Publish(topic, r.event)
+	case opCancel:
+		return tx.CancelIfPending(topic, ref)
+	case opReschedule:
+		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
+	}
+	return &client.Error{Reason: client.ReasonInvalid, Message: fmt.Sprintf("unknown operation %q", r.operation)}
+}

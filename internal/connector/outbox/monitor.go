@@ -1,0 +1,104 @@
+package outbox
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+)
+
+const probeTimeout = 4 * time.Second
+
+type counters struct {
+	rows   *prometheus.CounterVec
+	errors prometheus.Counter
+}
+
+func newCounters() counters {
+	rows := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "almanac_outbox_rows_total", Help: "Rows that this relay has finished.",
+	}, []string{"result"})
+	// An alert can see the first increase only if the series starts at zero.
+	for _, r := range []result{applied, skipped, failed} {
+		rows.WithLabelValues(string(r))
+	}
+	errors := prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "almanac_outbox_errors_total", Help: "Failed attempts to read the outbox or to relay a batch.",
+	})
+	return counters{rows: rows, errors: errors}
+}
+
+func (r *Relay) reportBatch(topic string, b batch) {
+	for _, row := range b.rows {
+		r.counters.rows.WithLabelValues(string(row.result)).Inc()
+		if row.result == failed {
+			r.opts.Log.Warn("a row has failed", "topic", topic, "row_id", row.rowID, "error", row.failure)
+		}
+	}
+}
+
+func (r *Relay) reportHold(ctx context.Context, topic string, cause error) {
+	r.counters.errors.Inc()
+	r.opts.Log.Warn("cannot relay a topic", "topic", topic, "error", describe(cause))
+	_ = r.db.recordHold(ctx, topic, cause) // the database itself may be the cause
+}
+
+// Handler serves /healthz and /metrics.
+func (r *Relay) Handler() http.Handler {
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(r.counters.rows, r.counters.errors, backlogCollector{r.db},
+		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	mux := http.NewServeMux()
+	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
+	mux.HandleFunc("GET /healthz", r.serveHealth)
+	return mux
+}
+
+// serveHealth reads from both sides. Its callers are not authenticated, so they get no details.
+func (r *Relay) serveHealth(w http.ResponseWriter, request *http.Request) {
+	ctx, cancel := context.WithTimeout(request.Context(), probeTimeout)
+	defer cancel()
+	l, err := r.ledger(ctx)
+	if err != nil {
+		http.Error(w, "cannot read from PostgreSQL", http.StatusServiceUnavailable)
+		return
+	}
+	if _, err := l.head(ctx, ""); err != nil {
+		http.Error(w, "cannot read from Almanac", http.StatusServiceUnavailable)
+		return
+	}
+	fmt.Fprintln(w, "ok")
+}
+
+var (
+	databaseUp = prometheus.NewDesc("almanac_outbox_database_up",
+		"Whether the relay can read the outbox.", nil, nil)
+	oldestRowAge = prometheus.NewDesc("almanac_outbox_oldest_row_age_seconds",
+		"Time since the SQL call of the topic's oldest waiting row.", []string{"topic"}, nil)
+)
+
+// backlogCollector queries the database for each scrape, so that a stuck relay reports true ages.
+type backlogCollector struct{ db *Database }
+
+func (backlogCollector) Describe(out chan<- *prometheus.Desc) {
+	out <- databaseUp
+	out <- oldestRowAge
+}
+
+func (c backlogCollector) Collect(out chan<- prometheus.Metric) {
+	ctx, cancel := context.WithTimeout(context.Background(), probeTimeout)
+	defer cancel()
+	backlogs, err := c.db.backlogs(ctx)
+	if err != nil {
+		out <- prometheus.MustNewConstMetric(databaseUp, prometheus.GaugeValue, 0)
+		return
+	}
+	out <- prometheus.MustNewConstMetric(databaseUp, prometheus.GaugeValue, 1)
+	for _, b := range backlogs {
+		out <- prometheus.MustNewConstMetric(oldestRowAge, prometheus.GaugeValue, b.AgeSeconds, b.Topic)
+	}
+}

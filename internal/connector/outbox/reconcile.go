@@ -1,0 +1,115 @@
+package outbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
+)
+
+// disagreement means that no receipts lead from PostgreSQL's position to Almanac's, so it is
+// unknown which of a topic's rows have been applied.
+type disagreement struct {
+	topic         string
+	settled, head position
+}
+
+func (d *disagreement) Error() string {
+	return fmt.Sprintf("PostgreSQL (batch %d) and Almanac (batch %d) have different histories of topic %q",
+		d.settled.Batch, d.head.Batch, d.topic)
+}
+
+// Unwrap supplies the error's kind and remedy.
+func (d *disagreement) Unwrap() error {
+	return fault.New(fault.Conflict, "%s", d.Error()).WithRemedy(
+		"check the database, the endpoints and the keyspace; if one side was restored or cloned, " +
+			"run `almanac outbox adopt --rows keep` or `almanac outbox adopt --rows discard`")
+}
+
+// reconcile settles the batches that Almanac has applied, and returns the head on which both sides
+// then agree.
+func (r *Relay) reconcile(ctx context.Context, l ledger, topic string) (head, error) {
+	var suspected disagreement
+	for {
+		// PostgreSQL follows Almanac. In this order of reads, it therefore never seems to be ahead.
+		settled, err := r.db.settled(ctx, topic)
+		if err != nil {
+			return head{}, err
+		}
+		h, err := l.head(ctx, topic)
+		if err != nil || h.Position == settled {
+			return h, err
+		}
+		next, err := l.receiptAfter(ctx, topic, settled)
+		if err != nil {
+			return head{}, err
+		}
+		if next != nil {
+			if err := r.db.settle(ctx, topic, next); err != nil {
+				return head{}, err
+			}
+			continue
+		}
+		// Look twice, because the receipt may have been settled and pruned between the reads.
+		found := disagreement{topic: topic, settled: settled, head: h.Position}
+		if found == suspected {
+			return head{}, &found
+		}
+		suspected = found
+	}
+}
+
+// disagreements reconciles every topic that either side knows, and returns those where that fails.
+func (r *Relay) disagreements(ctx context.Context) ([]*disagreement, error) {
+	l, err := r.ledger(ctx)
+	if err != nil {
+		return nil, err
+	}
+	inAlmanac, err := l.topics(ctx)
+	if err != nil {
+		return nil, err
+	}
+	inPostgres, err := query(ctx, r.db, pgx.RowTo[string], "SELECT topic FROM almanac.outbox_topics")
+	if err != nil {
+		return nil, err
+	}
+	topics := slices.Concat(inAlmanac, inPostgres)
+	slices.Sort(topics)
+	var found []*disagreement
+	for _, topic := range slices.Compact(topics) {
+		_, err := r.reconcile(ctx, l, topic)
+		if d, ok := errors.AsType[*disagreement](err); ok {
+			found = append(found, d)
+		} else if err != nil {
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+// Adopt makes PostgreSQL accept Almanac's history of each topic on which they disagree, and returns
+// those topics. If discard is set, their waiting rows move to the table of failures. Adopt does not
+// change other topics, so it is safe to repeat.
+func (r *Relay) Adopt(ctx context.Context, discard bool) (topics []string, err error) {
+	found, err := r.disagreements(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, d := range found {
+		// The rows leave first, because no relay can apply them while the disagreement lasts.
+		if discard {
+			if err := r.db.discard(ctx, d.topic); err != nil {
+				return nil, err
+			}
+		}
+		if err := r.db.reposition(ctx, d.topic, d.settled, d.head); err != nil {
+			return nil, err
+		}
+		topics = append(topics, d.topic)
+	}
+	return topics, nil
+}

@@ -1,0 +1,190 @@
+package outbox
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
+	"github.com/almanacdb/almanac/client"
+)
+
+// DefaultPollInterval is the default of Options.PollInterval.
+const DefaultPollInterval = 20 * time.Millisecond
+
+const (
+	maxBatchRows       = 2000
+	maxBatchesInFlight = 16 // bounds the relay's memory
+	minRetryDelay      = 250 * time.Millisecond
+	maxRetryDelay      = 4 * time.Second
+)
+
+// Options are the settings of a relay.
+type Options struct {
+	Keyspace     string        // holds the receipts; all relays of an outbox must use the same
+	PollInterval time.Duration // the pause between two searches for new rows
+	Log          *slog.Logger  // nil discards the log
+}
+
+// Relay applies the rows of an outbox to a cluster. Any number of relays can serve one outbox.
+type Relay struct {
+	db       *Database
+	client   *client.Client
+	opts     Options
+	inFlight *semaphore.Weighted
+	counters counters
+	now      func() time.Time
+}
+
+// NewRelay returns a relay that is not running yet. The client should have a short RetryFor, or
+// topics that wait for their rate limits can use up the batches in flight.
+func NewRelay(db *Database, c *client.Client, o Options) *Relay {
+	o.PollInterval = cmp.Or(o.PollInterval, DefaultPollInterval)
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	return &Relay{
+		db:       db,
+		client:   c,
+		opts:     o,
+		inFlight: semaphore.NewWeighted(maxBatchesInFlight),
+		counters: newCounters(),
+		now:      time.Now,
+	}
+}
+
+// Run relays rows until ctx ends, and then returns nil. It fails if it cannot compare the two sides
+// at the start, or whenever they disagree. It retries after all other errors.
+func (r *Relay) Run(ctx context.Context) error {
+	found, err := r.disagreements(ctx)
+	switch {
+	case ctx.Err() != nil:
+		return nil
+	case err != nil:
+		return err
+	case len(found) > 0:
+		for _, d := range found {
+			r.reportHold(ctx, d.topic, d)
+		}
+		return found[0]
+	}
+	r.opts.Log.Info("the relay is running")
+	return r.poll(ctx)
+}
+
+// poll gives each topic that has rows a goroutine, so that a held topic delays no other.
+func (r *Relay) poll(ctx context.Context) error {
+	group, ctx := errgroup.WithContext(ctx)
+	var draining sync.Map // the topics that have a goroutine
+	var retry backoff
+	for ctx.Err() == nil {
+		backlogs, err := r.db.backlogs(ctx)
+		if err != nil && ctx.Err() == nil {
+			r.counters.errors.Inc()
+			r.opts.Log.Warn("cannot read the outbox", "error", describe(err))
+			retry.wait(ctx)
+			continue
+		}
+		retry.reset()
+		for _, b := range backlogs {
+			_, running := draining.LoadOrStore(b.Topic, true)
+			if running {
+				continue
+			}
+			group.Go(func() error {
+				defer draining.Delete(b.Topic)
+				return r.drain(ctx, b.Topic)
+			})
+		}
+		sleep(ctx, r.opts.PollInterval)
+	}
+	return group.Wait()
+}
+
+// drain relays a topic until it has caught up. It fails only if the two sides disagree.
+func (r *Relay) drain(ctx context.Context, topic string) error {
+	limit := maxBatchRows
+	var retry backoff
+	for {
+		relayed, more, err := r.relayBatch(ctx, topic, limit)
+		// If few rows fit into a batch, reading many for the next one would be wasted work.
+		limit = min(max(2*relayed, smallBatchRows), maxBatchRows)
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case errors.Is(err, errSuperseded):
+			retry.wait(ctx) // leaves the topic to the other relay, instead of repeating its work
+		case err != nil:
+			r.reportHold(ctx, topic, err)
+			if _, fatal := errors.AsType[*disagreement](err); fatal {
+				return err
+			}
+			retry.wait(ctx)
+		case more:
+			retry.reset()
+		default:
+			return nil
+		}
+	}
+}
+
+// relayBatch runs the protocol of DESIGN.md once. It returns how many rows have left the outbox,
+// and whether it has reason to expect more.
+func (r *Relay) relayBatch(ctx context.Context, topic string, limit int) (relayed int, more bool, err error) {
+	if err := r.inFlight.Acquire(ctx, 1); err != nil {
+		return 0, false, err
+	}
+	defer r.inFlight.Release(1)
+
+	l, err := r.ledger(ctx)
+	if err != nil {
+		return 0, false, err
+	}
+	h, err := r.reconcile(ctx, l, topic)
+	if err != nil {
+		return 0, false, err
+	}
+	rows, err := r.db.oldestRows(ctx, topic, limit)
+	if err != nil || len(rows) == 0 {
+		return 0, false, err
+	}
+	if err := r.db.confirm(ctx, topic, h.Position, setOf(rows)); err != nil {
+		return 0, false, err
+	}
+	if err := l.prune(ctx, topic, &h, r.now()); err != nil {
+		return 0, false, err
+	}
+	b, receipt, err := l.apply(ctx, topic, h, rows)
+	if err != nil {
+		return 0, false, err
+	}
+	r.reportBatch(topic, b)
+	more = len(b.rows) < len(rows) || len(rows) == limit || totalBytes(rows) >= maxBatchBytes
+	return len(b.rows), more, r.db.settle(ctx, topic, receipt)
+}
+
+// ledger reads the outbox's ID each time, because the schema may have been dropped and recreated.
+func (r *Relay) ledger(ctx context.Context) (ledger, error) {
+	id, err := r.db.identity(ctx)
+	return ledger{client: r.client, keyspace: r.opts.Keyspace, outboxID: id}, err
+}
+
+// backoff is a delay that doubles with each wait.
+type backoff struct{ delay time.Duration }
+
+func (b *backoff) reset() { b.delay = 0 }
+
+func (b *backoff) wait(ctx context.Context) {
+	b.delay = min(max(2*b.delay, minRetryDelay), maxRetryDelay)
+	sleep(ctx, b.delay)
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}
