@@ -13,6 +13,7 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/etcdimport"
 	"github.com/almanacdb/almanac/cmd/almanac/events"
 	"github.com/almanacdb/almanac/cmd/almanac/keys"
+	"github.com/almanacdb/almanac/cmd/almanac/outbox"
 	"github.com/almanacdb/almanac/internal/server/logging"
 )
 
@@ -30,6 +31,7 @@ var commands = []func(*cli.App) *cobra.Command{
 	events.NewScheduleCommand,
 	events.NewGroupCommand,
 	events.NewDeadLettersCommand,
+	outbox.NewCommand,
 	backup.NewCommand,
 	backup.NewRestoreCommand,
 	etcdimport.NewCommand,

@@ -101,7 +101,7 @@ func TestUsageErrorsSuggestCorrections(t *testing.T) {
 		"put a b":                         "did you mean almanac kv put or almanac schedule put?",
 		"publish t":                       "did you mean almanac event publish?",
 		"topcs":                           "did you mean almanac topic?",
-		"status":                          "did you mean almanac cluster status?",
+		"status":                          "did you mean almanac cluster status or almanac outbox status?",
 		"kv":                              "commands: del, get, history, put",
 		"kv get a --prefx":                "did you mean --prefix?",
 		"kv get a --limit x":              `invalid value for --limit: "x"`,

@@ -1,0 +1,162 @@
+// Package outbox implements `almanac outbox`: the commands that install, relay and inspect a
+// transactional outbox in PostgreSQL.
+package outbox
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/connector/outbox"
+)
+
+// NewCommand returns the command `almanac outbox`.
+func NewCommand(a *cli.App) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:     "outbox",
+		Short:   "Publish and cancel events in PostgreSQL transactions",
+		Example: "  almanac outbox relay --database postgres://shop@localhost/shop",
+		Args:    cobra.ArbitraryArgs,
+		RunE:    cli.Group,
+	}
+	cmd.AddCommand(newSchemaCommand(a), newRelayCommand(a), newStatusCommand(a), newAdoptCommand(a))
+	return cmd
+}
+
+// database is the value of the flag --database.
+type database struct{ address string }
+
+func (d *database) flag(cmd *cobra.Command) {
+	// The variable is not the flag's default, because the help would print its password.
+	cmd.Flags().StringVar(&d.address, "database", "",
+		"PostgreSQL `URL` or connection string. Variables such as PGHOST and PGPASSWORD supply its missing parts "+
+			"(env DATABASE_URL)")
+}
+
+func (d *database) open(ctx context.Context) (*outbox.Database, error) {
+	address := cmp.Or(d.address, os.Getenv("DATABASE_URL"))
+	if cmp.Or(address, os.Getenv("PGHOST"), os.Getenv("PGDATABASE"), os.Getenv("PGSERVICE")) == "" {
+		return nil, cli.Usage(errors.New("no database is specified"),
+			"pass --database, or set DATABASE_URL, PGHOST, PGDATABASE or PGSERVICE")
+	}
+	return outbox.Open(ctx, address)
+}
+
+// noArgs does not quote an unexpected argument, which is probably a URL with a password.
+func noArgs(cmd *cobra.Command, args []string) error {
+	if len(args) > 0 {
+		return cli.Usagef("%s takes no arguments", cmd.CommandPath())
+	}
+	return nil
+}
+
+func newSchemaCommand(a *cli.App) *cobra.Command {
+	return &cobra.Command{
+		Use:   "schema",
+		Short: "Print the SQL that installs the outbox",
+		Long: `Print the SQL that installs the outbox's tables and functions in the schema "almanac".
+Pipe it into psql, or paste it into a migration. Applying it again changes nothing.`,
+		Example: "  almanac outbox schema",
+		Args:    noArgs,
+		RunE: func(*cobra.Command, []string) error {
+			if a.JSON() {
+				return a.EmitJSON(new(cli.Record).Str("sql", outbox.Schema))
+			}
+			_, err := io.WriteString(a.Out, outbox.Schema)
+			return err
+		},
+	}
+}
+
+func newStatusCommand(a *cli.App) *cobra.Command {
+	var source database
+	cmd := &cobra.Command{
+		Use:   "status",
+		Short: "Show the waiting and failed rows of each topic",
+		Long: `Show the waiting and failed rows of each topic, and the error that holds a topic.
+The command connects only to PostgreSQL.`,
+		Example: "  almanac outbox status --database postgres://shop@localhost/shop",
+		Args:    noArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			db, err := source.open(cmd.Context())
+			if err != nil {
+				return err
+			}
+			defer db.Close()
+			topics, err := db.Status(cmd.Context())
+			if err != nil {
+				return err
+			}
+			if len(topics) == 0 {
+				a.Note("the outbox is installed, and has not been used yet")
+			}
+			var records []*cli.Record
+			for _, t := range topics {
+				age := time.Duration(t.AgeSeconds * float64(time.Second))
+				records = append(records, new(cli.Record).
+					Str("topic", t.Topic).
+					Num("waiting", t.Waiting).
+					Num("oldest_age_ms", age.Milliseconds()).As("OLDEST", cli.SpanText(age.Round(time.Second))).
+					Num("failed", t.Failed).
+					Str("error", t.Error))
+			}
+			return a.List(records)
+		},
+	}
+	source.flag(cmd)
+	return cmd
+}
+
+func newAdoptCommand(a *cli.App) *cobra.Command {
+	var source database
+	var options outbox.Options
+	var rows string
+	cmd := &cobra.Command{
+		Use:   "adopt",
+		Short: "Let the relay continue after a restore or a clone",
+		Long: `Let the relay continue after PostgreSQL or Almanac was restored or cloned.
+
+The command changes only the topics on which the two sides disagree. Their waiting rows may
+have been applied before. With --rows keep, the relay applies them, possibly for a second time.
+With --rows discard, they move to the table almanac.outbox_failures.`,
+		Example: "  almanac outbox adopt --rows keep --database postgres://shop@localhost/shop",
+		Args:    noArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if rows != "keep" && rows != "discard" {
+				return cli.Usagef("--rows must be keep or discard")
+			}
+			db, err := source.open(cmd.Context())
+			if err != nil {
+				return err
+			}
+			defer db.Close()
+			return a.With(cmd.Context(), func(c *client.Client) error {
+				topics, err := outbox.NewRelay(db, c, options).Adopt(cmd.Context(), rows == "discard")
+				if err != nil {
+					return err
+				}
+				if len(topics) == 0 {
+					a.Note("PostgreSQL and Almanac agree, so there is nothing to adopt")
+				}
+				var records []*cli.Record
+				for _, topic := range topics {
+					records = append(records, new(cli.Record).Str("topic", topic).Str("rows", rows))
+				}
+				return a.List(records)
+			})
+		},
+	}
+	source.flag(cmd)
+	cli.KeyspaceVar(cmd.Flags(), &options.Keyspace)
+	cmd.Flags().StringVar(&rows, "rows", "", "whether to keep or discard the waiting rows (required)")
+	_ = cmd.RegisterFlagCompletionFunc("rows", // the flag exists
+		cobra.FixedCompletions([]string{"keep", "discard"}, cobra.ShellCompDirectiveNoFileComp))
+	return cmd
+}

@@ -1,0 +1,89 @@
+package outbox
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/connector/outbox"
+)
+
+const (
+	// callRetryTimeout is short, because the relay frees its batch between its own retries.
+	callRetryTimeout = 3 * time.Second
+	httpTimeout      = 30 * time.Second
+)
+
+type relayFlags struct {
+	source  database
+	http    string
+	options outbox.Options
+}
+
+func newRelayCommand(a *cli.App) *cobra.Command {
+	var f relayFlags
+	cmd := &cobra.Command{
+		Use:   "relay",
+		Short: "Apply the outbox's rows to the cluster",
+		Long: `Apply the outbox's rows to the cluster, exactly once, until the command is stopped.
+
+One relay is enough, and several are safe. All relays of a database must use the same cluster and
+keyspace, where they keep receipts under the prefix almanac-outbox/.
+
+The relay exits with an error if it cannot reach both sides when it starts, or if they disagree
+after a restore or a clone. It retries after all other errors.`,
+		Example: "  almanac outbox relay --database postgres://shop@localhost/shop",
+		Args:    noArgs,
+		RunE:    func(cmd *cobra.Command, _ []string) error { return f.run(cmd.Context(), a) },
+	}
+	f.source.flag(cmd)
+	cli.KeyspaceVar(cmd.Flags(), &f.options.Keyspace)
+	cli.SpanVar(cmd.Flags(), &f.options.PollInterval, "poll-interval", outbox.DefaultPollInterval,
+		"pause between two searches for new rows")
+	cmd.Flags().StringVar(&f.http, "http", "",
+		"`address` on which to serve /healthz and /metrics without authentication, such as 127.0.0.1:7403")
+	return cmd
+}
+
+func (f *relayFlags) run(ctx context.Context, a *cli.App) error {
+	if f.options.PollInterval < time.Millisecond {
+		return cli.Usagef("--poll-interval must be at least 1ms")
+	}
+	f.options.Log = slog.New(slog.NewTextHandler(a.Err, nil))
+	if a.JSON() {
+		f.options.Log = slog.New(slog.NewJSONHandler(a.Err, nil))
+	}
+	db, err := f.source.open(ctx)
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+
+	clientOptions := a.Options(a.Endpoints)
+	if clientOptions.RetryFor == 0 {
+		clientOptions.RetryFor = callRetryTimeout
+	}
+	c, err := a.Dial(ctx, clientOptions)
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+
+	relay := outbox.NewRelay(db, c, f.options)
+	if f.http != "" {
+		listener, err := net.Listen("tcp", f.http)
+		if err != nil {
+			return cli.Usage(fmt.Errorf("--http: %w", err), "use HOST:PORT with a free port")
+		}
+		server := &http.Server{Handler: relay.Handler(), ReadTimeout: httpTimeout, WriteTimeout: httpTimeout}
+		defer server.Close()
+		go func() { _ = server.Serve(listener) }() // if it fails, so does the health check
+	}
+	return relay.Run(ctx)
+}
