@@ -4,7 +4,8 @@ groups:
     rules:
       - alert: AlmanacNodeUnreachable
         expr: >-
-          up{job=~".*almanac.*"} == 0 or (up == 0 and on (job, instance) last_over_time(almanac_node_info[1d]))
+          up{job=~".*almanac.*", job!~".*outbox"} == 0
+          or (up == 0 and on (job, instance) last_over_time(almanac_node_info[1d]))
         for: 1m
         labels:
           severity: critical
@@ -211,3 +212,31 @@ groups:
         annotations:
           summary: The last successful backup is more than 26 hours old.
           description: Check the log of the job that runs `almanac backup create`.
+      - alert: AlmanacOutboxDelayed
+        expr: >-
+          max by (job, topic) (almanac_outbox_oldest_row_age_seconds) > 60
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: A row has waited in PostgreSQL's outbox for more than a minute.
+          description: Run `almanac outbox status`, which shows the error that holds the topic.
+      - alert: AlmanacOutboxRelayDown
+        expr: >-
+          group by (job) (up{job=~".*almanac.*outbox"} or last_over_time(almanac_outbox_database_up[1d]))
+          unless on (job) almanac_outbox_database_up == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No relay reads PostgreSQL's outbox.
+          description: Check the log of `almanac outbox relay`, and the database.
+      - alert: AlmanacOutboxRowsFailed
+        expr: >-
+          sum by (job) (increase(almanac_outbox_rows_total{result="failed"}[15m])) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Almanac has rejected rows of PostgreSQL's outbox.
+          description: Read their errors in the table `almanac.outbox_failures`.

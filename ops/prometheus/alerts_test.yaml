@@ -110,3 +110,22 @@ tests:
       - expr: count_over_time(ALERTS{alertstate="firing"}[40m])
         eval_time: 40m
         exp_samples: []
+  - name: one relay of an outbox is enough, until it stops too
+    interval: 1m
+    input_series:
+      - {series: 'up{job="almanac-outbox",instance="a"}', values: 0x60}
+      - {series: 'almanac_outbox_database_up{job="almanac-outbox",instance="b"}', values: 1x20}
+      - {series: 'almanac_outbox_oldest_row_age_seconds{job="almanac-outbox",instance="b",topic="t"}', values: 1x10 60+60x9}
+      - {series: 'almanac_outbox_rows_total{job="almanac-outbox",instance="b",result="failed"}', values: 0x10 1x9}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 9m
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{alertname="AlmanacOutboxDelayed"}', value: 1}
+          - {labels: '{alertname="AlmanacOutboxRowsFailed"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 50m
+        exp_samples:
+          - {labels: '{alertname="AlmanacOutboxRelayDown"}', value: 1}

@@ -183,6 +183,7 @@ func TestChartPassesLintAndRejectsBadValues(t *testing.T) {
 		valid + "replicaCount=5":                 "replicaCount",
 		valid + "config.data-dir=/tmp":           "remove config.data-dir",
 		valid + "backup.enabled=true":            "either backup.s3 or backup.volumeClaim",
+		valid + "outbox.enabled=true":            "set outbox.envSecret",
 		valid + "backup.s3=/backups":             "s3",
 		valid + "config.max-connections=1000000": `"--max-connections=1000000"`,
 		valid + "config.push-allow={a,b}":        `"--push-allow=a,b"`,
@@ -205,6 +206,25 @@ func TestChartMountsTrustedCAsInNodesAndBackups(t *testing.T) {
 					t.Errorf("%s with TLS from %s lacks %s: %+v", template, source, want, a)
 				}
 			}
+		}
+	}
+}
+
+func TestChartGivesRelayItsOwnUser(t *testing.T) {
+	for template, wants := range map[string][]string{
+		"certificates": {"db-almanac-relay"},
+		"outbox":       {"db-almanac-relay", `"--keyspace=shop"`, `{name: "database"}`, "kind: ServiceMonitor"},
+	} {
+		a := run(t, time.Minute, "", needHelm(t), "template", "db", chartDir,
+			"--show-only", "templates/"+template+".yaml", "--set", "image.repository=almanac,tls.source=cert-manager",
+			"--set", "serviceMonitor.enabled=true,outbox.enabled=true,outbox.envSecret=database,outbox.args={--keyspace=shop}")
+		for _, want := range wants {
+			if !strings.Contains(a.out, want) {
+				t.Errorf("%s lacks %s: %+v", template, want, a)
+			}
+		}
+		if template == "outbox" && strings.Contains(a.out, "db-almanac-root") {
+			t.Error("the relay has root's certificate")
 		}
 	}
 }

@@ -18,6 +18,7 @@ tls:
   nodeSecret: "" # the default is NAME-node
   rootSecret: "" # the default is NAME-root
   metricsSecret: "" # of the user prometheus, for the ServiceMonitor; the default is NAME-prometheus
+  relaySecret: "" # of the user relay, for the outbox; the default is NAME-relay
   # Further DNS names for the certificate that cert-manager issues to the nodes.
   extraNames: []
 
@@ -85,5 +86,16 @@ backup:
   serviceAccountName: ""
   # A backup that takes longer is stopped, so that it cannot block the following ones.
   deadlineSeconds: 43200
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
+# Relays the outbox of a PostgreSQL database: see docs/developing/postgresql.md.
+outbox:
+  enabled: false
+  replicas: 1
+  # Required: a secret whose keys become environment variables, such as DATABASE_URL or PGPASSWORD.
+  envSecret: ""
+  # Further flags of `almanac outbox relay`, such as [--keyspace=shop].
+  args: []
   resources:
     requests: {cpu: 100m, memory: 256Mi}

@@ -45,6 +45,10 @@ app.kubernetes.io/component: node
 {{ .Values.tls.metricsSecret | default (printf "%s-prometheus" (include "almanac.name" .)) }}
 {{- end -}}
 
+{{- define "almanac.relaySecret" -}}
+{{ .Values.tls.relaySecret | default (printf "%s-relay" (include "almanac.name" .)) }}
+{{- end -}}
+
 {{/* The fields that all pods share. */}}
 {{- define "almanac.pod" -}}
 # A service's variables, such as ALMANAC_PORT, could be mistaken for settings.
@@ -71,7 +75,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end -}}
 
-{{/* Every pod has these volumes, mounts and variables, so that its commands run as the user root. */}}
+{{/* Nodes and jobs have these volumes, mounts and variables, so that their commands run as the user root. */}}
 {{- define "almanac.volumes" -}}
 - {name: tmp, emptyDir: {}}
 {{- with .Values.trustedCAs }}

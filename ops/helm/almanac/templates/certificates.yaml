@@ -36,6 +36,9 @@ spec:
 {{- if .Values.serviceMonitor.enabled }}
 {{- $_ := set $secrets "prometheus" (include "almanac.metricsSecret" .) }}
 {{- end }}
+{{- if (.Values.outbox).enabled }}
+{{- $_ := set $secrets "relay" (include "almanac.relaySecret" .) }}
+{{- end }}
 {{- range $commonName, $secret := $secrets }}
 ---
 apiVersion: cert-manager.io/v1
