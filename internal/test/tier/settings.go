@@ -21,7 +21,7 @@ func Enabled(variable string) bool {
 }
 
 // testVariable matches the variables that configure tests, and not the product.
-var testVariable = regexp.MustCompile(`^ALMANAC_(CHAOS|COST|E2E|FAIR|FULL|JAEGER|KUBE|MUTATION|PEERS|` +
+var testVariable = regexp.MustCompile(`^ALMANAC_(CHAOS|COST|E2E|FAIR|FULL|JAEGER|KUBE|MUTATION|OUTBOX|PEERS|` +
 	`PICTURES|POWER|PROMETHEUS|TEST|WEED)[_=]`)
 
 // ClearEnvironment removes the settings of the almanac command and of OpenTelemetry from the

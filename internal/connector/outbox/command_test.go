@@ -1,0 +1,147 @@
+package outbox
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/harness/localcluster"
+	"github.com/almanacdb/almanac/internal/test/proctest"
+	"github.com/almanacdb/almanac/internal/test/tier"
+)
+
+// deployment is a fixture whose node and relays are processes of the real binary.
+type deployment struct {
+	*fixture
+	binary  string
+	cluster *proctest.Cluster
+}
+
+func newDeployment(t *testing.T) *deployment {
+	binary := tier.Program(t, "ALMANAC_OUTBOX_BIN", "the almanac binary, as in .ci/run outbox")
+	f := newFixture(t)
+	cluster := proctest.NewCluster(t, localcluster.Options{Binary: binary, Dir: t.TempDir(), Nodes: 1})
+	cluster.Form()
+	f.client = cluster.Client
+	f.createTopic("jobs", client.TopicOptions{})
+	return &deployment{fixture: f, binary: binary, cluster: cluster}
+}
+
+func (d *deployment) command(args ...string) *exec.Cmd {
+	return exec.CommandContext(d.ctx, d.binary, append(args, "--endpoints", d.cluster.Endpoints())...)
+}
+
+// output runs a command that must succeed.
+func output(t *testing.T, cmd *exec.Cmd) string {
+	t.Helper()
+	var messages strings.Builder
+	cmd.Stderr = &messages
+	out, err := cmd.Output()
+	if err != nil {
+		t.Fatalf("%v: %v\n%s%s", cmd, err, out, &messages)
+	}
+	return string(out)
+}
+
+func (d *deployment) almanac(args ...string) string {
+	d.t.Helper()
+	return output(d.t, d.command(args...))
+}
+
+func (d *deployment) startRelay(url string, flags ...string) *localcluster.Process {
+	args := append([]string{"outbox", "relay", "--database", url, "--endpoints", d.cluster.Endpoints()}, flags...)
+	relay := &localcluster.Process{
+		Command: func() (string, []string) { return d.binary, args },
+		LogPath: filepath.Join(d.t.TempDir(), "relay.log"),
+	}
+	check(d.t, relay.Start())
+	d.t.Cleanup(func() {
+		relay.Kill()
+		if d.t.Failed() {
+			d.t.Log(relay.LogTail(3000))
+		}
+	})
+	return relay
+}
+
+// tokenFlag returns the flag with which a command acts as a user.
+func (d *deployment) tokenFlag(user string) string {
+	file := filepath.Join(d.t.TempDir(), "token")
+	check(d.t, os.WriteFile(file, []byte(d.almanac("token", "add", user, user)), 0o600))
+	return "--token-file=" + file
+}
+
+func TestCommandHoldsOnlyTheAffectedTopic(t *testing.T) {
+	d := newDeployment(t)
+	d.createTopic("forbidden", client.TopicOptions{})
+	d.createTopic("jobs-full", client.TopicOptions{Partitions: 1, QuotaBytes: 1 << 20})
+	d.createTopic("jobs-slow", client.TopicOptions{Partitions: 1, RateBytes: 1})
+	d.almanac("user", "add", "relay", "read:default/almanac-outbox/*", "write:default/almanac-outbox/*", "publish:jobs*")
+	asRelay, asRoot := d.tokenFlag("relay"), d.tokenFlag("root")
+	d.almanac("access", "on", asRoot)
+	d.exec(`SELECT almanac.publish(topic, repeat('x', 400000))
+		FROM unnest(ARRAY['forbidden', 'jobs-full', 'jobs-missing', 'jobs-slow']) topic, generate_series(1, 5)`)
+
+	relay := d.startRelay(d.url("relay"), asRelay)
+	held := []string{"forbidden", "jobs-full", "jobs-missing", "jobs-slow"}
+	d.await("SELECT topic FROM almanac.outbox_topics WHERE error <> '' ORDER BY topic", held...)
+	d.exec("SELECT almanac.publish('jobs', 'passes'), almanac.cancel('jobs', 'a')")
+	d.await(waitingTopics, held...)
+	status := d.almanac("outbox", "status", "--database", d.url("relay"), "-o", "json")
+	for _, want := range []string{`"topic":"forbidden","waiting":5`, "publish:forbidden", "quota", "topic create", "rate"} {
+		if !strings.Contains(status, want) {
+			t.Errorf("the status lacks %s:\n%s", want, status)
+		}
+	}
+
+	d.almanac("access", "off", asRoot)
+	d.almanac("topic", "create", "jobs-missing")
+	d.almanac("topic", "alter", "jobs-full", "--quota-bytes", "0")
+	d.almanac("topic", "alter", "jobs-slow", "--rate-bytes", "0")
+	d.await(waitingTopics)
+	for _, topic := range held {
+		if n := len(d.events(topic)); n != 5 {
+			t.Errorf("%s has %d events", topic, n)
+		}
+	}
+	check(t, relay.Stop(d.ctx))
+	check(t, relay.ExitError())
+}
+
+func TestCommandInstallsStopsAndAdopts(t *testing.T) {
+	d := newDeployment(t)
+	d.exec("DROP SCHEMA almanac CASCADE")
+	psql := exec.CommandContext(d.ctx, "psql", "-X", "-v", "ON_ERROR_STOP=1", d.url("owner"))
+	psql.Stdin = strings.NewReader(d.almanac("outbox", "schema"))
+	output(t, psql)
+	d.exec(example(t, "sql", "GRANT"))
+	d.relayJob("goes to the fixture's own node")
+	d.exec("SELECT almanac.publish('jobs', 'kept')")
+
+	d.almanac("keyspace", "create", "staging")
+	relay := d.command("outbox", "relay", "--keyspace=staging")
+	relay.Env = []string{"PGHOST=127.0.0.1", fmt.Sprint("PGPORT=", d.postgres.Port), "PGUSER=relay", "PGDATABASE=postgres"}
+	if out, err := relay.CombinedOutput(); err == nil || !regexp.MustCompile("remedy: .*outbox adopt").Match(out) {
+		t.Fatalf("%v: %s", err, out)
+	}
+	d.almanac("outbox", "adopt", "--rows=keep", "--keyspace=staging", "--database", d.url("relay"))
+
+	ports, err := localcluster.FreePorts(1)
+	check(t, err)
+	address := fmt.Sprint("127.0.0.1:", ports[0])
+	d.startRelay(d.url("relay")+"&keepalives=1&gssencmode=disable", "--keyspace=staging", "--http", address)
+	d.await(waitingTopics)
+	d.wantPayloads("jobs", "kept")
+	response, err := http.Get("http://" + address + "/healthz")
+	check(t, err)
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		t.Errorf("the health check returns %s", response.Status)
+	}
+}
