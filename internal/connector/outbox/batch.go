@@ -62,7 +62,7 @@ func (r *row) call(tx *client.Tx, topic string) error {
 	case opPublish, opReplace:
 		return tx.Publish(topic, r.event)
 	case opCancel:
-		return tx.CancelIfPending(topic, ref)
+		return tx.CancelIfUnfinished(topic, ref)
 	case opReschedule:
 		return tx.Reschedule(topic, ref, client.NewEvent{Due: r.event.Due})
 	}

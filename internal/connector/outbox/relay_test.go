@@ -92,6 +92,25 @@ func TestRelayMakesAsynchronousCommitsDurable(t *testing.T) {
 	f.wantPayloads("jobs", "once")
 }
 
+func TestRelayedCancelStopsDueJob(t *testing.T) {
+	f := newFixture(t)
+	f.exec(`SELECT almanac.publish('jobs', '', id => 'cancelled', key => 'k', delay => '1 hour');
+		SELECT almanac.publish('jobs', '', id => 'kept', key => 'k', delay => '2 hours')`)
+	f.drain("jobs")
+	f.node.Advance(3 * time.Hour)
+	f.exec("SELECT almanac.cancel('jobs', 'cancelled', key => 'k')")
+	f.drain("jobs")
+
+	subscription, err := f.client.Events.Subscribe(f.ctx, client.SubscribeOptions{Topic: "jobs", Group: "workers"})
+	check(t, err)
+	defer subscription.Close(f.ctx)
+	first, err := subscription.Next(f.ctx)
+	check(t, err)
+	if first.MessageID != "kept" {
+		t.Errorf("the job %q was delivered", first.MessageID)
+	}
+}
+
 func TestRelayFoldsReplacementsAndBoundsBatches(t *testing.T) {
 	f := newFixture(t)
 	f.exec(`SELECT almanac.publish('jobs', n::text, id => 'a', delay => '1 hour', replace => true)
