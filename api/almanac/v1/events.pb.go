@@ -3418,7 +3418,11 @@ type Delivery struct {
 	Replayed bool `protobuf:"varint,11,opt,name=replayed,proto3" json:"replayed,omitempty"`
 	// Identifies this delivery in UpdateDeliveries, in Settle and in a transaction's ack. Subscribe
 	// sets it only from feature level 6.
-	Id            string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
+	// Number of earlier deliveries that ended without an answer, because their member went away or
+	// missed the ack deadline. From 2, the event may be crashing its workers, so a process should run
+	// only one such event at a time. It is 0 below feature level 6.
+	Unanswered    uint32 `protobuf:"varint,13,opt,name=unanswered,proto3" json:"unanswered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3535,6 +3539,13 @@ func (x *Delivery) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *Delivery) GetUnanswered() uint32 {
+	if x != nil {
+		return x.Unanswered
+	}
+	return 0
 }
 
 // ReceiveRequest asks for the next due events of a consumer group.
@@ -5984,7 +5995,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"Deliveries\x12,\n" +
 	"\x06events\x18\x01 \x03(\v2\x14.almanac.v1.DeliveryR\x06events\x12\x18\n" +
-	"\alimited\x18\x02 \x01(\bR\alimited\"\x87\x03\n" +
+	"\alimited\x18\x02 \x01(\bR\alimited\"\xa7\x03\n" +
 	"\bDelivery\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x120\n" +
 	"\bposition\x18\x02 \x01(\v2\x14.almanac.v1.PositionR\bposition\x12\x1d\n" +
@@ -6002,7 +6013,10 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	" \x01(\x03R\n" +
 	"deadlineMs\x12\x1a\n" +
 	"\breplayed\x18\v \x01(\bR\breplayed\x12\x0e\n" +
-	"\x02id\x18\f \x01(\tR\x02id\"\xbf\x01\n" +
+	"\x02id\x18\f \x01(\tR\x02id\x12\x1e\n" +
+	"\n" +
+	"unanswered\x18\r \x01(\rR\n" +
+	"unanswered\"\xbf\x01\n" +
 	"\x0eReceiveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x10\n" +

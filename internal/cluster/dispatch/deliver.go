@@ -144,6 +144,9 @@ func (d *Dispatcher) deliver(now clock.Mono, nowMS int64, l *partitionDispatcher
 				Partition: l.partition, Generation: it.generation(), Attempt: it.deliveries, Failures: it.failures,
 				DeadlineMS: l.group.Policy.AckDeadlineMS, Replayed: it.replayed, Event: p.event,
 			}
+			if d.SendsUnanswered {
+				out.Deliveries[i].Unanswered = it.unanswered()
+			}
 		}
 		s.sent += uint64(share)
 		picked = picked[share:]

@@ -26,6 +26,7 @@ type item struct {
 	untaken     uint32 // number of deliveries that the application never picked up; MaxDeliveries ignores these
 	recorded    uint32 // how many of the deliveries are recorded in the log
 	failures    uint32
+	nacks       uint32    // how many of the failures a member has reported
 	notBeforeMS int64     // earliest delivery time, by the timestamp oracle's clock
 	readyMS     int64     // the item's place in the queue of waiting items; at least notBeforeMS
 	turn        uint32    // orders the items with the same readyMS
@@ -56,6 +57,13 @@ func (it *item) listed() bool { return it.cursor == inRetryList }
 // outstanding reports whether the event has an unfinished delivery. A delivery is unfinished while
 // it is in flight. A failed delivery stays unfinished until the failure is recorded in the log.
 func (it *item) outstanding() bool { return it.state == itemInFlight || it.state == itemFailed }
+
+// unanswered returns how many deliveries before the current one reached an application, and ended
+// without a nack or a snooze.
+func (it *item) unanswered() uint32 {
+	earlier := it.deliveries - 1
+	return earlier - min(earlier, it.untaken+it.nacks)
+}
 
 // generation returns the generation of the item's deliveries.
 func (it *item) generation() uint64 { return timeline.InRound(it.owner.group.Generation, it.round) }

@@ -322,6 +322,7 @@ func (l *partitionDispatcher) retry(e *timeline.Retry) {
 	it.round = e.Round
 	l.setCursorRole(it, inRetryList)
 	it.recorded, it.untaken, it.failures, it.replayed = e.Deliveries, e.Untaken, e.Failures, e.Replayed
+	it.nacks = e.Failures - e.Overdue
 	it.notBeforeMS = e.NotBeforeMS
 	if it.deliveries > e.Deliveries && it.outstanding() { // the entry does not end the current delivery
 		if it.report == timeline.FailureAside {

@@ -127,6 +127,7 @@ func (l *leaderState) dispatchDue(now clock.Mono) bool {
 	}
 	l.describeRange(now)
 	l.events.Marked, l.events.LongLists = l.r.state.Locks > 0, l.r.state.FeatureLevel >= command.FlowLevel
+	l.events.SendsUnanswered = l.r.opts.Features.Level() >= command.UnansweredLevel
 	l.round = dispatchRound{l: l, now: now}
 	more, err := l.round.run()
 	if !l.round.asked {

@@ -33,6 +33,7 @@ func Deliveries(batch []wire.Delivery) *almanacv1.SubscribeResponse {
 		to.Partition, to.Position, to.Attempt = uint32(from.Partition.Partition), at, from.Attempt
 		to.Generation, to.Failures, to.DeadlineMs, to.Replayed = from.Generation, from.Failures, from.DeadlineMS,
 			from.Replayed
+		to.Unanswered = from.Unanswered
 		to.MessageId, to.OrderingKey, to.Payload = from.Event.MessageID, from.Event.OrderingKey, from.Event.Payload
 		if n := len(from.Event.Headers); n > 0 {
 			to.Headers = make([]*almanacv1.Header, n)

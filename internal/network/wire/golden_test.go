@@ -30,6 +30,7 @@ var level5 = []string{
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
 	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
 	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes",
+	"Delivery.Unanswered",
 }
 
 // flow are the fields that feature level 5 added for flow limits.
@@ -91,6 +92,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		"EventReadReply.NextSeqs":    &EventReadReply{NextSeqs: []uint64{0, 300}},
 		"SessionOpened.Recorded":     &SessionOpened{Next: 2, Recorded: 1},
 		"SessionOpened.Limited":      &SessionOpened{Next: 2, Limited: true},
+		"SessionEvents.Unanswered":   &SessionEvents{Deliveries: []Delivery{{}, {Unanswered: 2}}},
 		"SessionClose.Keep":          &SessionClose{Session: 2, Keep: true},
 		"Replica.Load":               &Heartbeat{Replicas: []allocator.Replica{{Load: 300}}},
 	} {

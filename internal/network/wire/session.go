@@ -3,6 +3,7 @@ package wire
 import (
 	"encoding/binary"
 	"math"
+	"slices"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/codec"
@@ -331,15 +332,28 @@ type Delivery struct {
 	DeadlineMS int64  // time allowed for the ack, counted from when the application receives the event
 	Replayed   bool   // the group has already processed the event, but must process it again
 	Event      timeline.Event
+	// Unanswered is the number of earlier deliveries whose member went away or missed the ack
+	// deadline. The field requires feature level command.UnansweredLevel.
+	Unanswered uint32
+}
+
+func (x *SessionEvents) hasUnanswered() bool {
+	return slices.ContainsFunc(x.Deliveries, func(d Delivery) bool { return d.Unanswered > 0 })
 }
 
 // Append implements Body.
 func (x *SessionEvents) Append(b []byte) []byte {
-	return codec.AppendList(binary.AppendUvarint(b, x.First), x.Deliveries, func(b []byte, d *Delivery) []byte {
+	b = codec.AppendList(binary.AppendUvarint(b, x.First), x.Deliveries, func(b []byte, d *Delivery) []byte {
 		b = codec.AppendNumbers(b, uint64(d.Partition.Topic), uint64(d.Partition.Partition), d.Generation,
 			uint64(d.Attempt), uint64(d.Failures), uint64(d.DeadlineMS))
 		return appendEvent(codec.AppendBool(b, d.Replayed), &d.Event)
 	})
+	if x.hasUnanswered() {
+		for i := range x.Deliveries {
+			b = binary.AppendUvarint(b, uint64(x.Deliveries[i].Unanswered))
+		}
+	}
+	return b
 }
 
 // Decode implements Body.
@@ -353,6 +367,14 @@ func (x *SessionEvents) Decode(b []byte) error {
 		y.Replayed = d.Bool()
 		decodeEvent(d, &y.Event)
 	})
+	if d.Len() > 0 {
+		for i := range x.Deliveries {
+			x.Deliveries[i].Unanswered = d.Uint32()
+		}
+		if !x.hasUnanswered() {
+			d.Fail("the optional counts of unanswered deliveries must not all be 0")
+		}
+	}
 	return d.End("SessionEvents")
 }
 

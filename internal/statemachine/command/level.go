@@ -159,6 +159,9 @@ const LastDayOffsetLevel = 6
 // and its deliveries have IDs.
 const RoamingLevel = 6
 
+// UnansweredLevel is the feature level that introduced wire.Delivery.Unanswered.
+const UnansweredLevel = 6
+
 // NodeHealthLevel is the feature level from which heartbeats report slow disks and unreachable
 // peers.
 const NodeHealthLevel = 6

@@ -711,7 +711,8 @@ class Delivery(Message):
     deadline_ms: b.int
     replayed: b.bool
     id: b.str
-    def __init__(self, *, partition: b.int | None = ..., position: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., payload: b.bytes | None = ..., attempt: b.int | None = ..., generation: b.int | None = ..., failures: b.int | None = ..., deadline_ms: b.int | None = ..., replayed: b.bool | None = ..., id: b.str | None = ...) -> None: ...
+    unanswered: b.int
+    def __init__(self, *, partition: b.int | None = ..., position: Position | None = ..., message_id: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., payload: b.bytes | None = ..., attempt: b.int | None = ..., generation: b.int | None = ..., failures: b.int | None = ..., deadline_ms: b.int | None = ..., replayed: b.bool | None = ..., id: b.str | None = ..., unanswered: b.int | None = ...) -> None: ...
 
 class ReceiveRequest(Message):
     topic: b.str
