@@ -51,6 +51,10 @@ func (s *Subscription) removeAnswer(id eventID, a answer) {
 		s.unconfirmedNacks--
 	}
 	delete(s.unsettled, id)
+	for _, notify := range s.onConfirmed[id] {
+		notify()
+	}
+	delete(s.onConfirmed, id)
 	if len(s.unsettled) == 0 {
 		close(s.settled)
 		s.settled = make(chan struct{})

@@ -246,6 +246,9 @@ func (s *Subscription) confirmExtensions(list []extension, result *almanacv1.Ack
 // confirmExtension handles the outcome of one extension. The caller must hold s.mu.
 func (s *Subscription) confirmExtension(e extension, outcome almanacv1.AckOutcome) {
 	d := e.of
+	if d.onExtension != nil {
+		defer d.onExtension()
+	}
 	if s.inbox.held[d.event.id()] != d || d.attempt != e.attempt {
 		return // The event was settled, or delivered here again.
 	}

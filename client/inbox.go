@@ -2,6 +2,7 @@ package client
 
 import (
 	"cmp"
+	"slices"
 	"time"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
@@ -44,7 +45,8 @@ type delivery struct {
 	confirmedUntil time.Time
 	holders        []*holder // while there are any, holdTimer extends the deadline
 	holdTimer      *time.Timer
-	settled        bool // the application has acked or nacked the event
+	onExtension    func() // called when an extension has an outcome; may be nil
+	settled        bool   // the application has acked or nacked the event
 }
 
 // inbox queues the deliveries of a stream until the application takes them, in order of arrival. It
@@ -61,6 +63,7 @@ type inbox struct {
 	reported uint64        // value of b.taken in the last report to the server
 	timeout  time.Duration // the group's ack deadline
 	demand   demand
+	suspects []*delivery // the suspects in `held`; pruneSuspects removes those that have left it
 
 	progressAt time.Time // when the application last took an event or extended a deadline
 }
@@ -159,9 +162,17 @@ func (b *inbox) arrive(d *delivery, acked bool) {
 			b.free(h)
 		}
 		b.held[id] = d
+		if d.event.suspect() {
+			b.pruneSuspects()
+			b.suspects = append(b.suspects, d)
+		}
 	}
 	b.queue = append(b.queue, d)
 	b.skip()
+}
+
+func (b *inbox) pruneSuspects() {
+	b.suspects = slices.DeleteFunc(b.suspects, func(d *delivery) bool { return b.held[d.event.id()] != d })
 }
 
 // forget drops a delivery that the member has lost.

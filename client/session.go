@@ -438,7 +438,8 @@ func (s *Subscription) event(d *almanacv1.Delivery, now time.Time) Event {
 		Topic: s.options.Topic, Partition: d.GetPartition(), Position: position(d.GetPosition()),
 		MessageID: d.GetMessageId(), OrderingKey: d.GetOrderingKey(), Payload: d.GetPayload(),
 		Attempt: d.GetAttempt(), Replayed: d.GetReplayed(), Failures: d.GetFailures(), ReceivedAt: now,
-		group: s.options.Group, groupID: s.groupID, generation: d.GetGeneration(),
+		Unanswered: d.GetUnanswered(),
+		group:      s.options.Group, groupID: s.groupID, generation: d.GetGeneration(),
 	}
 	for _, h := range d.GetHeaders() {
 		e.Headers = append(e.Headers, Header{Name: h.GetName(), Value: h.GetValue()})

@@ -59,6 +59,8 @@ type Event struct {
 	Replayed   bool      // the group had already processed this event, and a replay or redrive sent it again
 	Failures   uint32    // number of earlier deliveries that were nacked or missed their deadline
 	ReceivedAt time.Time // arrival time, by this machine's clock
+	// Unanswered is the number of earlier deliveries whose member went away or missed the deadline.
+	Unanswered uint32
 
 	group      string
 	groupID    uint64 // 0 if the node did not report it
@@ -140,6 +142,7 @@ type Subscription struct {
 
 	unconfirmedNacks int // see maxUnconfirmedNacks
 	updates          map[updateKey]*updateQueue
+	onConfirmed      map[eventID][]func() // called when an answer leaves `unsettled`
 
 	unfinished [][]*Event // batches that Consume was still processing when it returned or panicked
 }
@@ -173,7 +176,7 @@ func (e *Events) Subscribe(ctx context.Context, o SubscribeOptions) (*Subscripti
 		},
 		unsettled: map[eventID]answer{}, updates: map[updateKey]*updateQueue{},
 		waiting: map[ackKey][]Position{}, inFlight: map[uint64]ackBatch{}, busy: map[ackKey]int{},
-		settled: make(chan struct{}), extending: map[uint64][]extension{},
+		settled: make(chan struct{}), extending: map[uint64][]extension{}, onConfirmed: map[eventID][]func(){},
 	}
 	ctx, stop := e.c.withTimeout(ctx)
 	defer stop()

@@ -19,7 +19,19 @@ type WorkOptions struct {
 	// StopTimeout is how long running handlers may continue after the worker's context has ended.
 	// Their contexts are then cancelled. 0 means no limit.
 	StopTimeout time.Duration
+	// Timeout is the time limit of each call of the handler. 0 means no limit. At the limit, the
+	// handler's context ends with the cause [ErrJobTimeout], and the event fails whatever the
+	// handler returns. A handler that is still running 5 s later is abandoned: Work no longer waits
+	// for it, but it counts against Concurrency until it returns.
+	Timeout time.Duration
 }
+
+// ErrJobTimeout is the cause of a handler's context that has reached [WorkOptions.Timeout].
+var ErrJobTimeout = errors.New("the job exceeded its time limit")
+
+// ErrWorkerStuck is the error of [Events.Work] if abandoned handlers use up its concurrency. Only
+// the end of the process can stop them.
+var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their time limit; restart the process")
 
 // Work joins a consumer group, and calls the handler for each event in a goroutine of its own. It
 // extends the event's ack deadline for as long as the handler runs. The handler's result decides
@@ -32,11 +44,14 @@ type WorkOptions struct {
 // The handler's context ends with the cause [ErrEventLost] if the event is cancelled or lost. It
 // does not end with ctx. An error that the handler returns after that counts as no failure.
 //
+// An event whose [Event.Unanswered] is at least 2 may be crashing its workers. A process runs one
+// such event at a time, and snoozes the others.
+//
 // When ctx ends, Work takes no further events, waits for the running handlers and for their acks,
-// and returns nil. It returns an error if the subscription fails.
+// and returns nil. It returns an error if the subscription fails, or [ErrWorkerStuck].
 func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {
-	if o.Concurrency < 0 || o.StopTimeout < 0 {
-		return &Error{Reason: ReasonInvalid, Message: "the concurrency and the stop timeout must not be negative"}
+	if o.Concurrency < 0 || o.StopTimeout < 0 || o.Timeout < 0 {
+		return &Error{Reason: ReasonInvalid, Message: "the concurrency and the timeouts must not be negative"}
 	}
 	if o.Concurrency = max(o.Concurrency, 1); o.Prefetch <= 0 {
 		o.Prefetch = o.Concurrency
@@ -51,28 +66,28 @@ func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.C
 	lasting := context.WithoutCancel(ctx)
 	running, interrupt := context.WithCancelCause(lasting)
 	defer interrupt(nil)
-	var handlers sync.WaitGroup
+	taking, stopTaking := context.WithCancelCause(ctx)
+	defer stopTaking(nil)
+	w := &worker{sub: s, options: o, handler: handler, stopTaking: stopTaking}
+	var slots sync.WaitGroup
 	for range o.Concurrency {
-		handlers.Go(func() {
-			for ctx.Err() == nil {
-				event, err := s.Next(ctx)
-				if err != nil {
-					return
-				}
-				s.handle(running, event, handler)
-			}
-		})
+		slots.Go(func() { w.runSlot(taking, running) })
 	}
 	select {
-	case <-ctx.Done():
-		if s.drain(); o.StopTimeout > 0 {
+	case <-taking.Done():
+		s.drain()
+		if o.StopTimeout > 0 {
 			defer time.AfterFunc(o.StopTimeout, func() { interrupt(errStopTimeout) }).Stop()
+		}
+		if ctx.Err() == nil {
+			err = context.Cause(taking)
 		}
 	case <-s.done:
 		err = s.failure()
+		stopTaking(err)
 		interrupt(ErrEventLost)
 	}
-	handlers.Wait()
+	slots.Wait()
 	closing, cancel := e.c.withTimeout(lasting)
 	defer cancel()
 	if closeErr := s.Close(closing); err == nil {
@@ -82,36 +97,6 @@ func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.C
 }
 
 var errStopTimeout = errors.New("the worker is stopping, and its stop timeout has expired")
-
-// handle runs the handler of Work for one event, and acks or nacks the event.
-func (s *Subscription) handle(ctx context.Context, e *Event, handler func(context.Context, *Event) error) {
-	held, stop := s.Hold(ctx, e)
-	err := errors.New("the handler ended its goroutine")
-	defer func() {
-		if p := recover(); p != nil {
-			err = fmt.Errorf("the handler panicked: %v", p)
-		}
-		interrupted := held.Err() != nil
-		stop()
-		s.mu.Lock()
-		d := s.inbox.held[e.id()]
-		s.mu.Unlock()
-		// Both calls fail only if the subscription has ended, which Work reports.
-		switch mine := d != nil && &d.event == e; {
-		case err == nil && (mine || d == nil):
-			_ = s.Ack(e)
-		case !mine: // a nack could end the delivery that another handler has now
-		case interrupted && !errors.As(err, new(*verdict)): // the job itself has not failed
-			_ = s.Nack(NackOptions{Snooze: true}, e)
-		default:
-			o := nackFor(err)
-			if err := s.Nack(o, e); ReasonOf(err) == ReasonUnimplemented {
-				_ = s.Nack(NackOptions{Delay: o.Delay, Error: err.Error()}, e)
-			}
-		}
-	}()
-	err = handler(held, e)
-}
 
 // verdict is an error that tells Work how to nack an event.
 type verdict struct {

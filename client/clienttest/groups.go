@@ -38,7 +38,8 @@ type progress struct {
 	untaken  uint32                  // deliveries that never reached the application, and so do not count as attempts
 	failed   uint32                  // attempt number of the last failed delivery
 	failures uint32
-	nextMS   int64 // earliest time of the next delivery
+	nacks    uint32 // how many of the failures a member has reported
+	nextMS   int64  // earliest time of the next delivery
 	error    string
 	replayed bool
 }

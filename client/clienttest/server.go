@@ -10,6 +10,7 @@
 //   - Reads that allow a stale result return the newest state.
 //   - Retention never deletes events or dead letters.
 //   - A group's retry list and ack window are unbounded.
+//   - Events cannot be snoozed, so a worker does not isolate those with unanswered deliveries.
 package clienttest
 
 import (

@@ -290,8 +290,9 @@ func (x *session) deliver(e *event, p *progress, now int64) *almanacv1.Delivery 
 		x.movedMS = now
 	}
 	p.holder, p.sinceMS, p.untilMS = x, now, 0
-	p.attempts++
 	d := proto.CloneOf(e.Delivery)
+	d.Unanswered = p.attempts - min(p.attempts, p.untaken+p.nacks)
+	p.attempts++
 	d.Attempt, d.Failures, d.Replayed = p.attempts, p.failures, p.replayed
 	d.Generation, d.DeadlineMs = x.g.generations[e.GetPartition()], x.g.info.GetPolicy().GetAckDeadlineMs()
 	x.claimed, x.held = append(x.claimed, e), append(x.held, d)
@@ -404,6 +405,7 @@ func (x *session) nack(nack *almanacv1.Nack) *almanacv1.AckResult {
 		if attempt <= p.failed {
 			return almanacv1.AckOutcome_ACK_OUTCOME_ALREADY
 		}
+		p.nacks++
 		return x.g.fail(e, nack)
 	})
 }

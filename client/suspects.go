@@ -1,0 +1,82 @@
+package client
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync"
+	"time"
+)
+
+// A suspect is an event that may be crashing its workers. The events of a crashed process return
+// together, so a process runs one suspect at a time. The next crash then counts against no other.
+
+const (
+	// suspectThreshold is 2, so that one ordinary crash slows nothing down.
+	suspectThreshold = 2
+	// confirmationTimeout keeps an unavailable range from blocking the events of other ranges.
+	confirmationTimeout = 5 * time.Second
+
+	suspectDelayPerAttempt = 200 * time.Millisecond
+	maxSuspectDelay        = 20 * time.Second
+)
+
+// All workers of the process share these locks, because a crash ends all of them.
+var (
+	suspectSlot sync.Mutex // held until the result of the running suspect is confirmed
+	// suspectSnoozes is read-locked once for each snooze of a suspect that is not confirmed yet.
+	suspectSnoozes sync.RWMutex
+)
+
+func (e *Event) suspect() bool { return e.Unanswered >= suspectThreshold }
+
+// snoozeSuspect postpones a suspect while another one runs. The delay grows, so that a long wait
+// costs few writes. Its jitter separates the events.
+func (s *Subscription) snoozeSuspect(e *Event) error {
+	mean := min(time.Duration(e.Attempt)*suspectDelayPerAttempt, maxSuspectDelay)
+	if err := s.Nack(NackOptions{Snooze: true, Delay: mean/2 + rand.N(mean+1)}, e); err != nil {
+		return err
+	}
+	suspectSnoozes.RLock()
+	defer suspectSnoozes.RUnlock()
+	s.awaitAnswer(e)
+	return nil
+}
+
+// awaitSuspectSnoozes waits for the snoozes that are in flight, which a crash would lose.
+func awaitSuspectSnoozes() {
+	suspectSnoozes.Lock()
+	defer suspectSnoozes.Unlock()
+}
+
+// awaitAnswer waits until the cluster has confirmed the ack or nack of an event.
+func (s *Subscription) awaitAnswer(e *Event) {
+	s.mu.Lock()
+	if _, unconfirmed := s.unsettled[e.id()]; !unconfirmed {
+		s.mu.Unlock()
+		return
+	}
+	waiting, confirm := context.WithTimeout(s.life, confirmationTimeout)
+	defer confirm()
+	s.onConfirmed[e.id()] = append(s.onConfirmed[e.id()], confirm)
+	s.mu.Unlock()
+	<-waiting.Done()
+}
+
+// announceStart waits until the cluster knows that the application has an event, if the
+// subscription holds any suspect. That report normally lags. A crash before it counts against the
+// oldest event of the stream, so an event that crashes at once would never become a suspect itself.
+func (s *Subscription) announceStart(e *Event) {
+	s.mu.Lock()
+	s.inbox.pruneSuspects()
+	if len(s.inbox.suspects) == 0 || !s.keepsEvents || s.inbox.held[e.id()] == nil {
+		s.mu.Unlock()
+		return
+	}
+	waiting, confirm := context.WithTimeout(s.life, confirmationTimeout)
+	defer confirm()
+	d := s.inbox.held[e.id()]
+	d.onExtension = confirm
+	s.extend(d, time.Now(), s.inbox.timeout)
+	s.mu.Unlock()
+	<-waiting.Done()
+}

@@ -1,0 +1,111 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// timeLimited publishes n events to a group with one attempt, and returns a worker's options.
+func timeLimited(t *testing.T, c *Client, n int) WorkOptions {
+	t.Helper()
+	must[Topic](t)(c.Events.CreateTopic(t.Context(), "t", TopicOptions{Partitions: 1}))
+	must[[]Published](t)(c.Events.Publish(t.Context(), "t", make([]NewEvent, n)...))
+	policy := &almanacv1.GroupPolicy{MaxAttempts: new(uint32(1))}
+	return WorkOptions{SubscribeOptions: SubscribeOptions{Topic: "t", Group: "g", Policy: policy}, Timeout: time.Second}
+}
+
+func wantTimedOut(t *testing.T, c *Client, want int) {
+	t.Helper()
+	got := 0
+	all := &almanacv1.DeadLetterSelection{Topic: "t", Group: "g"}
+	for letter, err := range c.DeadLetters.List(t.Context(), all, 0) {
+		if err != nil || letter.GetError() != "the job exceeded its time limit of 1s" {
+			t.Fatalf("got the dead letter %v, and the error %v", letter, err)
+		}
+		got++
+	}
+	if got != want {
+		t.Errorf("%d jobs have timed out, want %d", got, want)
+	}
+}
+
+func TestWorkFailsAJobAtItsTimeLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, c := start(t)
+		wantReason(t, c.Events.Work(t.Context(), WorkOptions{Timeout: -1}, nil), ReasonInvalid)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		var cause error
+		err := c.Events.Work(ctx, timeLimited(t, c, 2), func(ctx context.Context, _ *Event) error {
+			if cause == nil {
+				<-ctx.Done()
+				cause = context.Cause(ctx)
+			}
+			return nil
+		})
+		if err != nil || !errors.Is(cause, ErrJobTimeout) {
+			t.Errorf("the worker ended with %v, and the handler's context with %v", err, cause)
+		}
+		wantTimedOut(t, c, 1)
+	})
+}
+
+// With a free slot, the worker continues until it is stopped, and then does not wait.
+func TestWorkAbandonsHungHandlers(t *testing.T) {
+	for concurrency, want := range map[int]error{2: ErrWorkerStuck, 3: nil} {
+		synctest.Test(t, func(t *testing.T) {
+			_, c := start(t)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			o := timeLimited(t, c, 2)
+			o.Concurrency = concurrency
+			err := c.Events.Work(ctx, o, func(context.Context, *Event) error {
+				<-t.Context().Done()
+				return nil
+			})
+			if !errors.Is(err, want) {
+				t.Errorf("a worker with %d slots ended with %v, want %v", concurrency, err, want)
+			}
+			wantTimedOut(t, c, 2)
+		})
+	}
+}
+
+func TestWorkReusesTheSlotOfAnAbandonedHandlerThatReturns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, c := start(t)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		o := timeLimited(t, c, 1)
+		o.Concurrency = 2
+		o.Policy.MaxAttempts = new(uint32(3))
+		err := c.Events.Work(ctx, o, func(context.Context, *Event) error {
+			<-time.After(o.Timeout + abandonDelay + time.Second)
+			return nil
+		})
+		if err != nil {
+			t.Error(err)
+		}
+		wantTimedOut(t, c, 1)
+	})
+}
+
+func TestEventCountsUnansweredDeliveries(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, c := start(t)
+		s := subscribed(t, c, 1)
+		if err := s.Nack(NackOptions{}, must[*Event](t)(s.Next(t.Context()))); err != nil {
+			t.Fatal(err)
+		}
+		for want := range uint32(3) { // each delivery misses its deadline
+			if e := must[*Event](t)(s.Next(t.Context())); e.Unanswered != want {
+				t.Fatalf("got %+v, want %d unanswered", e, want)
+			}
+		}
+	})
+}
