@@ -39,3 +39,15 @@ export function nextTurn(): Promise<void> {
   const setImmediate: (run: () => void) => unknown = realClock()?.setImmediate ?? process.nextTick;
   return new Promise((resolve) => setImmediate(resolve));
 }
+
+/** Waits for a promise, and reports whether it has resolved or rejected in time. */
+export function settlesWithin(promise: Promise<unknown>, ms: number): Promise<boolean> {
+  return new Promise((resolve) => {
+    const timer = startTimer(ms, () => resolve(false));
+    const settled = (): void => {
+      stopTimer(timer);
+      resolve(true);
+    };
+    promise.then(settled, settled);
+  });
+}

@@ -14,6 +14,7 @@ export type Reason =
   | "invalid_argument"
   | "item_refused"
   | "job_lost"
+  | "job_timeout"
   | "not_found"
   | "permission_denied"
   | "quota_exceeded"
@@ -23,6 +24,7 @@ export type Reason =
   | "unavailable"
   | "unimplemented"
   | "unknown_outcome"
+  | "worker_stuck"
   | (string & {});
 
 /** The event operation for which the cluster rejected a transaction. */

@@ -16,6 +16,8 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   readonly attempt: number;
   /** The number of earlier deliveries that failed or missed their deadline. */
   readonly failures: number;
+  /** The number of earlier deliveries whose worker went away or missed the deadline. */
+  readonly unanswered: number;
   readonly #abort: AbortController;
 
   /** @internal */
@@ -25,13 +27,14 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
     this.handle = formatHandle(delivery.position);
     this.attempt = delivery.attempt;
     this.failures = delivery.failures;
+    this.unanswered = delivery.unanswered;
     this.#abort = abort;
   }
 
   /**
    * Aborts when the handler should stop. Its reason is an AlmanacError: "job_lost" if the event was
-   * cancelled or another worker may now run it, and "cancelled" if the timeout of `stop` has
-   * passed.
+   * cancelled or another worker may now run it, "job_timeout" at the worker's time limit, and
+   * "cancelled" if the timeout of `stop` has passed.
    */
   get signal(): AbortSignal {
     return this.#abort.signal;

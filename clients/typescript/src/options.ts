@@ -25,7 +25,7 @@ const optionNames = {
   reschedule: `delay at payload ${call}`,
   listEvents: `state from to idPrefix key headers ${call}`,
   putSchedule: `cron timeZone every catchUp payload headers ${call}`,
-  work: "concurrency name onError",
+  work: "concurrency timeout name onError",
   stop: "timeout",
   call: `idempotent ${call}`,
   cancel: call,

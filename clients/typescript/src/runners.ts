@@ -14,8 +14,15 @@ export interface Receipt {
   readonly id: string;
 }
 
+/** The state of one call of a runner. */
+export interface Run {
+  running: boolean;
+  /** Set once the job has exceeded its time limit. */
+  timeoutError?: AlmanacError;
+}
+
 /** Runs a job's handler, and returns the update to report, or undefined if there is none. */
-export type Runner<T> = (job: Job<T>, receipt: Receipt) => Promise<Update | undefined>;
+export type Runner<T> = (job: Job<T>, receipt: Receipt, run: Run) => Promise<Update | undefined>;
 
 export function ackOnReturn<T>(handler: (job: Job<T>) => unknown): Runner<T> {
   checkHandler(handler);
@@ -31,12 +38,14 @@ export function ackInTransaction<T>(
   handler: (job: Job<T>, tx: Transaction) => unknown,
 ): Runner<T> {
   checkHandler(handler);
-  return async (job, { topic, group, id }) => {
+  return async (job, { topic, group, id }, run) => {
     let returned = false;
     const body = async (tx: TransactionRun): Promise<void> => {
       returned = false;
+      if (run.timeoutError) throw run.timeoutError;
       tx.ack(topic, group, id);
       checkResult(await handler(job, tx));
+      if (run.timeoutError) throw run.timeoutError; // The cluster would accept the late ack.
       returned = true;
     };
     try {

@@ -2,14 +2,15 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
 import { sleep } from "./abort.js";
-import { nextTurn, now, startTimer, stopTimer } from "./clock.js";
+import { nextTurn, now, settlesWithin, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError, hasReason, invalid, TransportError } from "./errors.js";
 import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_pb.js";
 import { GiveUp, Job, Snooze } from "./job.js";
 import { Lease } from "./lease.js";
 import { checkOptions } from "./options.js";
 import { backoff, isTransient } from "./retry.js";
-import type { Runner } from "./runners.js";
+import type { Run, Runner } from "./runners.js";
+import { admit } from "./suspects.js";
 import { withTraceparent } from "./trace.js";
 import type { Update, Updater } from "./updater.js";
 import { type Duration, millis, type Optional } from "./values.js";
@@ -17,6 +18,12 @@ import { type Duration, millis, type Optional } from "./values.js";
 export type WorkerOptions<T = unknown> = Optional<{
   /** How many handlers run at once. The default is 1. */
   concurrency: number;
+  /**
+   * The time limit of each job, up to 24 days. By default, there is none. At the limit, the job's
+   * signal aborts, and the job fails whatever its handler does. A handler that is still running 5 s
+   * later is abandoned, but counts against `concurrency` until it ends.
+   */
+  timeout: Duration;
   /**
    * The worker's name in lists of running jobs. The default is the host name and the process ID.
    */
@@ -29,13 +36,14 @@ export type WorkerOptions<T = unknown> = Optional<{
 export interface Worker extends AsyncDisposable {
   /**
    * Resolves when the worker has stopped. It rejects if the worker cannot continue, for example
-   * without a permission. If nothing handles that rejection, Node ends the process.
+   * without a permission, or with "worker_stuck" if abandoned handlers use up its concurrency. If
+   * nothing handles that rejection, Node ends the process.
    */
   readonly done: Promise<void>;
   /**
    * Takes no further jobs, and waits for the running handlers and their acks. After the timeout, it
    * aborts their signals. A job whose handler then throws is released without counting a failure.
-   * In a handler, the call only requests the stop.
+   * It does not wait for abandoned handlers. In a handler, the call only requests the stop.
    */
   stop(options?: Optional<{ timeout: Duration }>): Promise<void>;
 }
@@ -48,7 +56,11 @@ const pollWait = 1000;
 const pollTimeout = 15_000; // in addition to the wait; each attempt gets a third
 const maxPollEvents = 1000;
 
-const currentHandler = new AsyncLocalStorage<{ running: boolean }>();
+const maxJobTimeout = millis("24d"); // Node's timers cannot wait longer.
+/** How long a handler may take to end after its time limit. */
+const abandonDelay = 5000;
+
+const currentHandler = new AsyncLocalStorage<Run>();
 
 /** Reports whether a running handler, of any worker, has made the current call. */
 export function inHandler(): boolean {
@@ -60,6 +72,7 @@ export class PollingWorker<T> implements Worker {
   readonly #updater: Updater;
   readonly #runner: Runner<T>;
   readonly #concurrency: number;
+  readonly #timeout: number | undefined;
   readonly #member: string;
   readonly #onError: (error: unknown, job?: Job<T>) => unknown;
   readonly #stopping = new AbortController();
@@ -67,6 +80,8 @@ export class PollingWorker<T> implements Worker {
   readonly #running = new Set<Lease>();
   /** The number of jobs that are running, or whose results are being reported. */
   #held = 0;
+  /** The number of abandoned handlers that are still running. */
+  #abandoned = 0;
   #wake = (): void => {};
 
   constructor(updater: Updater, runner: Runner<T>, options: WorkerOptions<T>, onEnd: () => void) {
@@ -76,6 +91,7 @@ export class PollingWorker<T> implements Worker {
     this.#updater = updater;
     this.#runner = runner;
     this.#concurrency = concurrency;
+    this.#timeout = jobTimeout(options.timeout);
     this.#member = name;
     this.#onError = onError ?? ((error) => console.error(`almanac: worker of ${topic}/${group}:`, error));
     // The worker outlives the span that starts it.
@@ -113,11 +129,16 @@ export class PollingWorker<T> implements Worker {
     let polled = false;
     let failures = 0;
     while (!stopping.aborted) {
+      const slots = this.#concurrency - this.#abandoned;
+      if (slots === 0) {
+        const remedy = "restart the process, and make the handler end when job.signal aborts";
+        throw new AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", { remedy });
+      }
       // A handler's slot is free while its ack is in flight, but the number of such acks is
       // bounded.
-      const max = Math.min(this.#concurrency - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
+      const max = Math.min(slots - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
       try {
-        if (max === 0) await this.#change();
+        if (max <= 0) await this.#change();
         else await this.#receive(max, polled);
         polled = true;
         failures = 0;
@@ -150,23 +171,32 @@ export class PollingWorker<T> implements Worker {
     const { events } = await connection.call(Events.method.receive, request, policy);
     // The deadlines have been running while a slow link or a busy event loop delayed the response.
     const deliveredAt = Math.min(now(), waitEnds);
-    for (const delivery of events) void this.#process(delivery, deliveredAt);
+    await admit(events, {
+      run: (delivery, mayStart) =>
+        this.#process(delivery, deliveredAt, (job, lease) => this.#handle(job, delivery, lease, mayStart)),
+      skip: (delivery, update) => this.#process(delivery, deliveredAt, async () => update),
+    });
   }
 
-  async #process(delivery: Delivery, deliveredAt: number): Promise<void> {
+  /** Holds a job until it has reported the result of `decide`. */
+  async #process(
+    delivery: Delivery,
+    deliveredAt: number,
+    decide: (job: Job<T>, lease: Lease) => Promise<Update | undefined>,
+  ): Promise<void> {
     const lease = new Lease(this.#updater, delivery, deliveredAt);
     const job = new Job<T>(delivery, lease.abort);
     this.#held++;
     const stopping = this.#stopping.signal;
-    const update = stopping.aborted ? release : await this.#handle(job, delivery, lease);
+    const update = stopping.aborted ? release : await decide(job, lease);
     if (update) await lease.report(update, stopping).catch((error) => this.#reportError(error, job));
     lease.end();
     this.#held--;
     this.#wake();
   }
 
-  async #handle(job: Job<T>, { id }: Delivery, lease: Lease): Promise<Update | undefined> {
-    const handler = { running: true };
+  async #handle(job: Job<T>, { id }: Delivery, lease: Lease, mayStart?: Promise<unknown>): Promise<Update | undefined> {
+    const run: Run = { running: true };
     this.#running.add(lease);
     try {
       if (lease.stale && !(await lease.confirm())) {
@@ -175,8 +205,18 @@ export class PollingWorker<T> implements Worker {
         return release;
       }
       lease.start();
+      if (mayStart) {
+        await mayStart;
+        if (job.signal.aborted || this.#stopping.signal.aborted) return release;
+      }
       const { topic, group } = this.#updater;
-      return await currentHandler.run(handler, this.#runner, job, { topic, group, id });
+      const result = currentHandler.run(run, this.#runner, job, { topic, group, id }, run);
+      if (this.#timeout === undefined || (await settlesWithin(result, this.#timeout))) return await result;
+      run.timeoutError = new AlmanacError("job_timeout", `the job exceeded its time limit of ${this.#timeout} ms`);
+      lease.abort.abort(run.timeoutError);
+      this.#reportError(run.timeoutError, job);
+      await this.#awaitOrAbandon(result);
+      return { action: DeliveryAction.NACK, error: run.timeoutError.message };
     } catch (error) {
       if (error instanceof Snooze) {
         if (error.cause) this.#reportError(error.cause, job);
@@ -186,10 +226,21 @@ export class PollingWorker<T> implements Worker {
       this.#reportError(error, job);
       return { action: error instanceof GiveUp ? DeliveryAction.GIVE_UP : DeliveryAction.NACK, error: describe(error) };
     } finally {
-      handler.running = false;
+      run.running = false;
       this.#running.delete(lease);
       this.#wake();
     }
+  }
+
+  /** Gives a handler time to end, so that the job's retry does not overlap with its cleanup. */
+  async #awaitOrAbandon(handler: Promise<unknown>): Promise<void> {
+    if (await settlesWithin(handler, abandonDelay)) return;
+    this.#abandoned++;
+    const freeSlot = (): void => {
+      this.#abandoned--;
+      this.#wake();
+    };
+    handler.then(freeSlot, freeSlot);
   }
 
   /** Waits until a job has made progress, or `stop` has been called. */
@@ -207,6 +258,13 @@ export class PollingWorker<T> implements Worker {
     const report = async (): Promise<unknown> => this.#onError(error, job);
     report().catch((thrown) => console.error("almanac: onError has thrown:", thrown));
   }
+}
+
+function jobTimeout(timeout: Duration | undefined): number | undefined {
+  if (timeout === undefined) return undefined;
+  const ms = millis(timeout);
+  if (ms > 0 && ms <= maxJobTimeout) return ms;
+  throw invalid("a worker's timeout must be positive, and at most 24 days", "omit it to run jobs without a limit");
 }
 
 /** Reports whether the application or an operator must act before a poll can succeed. */
