@@ -144,15 +144,29 @@ class Almanac(Wrapper[AsyncAlmanac]):
         return handle
 
     def work(
-        self, topic: str, group: str, handler: Callable[[Job], object], *, concurrency: int = 1, name: str | None = None
+        self,
+        topic: str,
+        group: str,
+        handler: Callable[[Job], object],
+        *,
+        concurrency: int = 1,
+        name: str | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Run a worker until SIGINT or SIGTERM, which stops all workers gracefully."""
-        worker = self.start_worker(topic, group, handler, concurrency=concurrency, name=name)
+        worker = self.start_worker(topic, group, handler, concurrency=concurrency, name=name, timeout=timeout)
         with worker, _signals.stopping_workers():
             run(self._async._wait_for(worker._async))
 
     def start_worker(
-        self, topic: str, group: str, handler: Callable[[Job], object], *, concurrency: int = 1, name: str | None = None
+        self,
+        topic: str,
+        group: str,
+        handler: Callable[[Job], object],
+        *,
+        concurrency: int = 1,
+        name: str | None = None,
+        timeout: Duration | None = None,
     ) -> Worker:
         """Start a worker in the background, with up to `concurrency` threads for its handler."""
         check_handler(handler, blocking=True)
@@ -170,8 +184,9 @@ class Almanac(Wrapper[AsyncAlmanac]):
                         await asyncio.wait([result])
                 result.result()
 
-            worker = self._async.start_worker(topic, group, handle, concurrency=concurrency, name=name)
-            threads = ThreadPool(concurrency, f"almanac-{group}")
+            worker = self._async.start_worker(topic, group, handle, concurrency=concurrency, name=name, timeout=timeout)
+            # An abandoned handler must not block the exit. `_stop_workers` waits for the others.
+            threads = ThreadPool(concurrency, f"almanac-{group}", finish_at_exit=timeout is None)
             worker._task.add_done_callback(lambda _: threads.shutdown(wait=False))
             _workers.add(worker)
             worker._task.add_done_callback(lambda _: _workers.discard(worker))

@@ -447,9 +447,12 @@ class AsyncAlmanac:
         *,
         concurrency: int = 1,
         name: str | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Run a worker until the task is cancelled, or SIGINT or SIGTERM stops all workers."""
-        async with self.start_worker(topic, group, handler, concurrency=concurrency, name=name) as worker:
+        async with self.start_worker(
+            topic, group, handler, concurrency=concurrency, name=name, timeout=timeout
+        ) as worker:
             with _signals.stopping_workers():
                 await self._wait_for(worker)
 
@@ -461,13 +464,19 @@ class AsyncAlmanac:
         *,
         concurrency: int = 1,
         name: str | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncWorker:
-        """Start a worker in the background. `name` identifies it in lists of running jobs."""
+        """Start a worker in the background. `name` identifies it in lists of running jobs.
+
+        A job that runs for longer than `timeout` becomes lost, and fails whatever its handler does.
+        A handler that is still running 5 s later is abandoned, but counts against `concurrency`
+        until it ends. If no other handler can run, the worker fails with `worker_stuck`.
+        """
         check_handler(handler, blocking=False)
         state = self._state
         if not state.accepts_workers:
             raise AlmanacError("closed", "the client is closed")
-        worker = AsyncWorker(state.session, topic, group, handler, concurrency, name)
+        worker = AsyncWorker(state.session, topic, group, handler, concurrency, name, timeout)
         state.workers.add(worker)
         worker._task.add_done_callback(state.on_worker_end)
         return worker

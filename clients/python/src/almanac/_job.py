@@ -43,10 +43,13 @@ class Job(HasPayload):
         """The number of this delivery, from 1."""
         self.failures = delivery.failures
         """The number of earlier deliveries that failed or missed their deadline."""
+        self.unanswered = delivery.unanswered
+        """The number of earlier deliveries whose worker went away or missed the deadline."""
         self.lost = False
-        """Whether the job was cancelled, or may be running on another worker."""
+        """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
         self._delivery = delivery
         self._acked = False
+        self._timeout_error = ""  # set once the job has exceeded its time limit
 
     @property
     def due(self) -> datetime:
@@ -69,6 +72,10 @@ class Job(HasPayload):
         """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
         if self.lost:
             raise JobLost(f"{self!r} is lost")
+
+    def _raise_if_timed_out(self) -> None:
+        if self._timeout_error:
+            raise JobLost(self._timeout_error)
 
     def __repr__(self) -> str:
         name = repr(self.id) if self.id else f"{self.ref.partition}/{self.ref.due_ms}-{self.ref.sequence}"

@@ -290,8 +290,14 @@ async def run_job(
     session: Session, keyspace: str, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job
 ) -> None:
     """Run a transaction that acks a job. An outage does not count as a failure of the job."""
+
+    async def run_in_time(transaction: AsyncTransaction) -> None:
+        job._raise_if_timed_out()
+        await call_async(function, transaction)
+        job._raise_if_timed_out()  # The cluster would accept the late ack.
+
     try:
-        await run(session, keyspace, function, job)
+        await run(session, keyspace, run_in_time, job)
     except AlmanacError as error:
         reason = error.refused.reason or error.refused.outcome if error.refused else error.reason
         if reason not in _OUTAGE and not isinstance(error, ProxyError):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 
-from almanac import _signals, _tracing, api
+from almanac import _signals, _suspects, _tracing, api
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, optional_ms
 from almanac._errors import AlmanacError, EndpointError, ProxyError
@@ -29,8 +29,11 @@ _POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
 _MAX_ERROR_BYTES = 1024
+_ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
 # Polling again cannot succeed until the application or an operator has changed something.
 _FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
+
+_Handler = Callable[[Job], Awaitable[object]]
 
 _current_handler: ContextVar[asyncio.Task[object] | None] = ContextVar("almanac_handler", default=None)
 
@@ -52,9 +55,14 @@ class AsyncWorker:
         handler: Callable[[Job], Awaitable[object]],
         concurrency: int,
         name: str | None,
+        timeout: Duration | None = None,
     ) -> None:
         if not isinstance(concurrency, int) or concurrency < 1:
             raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
+        timeout_ms = optional_ms(timeout)
+        if timeout_ms == 0:
+            raise ValueError("the timeout must be positive, or None to run jobs without a limit")
+        self._timeout = None if timeout_ms is None else timeout_ms / 1000
         self._session = session
         self._topic = topic
         self._group = group
@@ -64,6 +72,8 @@ class AsyncWorker:
         self._name = name or f"{socket.gethostname()[:100]}:{self._pid}"
         self._running: dict[Job, asyncio.Task[object]] = {}
         self._held: dict[Job, asyncio.Task[None]] = {}
+        self._abandoned: set[asyncio.Task[object]] = set()
+        self._suspects = _suspects.of_process()
         self._polled = False
         self._observers = 0  # the calls of `wait` that report the worker's error, now or later
         self._has_room = asyncio.Event()
@@ -78,7 +88,8 @@ class AsyncWorker:
         """Take no more jobs, and wait until the running ones have finished and are reported.
 
         Jobs that are still running after `timeout` become lost. The call still waits until their
-        handlers have ended, and the jobs then return to the group. In a handler, it does not wait.
+        handlers have ended, and the jobs then return to the group. It does not wait for handlers
+        that were abandoned after the worker's time limit. In a handler, it does not wait at all.
         """
         if os.getpid() != self._pid:  # The worker runs only in the parent of this process.
             return
@@ -121,7 +132,14 @@ class AsyncWorker:
         max_held = _MAX_HELD_FACTOR * self._concurrency
         try:
             while not self._stopping.done():
-                if room := min(self._concurrency - len(self._running), max_held - len(self._held), _MAX_RECEIVE):
+                slots = self._concurrency - len(self._abandoned)
+                if not slots:
+                    raise AlmanacError(
+                        "worker_stuck",
+                        "all handlers of the worker have ignored their time limit",
+                        "restart the process, and give the handler's own calls timeouts",
+                    )
+                if room := min(slots - len(self._running), max_held - len(self._held), _MAX_RECEIVE):
                     await self._receive(room)
                 else:
                     self._has_room.clear()
@@ -180,22 +198,43 @@ class AsyncWorker:
         deliveries = await self._poll(count)
         # The deadlines also run while a slow link or a busy event loop delays the response.
         since = min(time.monotonic(), wait_ends)
+        chosen: Job | None = None
         for delivery in deliveries:
             self._updater.ack_deadline = delivery.deadline_ms / 1000
-            job, lease = Job(self._topic, self._group, delivery), Lease(self._updater, delivery, since)
-            confirmation = asyncio.create_task(lease.confirm()) if lease.stale else None
-            self._running[job] = asyncio.create_task(self._handle(job, confirmation))
-            self._held[job] = asyncio.create_task(self._supervise(job, lease, confirmation))
+            job = Job(self._topic, self._group, delivery)
+            if not _suspects.is_suspect(job):
+                self._start(job, since, self._handler)
+            elif chosen is None and self._suspects.slot.acquire(blocking=False):
+                chosen = job
+            else:
+                self._start(job, since, _suspects.snooze)
+                self._suspects.track_snooze(self._held[job])
+        if chosen:
+            may_start = asyncio.create_task(self._suspects.wait_for_snoozes())
+            self._start(chosen, since, self._handler, may_start)
+            self._held[chosen].add_done_callback(lambda _: self._suspects.slot.release())
+            # Another poll could fetch further suspects just as this one starts and crashes.
+            await asyncio.wait([may_start])
 
-    async def _handle(self, job: Job, confirmation: asyncio.Task[bool] | None) -> None:
+    def _start(self, job: Job, since: float, handler: _Handler, may_start: asyncio.Task[None] | None = None) -> None:
+        lease = Lease(self._updater, job._delivery, since)
+        confirmation = asyncio.create_task(lease.confirm()) if lease.stale else None
+        self._running[job] = asyncio.create_task(self._handle(job, handler, confirmation, may_start))
+        self._held[job] = asyncio.create_task(self._supervise(job, lease, confirmation, may_start))
+
+    async def _handle(
+        self, job: Job, handler: _Handler, confirmation: asyncio.Task[bool] | None, may_start: asyncio.Task[None] | None
+    ) -> None:
         if confirmation and not await confirmation:
             logger.warning("%r was lost before it could start; the group's ack deadline may be too short", job)
             raise JobLost
+        if may_start:
+            await asyncio.wait([may_start])
         if self._stopping.done():
             raise JobLost
         _current_handler.set(asyncio.current_task())
         try:
-            await call_async(self._handler, job)
+            await call_async(handler, job)
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
 
@@ -209,7 +248,9 @@ class AsyncWorker:
             if handler := self._running.get(job):
                 handler.cancel()
 
-    async def _supervise(self, job: Job, lease: Lease, confirmation: asyncio.Task[bool] | None) -> None:
+    async def _supervise(
+        self, job: Job, lease: Lease, confirmation: asyncio.Task[bool] | None, may_start: asyncio.Task[None] | None
+    ) -> None:
         """Hold the job while its handler runs, and until the cluster has recorded the result."""
         keeper = None  # It starts only when it is needed, because it costs more than a short job.
         handler, lose = self._running[job], partial(self._lose, job)
@@ -218,7 +259,9 @@ class AsyncWorker:
                 await asyncio.wait([confirmation])
             if not handler.done():
                 keeper = asyncio.create_task(lease.keep(lose))
-                await asyncio.wait([handler])
+                if may_start:
+                    await asyncio.wait([may_start])
+                await self._wait_for_handler(job, handler)
             del self._running[job]
             self._has_room.set()
             update = _result(job, handler)
@@ -232,7 +275,8 @@ class AsyncWorker:
                 failures += 1
         except asyncio.CancelledError:  # `asyncio.run` is ending, and has also cancelled the handler.
             job.lost |= not handler.done() or handler.cancelled()
-            await asyncio.wait([handler])
+            if handler not in self._abandoned:
+                await self._wait_for_handler(job, handler)
             if not job._acked:
                 await self._updater.send_last(_result(job, handler))
             raise
@@ -242,10 +286,36 @@ class AsyncWorker:
             if keeper:
                 keeper.cancel()
 
+    async def _wait_for_handler(self, job: Job, handler: asyncio.Task[object]) -> None:
+        """Wait until the handler has ended, or has been abandoned after its time limit."""
+        if not job._timeout_error:  # The end of `asyncio.run` can repeat this call after the limit.
+            await asyncio.wait([handler], timeout=self._timeout)
+        if handler.done():
+            return
+        job._timeout_error = f"the job exceeded its time limit of {self._timeout:g} s"
+        job.lost = True
+        logger.error("%r failed: %s", job, job._timeout_error)
+        handler.cancel()
+        handler.add_done_callback(self._on_late_end)
+        # The job's retry should not overlap with the handler's cleanup.
+        await asyncio.wait([handler], timeout=_ABANDON_DELAY)
+        if not handler.done():
+            logger.error("The handler of %r has ignored its time limit, and is abandoned", job)
+            self._abandoned.add(handler)
+            asyncio._unregister_task(handler)  # `asyncio.run` would wait for it forever.
+
+    def _on_late_end(self, handler: asyncio.Task[object]) -> None:
+        if not handler.cancelled():
+            handler.exception()  # Otherwise asyncio logs that it was never retrieved.
+        self._abandoned.discard(handler)
+        self._has_room.set()
+
 
 def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:
     """Turn the way in which a handler has ended into an update, and log any failure."""
     update = partial(api.DeliveryUpdate, id=job._delivery.id)
+    if job._timeout_error:
+        return update(action=api.DELIVERY_ACTION_NACK, error=job._timeout_error)
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
     if error is None:
         return update(action=api.DELIVERY_ACTION_ACK)
