@@ -92,11 +92,13 @@ func (l *leaderState) proposeDispatchReports(now clock.Mono) {
 		})
 	}
 	// An ack would raise the range's level too, but waiting events may keep all acks from coming.
-	if !l.events.Idle() && !l.raisingLevel &&
-		l.r.state.FeatureLevel < command.FlowLevel && l.r.opts.Features.Level() >= command.FlowLevel {
+	// Missed deadlines count as unanswered only at the range's UnansweredLevel, and workers that
+	// keep crashing send no command that would raise it.
+	level := min(l.r.opts.Features.Level(), command.UnansweredLevel)
+	if !l.events.Idle() && !l.raisingLevel && level >= command.FlowLevel && l.r.state.FeatureLevel < level {
 		l.raisingLevel = true
 		l.proposeInternal(command.Header{Kind: command.KindRaiseFeature},
-			&command.RaiseFeature{Level: command.FlowLevel}, 0, func(command.Result, error) { l.raisingLevel = false })
+			&command.RaiseFeature{Level: level}, 0, func(command.Result, error) { l.raisingLevel = false })
 	}
 	reportUntaken := l.r.state.FeatureLevel >= command.TakenLevel || l.r.opts.Features.Level() >= command.TakenLevel
 	for s := l.events.Reports(reportUntaken); s != nil; s = l.events.Reports(reportUntaken) {

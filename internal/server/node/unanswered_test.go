@@ -10,7 +10,8 @@ func TestUnansweredCountsMissedDeadlinesButNoAnswers(t *testing.T) {
 	p := startPolled(t, 1, 0, &almanacv1.GroupPolicy{BackoffMs: new(int64(1))})
 	d := p.deliveries[0]
 	var want uint32
-	for _, action := range []string{"NACK", "EXTEND", "SNOOZE", "RELEASE", "EXTEND", "NACK"} {
+	// The first deadline passes before any client command has raised the range's feature level.
+	for _, action := range []string{"EXTEND", "NACK", "SNOOZE", "RELEASE", "EXTEND", "NACK"} {
 		if action == "EXTEND" {
 			p.want(d, action, 1, extended) // the deadline then passes at once
 			want++
