@@ -28,6 +28,7 @@ type Topic struct {
 	Ranges     uint32        // number of ranges that hold its partitions
 	RangesLeft uint32        // after a change of Protocol, the number of ranges that still use the old protocol
 	Bytes      uint64        // approximate size of its events
+	Protected  bool          // whether the topic is protected against deletion
 	// In restricts the topic's replicas to nodes with this locality label, such as region=eu. Empty
 	// means no restriction.
 	In string
@@ -255,6 +256,7 @@ func topic(t *almanacv1.Topic) Topic {
 		MaxHorizon:     duration(t.GetMaxHorizonMs()),
 		DedupWindow:    duration(t.GetDedupWindowMs()),
 		KeyIndex:       t.GetKeyIndex(),
+		Protected:      t.GetProtected(),
 		RetentionBytes: t.GetRetentionBytes(),
 		RetentionHard:  t.GetRetentionHard(),
 		QuotaBytes:     t.GetQuotaBytes(),

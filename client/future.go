@@ -284,6 +284,7 @@ type CountOptions struct {
 	By       EventStep
 	TimeZone string // time zone of the bucket boundaries, such as Europe/Berlin; empty means UTC
 	Exact    bool   // count every event; by default, large counts are estimated
+	Waiting  bool   // also compute EventCount.Waiting
 }
 
 // EventCount is the number of events in one time bucket.
@@ -292,6 +293,7 @@ type EventCount struct {
 	Events    uint64
 	Bytes     uint64 // stored size of the events
 	Estimated bool
+	Waiting   uint64 // the due events that some group has yet to process; see CountOptions.Waiting
 }
 
 // Count counts the events of a topic that match a filter. It returns either one total, or one count
@@ -299,6 +301,7 @@ type EventCount struct {
 func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o CountOptions) ([]EventCount, error) {
 	request := &almanacv1.EventsCountRequest{
 		Topic: topic, Filter: f.proto(), By: almanacv1.EventStep(o.By), TimeZone: o.TimeZone, Exact: o.Exact,
+		Outcomes: o.Waiting,
 	}
 	response := new(almanacv1.EventsCountResponse)
 	if err := e.c.unary(ctx, idempotent, almanacv1.Events_Count_FullMethodName, request, response); err != nil {
@@ -306,7 +309,9 @@ func (e *Events) Count(ctx context.Context, topic string, f EventFilter, o Count
 	}
 	counts := make([]EventCount, len(response.GetCounts()))
 	for i, c := range response.GetCounts() {
-		counts[i] = EventCount{Events: c.GetCount(), Bytes: c.GetBytes(), Estimated: c.GetEstimated()}
+		counts[i] = EventCount{
+			Events: c.GetCount(), Bytes: c.GetBytes(), Estimated: c.GetEstimated(), Waiting: c.GetWaiting(),
+		}
 		if o.By != AllTogether {
 			counts[i].Start = time.UnixMilli(c.GetStartMs())
 		}

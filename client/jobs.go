@@ -1,16 +1,17 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"iter"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 )
 
-// Jobs lists and retries the jobs of a consumer group: the events that it has received but not
-// acked. To redrive many dead letters, use [DeadLetters.Redrive].
+// Jobs lists, counts and changes the jobs of a consumer group: the events that it has not acked.
 type Jobs struct{ c *Client }
 
 // Page returns one page of jobs. For the next page, repeat the request with the response's token.
@@ -50,4 +51,78 @@ func (j *Jobs) List(ctx context.Context, r *almanacv1.JobsListRequest) iter.Seq2
 func (j *Jobs) Retry(ctx context.Context, topic, group string, event EventRef) error {
 	request := &almanacv1.JobsRetryRequest{Topic: topic, Group: group, Event: event.proto()}
 	return j.c.unary(ctx, nonIdempotent, almanacv1.Jobs_Retry_FullMethodName, request, new(almanacv1.JobsRetryResponse))
+}
+
+// maxErrorGroups is the number of groups that [Jobs.Count] keeps.
+const maxErrorGroups = 500
+
+// Count counts all selected jobs. With r.ByError, it also returns the 500 most frequent groups of
+// errors, the largest first. If there are more groups, their counts are lower bounds.
+func (j *Jobs) Count(ctx context.Context, r *almanacv1.JobsCountRequest) (*almanacv1.JobsCountResponse, error) {
+	total := new(almanacv1.JobsCountResponse)
+	for next := proto.CloneOf(r); ; {
+		page := new(almanacv1.JobsCountResponse)
+		if err := j.c.unary(ctx, unhedged, almanacv1.Jobs_Count_FullMethodName, next, page); err != nil {
+			return nil, err
+		}
+		total.Count += page.Count
+		total.Errors = mergeErrorGroups(append(total.Errors, page.Errors...))
+		if len(page.Token) == 0 {
+			return total, nil
+		}
+		next.Token = page.Token
+	}
+}
+
+// mergeErrorGroups adds up the groups that have the same pattern, and returns the largest ones.
+func mergeErrorGroups(groups []*almanacv1.JobErrorGroup) (merged []*almanacv1.JobErrorGroup) {
+	byPattern := map[string]*almanacv1.JobErrorGroup{}
+	for _, g := range groups {
+		known := byPattern[g.Pattern]
+		if known == nil {
+			byPattern[g.Pattern] = g
+			merged = append(merged, g)
+			continue
+		}
+		known.Count += g.Count
+		if g.LastFailedMs > known.LastFailedMs {
+			known.Example, known.LastFailedMs = g.Example, g.LastFailedMs
+		}
+	}
+	slices.SortFunc(merged, func(a, b *almanacv1.JobErrorGroup) int {
+		return cmp.Or(cmp.Compare(b.Count, a.Count), cmp.Compare(a.Pattern, b.Pattern))
+	})
+	return merged[:min(len(merged), maxErrorGroups)]
+}
+
+// JobsChanged is the result of [Jobs.Change]. It omits a batch whose response was lost.
+type JobsChanged struct {
+	Changed uint64
+	Left    map[string]uint64 // the jobs that matched but were left alone; see [almanacv1.JobsLeft]
+}
+
+// Change retries, cancels or purges all selected jobs, in batches. The callback `progress`, which
+// may be nil, receives the number of jobs changed so far. After an error, the result counts the
+// completed batches, and another call changes the remaining jobs.
+func (j *Jobs) Change(
+	ctx context.Context, r *almanacv1.JobsChangeRequest, progress func(changed uint64),
+) (JobsChanged, error) {
+	total := JobsChanged{Left: map[string]uint64{}}
+	for next := proto.CloneOf(r); ; {
+		batch := new(almanacv1.JobsChangeResponse)
+		if err := j.c.unary(ctx, rerunnable, almanacv1.Jobs_Change_FullMethodName, next, batch); err != nil {
+			return total, err
+		}
+		total.Changed += batch.Changed
+		for _, left := range batch.Left {
+			total.Left[left.Reason] += left.Count
+		}
+		if progress != nil {
+			progress(total.Changed)
+		}
+		if len(batch.Token) == 0 {
+			return total, nil
+		}
+		next.Token = batch.Token
+	}
 }

@@ -167,6 +167,9 @@ func (s *Server) DeleteTopic(
 	if err != nil {
 		return nil, err
 	}
+	if t.info.GetProtected() {
+		return nil, invalid("cannot delete the topic: it is protected")
+	}
 	for _, g := range t.groups {
 		g.deleted = true
 	}

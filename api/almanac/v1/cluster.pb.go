@@ -729,8 +729,8 @@ type OverviewResponse struct {
 	Pending []*EventCount `protobuf:"bytes,10,rep,name=pending,proto3" json:"pending,omitempty"`
 	// Human-readable descriptions of the information that this response lacks, each with the cause.
 	Missing []string `protobuf:"bytes,11,rep,name=missing,proto3" json:"missing,omitempty"`
-	// At most 20 consumer groups that have dead letters or events that wait for a retry. The group
-	// with the newest dead letter comes first. Their `state` is not set.
+	// At most 20 consumer groups that have dead letters or failed events that wait for a retry. The
+	// group with the newest dead letter comes first. Their `state` is not set.
 	FailingGroups []*GroupOverview `protobuf:"bytes,12,rep,name=failing_groups,json=failingGroups,proto3" json:"failing_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -658,7 +658,9 @@ type Topic struct {
 	Protocol string `protobuf:"bytes,19,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// Number of ranges that still use the previous protocol after a protocol change. They switch one
 	// at a time.
-	RangesLeft    uint32 `protobuf:"varint,20,opt,name=ranges_left,json=rangesLeft,proto3" json:"ranges_left,omitempty"`
+	RangesLeft uint32 `protobuf:"varint,20,opt,name=ranges_left,json=rangesLeft,proto3" json:"ranges_left,omitempty"`
+	// Whether the topic is protected against deletion.
+	Protected     bool `protobuf:"varint,21,opt,name=protected,proto3" json:"protected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -831,6 +833,13 @@ func (x *Topic) GetRangesLeft() uint32 {
 		return x.RangesLeft
 	}
 	return 0
+}
+
+func (x *Topic) GetProtected() bool {
+	if x != nil {
+		return x.Protected
+	}
+	return false
 }
 
 // CreateTopicRequest creates a topic.
@@ -1358,7 +1367,9 @@ type AlterTopicRequest struct {
 	RateBytes *uint64 `protobuf:"varint,13,opt,name=rate_bytes,json=rateBytes,proto3,oneof" json:"rate_bytes,omitempty"`
 	// The new replication protocol: "raft" or "chain". The ranges switch one at a time, and
 	// Topic.ranges_left shows the progress. If absent, the protocol is unchanged.
-	Protocol      *string `protobuf:"bytes,14,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
+	Protocol *string `protobuf:"bytes,14,opt,name=protocol,proto3,oneof" json:"protocol,omitempty"`
+	// Whether a deletion of the topic must fail.
+	Protected     *bool `protobuf:"varint,15,opt,name=protected,proto3,oneof" json:"protected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1489,6 +1500,13 @@ func (x *AlterTopicRequest) GetProtocol() string {
 		return *x.Protocol
 	}
 	return ""
+}
+
+func (x *AlterTopicRequest) GetProtected() bool {
+	if x != nil && x.Protected != nil {
+		return *x.Protected
+	}
+	return false
 }
 
 // AlterTopicResponse is the response to AlterTopicRequest.
@@ -5745,7 +5763,7 @@ var File_almanac_v1_events_proto protoreflect.FileDescriptor
 const file_almanac_v1_events_proto_rawDesc = "" +
 	"\n" +
 	"\x17almanac/v1/events.proto\x12\n" +
-	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x16almanac/v1/level.proto\x1a\x17almanac/v1/policy.proto\x1a\x18almanac/v1/request.proto\"\xf3\x04\n" +
+	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x16almanac/v1/level.proto\x1a\x17almanac/v1/policy.proto\x1a\x18almanac/v1/request.proto\"\x91\x05\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\x04R\atopicId\x12\x1e\n" +
@@ -5774,7 +5792,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"rate_bytes\x18\x12 \x01(\x04R\trateBytes\x12\x1a\n" +
 	"\bprotocol\x18\x13 \x01(\tR\bprotocol\x12\x1f\n" +
 	"\vranges_left\x18\x14 \x01(\rR\n" +
-	"rangesLeft\"\xd3\x04\n" +
+	"rangesLeft\x12\x1c\n" +
+	"\tprotected\x18\x15 \x01(\bR\tprotected\"\xd3\x04\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -5815,7 +5834,7 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\x14DescribeTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"@\n" +
 	"\x15DescribeTopicResponse\x12'\n" +
-	"\x05topic\x18\x01 \x01(\v2\x11.almanac.v1.TopicR\x05topic\"\xeb\x05\n" +
+	"\x05topic\x18\x01 \x01(\v2\x11.almanac.v1.TopicR\x05topic\"\xa4\x06\n" +
 	"\x11AlterTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\breplicas\x18\x02 \x01(\rH\x00R\breplicas\x88\x01\x01\x12\x13\n" +
@@ -5836,7 +5855,8 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"rateEvents\x88\x01\x01\x12\"\n" +
 	"\n" +
 	"rate_bytes\x18\r \x01(\x04H\vR\trateBytes\x88\x01\x01\x12\x1f\n" +
-	"\bprotocol\x18\x0e \x01(\tH\fR\bprotocol\x88\x01\x01B\v\n" +
+	"\bprotocol\x18\x0e \x01(\tH\fR\bprotocol\x88\x01\x01\x12)\n" +
+	"\tprotected\x18\x0f \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x06H\rR\tprotected\x88\x01\x01B\v\n" +
 	"\t_replicasB\x05\n" +
 	"\x03_inB\r\n" +
 	"\v_leaders_inB\x12\n" +
@@ -5849,7 +5869,9 @@ const file_almanac_v1_events_proto_rawDesc = "" +
 	"\f_quota_bytesB\x0e\n" +
 	"\f_rate_eventsB\r\n" +
 	"\v_rate_bytesB\v\n" +
-	"\t_protocol\"=\n" +
+	"\t_protocolB\f\n" +
+	"\n" +
+	"_protected\"=\n" +
 	"\x12AlterTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.almanac.v1.TopicR\x05topic\"(\n" +
 	"\x12DeleteTopicRequest\x12\x12\n" +

@@ -30,10 +30,19 @@ const (
 	// A member is processing the event. An event in a member's prefetch buffer is not running yet.
 	// In an ordered group, a cancelled event keeps running while it blocks its ordering key.
 	JobState_JOB_STATE_RUNNING JobState = 1
-	// The event waits for another attempt, after a failure, a snooze, a redrive or a replay.
+	// The event waits for another attempt, after a failure, a snooze, a redrive or a replay. This
+	// state overlaps with ready, backoff and snoozed. It can only be listed or counted, and only alone.
 	JobState_JOB_STATE_RETRYING JobState = 2
 	// The event is in the group's dead-letter queue.
 	JobState_JOB_STATE_DEAD JobState = 3
+	// The event is not due yet.
+	JobState_JOB_STATE_PENDING JobState = 4
+	// The job waits only for a member, a flow limit or an earlier event with its ordering key.
+	JobState_JOB_STATE_READY JobState = 5
+	// The job has failed, and the time of its next attempt has not come.
+	JobState_JOB_STATE_BACKOFF JobState = 6
+	// A member has postponed the job, and the time of its next attempt has not come.
+	JobState_JOB_STATE_SNOOZED JobState = 7
 )
 
 // Enum value maps for JobState.
@@ -43,12 +52,20 @@ var (
 		1: "JOB_STATE_RUNNING",
 		2: "JOB_STATE_RETRYING",
 		3: "JOB_STATE_DEAD",
+		4: "JOB_STATE_PENDING",
+		5: "JOB_STATE_READY",
+		6: "JOB_STATE_BACKOFF",
+		7: "JOB_STATE_SNOOZED",
 	}
 	JobState_value = map[string]int32{
 		"JOB_STATE_UNSPECIFIED": 0,
 		"JOB_STATE_RUNNING":     1,
 		"JOB_STATE_RETRYING":    2,
 		"JOB_STATE_DEAD":        3,
+		"JOB_STATE_PENDING":     4,
+		"JOB_STATE_READY":       5,
+		"JOB_STATE_BACKOFF":     6,
+		"JOB_STATE_SNOOZED":     7,
 	}
 )
 
@@ -79,6 +96,201 @@ func (JobState) EnumDescriptor() ([]byte, []int) {
 	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{0}
 }
 
+// JobAction is the kind of a bulk change.
+type JobAction int32
+
+const (
+	// Not used.
+	JobAction_JOB_ACTION_UNSPECIFIED JobAction = 0
+	// Make jobs ready that are dead, in backoff or snoozed.
+	JobAction_JOB_ACTION_RETRY JobAction = 1
+	// Cancel the jobs' events for all groups of the topic. It also needs the permission to publish.
+	JobAction_JOB_ACTION_CANCEL JobAction = 2
+	// Delete dead jobs.
+	JobAction_JOB_ACTION_PURGE JobAction = 3
+)
+
+// Enum value maps for JobAction.
+var (
+	JobAction_name = map[int32]string{
+		0: "JOB_ACTION_UNSPECIFIED",
+		1: "JOB_ACTION_RETRY",
+		2: "JOB_ACTION_CANCEL",
+		3: "JOB_ACTION_PURGE",
+	}
+	JobAction_value = map[string]int32{
+		"JOB_ACTION_UNSPECIFIED": 0,
+		"JOB_ACTION_RETRY":       1,
+		"JOB_ACTION_CANCEL":      2,
+		"JOB_ACTION_PURGE":       3,
+	}
+)
+
+func (x JobAction) Enum() *JobAction {
+	p := new(JobAction)
+	*p = x
+	return p
+}
+
+func (x JobAction) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (JobAction) Descriptor() protoreflect.EnumDescriptor {
+	return file_almanac_v1_jobs_proto_enumTypes[1].Descriptor()
+}
+
+func (JobAction) Type() protoreflect.EnumType {
+	return &file_almanac_v1_jobs_proto_enumTypes[1]
+}
+
+func (x JobAction) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use JobAction.Descriptor instead.
+func (JobAction) EnumDescriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{1}
+}
+
+// JobSelector selects jobs of a group. A job must match every field that is present. A node rejects
+// empty values and unknown fields, so that a mistake never selects more jobs. All times are
+// milliseconds since 1970.
+type JobSelector struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The job is in one of these states. At least one is required.
+	States []JobState `protobuf:"varint,1,rep,packed,name=states,proto3,enum=almanac.v1.JobState" json:"states,omitempty"`
+	// The event's message ID has this prefix.
+	IdPrefix *string `protobuf:"bytes,2,opt,name=id_prefix,json=idPrefix,proto3,oneof" json:"id_prefix,omitempty"`
+	// The event has this ordering key.
+	OrderingKey []byte `protobuf:"bytes,3,opt,name=ordering_key,json=orderingKey,proto3,oneof" json:"ordering_key,omitempty"`
+	// The event has all of these headers.
+	Headers []*Header `protobuf:"bytes,4,rep,name=headers,proto3" json:"headers,omitempty"`
+	// The event is due at or after this time.
+	FromMs *int64 `protobuf:"varint,5,opt,name=from_ms,json=fromMs,proto3,oneof" json:"from_ms,omitempty"`
+	// The event is due before this time.
+	ToMs *int64 `protobuf:"varint,6,opt,name=to_ms,json=toMs,proto3,oneof" json:"to_ms,omitempty"`
+	// The last error contains this text. The comparison is case-sensitive.
+	ErrorContains *string `protobuf:"bytes,7,opt,name=error_contains,json=errorContains,proto3,oneof" json:"error_contains,omitempty"`
+	// The last error has this JobErrorGroup.pattern. The empty pattern selects jobs without an error.
+	ErrorPattern *string `protobuf:"bytes,8,opt,name=error_pattern,json=errorPattern,proto3,oneof" json:"error_pattern,omitempty"`
+	// The job last failed at or after this time.
+	FailedAfterMs *int64 `protobuf:"varint,9,opt,name=failed_after_ms,json=failedAfterMs,proto3,oneof" json:"failed_after_ms,omitempty"`
+	// The job last failed before this time.
+	FailedBeforeMs *int64 `protobuf:"varint,10,opt,name=failed_before_ms,json=failedBeforeMs,proto3,oneof" json:"failed_before_ms,omitempty"`
+	// The event is in this partition.
+	Partition     *uint32 `protobuf:"varint,11,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobSelector) Reset() {
+	*x = JobSelector{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobSelector) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobSelector) ProtoMessage() {}
+
+func (x *JobSelector) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobSelector.ProtoReflect.Descriptor instead.
+func (*JobSelector) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *JobSelector) GetStates() []JobState {
+	if x != nil {
+		return x.States
+	}
+	return nil
+}
+
+func (x *JobSelector) GetIdPrefix() string {
+	if x != nil && x.IdPrefix != nil {
+		return *x.IdPrefix
+	}
+	return ""
+}
+
+func (x *JobSelector) GetOrderingKey() []byte {
+	if x != nil {
+		return x.OrderingKey
+	}
+	return nil
+}
+
+func (x *JobSelector) GetHeaders() []*Header {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+func (x *JobSelector) GetFromMs() int64 {
+	if x != nil && x.FromMs != nil {
+		return *x.FromMs
+	}
+	return 0
+}
+
+func (x *JobSelector) GetToMs() int64 {
+	if x != nil && x.ToMs != nil {
+		return *x.ToMs
+	}
+	return 0
+}
+
+func (x *JobSelector) GetErrorContains() string {
+	if x != nil && x.ErrorContains != nil {
+		return *x.ErrorContains
+	}
+	return ""
+}
+
+func (x *JobSelector) GetErrorPattern() string {
+	if x != nil && x.ErrorPattern != nil {
+		return *x.ErrorPattern
+	}
+	return ""
+}
+
+func (x *JobSelector) GetFailedAfterMs() int64 {
+	if x != nil && x.FailedAfterMs != nil {
+		return *x.FailedAfterMs
+	}
+	return 0
+}
+
+func (x *JobSelector) GetFailedBeforeMs() int64 {
+	if x != nil && x.FailedBeforeMs != nil {
+		return *x.FailedBeforeMs
+	}
+	return 0
+}
+
+func (x *JobSelector) GetPartition() uint32 {
+	if x != nil && x.Partition != nil {
+		return *x.Partition
+	}
+	return 0
+}
+
 // Job is an event together with its attempts in one group. All times are milliseconds since 1970.
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -99,20 +311,23 @@ type Job struct {
 	DeadlineMs int64 `protobuf:"varint,7,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
 	// For a running job: the member's name, or else its address.
 	Member string `protobuf:"bytes,8,opt,name=member,proto3" json:"member,omitempty"`
-	// For a retrying job: the earliest time of its next attempt. If it is 0 or has passed, the job
+	// For a waiting job: the earliest time of its next attempt. If it is 0 or has passed, the job
 	// waits only for a member, or for an earlier event with the same ordering key.
 	NextAttemptMs int64 `protobuf:"varint,9,opt,name=next_attempt_ms,json=nextAttemptMs,proto3" json:"next_attempt_ms,omitempty"`
 	// For a dead job: when it was dead-lettered.
 	DiedMs int64 `protobuf:"varint,10,opt,name=died_ms,json=diedMs,proto3" json:"died_ms,omitempty"`
 	// For a dead job: its DeadLetter.number.
-	Number        uint64 `protobuf:"varint,11,opt,name=number,proto3" json:"number,omitempty"`
+	Number uint64 `protobuf:"varint,11,opt,name=number,proto3" json:"number,omitempty"`
+	// When the job last failed. It is 0 if it never has, or if the time is unknown, as in a list of
+	// only running or only retrying jobs.
+	FailedMs      int64 `protobuf:"varint,12,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[0]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -124,7 +339,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[0]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -137,7 +352,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{0}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Job) GetEvent() *StoredEvent {
@@ -217,6 +432,13 @@ func (x *Job) GetNumber() uint64 {
 	return 0
 }
 
+func (x *Job) GetFailedMs() int64 {
+	if x != nil {
+		return x.FailedMs
+	}
+	return 0
+}
+
 // JobsListRequest asks for a page of jobs.
 type JobsListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -224,7 +446,7 @@ type JobsListRequest struct {
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Name of the group.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
-	// The state of the jobs to list. It is required.
+	// The state of the jobs to list: running, retrying or dead. It is required without a selector.
 	State JobState `protobuf:"varint,3,opt,name=state,proto3,enum=almanac.v1.JobState" json:"state,omitempty"`
 	// Maximum number of jobs in the page; 0 means 100. A page has at most 1,000 jobs, and ends early
 	// if their events are large.
@@ -234,14 +456,20 @@ type JobsListRequest struct {
 	// Truncate each payload to this many bytes; 0 means no limit.
 	PayloadBytes uint32 `protobuf:"varint,6,opt,name=payload_bytes,json=payloadBytes,proto3" json:"payload_bytes,omitempty"`
 	// List only jobs whose last failure had this error text. If absent, the text does not matter.
-	Error         *string `protobuf:"bytes,7,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	Error *string `protobuf:"bytes,7,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	// The jobs to list, instead of `state` and `error`. With a selector, a page ends after about a
+	// second, so it can be empty although it has a token.
+	Selector *JobSelector `protobuf:"bytes,8,opt,name=selector,proto3" json:"selector,omitempty"`
+	// Sort the jobs of all partitions by their time of death, the newest first. Only dead jobs may
+	// be selected.
+	NewestFirst   bool `protobuf:"varint,9,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobsListRequest) Reset() {
 	*x = JobsListRequest{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[1]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -253,7 +481,7 @@ func (x *JobsListRequest) String() string {
 func (*JobsListRequest) ProtoMessage() {}
 
 func (x *JobsListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[1]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -266,7 +494,7 @@ func (x *JobsListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsListRequest.ProtoReflect.Descriptor instead.
 func (*JobsListRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{1}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *JobsListRequest) GetTopic() string {
@@ -318,6 +546,20 @@ func (x *JobsListRequest) GetError() string {
 	return ""
 }
 
+func (x *JobsListRequest) GetSelector() *JobSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *JobsListRequest) GetNewestFirst() bool {
+	if x != nil {
+		return x.NewestFirst
+	}
+	return false
+}
+
 // JobsListResponse is a page of jobs.
 type JobsListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -331,7 +573,7 @@ type JobsListResponse struct {
 
 func (x *JobsListResponse) Reset() {
 	*x = JobsListResponse{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[2]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -343,7 +585,7 @@ func (x *JobsListResponse) String() string {
 func (*JobsListResponse) ProtoMessage() {}
 
 func (x *JobsListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[2]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -356,7 +598,7 @@ func (x *JobsListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsListResponse.ProtoReflect.Descriptor instead.
 func (*JobsListResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{2}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *JobsListResponse) GetJobs() []*Job {
@@ -388,7 +630,7 @@ type JobsRetryRequest struct {
 
 func (x *JobsRetryRequest) Reset() {
 	*x = JobsRetryRequest{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[3]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -400,7 +642,7 @@ func (x *JobsRetryRequest) String() string {
 func (*JobsRetryRequest) ProtoMessage() {}
 
 func (x *JobsRetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[3]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -413,7 +655,7 @@ func (x *JobsRetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsRetryRequest.ProtoReflect.Descriptor instead.
 func (*JobsRetryRequest) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{3}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *JobsRetryRequest) GetTopic() string {
@@ -446,7 +688,7 @@ type JobsRetryResponse struct {
 
 func (x *JobsRetryResponse) Reset() {
 	*x = JobsRetryResponse{}
-	mi := &file_almanac_v1_jobs_proto_msgTypes[4]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -458,7 +700,7 @@ func (x *JobsRetryResponse) String() string {
 func (*JobsRetryResponse) ProtoMessage() {}
 
 func (x *JobsRetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_almanac_v1_jobs_proto_msgTypes[4]
+	mi := &file_almanac_v1_jobs_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -471,7 +713,447 @@ func (x *JobsRetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobsRetryResponse.ProtoReflect.Descriptor instead.
 func (*JobsRetryResponse) Descriptor() ([]byte, []int) {
-	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{4}
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{5}
+}
+
+// JobsCountRequest asks for the number of jobs.
+type JobsCountRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of the group.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// The jobs to count.
+	Selector *JobSelector `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
+	// The token of the previous response; empty for the first call.
+	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
+	// Also group the jobs by their last error.
+	ByError       bool `protobuf:"varint,5,opt,name=by_error,json=byError,proto3" json:"by_error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsCountRequest) Reset() {
+	*x = JobsCountRequest{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsCountRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsCountRequest) ProtoMessage() {}
+
+func (x *JobsCountRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsCountRequest.ProtoReflect.Descriptor instead.
+func (*JobsCountRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *JobsCountRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *JobsCountRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *JobsCountRequest) GetSelector() *JobSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *JobsCountRequest) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *JobsCountRequest) GetByError() bool {
+	if x != nil {
+		return x.ByError
+	}
+	return false
+}
+
+// JobsCountResponse counts a part of the selected jobs.
+type JobsCountResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of jobs.
+	Count uint64 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// At most 500 groups of these jobs, in no particular order.
+	Errors []*JobErrorGroup `protobuf:"bytes,2,rep,name=errors,proto3" json:"errors,omitempty"`
+	// The token with which to continue; empty if the count is complete.
+	Token         []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsCountResponse) Reset() {
+	*x = JobsCountResponse{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsCountResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsCountResponse) ProtoMessage() {}
+
+func (x *JobsCountResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsCountResponse.ProtoReflect.Descriptor instead.
+func (*JobsCountResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *JobsCountResponse) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *JobsCountResponse) GetErrors() []*JobErrorGroup {
+	if x != nil {
+		return x.Errors
+	}
+	return nil
+}
+
+func (x *JobsCountResponse) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+// JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
+type JobErrorGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The error text, with "#" for each word that contains a digit, and for each email address.
+	Pattern string `protobuf:"bytes,1,opt,name=pattern,proto3" json:"pattern,omitempty"`
+	// The number of jobs.
+	Count uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	// The most recent of the errors.
+	Example string `protobuf:"bytes,3,opt,name=example,proto3" json:"example,omitempty"`
+	// When that error occurred, in milliseconds since 1970; 0 if unknown.
+	LastFailedMs  int64 `protobuf:"varint,4,opt,name=last_failed_ms,json=lastFailedMs,proto3" json:"last_failed_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobErrorGroup) Reset() {
+	*x = JobErrorGroup{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobErrorGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobErrorGroup) ProtoMessage() {}
+
+func (x *JobErrorGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobErrorGroup.ProtoReflect.Descriptor instead.
+func (*JobErrorGroup) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *JobErrorGroup) GetPattern() string {
+	if x != nil {
+		return x.Pattern
+	}
+	return ""
+}
+
+func (x *JobErrorGroup) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *JobErrorGroup) GetExample() string {
+	if x != nil {
+		return x.Example
+	}
+	return ""
+}
+
+func (x *JobErrorGroup) GetLastFailedMs() int64 {
+	if x != nil {
+		return x.LastFailedMs
+	}
+	return 0
+}
+
+// JobsChangeRequest asks for a change of many jobs.
+type JobsChangeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the topic.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of the group.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// The jobs to change.
+	Selector *JobSelector `protobuf:"bytes,3,opt,name=selector,proto3" json:"selector,omitempty"`
+	// The token of the previous response; empty for the first call.
+	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
+	// The change. It is required.
+	Action JobAction `protobuf:"varint,5,opt,name=action,proto3,enum=almanac.v1.JobAction" json:"action,omitempty"`
+	// Only report what would change.
+	DryRun bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Maximum number of jobs to change per second; 0 means no limit.
+	Rate          uint32 `protobuf:"varint,7,opt,name=rate,proto3" json:"rate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsChangeRequest) Reset() {
+	*x = JobsChangeRequest{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsChangeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsChangeRequest) ProtoMessage() {}
+
+func (x *JobsChangeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsChangeRequest.ProtoReflect.Descriptor instead.
+func (*JobsChangeRequest) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *JobsChangeRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *JobsChangeRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *JobsChangeRequest) GetSelector() *JobSelector {
+	if x != nil {
+		return x.Selector
+	}
+	return nil
+}
+
+func (x *JobsChangeRequest) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+func (x *JobsChangeRequest) GetAction() JobAction {
+	if x != nil {
+		return x.Action
+	}
+	return JobAction_JOB_ACTION_UNSPECIFIED
+}
+
+func (x *JobsChangeRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+func (x *JobsChangeRequest) GetRate() uint32 {
+	if x != nil {
+		return x.Rate
+	}
+	return 0
+}
+
+// JobsChangeResponse is the result of one batch.
+type JobsChangeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of jobs that were changed.
+	Changed uint64 `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	// The jobs that matched but were left alone, sorted by reason.
+	Left []*JobsLeft `protobuf:"bytes,2,rep,name=left,proto3" json:"left,omitempty"`
+	// The token with which to continue; empty if the change is complete.
+	Token         []byte `protobuf:"bytes,3,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsChangeResponse) Reset() {
+	*x = JobsChangeResponse{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsChangeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsChangeResponse) ProtoMessage() {}
+
+func (x *JobsChangeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsChangeResponse.ProtoReflect.Descriptor instead.
+func (*JobsChangeResponse) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *JobsChangeResponse) GetChanged() uint64 {
+	if x != nil {
+		return x.Changed
+	}
+	return 0
+}
+
+func (x *JobsChangeResponse) GetLeft() []*JobsLeft {
+	if x != nil {
+		return x.Left
+	}
+	return nil
+}
+
+func (x *JobsChangeResponse) GetToken() []byte {
+	if x != nil {
+		return x.Token
+	}
+	return nil
+}
+
+// JobsLeft counts the jobs that a change has left alone for one reason.
+type JobsLeft struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "cancelled", "gone" (the job has ended meanwhile), "retry_list_full", or a state such as
+	// "running" to which the action does not apply. A cancel also reports the jobs that match the
+	// filters, and may still run because their state was not selected.
+	Reason string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The number of jobs.
+	Count         uint64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobsLeft) Reset() {
+	*x = JobsLeft{}
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobsLeft) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobsLeft) ProtoMessage() {}
+
+func (x *JobsLeft) ProtoReflect() protoreflect.Message {
+	mi := &file_almanac_v1_jobs_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobsLeft.ProtoReflect.Descriptor instead.
+func (*JobsLeft) Descriptor() ([]byte, []int) {
+	return file_almanac_v1_jobs_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *JobsLeft) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *JobsLeft) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
 }
 
 var File_almanac_v1_jobs_proto protoreflect.FileDescriptor
@@ -479,7 +1161,32 @@ var File_almanac_v1_jobs_proto protoreflect.FileDescriptor
 const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\n" +
 	"\x15almanac/v1/jobs.proto\x12\n" +
-	"almanac.v1\x1a\x17almanac/v1/events.proto\"\xd9\x02\n" +
+	"almanac.v1\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\"\xd1\x04\n" +
+	"\vJobSelector\x12,\n" +
+	"\x06states\x18\x01 \x03(\x0e2\x14.almanac.v1.JobStateR\x06states\x12 \n" +
+	"\tid_prefix\x18\x02 \x01(\tH\x00R\bidPrefix\x88\x01\x01\x12&\n" +
+	"\fordering_key\x18\x03 \x01(\fH\x01R\vorderingKey\x88\x01\x01\x12,\n" +
+	"\aheaders\x18\x04 \x03(\v2\x12.almanac.v1.HeaderR\aheaders\x12\x1c\n" +
+	"\afrom_ms\x18\x05 \x01(\x03H\x02R\x06fromMs\x88\x01\x01\x12\x18\n" +
+	"\x05to_ms\x18\x06 \x01(\x03H\x03R\x04toMs\x88\x01\x01\x12*\n" +
+	"\x0eerror_contains\x18\a \x01(\tH\x04R\rerrorContains\x88\x01\x01\x12(\n" +
+	"\rerror_pattern\x18\b \x01(\tH\x05R\ferrorPattern\x88\x01\x01\x12+\n" +
+	"\x0ffailed_after_ms\x18\t \x01(\x03H\x06R\rfailedAfterMs\x88\x01\x01\x12-\n" +
+	"\x10failed_before_ms\x18\n" +
+	" \x01(\x03H\aR\x0efailedBeforeMs\x88\x01\x01\x12!\n" +
+	"\tpartition\x18\v \x01(\rH\bR\tpartition\x88\x01\x01B\f\n" +
+	"\n" +
+	"_id_prefixB\x0f\n" +
+	"\r_ordering_keyB\n" +
+	"\n" +
+	"\b_from_msB\b\n" +
+	"\x06_to_msB\x11\n" +
+	"\x0f_error_containsB\x10\n" +
+	"\x0e_error_patternB\x12\n" +
+	"\x10_failed_after_msB\x13\n" +
+	"\x11_failed_before_msB\f\n" +
+	"\n" +
+	"_partition\"\xf6\x02\n" +
 	"\x03Job\x12-\n" +
 	"\x05event\x18\x01 \x01(\v2\x17.almanac.v1.StoredEventR\x05event\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.almanac.v1.JobStateR\x05state\x12\x18\n" +
@@ -493,7 +1200,8 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x0fnext_attempt_ms\x18\t \x01(\x03R\rnextAttemptMs\x12\x17\n" +
 	"\adied_ms\x18\n" +
 	" \x01(\x03R\x06diedMs\x12\x16\n" +
-	"\x06number\x18\v \x01(\x04R\x06number\"\xdf\x01\n" +
+	"\x06number\x18\v \x01(\x04R\x06number\x12\x1b\n" +
+	"\tfailed_ms\x18\f \x01(\x03R\bfailedMs\"\xc7\x02\n" +
 	"\x0fJobsListRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12*\n" +
@@ -501,7 +1209,9 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x14\n" +
 	"\x05token\x18\x05 \x01(\fR\x05token\x12#\n" +
 	"\rpayload_bytes\x18\x06 \x01(\rR\fpayloadBytes\x12\x19\n" +
-	"\x05error\x18\a \x01(\tH\x00R\x05error\x88\x01\x01B\b\n" +
+	"\x05error\x18\a \x01(\tH\x00R\x05error\x88\x01\x01\x12;\n" +
+	"\bselector\x18\b \x01(\v2\x17.almanac.v1.JobSelectorB\x06\xc0\xb6\xa8\x9a\x02\x06R\bselector\x12)\n" +
+	"\fnewest_first\x18\t \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x06R\vnewestFirstB\b\n" +
 	"\x06_error\"M\n" +
 	"\x10JobsListResponse\x12#\n" +
 	"\x04jobs\x18\x01 \x03(\v2\x0f.almanac.v1.JobR\x04jobs\x12\x14\n" +
@@ -510,15 +1220,56 @@ const file_almanac_v1_jobs_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12*\n" +
 	"\x05event\x18\x03 \x01(\v2\x14.almanac.v1.EventRefR\x05event\"\x13\n" +
-	"\x11JobsRetryResponse*h\n" +
+	"\x11JobsRetryResponse\"\xa4\x01\n" +
+	"\x10JobsCountRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x123\n" +
+	"\bselector\x18\x03 \x01(\v2\x17.almanac.v1.JobSelectorR\bselector\x12\x14\n" +
+	"\x05token\x18\x04 \x01(\fR\x05token\x12\x19\n" +
+	"\bby_error\x18\x05 \x01(\bR\abyError\"r\n" +
+	"\x11JobsCountResponse\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05count\x121\n" +
+	"\x06errors\x18\x02 \x03(\v2\x19.almanac.v1.JobErrorGroupR\x06errors\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\fR\x05token\"\x7f\n" +
+	"\rJobErrorGroup\x12\x18\n" +
+	"\apattern\x18\x01 \x01(\tR\apattern\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\x12\x18\n" +
+	"\aexample\x18\x03 \x01(\tR\aexample\x12$\n" +
+	"\x0elast_failed_ms\x18\x04 \x01(\x03R\flastFailedMs\"\xe6\x01\n" +
+	"\x11JobsChangeRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x123\n" +
+	"\bselector\x18\x03 \x01(\v2\x17.almanac.v1.JobSelectorR\bselector\x12\x14\n" +
+	"\x05token\x18\x04 \x01(\fR\x05token\x12-\n" +
+	"\x06action\x18\x05 \x01(\x0e2\x15.almanac.v1.JobActionR\x06action\x12\x17\n" +
+	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12\x12\n" +
+	"\x04rate\x18\a \x01(\rR\x04rate\"n\n" +
+	"\x12JobsChangeResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\x04R\achanged\x12(\n" +
+	"\x04left\x18\x02 \x03(\v2\x14.almanac.v1.JobsLeftR\x04left\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\fR\x05token\"8\n" +
+	"\bJobsLeft\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count*\xc2\x01\n" +
 	"\bJobState\x12\x19\n" +
 	"\x15JOB_STATE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11JOB_STATE_RUNNING\x10\x01\x12\x16\n" +
 	"\x12JOB_STATE_RETRYING\x10\x02\x12\x12\n" +
-	"\x0eJOB_STATE_DEAD\x10\x032\x8f\x01\n" +
+	"\x0eJOB_STATE_DEAD\x10\x03\x12\x15\n" +
+	"\x11JOB_STATE_PENDING\x10\x04\x12\x13\n" +
+	"\x0fJOB_STATE_READY\x10\x05\x12\x15\n" +
+	"\x11JOB_STATE_BACKOFF\x10\x06\x12\x15\n" +
+	"\x11JOB_STATE_SNOOZED\x10\a*j\n" +
+	"\tJobAction\x12\x1a\n" +
+	"\x16JOB_ACTION_UNSPECIFIED\x10\x00\x12\x14\n" +
+	"\x10JOB_ACTION_RETRY\x10\x01\x12\x15\n" +
+	"\x11JOB_ACTION_CANCEL\x10\x02\x12\x14\n" +
+	"\x10JOB_ACTION_PURGE\x10\x032\x9e\x02\n" +
 	"\x04Jobs\x12A\n" +
 	"\x04List\x12\x1b.almanac.v1.JobsListRequest\x1a\x1c.almanac.v1.JobsListResponse\x12D\n" +
-	"\x05Retry\x12\x1c.almanac.v1.JobsRetryRequest\x1a\x1d.almanac.v1.JobsRetryResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
+	"\x05Retry\x12\x1c.almanac.v1.JobsRetryRequest\x1a\x1d.almanac.v1.JobsRetryResponse\x12D\n" +
+	"\x05Count\x12\x1c.almanac.v1.JobsCountRequest\x1a\x1d.almanac.v1.JobsCountResponse\x12G\n" +
+	"\x06Change\x12\x1d.almanac.v1.JobsChangeRequest\x1a\x1e.almanac.v1.JobsChangeResponseB7Z5github.com/almanacdb/almanac/api/almanac/v1;almanacv1b\x06proto3"
 
 var (
 	file_almanac_v1_jobs_proto_rawDescOnce sync.Once
@@ -532,33 +1283,54 @@ func file_almanac_v1_jobs_proto_rawDescGZIP() []byte {
 	return file_almanac_v1_jobs_proto_rawDescData
 }
 
-var file_almanac_v1_jobs_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_almanac_v1_jobs_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_almanac_v1_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_almanac_v1_jobs_proto_goTypes = []any{
-	(JobState)(0),             // 0: almanac.v1.JobState
-	(*Job)(nil),               // 1: almanac.v1.Job
-	(*JobsListRequest)(nil),   // 2: almanac.v1.JobsListRequest
-	(*JobsListResponse)(nil),  // 3: almanac.v1.JobsListResponse
-	(*JobsRetryRequest)(nil),  // 4: almanac.v1.JobsRetryRequest
-	(*JobsRetryResponse)(nil), // 5: almanac.v1.JobsRetryResponse
-	(*StoredEvent)(nil),       // 6: almanac.v1.StoredEvent
-	(*EventRef)(nil),          // 7: almanac.v1.EventRef
+	(JobState)(0),              // 0: almanac.v1.JobState
+	(JobAction)(0),             // 1: almanac.v1.JobAction
+	(*JobSelector)(nil),        // 2: almanac.v1.JobSelector
+	(*Job)(nil),                // 3: almanac.v1.Job
+	(*JobsListRequest)(nil),    // 4: almanac.v1.JobsListRequest
+	(*JobsListResponse)(nil),   // 5: almanac.v1.JobsListResponse
+	(*JobsRetryRequest)(nil),   // 6: almanac.v1.JobsRetryRequest
+	(*JobsRetryResponse)(nil),  // 7: almanac.v1.JobsRetryResponse
+	(*JobsCountRequest)(nil),   // 8: almanac.v1.JobsCountRequest
+	(*JobsCountResponse)(nil),  // 9: almanac.v1.JobsCountResponse
+	(*JobErrorGroup)(nil),      // 10: almanac.v1.JobErrorGroup
+	(*JobsChangeRequest)(nil),  // 11: almanac.v1.JobsChangeRequest
+	(*JobsChangeResponse)(nil), // 12: almanac.v1.JobsChangeResponse
+	(*JobsLeft)(nil),           // 13: almanac.v1.JobsLeft
+	(*Header)(nil),             // 14: almanac.v1.Header
+	(*StoredEvent)(nil),        // 15: almanac.v1.StoredEvent
+	(*EventRef)(nil),           // 16: almanac.v1.EventRef
 }
 var file_almanac_v1_jobs_proto_depIdxs = []int32{
-	6, // 0: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
-	0, // 1: almanac.v1.Job.state:type_name -> almanac.v1.JobState
-	0, // 2: almanac.v1.JobsListRequest.state:type_name -> almanac.v1.JobState
-	1, // 3: almanac.v1.JobsListResponse.jobs:type_name -> almanac.v1.Job
-	7, // 4: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
-	2, // 5: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
-	4, // 6: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
-	3, // 7: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
-	5, // 8: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
-	7, // [7:9] is the sub-list for method output_type
-	5, // [5:7] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	0,  // 0: almanac.v1.JobSelector.states:type_name -> almanac.v1.JobState
+	14, // 1: almanac.v1.JobSelector.headers:type_name -> almanac.v1.Header
+	15, // 2: almanac.v1.Job.event:type_name -> almanac.v1.StoredEvent
+	0,  // 3: almanac.v1.Job.state:type_name -> almanac.v1.JobState
+	0,  // 4: almanac.v1.JobsListRequest.state:type_name -> almanac.v1.JobState
+	2,  // 5: almanac.v1.JobsListRequest.selector:type_name -> almanac.v1.JobSelector
+	3,  // 6: almanac.v1.JobsListResponse.jobs:type_name -> almanac.v1.Job
+	16, // 7: almanac.v1.JobsRetryRequest.event:type_name -> almanac.v1.EventRef
+	2,  // 8: almanac.v1.JobsCountRequest.selector:type_name -> almanac.v1.JobSelector
+	10, // 9: almanac.v1.JobsCountResponse.errors:type_name -> almanac.v1.JobErrorGroup
+	2,  // 10: almanac.v1.JobsChangeRequest.selector:type_name -> almanac.v1.JobSelector
+	1,  // 11: almanac.v1.JobsChangeRequest.action:type_name -> almanac.v1.JobAction
+	13, // 12: almanac.v1.JobsChangeResponse.left:type_name -> almanac.v1.JobsLeft
+	4,  // 13: almanac.v1.Jobs.List:input_type -> almanac.v1.JobsListRequest
+	6,  // 14: almanac.v1.Jobs.Retry:input_type -> almanac.v1.JobsRetryRequest
+	8,  // 15: almanac.v1.Jobs.Count:input_type -> almanac.v1.JobsCountRequest
+	11, // 16: almanac.v1.Jobs.Change:input_type -> almanac.v1.JobsChangeRequest
+	5,  // 17: almanac.v1.Jobs.List:output_type -> almanac.v1.JobsListResponse
+	7,  // 18: almanac.v1.Jobs.Retry:output_type -> almanac.v1.JobsRetryResponse
+	9,  // 19: almanac.v1.Jobs.Count:output_type -> almanac.v1.JobsCountResponse
+	12, // 20: almanac.v1.Jobs.Change:output_type -> almanac.v1.JobsChangeResponse
+	17, // [17:21] is the sub-list for method output_type
+	13, // [13:17] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_jobs_proto_init() }
@@ -567,14 +1339,16 @@ func file_almanac_v1_jobs_proto_init() {
 		return
 	}
 	file_almanac_v1_events_proto_init()
-	file_almanac_v1_jobs_proto_msgTypes[1].OneofWrappers = []any{}
+	file_almanac_v1_level_proto_init()
+	file_almanac_v1_jobs_proto_msgTypes[0].OneofWrappers = []any{}
+	file_almanac_v1_jobs_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_almanac_v1_jobs_proto_rawDesc), len(file_almanac_v1_jobs_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   5,
+			NumEnums:      2,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

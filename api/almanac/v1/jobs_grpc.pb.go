@@ -19,21 +19,20 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Jobs_List_FullMethodName  = "/almanac.v1.Jobs/List"
-	Jobs_Retry_FullMethodName = "/almanac.v1.Jobs/Retry"
+	Jobs_List_FullMethodName   = "/almanac.v1.Jobs/List"
+	Jobs_Retry_FullMethodName  = "/almanac.v1.Jobs/Retry"
+	Jobs_Count_FullMethodName  = "/almanac.v1.Jobs/Count"
+	Jobs_Change_FullMethodName = "/almanac.v1.Jobs/Change"
 )
 
 // JobsClient is the client API for Jobs service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Jobs lists and retries the jobs of a consumer group. A job is an event that the group has received
-// but not acked. To redrive or purge many dead letters, use the DeadLetters service.
-//
-// Until an upgrade from a release without this service is finalized, only dead jobs can be listed.
-// All other calls fail with "unimplemented".
+// Jobs lists, counts and changes the jobs of a consumer group. A job is an event that the group has
+// not acked. Until an upgrade is finalized, the states that it adds fail with "unimplemented".
 type JobsClient interface {
-	// List returns one page of the group's jobs in one state. Jobs are sorted by partition. Within a
+	// List returns one page of the group's jobs. Jobs are sorted by partition, dead ones last. In a
 	// partition, dead jobs are sorted by number, and the others by position. A job that changes its
 	// state between two calls may appear in both lists, or in neither.
 	List(ctx context.Context, in *JobsListRequest, opts ...grpc.CallOption) (*JobsListResponse, error)
@@ -41,6 +40,13 @@ type JobsClient interface {
 	// its failure count, or it redrives a dead letter. It fails with "not_found" if the event is
 	// neither retrying nor dead in the group, and with "busy" if the group's retry list stays full.
 	Retry(ctx context.Context, in *JobsRetryRequest, opts ...grpc.CallOption) (*JobsRetryResponse, error)
+	// Count counts the selected jobs for about a second. Repeat the call with each response's token,
+	// and add up the results.
+	Count(ctx context.Context, in *JobsCountRequest, opts ...grpc.CallOption) (*JobsCountResponse, error)
+	// Change retries, cancels or purges one batch of the selected jobs. Repeat the call with each
+	// response's token, and add up the results. It ignores events that are published after the first
+	// call. A retry or a purge also ignores jobs that die after it. A failed call is safe to repeat.
+	Change(ctx context.Context, in *JobsChangeRequest, opts ...grpc.CallOption) (*JobsChangeResponse, error)
 }
 
 type jobsClient struct {
@@ -71,17 +77,34 @@ func (c *jobsClient) Retry(ctx context.Context, in *JobsRetryRequest, opts ...gr
 	return out, nil
 }
 
+func (c *jobsClient) Count(ctx context.Context, in *JobsCountRequest, opts ...grpc.CallOption) (*JobsCountResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(JobsCountResponse)
+	err := c.cc.Invoke(ctx, Jobs_Count_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *jobsClient) Change(ctx context.Context, in *JobsChangeRequest, opts ...grpc.CallOption) (*JobsChangeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(JobsChangeResponse)
+	err := c.cc.Invoke(ctx, Jobs_Change_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // JobsServer is the server API for Jobs service.
 // All implementations must embed UnimplementedJobsServer
 // for forward compatibility.
 //
-// Jobs lists and retries the jobs of a consumer group. A job is an event that the group has received
-// but not acked. To redrive or purge many dead letters, use the DeadLetters service.
-//
-// Until an upgrade from a release without this service is finalized, only dead jobs can be listed.
-// All other calls fail with "unimplemented".
+// Jobs lists, counts and changes the jobs of a consumer group. A job is an event that the group has
+// not acked. Until an upgrade is finalized, the states that it adds fail with "unimplemented".
 type JobsServer interface {
-	// List returns one page of the group's jobs in one state. Jobs are sorted by partition. Within a
+	// List returns one page of the group's jobs. Jobs are sorted by partition, dead ones last. In a
 	// partition, dead jobs are sorted by number, and the others by position. A job that changes its
 	// state between two calls may appear in both lists, or in neither.
 	List(context.Context, *JobsListRequest) (*JobsListResponse, error)
@@ -89,6 +112,13 @@ type JobsServer interface {
 	// its failure count, or it redrives a dead letter. It fails with "not_found" if the event is
 	// neither retrying nor dead in the group, and with "busy" if the group's retry list stays full.
 	Retry(context.Context, *JobsRetryRequest) (*JobsRetryResponse, error)
+	// Count counts the selected jobs for about a second. Repeat the call with each response's token,
+	// and add up the results.
+	Count(context.Context, *JobsCountRequest) (*JobsCountResponse, error)
+	// Change retries, cancels or purges one batch of the selected jobs. Repeat the call with each
+	// response's token, and add up the results. It ignores events that are published after the first
+	// call. A retry or a purge also ignores jobs that die after it. A failed call is safe to repeat.
+	Change(context.Context, *JobsChangeRequest) (*JobsChangeResponse, error)
 	mustEmbedUnimplementedJobsServer()
 }
 
@@ -104,6 +134,12 @@ func (UnimplementedJobsServer) List(context.Context, *JobsListRequest) (*JobsLis
 }
 func (UnimplementedJobsServer) Retry(context.Context, *JobsRetryRequest) (*JobsRetryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Retry not implemented")
+}
+func (UnimplementedJobsServer) Count(context.Context, *JobsCountRequest) (*JobsCountResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Count not implemented")
+}
+func (UnimplementedJobsServer) Change(context.Context, *JobsChangeRequest) (*JobsChangeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Change not implemented")
 }
 func (UnimplementedJobsServer) mustEmbedUnimplementedJobsServer() {}
 func (UnimplementedJobsServer) testEmbeddedByValue()              {}
@@ -162,6 +198,42 @@ func _Jobs_Retry_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Jobs_Count_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(JobsCountRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Count(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Count_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Count(ctx, req.(*JobsCountRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Jobs_Change_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(JobsChangeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(JobsServer).Change(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Jobs_Change_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(JobsServer).Change(ctx, req.(*JobsChangeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Jobs_ServiceDesc is the grpc.ServiceDesc for Jobs service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -176,6 +248,14 @@ var Jobs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Retry",
 			Handler:    _Jobs_Retry_Handler,
+		},
+		{
+			MethodName: "Count",
+			Handler:    _Jobs_Count_Handler,
+		},
+		{
+			MethodName: "Change",
+			Handler:    _Jobs_Change_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

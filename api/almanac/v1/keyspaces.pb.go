@@ -66,7 +66,9 @@ type Keyspace struct {
 	QuotaBytes uint64 `protobuf:"varint,14,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// The size of the keys and their newest values, counted once regardless of replicas. It can be a
 	// second old, and is 0 while any node runs a release without quotas.
-	LiveBytes     uint64 `protobuf:"varint,15,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
+	LiveBytes uint64 `protobuf:"varint,15,opt,name=live_bytes,json=liveBytes,proto3" json:"live_bytes,omitempty"`
+	// Whether the keyspace is protected against deletion.
+	Protected     bool `protobuf:"varint,16,opt,name=protected,proto3" json:"protected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -204,6 +206,13 @@ func (x *Keyspace) GetLiveBytes() uint64 {
 		return x.LiveBytes
 	}
 	return 0
+}
+
+func (x *Keyspace) GetProtected() bool {
+	if x != nil {
+		return x.Protected
+	}
+	return false
 }
 
 // KeyspacesCreateRequest gives the name and the policy of a new keyspace.
@@ -442,7 +451,9 @@ type KeyspacesAlterRequest struct {
 	// the setting is unchanged.
 	HistoryMs *int64 `protobuf:"varint,9,opt,name=history_ms,json=historyMs,proto3,oneof" json:"history_ms,omitempty"`
 	// If set, replaces Keyspace.quota_bytes. That requires the permission "admin".
-	QuotaBytes    *uint64 `protobuf:"varint,10,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	QuotaBytes *uint64 `protobuf:"varint,10,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	// Whether a deletion of the keyspace must fail.
+	Protected     *bool `protobuf:"varint,11,opt,name=protected,proto3,oneof" json:"protected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -545,6 +556,13 @@ func (x *KeyspacesAlterRequest) GetQuotaBytes() uint64 {
 		return *x.QuotaBytes
 	}
 	return 0
+}
+
+func (x *KeyspacesAlterRequest) GetProtected() bool {
+	if x != nil && x.Protected != nil {
+		return *x.Protected
+	}
+	return false
 }
 
 // KeyspacesAlterResponse is the response to KeyspacesAlterRequest.
@@ -995,7 +1013,7 @@ var File_almanac_v1_keyspaces_proto protoreflect.FileDescriptor
 const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"\n" +
 	"\x1aalmanac/v1/keyspaces.proto\x12\n" +
-	"almanac.v1\"\xbc\x03\n" +
+	"almanac.v1\x1a\x16almanac/v1/level.proto\"\xda\x03\n" +
 	"\bKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
@@ -1019,7 +1037,8 @@ const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"\vquota_bytes\x18\x0e \x01(\x04R\n" +
 	"quotaBytes\x12\x1d\n" +
 	"\n" +
-	"live_bytes\x18\x0f \x01(\x04R\tliveBytes\"\xf4\x02\n" +
+	"live_bytes\x18\x0f \x01(\x04R\tliveBytes\x12\x1c\n" +
+	"\tprotected\x18\x10 \x01(\bR\tprotected\"\xf4\x02\n" +
 	"\x16KeyspacesCreateRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\breplicas\x18\x02 \x01(\rR\breplicas\x12$\n" +
@@ -1042,7 +1061,7 @@ const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"\x17KeyspacesCreateResponse\x120\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x14.almanac.v1.KeyspaceR\bkeyspace\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\x18\n" +
-	"\apending\x18\x03 \x01(\tR\apending\"\xa8\x03\n" +
+	"\apending\x18\x03 \x01(\tR\apending\"\xe1\x03\n" +
 	"\x15KeyspacesAlterRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\breplicas\x18\x02 \x01(\rH\x00R\breplicas\x88\x01\x01\x12$\n" +
@@ -1058,14 +1077,17 @@ const file_almanac_v1_keyspaces_proto_rawDesc = "" +
 	"history_ms\x18\t \x01(\x03H\x05R\thistoryMs\x88\x01\x01\x12$\n" +
 	"\vquota_bytes\x18\n" +
 	" \x01(\x04H\x06R\n" +
-	"quotaBytes\x88\x01\x01B\v\n" +
+	"quotaBytes\x88\x01\x01\x12)\n" +
+	"\tprotected\x18\v \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x06H\aR\tprotected\x88\x01\x01B\v\n" +
 	"\t_replicasB\x0e\n" +
 	"\f_split_bytesB\x05\n" +
 	"\x03_inB\r\n" +
 	"\v_leaders_inB\v\n" +
 	"\t_protocolB\r\n" +
 	"\v_history_msB\x0e\n" +
-	"\f_quota_bytes\"J\n" +
+	"\f_quota_bytesB\f\n" +
+	"\n" +
+	"_protected\"J\n" +
 	"\x16KeyspacesAlterResponse\x120\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x14.almanac.v1.KeyspaceR\bkeyspace\".\n" +
 	"\x18KeyspacesDescribeRequest\x12\x12\n" +
@@ -1152,6 +1174,7 @@ func file_almanac_v1_keyspaces_proto_init() {
 	if File_almanac_v1_keyspaces_proto != nil {
 		return
 	}
+	file_almanac_v1_level_proto_init()
 	file_almanac_v1_keyspaces_proto_msgTypes[1].OneofWrappers = []any{}
 	file_almanac_v1_keyspaces_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}

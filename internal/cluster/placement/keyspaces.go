@@ -80,6 +80,10 @@ func (t *owners) alterKeyspace(r *request, req *wire.AlterKeyspace) error {
 		return err
 	}
 	k := *known
+	wire.Change(&k.Protected, req.Protected)
+	if err := t.checkProtectable(k.Name, k.Protected, catalogue.Deletion{Keyspace: k.ID}); err != nil {
+		return err
+	}
 	k.Domains = req.ApplyTo(k.Domains)
 	if req.Replicas != nil {
 		k.Replicas = *req.Replicas
@@ -143,6 +147,9 @@ func (t *owners) deleteKeyspace(r *request, name string) error {
 	k, err := t.userKeyspace(name, "deleted")
 	if err != nil {
 		return err
+	}
+	if k.Protected {
+		return errProtected("keyspace", name)
 	}
 	if k.ID == base.DefaultKeyspace {
 		return t.deleteLostRanges(r, k)

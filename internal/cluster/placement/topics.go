@@ -61,6 +61,10 @@ func (t *owners) alterTopic(r *request, req *wire.AlterTopic) error {
 		return catalogue.UnknownTopic(req.Name)
 	}
 	topic := *known
+	wire.Change(&topic.Protected, req.Protected)
+	if err := t.checkProtectable(topic.Name, topic.Protected, catalogue.Deletion{Topic: topic.ID}); err != nil {
+		return err
+	}
 	topic.Domains = req.ApplyTo(topic.Domains)
 	if err := topic.Check(); err != nil {
 		return err
@@ -130,6 +134,9 @@ func (t *owners) deleteTopic(r *request, name string) error {
 	topic := t.view.Catalogue.Topics.Get(catalogue.TopicKey(name))
 	if topic == nil {
 		return catalogue.UnknownTopic(name)
+	}
+	if topic.Protected {
+		return errProtected("topic", name)
 	}
 	t.drop(r, catalogue.Deletion{Topic: topic.ID})
 	return nil

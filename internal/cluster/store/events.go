@@ -91,9 +91,18 @@ func readEvents(
 	case req.Schedules != nil:
 		reply.Schedules, err = timeline.ReadSchedules(snapshot, req.Topic, req.From, req.To, clockMS, req.Schedules)
 		return reply, err
+	case req.Unfinished != nil:
+		id := base.PartitionID{Topic: req.Topic, Partition: req.From}
+		page, err := timeline.ReadUnfinished(snapshot, id, clockMS, req.Unfinished)
+		reply.Unfinished = &page
+		return reply, err
 	case req.DeadLetters != nil:
 		id, l := base.PartitionID{Topic: req.Topic, Partition: req.From}, req.DeadLetters
-		page, err := timeline.ReadDeadLetters(snapshot, id, l.Group, l.From, l.Limit)
+		read := timeline.ReadDeadLetters
+		if l.Backward {
+			read = timeline.ReadDeadLettersBackward
+		}
+		page, err := read(snapshot, id, l.Group, l.From, l.Limit)
 		reply.DeadLetters = &page
 		return reply, err
 	case req.Reset != nil:

@@ -75,11 +75,14 @@ func backupRange(r *backups.Range) *almanacv1.BackupRange {
 	return m
 }
 
-// BackupOwner describes a keyspace or topic in a backup.
+// BackupOwner describes a keyspace or topic in a backup. It omits the protection against deletion,
+// which a restore does not apply, and earlier releases cannot decode.
 func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
-	if k := o.Keyspace; k != nil {
+	if o.Keyspace != nil {
+		k := *o.Keyspace
+		k.Protected = false
 		m := &almanacv1.BackupOwner{
-			Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(k), Made: uint64(o.Made),
+			Keyspace: k.Name, Id: uint64(k.ID), Record: catalogue.KeyspaceTable.Encode(&k), Made: uint64(o.Made),
 		}
 		for _, id := range o.Former {
 			m.FormerIds = append(m.FormerIds, uint64(id))
@@ -89,8 +92,10 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 		}
 		return m
 	}
+	topic := *o.Topic
+	topic.Protected = false
 	m := &almanacv1.BackupOwner{
-		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(o.Topic),
+		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(&topic),
 	}
 	if o.Extended {
 		m.Record = append([]byte{catalogue.Extended}, m.Record...)

@@ -174,7 +174,8 @@ func (s *Inspector) inspectGroups(ctx context.Context, state *inspection) {
 				sum := state.lags[groupName{g.Topic, g.Group}]
 				sum.Add(timeline.Backlog{
 					Lag: g.Lag, Retrying: g.Retrying, Dead: g.Dead, OldestMS: g.OldestMS, LastDeadMS: g.LastDeadMS,
-					ReadyMS: cmp.Or(g.ReadyMS, g.OldestMS),
+					ReadyMS:  cmp.Or(g.ReadyMS, g.OldestMS),
+					Unfailed: g.Unfailed,
 				})
 				state.lags[groupName{g.Topic, g.Group}] = sum
 			}
@@ -232,11 +233,11 @@ func groupOverview(name groupName, b timeline.Backlog) *almanacv1.GroupOverview 
 	}
 }
 
-// failingGroups returns at most MaxOverviewGroups groups that have dead letters or retries. The
+// failingGroups returns at most MaxOverviewGroups groups that have dead letters or failed jobs. The
 // group with the newest dead letter comes first.
 func failingGroups(lags map[groupName]timeline.Backlog) (groups []*almanacv1.GroupOverview) {
 	for name, b := range lags {
-		if b.Dead > 0 || b.Retrying > 0 {
+		if b.Dead > 0 || b.Retrying > b.Unfailed {
 			groups = append(groups, groupOverview(name, b))
 		}
 	}

@@ -148,6 +148,16 @@ func subscribeGrants(r *almanacv1.SubscribeRequest) ([]rbac.Grant, error) {
 	return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetOpen().GetTopic())}, nil
 }
 
+// changeJobsGrants also requires the permission of Events.Cancel for a cancel, which affects all
+// groups.
+func changeJobsGrants(r *almanacv1.JobsChangeRequest) ([]rbac.Grant, error) {
+	grants := []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetTopic())}
+	if r.GetAction() == almanacv1.JobAction_JOB_ACTION_CANCEL {
+		grants = append(grants, rbac.OnTopic(rbac.Publish, r.GetTopic()))
+	}
+	return grants, nil
+}
+
 func createKeyspaceGrants(r *almanacv1.KeyspacesCreateRequest) ([]rbac.Grant, error) {
 	return keyspaceRule(r.Name, r.QuotaBytes != 0)
 }

@@ -176,7 +176,7 @@ func (s *eventsServer) AlterTopic(
 	ctx context.Context, r *almanacv1.AlterTopicRequest,
 ) (*almanacv1.AlterTopicResponse, error) {
 	req := wire.AlterTopic{
-		Name: r.Name, DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
+		Name: r.Name, Protected: r.Protected, DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
 		LimitsChange: wire.LimitsChange{
 			MaxEventBytes: r.MaxEventBytes, MaxHorizonMS: r.MaxHorizonMs, DedupWindowMS: dedupWindow(r.DedupWindowMs),
 			RetentionMS: r.RetentionMs, RetentionBytes: r.RetentionBytes, RetentionHard: r.RetentionHard,
@@ -250,6 +250,7 @@ func topicInfo(v *diagnosis.Survey, t *catalogue.Topic) *almanacv1.Topic {
 		MaxHorizonMs:   l.MaxHorizonMS,
 		DedupWindowMs:  l.Window(),
 		KeyIndex:       l.KeyIndex,
+		Protected:      t.Protected,
 		RetentionMs:    l.RetentionMS,
 		RetentionBytes: l.RetentionBytes,
 		RetentionHard:  l.RetentionHard,

@@ -4,6 +4,10 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/binary"
+	"maps"
+	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -17,11 +21,19 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
-const defaultJobsLimit = 100
+const (
+	defaultJobsLimit = 100
+	// jobScanBudget is how long one call reads jobs before it responds with a token.
+	jobScanBudget = time.Second
+	// jobScanBytes is the memory of one call: a range's page, the response and its encoding.
+	jobScanBytes = 3 * timeline.MaxPageBytes
+)
 
 // Jobs is the part of events.Groups that the Jobs service uses.
 type Jobs interface {
-	Jobs(ctx context.Context, q *events.JobQuery, found func(*events.Job) bool) error
+	Jobs(ctx context.Context, q *events.JobQuery, take func(*events.Job) bool) (*events.JobMark, error)
+	CountJobs(ctx context.Context, q *events.JobQuery, byError bool) (events.JobCounts, error)
+	ChangeJobs(ctx context.Context, c *events.JobChange) (events.JobsChanged, error)
 	Retry(ctx context.Context, topic, name string, ref *events.Ref) error
 }
 
@@ -40,39 +52,72 @@ func (s *jobsServer) List(ctx context.Context, r *almanacv1.JobsListRequest) (*a
 }
 
 func (s *jobsServer) list(ctx context.Context, r *almanacv1.JobsListRequest) (*almanacv1.JobsListResponse, error) {
-	from, err := jobMarkOf(r.Token)
-	if err := cmp.Or(catalogue.CheckName("topic", r.Topic), err); err != nil {
+	q, err := listQuery(r)
+	if err != nil {
 		return nil, err
 	}
-	if r.State < almanacv1.JobState_JOB_STATE_RUNNING || r.State > almanacv1.JobState_JOB_STATE_DEAD {
-		return nil, fault.New(fault.Invalid,
-			"the state must be JOB_STATE_RUNNING, JOB_STATE_RETRYING or JOB_STATE_DEAD, not %v", r.State)
+	if r.NewestFirst && !slices.Equal(q.States, []events.JobState{events.JobDead}) {
+		return nil, fault.New(fault.Invalid, "only dead jobs can be listed newest first")
 	}
 	admitted := s.memory.Begin()
 	defer admitted.Leave()
-	if err := admitted.Hold(3 * timeline.MaxPageBytes); err != nil { // a range's page, the response and its encoding
+	if err := admitted.Hold(jobScanBytes); err != nil {
 		return nil, err
 	}
 	limit := int(min(cmp.Or(r.Limit, defaultJobsLimit), timeline.MaxPageEvents))
-	// One more job than the limit shows whether another page follows.
-	q := &events.JobQuery{
-		Topic: r.Topic, Group: r.Group, State: events.JobState(r.State), Error: r.Error, From: from, Limit: limit + 1,
-	}
+	q.Expected, q.NewestFirst = limit, r.NewestFirst
 	resp, size := &almanacv1.JobsListResponse{}, 0
-	err = s.jobs.Jobs(ctx, q, func(j *events.Job) bool {
+	next, err := s.jobs.Jobs(ctx, q, func(j *events.Job) bool {
 		m := jobMessage(j, r)
-		if size += proto.Size(m); len(resp.Jobs) == limit || len(resp.Jobs) > 0 && size > timeline.MaxPageBytes {
-			resp.Token = jobToken(from)
+		size += proto.Size(m)
+		if len(resp.Jobs) == limit || (len(resp.Jobs) > 0 && size > timeline.MaxPageBytes) {
 			return false
 		}
-		resp.Jobs, from = append(resp.Jobs, m), j.Next
+		resp.Jobs = append(resp.Jobs, m)
 		return true
 	})
+	resp.Token = jobToken(next)
 	return resp, err
+}
+
+// listQuery converts a request that has either a selector, or a state and an optional error.
+func listQuery(r *almanacv1.JobsListRequest) (*events.JobQuery, error) {
+	if r.Selector != nil {
+		if r.State != almanacv1.JobState_JOB_STATE_UNSPECIFIED || r.Error != nil {
+			return nil, fault.New(fault.Invalid, "a selector cannot be combined with the fields state and error")
+		}
+		return jobQuery(r, r.Selector)
+	}
+	if r.State < almanacv1.JobState_JOB_STATE_RUNNING || r.State > almanacv1.JobState_JOB_STATE_DEAD {
+		return nil, fault.New(fault.Invalid,
+			"the state must be JOB_STATE_RUNNING, JOB_STATE_RETRYING or JOB_STATE_DEAD, not %v", r.State).
+			WithRemedy("use a selector for the other states")
+	}
+	q, err := jobQuery(r, &almanacv1.JobSelector{States: []almanacv1.JobState{r.State}})
+	q.Error = r.Error
+	q.Budget = 0 // these callers do not expect an empty page before the last one
+	return q, err
+}
+
+// jobsRequest is a request for a page of a group's jobs.
+type jobsRequest interface {
+	topicRequest
+	GetGroup() string
+	GetToken() []byte
+}
+
+func jobQuery(r jobsRequest, m *almanacv1.JobSelector) (*events.JobQuery, error) {
+	from, tokenErr := jobMarkOf(r.GetToken())
+	selector, selectorErr := selectorOf(m)
+	q := &events.JobQuery{Topic: r.GetTopic(), Group: r.GetGroup(), Selector: selector, From: from, Budget: jobScanBudget}
+	return q, cmp.Or(catalogue.CheckName("topic", q.Topic), tokenErr, selectorErr)
 }
 
 func jobMessage(j *events.Job, r *almanacv1.JobsListRequest) *almanacv1.Job {
 	e := storedEvent(&timeline.Listed{Event: j.Event, Partition: j.Partition, State: timeline.Due})
+	if j.State == events.JobPending {
+		e.State = almanacv1.EventState_EVENT_STATE_PENDING
+	}
 	if r.PayloadBytes > 0 && uint64(len(e.Payload)) > uint64(r.PayloadBytes) {
 		e.Payload = e.Payload[:r.PayloadBytes]
 	}
@@ -81,15 +126,29 @@ func jobMessage(j *events.Job, r *almanacv1.JobsListRequest) *almanacv1.Job {
 	for _, h := range e.Headers {
 		h.Value = bytes.Clone(h.Value)
 	}
-	return &almanacv1.Job{
-		Event: e, State: r.State, Attempt: j.Attempt, Failures: j.Failures, Error: j.Error, SinceMs: j.SinceMS,
-		DeadlineMs: j.DeadlineMS, Member: j.Member, NextAttemptMs: j.NextMS, DiedMs: j.DiedMS, Number: j.Number,
+	m := &almanacv1.Job{
+		Event: e, State: almanacv1.JobState(j.State), Attempt: j.Attempt, Failures: j.Failures, Error: j.Error,
+		SinceMs: j.SinceMS, DeadlineMs: j.DeadlineMS, Member: j.Member, NextAttemptMs: j.NextMS, Number: j.Number,
+		FailedMs: j.FailedMS,
 	}
+	if j.State == events.JobDead {
+		m.DiedMs = j.FailedMS
+	}
+	return m
 }
 
-func jobToken(m events.JobMark) []byte {
-	return codec.AppendNumbers(codec.AppendPosition([]byte{byte(m.State)}, m.After),
-		uint64(m.Topic), uint64(m.Group), uint64(m.Partition), m.Number)
+func jobToken(m *events.JobMark) []byte {
+	if m == nil {
+		return nil
+	}
+	b := codec.AppendPosition([]byte{byte(m.Source)}, m.After)
+	b = codec.AppendNumbers(b, uint64(m.Topic), uint64(m.Group), uint64(m.Partition), m.Number)
+	if m.EndMS == 0 && len(m.Below) == 0 {
+		return b // a node of an earlier release can continue this listing
+	}
+	b = binary.AppendVarint(b, m.EndMS)
+	b = binary.AppendUvarint(b, uint64(len(m.Below)))
+	return codec.AppendNumbers(b, m.Below...)
 }
 
 func jobMarkOf(token []byte) (m events.JobMark, err error) {
@@ -98,8 +157,12 @@ func jobMarkOf(token []byte) (m events.JobMark, err error) {
 	}
 	d := codec.NewReader(token)
 	m = events.JobMark{
-		State: events.JobState(d.Byte()), After: d.Position(), Topic: base.TopicID(d.Uvarint()),
+		Source: events.JobSource(d.Byte()), After: d.Position(), Topic: base.TopicID(d.Uvarint()),
 		Group: base.GroupID(d.Uvarint()), Partition: base.Partition(d.Uint32()), Number: d.Uvarint(),
+	}
+	if d.Len() > 0 {
+		m.EndMS = d.Varint()
+		m.Below = codec.List(&d, 1, func(d *codec.Reader, n *uint64) { *n = d.Uvarint() })
 	}
 	if err := d.End("a token"); err != nil || m.Topic == 0 || m.After.DueMS < 0 {
 		return m, fault.New(fault.Invalid, "the page token is invalid").
@@ -115,4 +178,57 @@ func (s *jobsServer) Retry(ctx context.Context, r *almanacv1.JobsRetryRequest) (
 		err = s.jobs.Retry(ctx, r.Topic, r.Group, &ref)
 	}
 	return &almanacv1.JobsRetryResponse{}, s.status(err)
+}
+
+// Count implements almanacv1.JobsServer.
+func (s *jobsServer) Count(ctx context.Context, r *almanacv1.JobsCountRequest) (*almanacv1.JobsCountResponse, error) {
+	q, err := jobQuery(r, r.Selector)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	admitted := s.memory.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(jobScanBytes); err != nil {
+		return nil, s.status(err)
+	}
+	counts, err := s.jobs.CountJobs(ctx, q, r.ByError)
+	resp := &almanacv1.JobsCountResponse{Count: counts.Jobs, Token: jobToken(counts.Next)}
+	for pattern, g := range counts.Errors {
+		resp.Errors = append(resp.Errors,
+			&almanacv1.JobErrorGroup{Pattern: pattern, Count: g.Jobs, Example: g.Example, LastFailedMs: g.LastFailedMS})
+	}
+	return resp, s.status(err)
+}
+
+// Change implements almanacv1.JobsServer.
+func (s *jobsServer) Change(
+	ctx context.Context, r *almanacv1.JobsChangeRequest,
+) (*almanacv1.JobsChangeResponse, error) {
+	q, err := jobQuery(r, r.Selector)
+	if err := cmp.Or(err, checkJobChange(r)); err != nil {
+		return nil, s.status(err)
+	}
+	admitted := s.memory.Begin()
+	defer admitted.Leave()
+	if err := admitted.Hold(jobScanBytes); err != nil {
+		return nil, s.status(err)
+	}
+	result, err := s.jobs.ChangeJobs(ctx,
+		&events.JobChange{JobQuery: *q, Action: events.JobAction(r.Action), DryRun: r.DryRun, Rate: int(r.Rate)})
+	resp := &almanacv1.JobsChangeResponse{Changed: result.Changed, Token: jobToken(result.Next)}
+	for _, reason := range slices.Sorted(maps.Keys(result.Left)) {
+		resp.Left = append(resp.Left, &almanacv1.JobsLeft{Reason: reason, Count: result.Left[reason]})
+	}
+	return resp, s.status(err)
+}
+
+func checkJobChange(r *almanacv1.JobsChangeRequest) error {
+	if r.Action < almanacv1.JobAction_JOB_ACTION_RETRY || r.Action > almanacv1.JobAction_JOB_ACTION_PURGE {
+		return fault.New(fault.Invalid,
+			"the action must be JOB_ACTION_RETRY, JOB_ACTION_CANCEL or JOB_ACTION_PURGE, not %v", r.Action)
+	}
+	if slices.Contains(r.Selector.GetStates(), almanacv1.JobState_JOB_STATE_RETRYING) {
+		return errRetrying("a bulk change, because it includes snoozed jobs")
+	}
+	return checkKnownFields(r)
 }

@@ -83,7 +83,7 @@ func optionalProtocol(name *string) (base.Protocol, error) {
 func (s *keyspacesServer) Alter(
 	ctx context.Context, r *almanacv1.KeyspacesAlterRequest,
 ) (*almanacv1.KeyspacesAlterResponse, error) {
-	req := &wire.AlterKeyspace{Name: r.Name, SplitBytes: r.SplitBytes, Quota: r.QuotaBytes,
+	req := &wire.AlterKeyspace{Name: r.Name, Protected: r.Protected, SplitBytes: r.SplitBytes, Quota: r.QuotaBytes,
 		DomainChange: wire.DomainChange{In: r.In, LeadersIn: r.LeadersIn},
 		History:      (*catalogue.History)(r.HistoryMs)}
 	if r.Replicas != nil {
@@ -237,6 +237,7 @@ func keyspaceInfo(v *diagnosis.Survey, k *catalogue.Keyspace) *almanacv1.Keyspac
 		Bytes:          sum.Bytes,
 		HistoryMs:      int64(k.History),
 		HistorySinceMs: k.SinceMS,
+		Protected:      k.Protected,
 		OldBytes:       sum.Old,
 		QuotaBytes:     k.QuotaBytes,
 	}

@@ -33,6 +33,8 @@ type EventRead struct {
 	// NextSeqs asks for each partition's next sequence number. The field requires feature level
 	// command.NextSeqLevel.
 	NextSeqs bool
+	// Unfinished asks for a group's jobs in the partition From. It requires timeline.WaitingLevel.
+	Unfinished *timeline.UnfinishedQuery
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -40,6 +42,9 @@ type DeadLetters struct {
 	Group base.GroupID
 	From  uint64 // the sequence number of the first dead letter to return
 	Limit int    // maximum number of entries; 0 means as many as fit into a page
+	// Backward asks for the numbers below From, the highest first. It requires a Limit, and
+	// timeline.WaitingLevel.
+	Backward bool
 }
 
 // EventReadReply is the response to an EventRead.
@@ -54,6 +59,7 @@ type EventReadReply struct {
 	Resets      []timeline.ResetEffect // the preview that EventRead.Reset asked for, with one entry per partition
 	Schedules   []timeline.FoundSchedule
 	NextSeqs    []uint64 // one for each partition, starting with EventRead.From
+	Unfinished  *timeline.UnfinishedPage
 }
 
 func (x *EventReadReply) resetsWaitingJobs() bool {
@@ -62,7 +68,8 @@ func (x *EventReadReply) resetsWaitingJobs() bool {
 
 // Scans reports whether the query may read many events.
 func (x *EventRead) Scans() bool {
-	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Schedules != nil && x.Schedules.Limit > 0
+	return x.List != nil || x.Count != nil || x.DeadLetters != nil || x.Unfinished != nil ||
+		(x.Schedules != nil && x.Schedules.Limit > 0)
 }
 
 // Span returns the smallest key span that contains all of the queried partitions.
@@ -85,7 +92,11 @@ func (x *EventRead) Append(b []byte) []byte {
 		return append(binary.AppendVarint(appendFilter(b, &c.Filter), c.StepMS), flags(c.Exact, c.Outcomes))
 	})
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
-	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs))
+	backward := x.DeadLetters != nil && x.DeadLetters.Backward
+	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil))
+	if x.Unfinished != nil {
+		b = appendUnfinishedQuery(b, x.Unfinished)
+	}
 	if l := x.DeadLetters; l != nil {
 		b = appendInts(codec.AppendNumbers(b, uint64(l.Group), l.From), l.Limit)
 	}
@@ -113,9 +124,16 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	hasDeadLetters := false
-	if readFlags(&d, &hasDeadLetters, &x.NextSeqs); hasDeadLetters {
+	var hasDeadLetters, backward, hasUnfinished bool
+	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished)
+	if hasUnfinished {
+		x.Unfinished = readUnfinishedQuery(&d)
+	}
+	if hasDeadLetters {
 		x.DeadLetters = &DeadLetters{Group: base.GroupID(d.Uvarint()), From: d.Uvarint(), Limit: int(d.Varint())}
+		x.DeadLetters.Backward = backward
+	} else if backward {
+		d.Fail("only dead letters can be read backward")
 	}
 	if d.Len() > 0 {
 		if x.At = base.Timestamp(d.Uvarint()); x.At == 0 && d.Len() == 0 {
@@ -153,11 +171,14 @@ func (x *EventReadReply) Append(b []byte) []byte {
 			e.Again, e.Skipped)
 	})
 	b = codec.AppendList(b, x.Status, appendStatus)
-	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.resetsWaitingJobs()))
+	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.Unfinished != nil, x.resetsWaitingJobs()))
 	if x.resetsWaitingJobs() {
 		for _, e := range x.Resets {
 			b = codec.AppendNumbers(b, e.Dropped, e.Woken)
 		}
+	}
+	if x.Unfinished != nil {
+		b = appendUnfinishedPage(b, x.Unfinished)
 	}
 	if p := x.DeadLetters; p != nil {
 		b = binary.AppendUvarint(codec.AppendList(b, p.DeadLetters, appendDeadLetter), p.Next)
@@ -199,8 +220,8 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	var hasDeadLetters, hasNextSeqs, hasWaiting bool
-	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasWaiting)
+	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting bool
+	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting)
 	if hasWaiting {
 		for i := range x.Resets {
 			x.Resets[i].WaitingEffect = timeline.WaitingEffect{Dropped: d.Uvarint(), Woken: d.Uvarint()}
@@ -208,6 +229,9 @@ func (x *EventReadReply) Decode(b []byte) error {
 		if !x.resetsWaitingJobs() {
 			d.Fail("the optional counts of waiting jobs must not all be 0 when present")
 		}
+	}
+	if hasUnfinished {
+		x.Unfinished = readUnfinishedPage(&d)
 	}
 	if hasDeadLetters {
 		x.DeadLetters = &timeline.DeadLetterPage{DeadLetters: codec.List(&d, 16, readDeadLetter), Next: d.Uvarint()}

@@ -10,6 +10,7 @@ import (
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/mvcc"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 	"github.com/almanacdb/almanac/internal/test/fuzztest"
 )
 
@@ -25,6 +26,8 @@ var level4 = []string{
 
 // level5 are the fields that feature level 5 and later ones added.
 var level5 = []string{
+	"EventRead.Unfinished", "EventReadReply.Unfinished", "DeadLetters.Backward", "GroupLag.Unfailed",
+	"AlterTopic.Protected", "AlterKeyspace.Protected", "Topic.Protected", "Keyspace.Protected",
 	"EventRead.NextSeqs", "EventReadReply.NextSeqs", "Heartbeat.Damaged", "Survey.Unrepairable", "Problem.Advice",
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
@@ -51,7 +54,7 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 			continue
 		}
 		all := new(PlacementRequest)
-		fuzztest.Fill(all, slices.Concat(level4, flow)...)
+		fuzztest.Fill(all, slices.Concat(level4, level5, flow)...)
 		for field, value := range reflect.ValueOf(all).Elem().Fields() { // one of them is set; Of goes with another
 			if one := new(PlacementRequest); field.Name != "Of" && !slices.Contains(level4, name+"."+field.Name) {
 				reflect.ValueOf(one).Elem().FieldByIndex(field.Index).Set(value)
@@ -67,6 +70,12 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 		fuzztest.Fill(b, slices.Concat(level5, flow)...)
 		encodings[name] = encode(levels[0], b)
 	}
+	query, page := new(timeline.UnfinishedQuery), new(timeline.UnfinishedPage)
+	fuzztest.Fill(query)
+	fuzztest.Fill(page)
+	encodings["EventRead.Unfinished"] = (&EventRead{Unfinished: query}).Append(nil)
+	encodings["EventReadReply.Unfinished"] = (&EventReadReply{Unfinished: page}).Append(nil)
+	encodings["DeadLetters.Backward"] = (&EventRead{DeadLetters: &DeadLetters{Backward: true}}).Append(nil)
 	open := new(SessionOpen)
 	fuzztest.Fill(open)
 	encodings["SessionOpen.ClientSilent"] = open.Append(nil)

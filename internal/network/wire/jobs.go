@@ -1,7 +1,10 @@
 package wire
 
 import (
+	"encoding/binary"
+
 	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
 )
 
@@ -44,4 +47,39 @@ type Job struct {
 	// These fields are set for a running job.
 	SinceMS, DeadlineMS int64
 	Member              string
+}
+
+func appendUnfinishedQuery(b []byte, q *timeline.UnfinishedQuery) []byte {
+	b = binary.AppendUvarint(b, uint64(q.Group))
+	b = codec.AppendPosition(b, q.After)
+	b = binary.AppendVarint(b, q.NowMS)
+	return append(b, byte(q.Untried))
+}
+
+func readUnfinishedQuery(d *codec.Reader) *timeline.UnfinishedQuery {
+	return &timeline.UnfinishedQuery{
+		Group: base.GroupID(d.Uvarint()), After: d.Position(), NowMS: d.Varint(), Untried: timeline.States(d.Byte()),
+	}
+}
+
+func appendUnfinishedPage(b []byte, p *timeline.UnfinishedPage) []byte {
+	b = codec.AppendList(b, p.Events, func(b []byte, u *timeline.Unfinished) []byte {
+		b = codec.AppendNumbers(b, uint64(u.Deliveries), uint64(u.Failures), uint64(u.NotBeforeMS), uint64(u.FailedMS))
+		b = codec.AppendBool(b, u.Snoozed)
+		b = codec.AppendBytes(b, u.Error)
+		return appendEvent(b, &u.Event)
+	})
+	b = binary.AppendVarint(b, p.NowMS)
+	return codec.AppendPosition(b, p.Next)
+}
+
+func readUnfinishedPage(d *codec.Reader) *timeline.UnfinishedPage {
+	events := codec.List(d, 15, func(d *codec.Reader, u *timeline.Unfinished) {
+		*u = timeline.Unfinished{
+			Deliveries: d.Uint32(), Failures: d.Uint32(), NotBeforeMS: int64(d.Uvarint()), FailedMS: int64(d.Uvarint()),
+			Snoozed: d.Bool(), Error: d.Text(),
+		}
+		decodeEvent(d, &u.Event)
+	})
+	return &timeline.UnfinishedPage{Events: events, NowMS: d.Varint(), Next: d.Position()}
 }

@@ -30,8 +30,9 @@ type AlterKeyspace struct {
 	Replicas   *int          // nil means no change
 	SplitBytes *uint64       // nil means no change
 	DomainChange
-	History *catalogue.History // nil means no change; setting it requires command.HistoryLevel
-	Quota   *uint64            // see catalogue.Keyspace.QuotaBytes; setting it requires command.LimitsLevel
+	History   *catalogue.History // nil means no change; setting it requires command.HistoryLevel
+	Quota     *uint64            // see catalogue.Keyspace.QuotaBytes; setting it requires command.LimitsLevel
+	Protected *bool              // nil means no change; setting it requires feature level 6
 }
 
 // DeleteKeyspace asks the placement service to delete a keyspace and its ranges.

@@ -131,6 +131,7 @@ type AlterTopic struct {
 	Replicas *int          // nil means no change; 0 means the default
 	DomainChange
 	LimitsChange
+	Protected *bool // nil means no change; setting it requires feature level 6
 }
 
 // LimitsChange changes the limits of a topic. A nil field leaves its limit unchanged.

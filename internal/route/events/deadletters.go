@@ -22,8 +22,6 @@ type DeadLetterSelection struct {
 	Number       *uint64 // the dead letter's number within its partition
 	BeforeMS     int64   // selects dead letters created before this time, in Unix ms; 0 means any time
 	Error        *string // matches dead letters whose last failure had exactly this error message
-
-	from uint64 // the lowest number to select
 }
 
 // DeadLetters lists the selected dead letters, ordered by partition and number. It passes them in
@@ -91,7 +89,8 @@ func (g Groups) lettersOf(
 	ctx context.Context, s *DeadLetterSelection, p base.PartitionID, group base.GroupID, limit int,
 	found func(base.PartitionID, base.GroupID, []timeline.DeadLetter) error,
 ) (n int, err error) {
-	req := wire.DeadLetters{Group: group, From: s.from}
+	req := wire.DeadLetters{Group: group}
+	selector := Selector{Error: s.Error}
 	if s.Error == nil {
 		req.Limit = min(limit, timeline.MaxPageEvents)
 	}
@@ -110,7 +109,8 @@ func (g Groups) lettersOf(
 				reply.DeadLetters.Next = 0
 				break
 			}
-			if (s.Number == nil || d.Number == *s.Number) && (s.Error == nil || d.Error == *s.Error) {
+			job := deadJob(p.Partition, &d)
+			if (s.Number == nil || d.Number == *s.Number) && selector.matches(&job) {
 				letters = append(letters, d)
 			}
 		}

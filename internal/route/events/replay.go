@@ -9,7 +9,6 @@ import (
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/clock"
-	"github.com/almanacdb/almanac/internal/network/wire"
 	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
 	"github.com/almanacdb/almanac/internal/statemachine/command"
 	"github.com/almanacdb/almanac/internal/statemachine/timeline"
@@ -114,26 +113,11 @@ func (g Groups) withoutRunning(
 	if g.store.Level() < command.JobsLevel {
 		return positions, nil
 	}
-	first, last := positions[0], positions[len(positions)-1]
-	req := &wire.JobsRequest{
-		Topic: p.Topic, Group: group, From: p.Partition, To: p.Partition + 1, Running: true,
-		After: base.Position{DueMS: max(first.DueMS-1, 0)}, Limit: timeline.MaxPageEvents,
-	}
-	if first.Seq > 0 {
-		req.After = base.Position{DueMS: first.DueMS, Seq: first.Seq - 1}
-	}
-	running := map[base.Position]bool{}
-	for req.From < req.To && req.After.Compare(last) < 0 {
-		page, err := g.router.Jobs(ctx, req)
-		if err != nil {
-			return nil, err
-		}
-		for i := range page.List {
-			running[page.List[i].Event.Position] = true
-		}
-		req.From, req.After = page.Next, page.After
-	}
-	return slices.DeleteFunc(slices.Clone(positions), func(pos base.Position) bool { return running[pos] }), nil
+	running, err := g.runningJobs(ctx, p, group, positions[0], positions[len(positions)-1])
+	return slices.DeleteFunc(slices.Clone(positions), func(pos base.Position) bool {
+		_, ok := running[pos]
+		return ok
+	}), err
 }
 
 // pace throttles a replay. The delay between two events is the difference of their due times,

@@ -32,7 +32,7 @@ var (
 	GCThresholdTable = Table[GCThreshold]{1, "a keyspace's GC threshold record", appendGCThreshold, readGCThreshold, 0}
 	NodeTable        = Table[Node]{2, "a node's record", AppendNode, ReadNode, 2}
 	RangeTable       = Table[base.RangeDescriptor]{1, "a range's record", codec.AppendRange, (*codec.Reader).Range, 0}
-	TopicTable       = Table[Topic]{3, "a topic's record", AppendTopic, ReadTopic, 0}
+	TopicTable       = Table[Topic]{3, "a topic's record", appendTopicRecord, readTopicRecord, 0}
 	GroupTable       = Table[Group]{2, "a group's record", AppendGroup, ReadGroup, 0}
 	DrainTable       = Table[Drain]{1, "the record of a drain", appendDrain, readDrain, 0}
 	DeletionTable    = Table[Deletion]{1, "the record of a deletion", appendDeletion, readDeletion, 0}
@@ -111,7 +111,7 @@ func ReadKeyspace(r *codec.Reader, k *Keyspace) {
 // appendKeyspace appends a keyspace's encoding, followed by its history policy and its quota. It
 // omits trailing fields that are 0, so that versions of Almanac without them can read the record.
 func appendKeyspace(b []byte, k *Keyspace) []byte {
-	quota := k.QuotaBytes != 0 || k.FullBytes != 0
+	quota := k.QuotaBytes != 0 || k.FullBytes != 0 || k.Protected
 	if b = AppendKeyspace(b, k); k.History != HistoryForever || k.SinceMS != 0 || quota {
 		b = binary.AppendVarint(b, int64(k.History))
 	}
@@ -121,8 +121,11 @@ func appendKeyspace(b []byte, k *Keyspace) []byte {
 	if quota {
 		b = binary.AppendUvarint(b, k.QuotaBytes)
 	}
-	if k.FullBytes != 0 {
+	if k.FullBytes != 0 || k.Protected {
 		b = binary.AppendUvarint(b, k.FullBytes)
+	}
+	if k.Protected {
+		b = codec.AppendBool(b, true)
 	}
 	return b
 }
@@ -144,6 +147,10 @@ func readKeyspace(r *codec.Reader, k *Keyspace) {
 	if r.Len() > 0 {
 		k.FullBytes = r.Uvarint()
 		nonEmpty = k.FullBytes != 0
+	}
+	if r.Len() > 0 {
+		k.Protected = r.Bool()
+		nonEmpty = k.Protected
 	}
 	if !nonEmpty {
 		r.Fail("the last optional field of the keyspace must not be 0")
@@ -194,8 +201,7 @@ func appendGCThreshold(b []byte, h *GCThreshold) []byte { return binary.AppendUv
 
 func readGCThreshold(r *codec.Reader, h *GCThreshold) { h.At = base.Timestamp(r.Uvarint()) }
 
-// AppendTopic appends the encoding of a topic. Catalogue records and network messages use the same
-// encoding.
+// AppendTopic appends the encoding of a topic, without its protection.
 func AppendTopic(b []byte, t *Topic) []byte {
 	b = codec.AppendBytes(binary.AppendUvarint(b, uint64(t.ID)), t.Name)
 	b = binary.AppendUvarint(b, uint64(t.Partitions))
@@ -211,6 +217,27 @@ func ReadTopic(r *codec.Reader, t *Topic) {
 	ReadDomains(r, &t.Domains)
 	r.TopicPolicy(&t.Limits)
 	t.Known = Knowledge(r.Byte())
+}
+
+// appendTopicRecord adds the protection only if it is set, so that earlier releases can read the
+// records of other topics.
+func appendTopicRecord(b []byte, t *Topic) []byte {
+	b = AppendTopic(b, t)
+	if t.Protected {
+		b = codec.AppendBool(b, true)
+	}
+	return b
+}
+
+func readTopicRecord(r *codec.Reader, t *Topic) {
+	ReadTopic(r, t)
+	if r.Len() == 0 {
+		return
+	}
+	t.Protected = r.Bool()
+	if !t.Protected {
+		r.Fail("the optional protection of a topic must be set when present")
+	}
 }
 
 // AppendGroup appends the encoding of a consumer group. Catalogue records and network messages use

@@ -75,6 +75,7 @@ type Keyspace struct {
 	// FullBytes is the size of the live data when the keyspace reached its quota, and 0 while it is
 	// below. A new placement leader uses this value until it has counted all ranges.
 	FullBytes uint64
+	Protected bool // a deletion fails
 }
 
 // Domains holds the constraints on where replicas are placed. Each constraint is a locality label,
@@ -96,8 +97,9 @@ type Topic struct {
 	Replicas   int // requested replication factor; 0 means the default
 	Protocol   base.Protocol
 	Domains
-	Limits base.TopicPolicy // the limits that the topic's ranges enforce
-	Known  Knowledge        // whether all ranges have received the current Limits
+	Limits    base.TopicPolicy // the limits that the topic's ranges enforce
+	Known     Knowledge        // whether all ranges have received the current Limits
+	Protected bool             // a deletion fails
 }
 
 // Knowledge says whether a topic's current limits have reached all of the topic's ranges. The

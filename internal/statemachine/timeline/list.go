@@ -58,8 +58,8 @@ func (f *Filter) bounds(clockMS int64) (after, upTo base.Position) {
 	return after, endOf(last)
 }
 
-// SelectsDue reports whether the filter matches the event e. The caller must pass only events that
-// are already due.
+// SelectsDue reports whether the filter matches the event e. It checks the bounds of the due time,
+// but not the states Pending and Due.
 func (f *Filter) SelectsDue(e *Event) bool {
 	return e.Position.DueMS >= f.FromMS && (f.ToMS == 0 || e.Position.DueMS < f.ToMS) && f.selects(e)
 }

@@ -19,6 +19,7 @@ type Survey struct {
 type Backlog struct {
 	Lag      uint64 // number of due events that the group has not finished with, including those in the retry list
 	Retrying uint64 // number of entries in the retry list
+	Unfailed uint64 // the part of Retrying that is in partitions where no failed job was found
 	Dead     uint64 // number of dead letters
 	OldestMS int64  // due time of the group's oldest unfinished event; 0 if there is none
 	// LastDeadMS is when the newest of the dead letters was created, or 0 if there are none.
@@ -30,6 +31,7 @@ type Backlog struct {
 
 // Add adds the backlog o, which belongs to other partitions, to b.
 func (b *Backlog) Add(o Backlog) {
+	b.Unfailed += o.Unfailed
 	b.Lag, b.Retrying, b.Dead = b.Lag+o.Lag, b.Retrying+o.Retrying, b.Dead+o.Dead
 	b.LastDeadMS = max(b.LastDeadMS, o.LastDeadMS)
 	b.OldestMS = earliest(b.OldestMS, o.OldestMS)
@@ -100,6 +102,9 @@ func (s *Survey) read(r storage.Reader, id base.PartitionID, clockMS int64) erro
 // due events in that partition.
 func (c *counter) backlog(meta *Stats, g *Group, due uint64) (b Backlog, err error) {
 	b = Backlog{Lag: uint64(g.Retrying), Retrying: uint64(g.Retrying), Dead: g.Dead}
+	if b.Unfailed, err = c.p.unfailed(c.r, g); err != nil {
+		return b, err
+	}
 	if b.LastDeadMS, err = c.p.lastDead(c.r, g); err != nil {
 		return b, err
 	}

@@ -27,6 +27,12 @@ func (m *machine) checkSurvey(t *rapid.T, id base.PartitionID, mp *modelPartitio
 	for group, got := range s.Groups {
 		g := mp.groups[group]
 		want := Backlog{Lag: uint64(len(g.retries)), Retrying: uint64(len(g.retries)), Dead: uint64(len(g.dead))}
+		want.Unfailed = want.Retrying
+		for _, e := range g.retries {
+			if e.Failures > 0 && !e.Snoozed {
+				want.Unfailed = 0
+			}
+		}
 		if len(g.dead) > 0 {
 			want.LastDeadMS = g.dead[len(g.dead)-1].DiedMS
 		}

@@ -473,7 +473,8 @@ class Topic(Message):
     rate_bytes: b.int
     protocol: b.str
     ranges_left: b.int
-    def __init__(self, *, name: b.str | None = ..., topic_id: b.int | None = ..., partitions: b.int | None = ..., replicas: b.int | None = ..., retention_ms: b.int | None = ..., ranges: b.int | None = ..., bytes: b.int | None = ..., leaders_in: b.str | None = ..., max_event_bytes: b.int | None = ..., max_horizon_ms: b.int | None = ..., dedup_window_ms: b.int | None = ..., key_index: b.bool | None = ..., retention_bytes: b.int | None = ..., retention_hard: b.bool | None = ..., quota_bytes: b.int | None = ..., rate_events: b.int | None = ..., rate_bytes: b.int | None = ..., protocol: b.str | None = ..., ranges_left: b.int | None = ..., **reserved_words: Any) -> None: ...
+    protected: b.bool
+    def __init__(self, *, name: b.str | None = ..., topic_id: b.int | None = ..., partitions: b.int | None = ..., replicas: b.int | None = ..., retention_ms: b.int | None = ..., ranges: b.int | None = ..., bytes: b.int | None = ..., leaders_in: b.str | None = ..., max_event_bytes: b.int | None = ..., max_horizon_ms: b.int | None = ..., dedup_window_ms: b.int | None = ..., key_index: b.bool | None = ..., retention_bytes: b.int | None = ..., retention_hard: b.bool | None = ..., quota_bytes: b.int | None = ..., rate_events: b.int | None = ..., rate_bytes: b.int | None = ..., protocol: b.str | None = ..., ranges_left: b.int | None = ..., protected: b.bool | None = ..., **reserved_words: Any) -> None: ...
 
 class CreateTopicRequest(Message):
     name: b.str
@@ -533,7 +534,8 @@ class AlterTopicRequest(Message):
     rate_events: b.int
     rate_bytes: b.int
     protocol: b.str
-    def __init__(self, *, name: b.str | None = ..., replicas: b.int | None = ..., leaders_in: b.str | None = ..., max_event_bytes: b.int | None = ..., max_horizon_ms: b.int | None = ..., dedup_window_ms: b.int | None = ..., retention_ms: b.int | None = ..., retention_bytes: b.int | None = ..., retention_hard: b.bool | None = ..., quota_bytes: b.int | None = ..., rate_events: b.int | None = ..., rate_bytes: b.int | None = ..., protocol: b.str | None = ..., **reserved_words: Any) -> None: ...
+    protected: b.bool
+    def __init__(self, *, name: b.str | None = ..., replicas: b.int | None = ..., leaders_in: b.str | None = ..., max_event_bytes: b.int | None = ..., max_horizon_ms: b.int | None = ..., dedup_window_ms: b.int | None = ..., retention_ms: b.int | None = ..., retention_bytes: b.int | None = ..., retention_hard: b.bool | None = ..., quota_bytes: b.int | None = ..., rate_events: b.int | None = ..., rate_bytes: b.int | None = ..., protocol: b.str | None = ..., protected: b.bool | None = ..., **reserved_words: Any) -> None: ...
 
 class AlterTopicResponse(Message):
     topic: Topic
@@ -1671,6 +1673,28 @@ JOB_STATE_UNSPECIFIED: Final = 0
 JOB_STATE_RUNNING: Final = 1
 JOB_STATE_RETRYING: Final = 2
 JOB_STATE_DEAD: Final = 3
+JOB_STATE_PENDING: Final = 4
+JOB_STATE_READY: Final = 5
+JOB_STATE_BACKOFF: Final = 6
+JOB_STATE_SNOOZED: Final = 7
+JOB_ACTION_UNSPECIFIED: Final = 0
+JOB_ACTION_RETRY: Final = 1
+JOB_ACTION_CANCEL: Final = 2
+JOB_ACTION_PURGE: Final = 3
+
+class JobSelector(Message):
+    states: MutableSequence[b.int]
+    id_prefix: b.str
+    ordering_key: b.bytes
+    headers: MutableSequence[Header]
+    from_ms: b.int
+    to_ms: b.int
+    error_contains: b.str
+    error_pattern: b.str
+    failed_after_ms: b.int
+    failed_before_ms: b.int
+    partition: b.int
+    def __init__(self, *, states: Iterable[b.int] | None = ..., id_prefix: b.str | None = ..., ordering_key: b.bytes | None = ..., headers: Iterable[Header] | None = ..., from_ms: b.int | None = ..., to_ms: b.int | None = ..., error_contains: b.str | None = ..., error_pattern: b.str | None = ..., failed_after_ms: b.int | None = ..., failed_before_ms: b.int | None = ..., partition: b.int | None = ...) -> None: ...
 
 class Job(Message):
     event: StoredEvent
@@ -1684,7 +1708,8 @@ class Job(Message):
     next_attempt_ms: b.int
     died_ms: b.int
     number: b.int
-    def __init__(self, *, event: StoredEvent | None = ..., state: b.int | None = ..., attempt: b.int | None = ..., failures: b.int | None = ..., error: b.str | None = ..., since_ms: b.int | None = ..., deadline_ms: b.int | None = ..., member: b.str | None = ..., next_attempt_ms: b.int | None = ..., died_ms: b.int | None = ..., number: b.int | None = ...) -> None: ...
+    failed_ms: b.int
+    def __init__(self, *, event: StoredEvent | None = ..., state: b.int | None = ..., attempt: b.int | None = ..., failures: b.int | None = ..., error: b.str | None = ..., since_ms: b.int | None = ..., deadline_ms: b.int | None = ..., member: b.str | None = ..., next_attempt_ms: b.int | None = ..., died_ms: b.int | None = ..., number: b.int | None = ..., failed_ms: b.int | None = ...) -> None: ...
 
 class JobsListRequest(Message):
     topic: b.str
@@ -1694,7 +1719,9 @@ class JobsListRequest(Message):
     token: b.bytes
     payload_bytes: b.int
     error: b.str
-    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., state: b.int | None = ..., limit: b.int | None = ..., token: b.bytes | None = ..., payload_bytes: b.int | None = ..., error: b.str | None = ...) -> None: ...
+    selector: JobSelector
+    newest_first: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., state: b.int | None = ..., limit: b.int | None = ..., token: b.bytes | None = ..., payload_bytes: b.int | None = ..., error: b.str | None = ..., selector: JobSelector | None = ..., newest_first: b.bool | None = ...) -> None: ...
 
 class JobsListResponse(Message):
     jobs: MutableSequence[Job]
@@ -1710,9 +1737,53 @@ class JobsRetryRequest(Message):
 class JobsRetryResponse(Message):
     def __init__(self) -> None: ...
 
+class JobsCountRequest(Message):
+    topic: b.str
+    group: b.str
+    selector: JobSelector
+    token: b.bytes
+    by_error: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., selector: JobSelector | None = ..., token: b.bytes | None = ..., by_error: b.bool | None = ...) -> None: ...
+
+class JobsCountResponse(Message):
+    count: b.int
+    errors: MutableSequence[JobErrorGroup]
+    token: b.bytes
+    def __init__(self, *, count: b.int | None = ..., errors: Iterable[JobErrorGroup] | None = ..., token: b.bytes | None = ...) -> None: ...
+
+class JobErrorGroup(Message):
+    pattern: b.str
+    count: b.int
+    example: b.str
+    last_failed_ms: b.int
+    def __init__(self, *, pattern: b.str | None = ..., count: b.int | None = ..., example: b.str | None = ..., last_failed_ms: b.int | None = ...) -> None: ...
+
+class JobsChangeRequest(Message):
+    topic: b.str
+    group: b.str
+    selector: JobSelector
+    token: b.bytes
+    action: b.int
+    dry_run: b.bool
+    rate: b.int
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., selector: JobSelector | None = ..., token: b.bytes | None = ..., action: b.int | None = ..., dry_run: b.bool | None = ..., rate: b.int | None = ...) -> None: ...
+
+class JobsChangeResponse(Message):
+    changed: b.int
+    left: MutableSequence[JobsLeft]
+    token: b.bytes
+    def __init__(self, *, changed: b.int | None = ..., left: Iterable[JobsLeft] | None = ..., token: b.bytes | None = ...) -> None: ...
+
+class JobsLeft(Message):
+    reason: b.str
+    count: b.int
+    def __init__(self, *, reason: b.str | None = ..., count: b.int | None = ...) -> None: ...
+
 class Jobs:
     List: _Method[JobsListRequest, JobsListResponse]
     Retry: _Method[JobsRetryRequest, JobsRetryResponse]
+    Count: _Method[JobsCountRequest, JobsCountResponse]
+    Change: _Method[JobsChangeRequest, JobsChangeResponse]
 
 # almanac/v1/keyspaces.proto
 
@@ -1731,7 +1802,8 @@ class Keyspace(Message):
     history_since_ms: b.int
     quota_bytes: b.int
     live_bytes: b.int
-    def __init__(self, *, name: b.str | None = ..., keyspace_id: b.int | None = ..., protocol: b.str | None = ..., replicas: b.int | None = ..., split_bytes: b.int | None = ..., ranges: b.int | None = ..., bytes: b.int | None = ..., leaders_in: b.str | None = ..., ranges_left: b.int | None = ..., history_ms: b.int | None = ..., old_bytes: b.int | None = ..., history_since_ms: b.int | None = ..., quota_bytes: b.int | None = ..., live_bytes: b.int | None = ..., **reserved_words: Any) -> None: ...
+    protected: b.bool
+    def __init__(self, *, name: b.str | None = ..., keyspace_id: b.int | None = ..., protocol: b.str | None = ..., replicas: b.int | None = ..., split_bytes: b.int | None = ..., ranges: b.int | None = ..., bytes: b.int | None = ..., leaders_in: b.str | None = ..., ranges_left: b.int | None = ..., history_ms: b.int | None = ..., old_bytes: b.int | None = ..., history_since_ms: b.int | None = ..., quota_bytes: b.int | None = ..., live_bytes: b.int | None = ..., protected: b.bool | None = ..., **reserved_words: Any) -> None: ...
 
 class KeyspacesCreateRequest(Message):
     name: b.str
@@ -1762,7 +1834,8 @@ class KeyspacesAlterRequest(Message):
     protocol: b.str
     history_ms: b.int
     quota_bytes: b.int
-    def __init__(self, *, name: b.str | None = ..., replicas: b.int | None = ..., split_bytes: b.int | None = ..., ranges: b.int | None = ..., split_at: Iterable[b.bytes] | None = ..., leaders_in: b.str | None = ..., protocol: b.str | None = ..., history_ms: b.int | None = ..., quota_bytes: b.int | None = ..., **reserved_words: Any) -> None: ...
+    protected: b.bool
+    def __init__(self, *, name: b.str | None = ..., replicas: b.int | None = ..., split_bytes: b.int | None = ..., ranges: b.int | None = ..., split_at: Iterable[b.bytes] | None = ..., leaders_in: b.str | None = ..., protocol: b.str | None = ..., history_ms: b.int | None = ..., quota_bytes: b.int | None = ..., protected: b.bool | None = ..., **reserved_words: Any) -> None: ...
 
 class KeyspacesAlterResponse(Message):
     keyspace: Keyspace

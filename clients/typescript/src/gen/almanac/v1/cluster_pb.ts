@@ -462,8 +462,8 @@ export type OverviewResponse = Message<"almanac.v1.OverviewResponse"> & {
   missing: string[];
 
   /**
-   * At most 20 consumer groups that have dead letters or events that wait for a retry. The group
-   * with the newest dead letter comes first. Their `state` is not set.
+   * At most 20 consumer groups that have dead letters or failed events that wait for a retry. The
+   * group with the newest dead letter comes first. Their `state` is not set.
    *
    * @generated from field: repeated almanac.v1.GroupOverview failing_groups = 12;
    */

@@ -4,15 +4,109 @@
 
 import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobuf/codegenv2";
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
-import type { EventRef, StoredEvent } from "./events_pb.js";
+import type { EventRef, Header, StoredEvent } from "./events_pb.js";
 import { file_almanac_v1_events } from "./events_pb.js";
+import { file_almanac_v1_level } from "./level_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
 /**
  * Describes the file almanac/v1/jobs.proto.
  */
 export const file_almanac_v1_jobs: GenFile = /*@__PURE__*/
-  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEi9QEKA0pvYhImCgVldmVudBgBIAEoCzIXLmFsbWFuYWMudjEuU3RvcmVkRXZlbnQSIwoFc3RhdGUYAiABKA4yFC5hbG1hbmFjLnYxLkpvYlN0YXRlEg8KB2F0dGVtcHQYAyABKA0SEAoIZmFpbHVyZXMYBCABKA0SDQoFZXJyb3IYBSABKAkSEAoIc2luY2VfbXMYBiABKAMSEwoLZGVhZGxpbmVfbXMYByABKAMSDgoGbWVtYmVyGAggASgJEhcKD25leHRfYXR0ZW1wdF9tcxgJIAEoAxIPCgdkaWVkX21zGAogASgDEg4KBm51bWJlchgLIAEoBCKnAQoPSm9ic0xpc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBXN0YXRlGAMgASgOMhQuYWxtYW5hYy52MS5Kb2JTdGF0ZRINCgVsaW1pdBgEIAEoDRINCgV0b2tlbhgFIAEoDBIVCg1wYXlsb2FkX2J5dGVzGAYgASgNEhIKBWVycm9yGAcgASgJSACIAQFCCAoGX2Vycm9yIkAKEEpvYnNMaXN0UmVzcG9uc2USHQoEam9icxgBIAMoCzIPLmFsbWFuYWMudjEuSm9iEg0KBXRva2VuGAIgASgMIlUKEEpvYnNSZXRyeVJlcXVlc3QSDQoFdG9waWMYASABKAkSDQoFZ3JvdXAYAiABKAkSIwoFZXZlbnQYAyABKAsyFC5hbG1hbmFjLnYxLkV2ZW50UmVmIhMKEUpvYnNSZXRyeVJlc3BvbnNlKmgKCEpvYlN0YXRlEhkKFUpPQl9TVEFURV9VTlNQRUNJRklFRBAAEhUKEUpPQl9TVEFURV9SVU5OSU5HEAESFgoSSk9CX1NUQVRFX1JFVFJZSU5HEAISEgoOSk9CX1NUQVRFX0RFQUQQAzKPAQoESm9icxJBCgRMaXN0EhsuYWxtYW5hYy52MS5Kb2JzTGlzdFJlcXVlc3QaHC5hbG1hbmFjLnYxLkpvYnNMaXN0UmVzcG9uc2USRAoFUmV0cnkSHC5hbG1hbmFjLnYxLkpvYnNSZXRyeVJlcXVlc3QaHS5hbG1hbmFjLnYxLkpvYnNSZXRyeVJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_events]);
+  fileDesc("ChVhbG1hbmFjL3YxL2pvYnMucHJvdG8SCmFsbWFuYWMudjEi1AMKC0pvYlNlbGVjdG9yEiQKBnN0YXRlcxgBIAMoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSFgoJaWRfcHJlZml4GAIgASgJSACIAQESGQoMb3JkZXJpbmdfa2V5GAMgASgMSAGIAQESIwoHaGVhZGVycxgEIAMoCzISLmFsbWFuYWMudjEuSGVhZGVyEhQKB2Zyb21fbXMYBSABKANIAogBARISCgV0b19tcxgGIAEoA0gDiAEBEhsKDmVycm9yX2NvbnRhaW5zGAcgASgJSASIAQESGgoNZXJyb3JfcGF0dGVybhgIIAEoCUgFiAEBEhwKD2ZhaWxlZF9hZnRlcl9tcxgJIAEoA0gGiAEBEh0KEGZhaWxlZF9iZWZvcmVfbXMYCiABKANIB4gBARIWCglwYXJ0aXRpb24YCyABKA1ICIgBAUIMCgpfaWRfcHJlZml4Qg8KDV9vcmRlcmluZ19rZXlCCgoIX2Zyb21fbXNCCAoGX3RvX21zQhEKD19lcnJvcl9jb250YWluc0IQCg5fZXJyb3JfcGF0dGVybkISChBfZmFpbGVkX2FmdGVyX21zQhMKEV9mYWlsZWRfYmVmb3JlX21zQgwKCl9wYXJ0aXRpb24iiAIKA0pvYhImCgVldmVudBgBIAEoCzIXLmFsbWFuYWMudjEuU3RvcmVkRXZlbnQSIwoFc3RhdGUYAiABKA4yFC5hbG1hbmFjLnYxLkpvYlN0YXRlEg8KB2F0dGVtcHQYAyABKA0SEAoIZmFpbHVyZXMYBCABKA0SDQoFZXJyb3IYBSABKAkSEAoIc2luY2VfbXMYBiABKAMSEwoLZGVhZGxpbmVfbXMYByABKAMSDgoGbWVtYmVyGAggASgJEhcKD25leHRfYXR0ZW1wdF9tcxgJIAEoAxIPCgdkaWVkX21zGAogASgDEg4KBm51bWJlchgLIAEoBBIRCglmYWlsZWRfbXMYDCABKAMi+AEKD0pvYnNMaXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVncm91cBgCIAEoCRIjCgVzdGF0ZRgDIAEoDjIULmFsbWFuYWMudjEuSm9iU3RhdGUSDQoFbGltaXQYBCABKA0SDQoFdG9rZW4YBSABKAwSFQoNcGF5bG9hZF9ieXRlcxgGIAEoDRISCgVlcnJvchgHIAEoCUgAiAEBEjEKCHNlbGVjdG9yGAggASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvckIGwLaomgIGEhwKDG5ld2VzdF9maXJzdBgJIAEoCEIGwLaomgIGQggKBl9lcnJvciJAChBKb2JzTGlzdFJlc3BvbnNlEh0KBGpvYnMYASADKAsyDy5hbG1hbmFjLnYxLkpvYhINCgV0b2tlbhgCIAEoDCJVChBKb2JzUmV0cnlSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEiMKBWV2ZW50GAMgASgLMhQuYWxtYW5hYy52MS5FdmVudFJlZiITChFKb2JzUmV0cnlSZXNwb25zZSJ8ChBKb2JzQ291bnRSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEikKCHNlbGVjdG9yGAMgASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvchINCgV0b2tlbhgEIAEoDBIQCghieV9lcnJvchgFIAEoCCJcChFKb2JzQ291bnRSZXNwb25zZRINCgVjb3VudBgBIAEoBBIpCgZlcnJvcnMYAiADKAsyGS5hbG1hbmFjLnYxLkpvYkVycm9yR3JvdXASDQoFdG9rZW4YAyABKAwiWAoNSm9iRXJyb3JHcm91cBIPCgdwYXR0ZXJuGAEgASgJEg0KBWNvdW50GAIgASgEEg8KB2V4YW1wbGUYAyABKAkSFgoObGFzdF9mYWlsZWRfbXMYBCABKAMisQEKEUpvYnNDaGFuZ2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWdyb3VwGAIgASgJEikKCHNlbGVjdG9yGAMgASgLMhcuYWxtYW5hYy52MS5Kb2JTZWxlY3RvchINCgV0b2tlbhgEIAEoDBIlCgZhY3Rpb24YBSABKA4yFS5hbG1hbmFjLnYxLkpvYkFjdGlvbhIPCgdkcnlfcnVuGAYgASgIEgwKBHJhdGUYByABKA0iWAoSSm9ic0NoYW5nZVJlc3BvbnNlEg8KB2NoYW5nZWQYASABKAQSIgoEbGVmdBgCIAMoCzIULmFsbWFuYWMudjEuSm9ic0xlZnQSDQoFdG9rZW4YAyABKAwiKQoISm9ic0xlZnQSDgoGcmVhc29uGAEgASgJEg0KBWNvdW50GAIgASgEKsIBCghKb2JTdGF0ZRIZChVKT0JfU1RBVEVfVU5TUEVDSUZJRUQQABIVChFKT0JfU1RBVEVfUlVOTklORxABEhYKEkpPQl9TVEFURV9SRVRSWUlORxACEhIKDkpPQl9TVEFURV9ERUFEEAMSFQoRSk9CX1NUQVRFX1BFTkRJTkcQBBITCg9KT0JfU1RBVEVfUkVBRFkQBRIVChFKT0JfU1RBVEVfQkFDS09GRhAGEhUKEUpPQl9TVEFURV9TTk9PWkVEEAcqagoJSm9iQWN0aW9uEhoKFkpPQl9BQ1RJT05fVU5TUEVDSUZJRUQQABIUChBKT0JfQUNUSU9OX1JFVFJZEAESFQoRSk9CX0FDVElPTl9DQU5DRUwQAhIUChBKT0JfQUNUSU9OX1BVUkdFEAMyngIKBEpvYnMSQQoETGlzdBIbLmFsbWFuYWMudjEuSm9ic0xpc3RSZXF1ZXN0GhwuYWxtYW5hYy52MS5Kb2JzTGlzdFJlc3BvbnNlEkQKBVJldHJ5EhwuYWxtYW5hYy52MS5Kb2JzUmV0cnlSZXF1ZXN0Gh0uYWxtYW5hYy52MS5Kb2JzUmV0cnlSZXNwb25zZRJECgVDb3VudBIcLmFsbWFuYWMudjEuSm9ic0NvdW50UmVxdWVzdBodLmFsbWFuYWMudjEuSm9ic0NvdW50UmVzcG9uc2USRwoGQ2hhbmdlEh0uYWxtYW5hYy52MS5Kb2JzQ2hhbmdlUmVxdWVzdBoeLmFsbWFuYWMudjEuSm9ic0NoYW5nZVJlc3BvbnNlQjdaNWdpdGh1Yi5jb20vYWxtYW5hY2RiL2FsbWFuYWMvYXBpL2FsbWFuYWMvdjE7YWxtYW5hY3YxYgZwcm90bzM", [file_almanac_v1_events, file_almanac_v1_level]);
+
+/**
+ * JobSelector selects jobs of a group. A job must match every field that is present. A node rejects
+ * empty values and unknown fields, so that a mistake never selects more jobs. All times are
+ * milliseconds since 1970.
+ *
+ * @generated from message almanac.v1.JobSelector
+ */
+export type JobSelector = Message<"almanac.v1.JobSelector"> & {
+  /**
+   * The job is in one of these states. At least one is required.
+   *
+   * @generated from field: repeated almanac.v1.JobState states = 1;
+   */
+  states: JobState[];
+
+  /**
+   * The event's message ID has this prefix.
+   *
+   * @generated from field: optional string id_prefix = 2;
+   */
+  idPrefix?: string | undefined;
+
+  /**
+   * The event has this ordering key.
+   *
+   * @generated from field: optional bytes ordering_key = 3;
+   */
+  orderingKey?: Uint8Array | undefined;
+
+  /**
+   * The event has all of these headers.
+   *
+   * @generated from field: repeated almanac.v1.Header headers = 4;
+   */
+  headers: Header[];
+
+  /**
+   * The event is due at or after this time.
+   *
+   * @generated from field: optional int64 from_ms = 5;
+   */
+  fromMs?: bigint | undefined;
+
+  /**
+   * The event is due before this time.
+   *
+   * @generated from field: optional int64 to_ms = 6;
+   */
+  toMs?: bigint | undefined;
+
+  /**
+   * The last error contains this text. The comparison is case-sensitive.
+   *
+   * @generated from field: optional string error_contains = 7;
+   */
+  errorContains?: string | undefined;
+
+  /**
+   * The last error has this JobErrorGroup.pattern. The empty pattern selects jobs without an error.
+   *
+   * @generated from field: optional string error_pattern = 8;
+   */
+  errorPattern?: string | undefined;
+
+  /**
+   * The job last failed at or after this time.
+   *
+   * @generated from field: optional int64 failed_after_ms = 9;
+   */
+  failedAfterMs?: bigint | undefined;
+
+  /**
+   * The job last failed before this time.
+   *
+   * @generated from field: optional int64 failed_before_ms = 10;
+   */
+  failedBeforeMs?: bigint | undefined;
+
+  /**
+   * The event is in this partition.
+   *
+   * @generated from field: optional uint32 partition = 11;
+   */
+  partition?: number | undefined;
+};
+
+/**
+ * Describes the message almanac.v1.JobSelector.
+ * Use `create(JobSelectorSchema)` to create a new message.
+ */
+export const JobSelectorSchema: GenMessage<JobSelector> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 0);
 
 /**
  * Job is an event together with its attempts in one group. All times are milliseconds since 1970.
@@ -78,7 +172,7 @@ export type Job = Message<"almanac.v1.Job"> & {
   member: string;
 
   /**
-   * For a retrying job: the earliest time of its next attempt. If it is 0 or has passed, the job
+   * For a waiting job: the earliest time of its next attempt. If it is 0 or has passed, the job
    * waits only for a member, or for an earlier event with the same ordering key.
    *
    * @generated from field: int64 next_attempt_ms = 9;
@@ -98,6 +192,14 @@ export type Job = Message<"almanac.v1.Job"> & {
    * @generated from field: uint64 number = 11;
    */
   number: bigint;
+
+  /**
+   * When the job last failed. It is 0 if it never has, or if the time is unknown, as in a list of
+   * only running or only retrying jobs.
+   *
+   * @generated from field: int64 failed_ms = 12;
+   */
+  failedMs: bigint;
 };
 
 /**
@@ -105,7 +207,7 @@ export type Job = Message<"almanac.v1.Job"> & {
  * Use `create(JobSchema)` to create a new message.
  */
 export const JobSchema: GenMessage<Job> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 0);
+  messageDesc(file_almanac_v1_jobs, 1);
 
 /**
  * JobsListRequest asks for a page of jobs.
@@ -128,7 +230,7 @@ export type JobsListRequest = Message<"almanac.v1.JobsListRequest"> & {
   group: string;
 
   /**
-   * The state of the jobs to list. It is required.
+   * The state of the jobs to list: running, retrying or dead. It is required without a selector.
    *
    * @generated from field: almanac.v1.JobState state = 3;
    */
@@ -162,6 +264,22 @@ export type JobsListRequest = Message<"almanac.v1.JobsListRequest"> & {
    * @generated from field: optional string error = 7;
    */
   error?: string | undefined;
+
+  /**
+   * The jobs to list, instead of `state` and `error`. With a selector, a page ends after about a
+   * second, so it can be empty although it has a token.
+   *
+   * @generated from field: almanac.v1.JobSelector selector = 8;
+   */
+  selector?: JobSelector | undefined;
+
+  /**
+   * Sort the jobs of all partitions by their time of death, the newest first. Only dead jobs may
+   * be selected.
+   *
+   * @generated from field: bool newest_first = 9;
+   */
+  newestFirst: boolean;
 };
 
 /**
@@ -169,7 +287,7 @@ export type JobsListRequest = Message<"almanac.v1.JobsListRequest"> & {
  * Use `create(JobsListRequestSchema)` to create a new message.
  */
 export const JobsListRequestSchema: GenMessage<JobsListRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 1);
+  messageDesc(file_almanac_v1_jobs, 2);
 
 /**
  * JobsListResponse is a page of jobs.
@@ -197,7 +315,7 @@ export type JobsListResponse = Message<"almanac.v1.JobsListResponse"> & {
  * Use `create(JobsListResponseSchema)` to create a new message.
  */
 export const JobsListResponseSchema: GenMessage<JobsListResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 2);
+  messageDesc(file_almanac_v1_jobs, 3);
 
 /**
  * JobsRetryRequest asks for one job to be delivered now.
@@ -232,7 +350,7 @@ export type JobsRetryRequest = Message<"almanac.v1.JobsRetryRequest"> & {
  * Use `create(JobsRetryRequestSchema)` to create a new message.
  */
 export const JobsRetryRequestSchema: GenMessage<JobsRetryRequest> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 3);
+  messageDesc(file_almanac_v1_jobs, 4);
 
 /**
  * JobsRetryResponse is the response to JobsRetryRequest.
@@ -247,7 +365,261 @@ export type JobsRetryResponse = Message<"almanac.v1.JobsRetryResponse"> & {
  * Use `create(JobsRetryResponseSchema)` to create a new message.
  */
 export const JobsRetryResponseSchema: GenMessage<JobsRetryResponse> = /*@__PURE__*/
-  messageDesc(file_almanac_v1_jobs, 4);
+  messageDesc(file_almanac_v1_jobs, 5);
+
+/**
+ * JobsCountRequest asks for the number of jobs.
+ *
+ * @generated from message almanac.v1.JobsCountRequest
+ */
+export type JobsCountRequest = Message<"almanac.v1.JobsCountRequest"> & {
+  /**
+   * Name of the topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * Name of the group.
+   *
+   * @generated from field: string group = 2;
+   */
+  group: string;
+
+  /**
+   * The jobs to count.
+   *
+   * @generated from field: almanac.v1.JobSelector selector = 3;
+   */
+  selector?: JobSelector | undefined;
+
+  /**
+   * The token of the previous response; empty for the first call.
+   *
+   * @generated from field: bytes token = 4;
+   */
+  token: Uint8Array;
+
+  /**
+   * Also group the jobs by their last error.
+   *
+   * @generated from field: bool by_error = 5;
+   */
+  byError: boolean;
+};
+
+/**
+ * Describes the message almanac.v1.JobsCountRequest.
+ * Use `create(JobsCountRequestSchema)` to create a new message.
+ */
+export const JobsCountRequestSchema: GenMessage<JobsCountRequest> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 6);
+
+/**
+ * JobsCountResponse counts a part of the selected jobs.
+ *
+ * @generated from message almanac.v1.JobsCountResponse
+ */
+export type JobsCountResponse = Message<"almanac.v1.JobsCountResponse"> & {
+  /**
+   * The number of jobs.
+   *
+   * @generated from field: uint64 count = 1;
+   */
+  count: bigint;
+
+  /**
+   * At most 500 groups of these jobs, in no particular order.
+   *
+   * @generated from field: repeated almanac.v1.JobErrorGroup errors = 2;
+   */
+  errors: JobErrorGroup[];
+
+  /**
+   * The token with which to continue; empty if the count is complete.
+   *
+   * @generated from field: bytes token = 3;
+   */
+  token: Uint8Array;
+};
+
+/**
+ * Describes the message almanac.v1.JobsCountResponse.
+ * Use `create(JobsCountResponseSchema)` to create a new message.
+ */
+export const JobsCountResponseSchema: GenMessage<JobsCountResponse> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 7);
+
+/**
+ * JobErrorGroup counts the jobs whose last errors differ only in numbers and IDs.
+ *
+ * @generated from message almanac.v1.JobErrorGroup
+ */
+export type JobErrorGroup = Message<"almanac.v1.JobErrorGroup"> & {
+  /**
+   * The error text, with "#" for each word that contains a digit, and for each email address.
+   *
+   * @generated from field: string pattern = 1;
+   */
+  pattern: string;
+
+  /**
+   * The number of jobs.
+   *
+   * @generated from field: uint64 count = 2;
+   */
+  count: bigint;
+
+  /**
+   * The most recent of the errors.
+   *
+   * @generated from field: string example = 3;
+   */
+  example: string;
+
+  /**
+   * When that error occurred, in milliseconds since 1970; 0 if unknown.
+   *
+   * @generated from field: int64 last_failed_ms = 4;
+   */
+  lastFailedMs: bigint;
+};
+
+/**
+ * Describes the message almanac.v1.JobErrorGroup.
+ * Use `create(JobErrorGroupSchema)` to create a new message.
+ */
+export const JobErrorGroupSchema: GenMessage<JobErrorGroup> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 8);
+
+/**
+ * JobsChangeRequest asks for a change of many jobs.
+ *
+ * @generated from message almanac.v1.JobsChangeRequest
+ */
+export type JobsChangeRequest = Message<"almanac.v1.JobsChangeRequest"> & {
+  /**
+   * Name of the topic.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * Name of the group.
+   *
+   * @generated from field: string group = 2;
+   */
+  group: string;
+
+  /**
+   * The jobs to change.
+   *
+   * @generated from field: almanac.v1.JobSelector selector = 3;
+   */
+  selector?: JobSelector | undefined;
+
+  /**
+   * The token of the previous response; empty for the first call.
+   *
+   * @generated from field: bytes token = 4;
+   */
+  token: Uint8Array;
+
+  /**
+   * The change. It is required.
+   *
+   * @generated from field: almanac.v1.JobAction action = 5;
+   */
+  action: JobAction;
+
+  /**
+   * Only report what would change.
+   *
+   * @generated from field: bool dry_run = 6;
+   */
+  dryRun: boolean;
+
+  /**
+   * Maximum number of jobs to change per second; 0 means no limit.
+   *
+   * @generated from field: uint32 rate = 7;
+   */
+  rate: number;
+};
+
+/**
+ * Describes the message almanac.v1.JobsChangeRequest.
+ * Use `create(JobsChangeRequestSchema)` to create a new message.
+ */
+export const JobsChangeRequestSchema: GenMessage<JobsChangeRequest> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 9);
+
+/**
+ * JobsChangeResponse is the result of one batch.
+ *
+ * @generated from message almanac.v1.JobsChangeResponse
+ */
+export type JobsChangeResponse = Message<"almanac.v1.JobsChangeResponse"> & {
+  /**
+   * The number of jobs that were changed.
+   *
+   * @generated from field: uint64 changed = 1;
+   */
+  changed: bigint;
+
+  /**
+   * The jobs that matched but were left alone, sorted by reason.
+   *
+   * @generated from field: repeated almanac.v1.JobsLeft left = 2;
+   */
+  left: JobsLeft[];
+
+  /**
+   * The token with which to continue; empty if the change is complete.
+   *
+   * @generated from field: bytes token = 3;
+   */
+  token: Uint8Array;
+};
+
+/**
+ * Describes the message almanac.v1.JobsChangeResponse.
+ * Use `create(JobsChangeResponseSchema)` to create a new message.
+ */
+export const JobsChangeResponseSchema: GenMessage<JobsChangeResponse> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 10);
+
+/**
+ * JobsLeft counts the jobs that a change has left alone for one reason.
+ *
+ * @generated from message almanac.v1.JobsLeft
+ */
+export type JobsLeft = Message<"almanac.v1.JobsLeft"> & {
+  /**
+   * "cancelled", "gone" (the job has ended meanwhile), "retry_list_full", or a state such as
+   * "running" to which the action does not apply. A cancel also reports the jobs that match the
+   * filters, and may still run because their state was not selected.
+   *
+   * @generated from field: string reason = 1;
+   */
+  reason: string;
+
+  /**
+   * The number of jobs.
+   *
+   * @generated from field: uint64 count = 2;
+   */
+  count: bigint;
+};
+
+/**
+ * Describes the message almanac.v1.JobsLeft.
+ * Use `create(JobsLeftSchema)` to create a new message.
+ */
+export const JobsLeftSchema: GenMessage<JobsLeft> = /*@__PURE__*/
+  messageDesc(file_almanac_v1_jobs, 11);
 
 /**
  * JobState is the state of a job.
@@ -271,7 +643,8 @@ export enum JobState {
   RUNNING = 1,
 
   /**
-   * The event waits for another attempt, after a failure, a snooze, a redrive or a replay.
+   * The event waits for another attempt, after a failure, a snooze, a redrive or a replay. This
+   * state overlaps with ready, backoff and snoozed. It can only be listed or counted, and only alone.
    *
    * @generated from enum value: JOB_STATE_RETRYING = 2;
    */
@@ -283,6 +656,34 @@ export enum JobState {
    * @generated from enum value: JOB_STATE_DEAD = 3;
    */
   DEAD = 3,
+
+  /**
+   * The event is not due yet.
+   *
+   * @generated from enum value: JOB_STATE_PENDING = 4;
+   */
+  PENDING = 4,
+
+  /**
+   * The job waits only for a member, a flow limit or an earlier event with its ordering key.
+   *
+   * @generated from enum value: JOB_STATE_READY = 5;
+   */
+  READY = 5,
+
+  /**
+   * The job has failed, and the time of its next attempt has not come.
+   *
+   * @generated from enum value: JOB_STATE_BACKOFF = 6;
+   */
+  BACKOFF = 6,
+
+  /**
+   * A member has postponed the job, and the time of its next attempt has not come.
+   *
+   * @generated from enum value: JOB_STATE_SNOOZED = 7;
+   */
+  SNOOZED = 7,
 }
 
 /**
@@ -292,17 +693,55 @@ export const JobStateSchema: GenEnum<JobState> = /*@__PURE__*/
   enumDesc(file_almanac_v1_jobs, 0);
 
 /**
- * Jobs lists and retries the jobs of a consumer group. A job is an event that the group has received
- * but not acked. To redrive or purge many dead letters, use the DeadLetters service.
+ * JobAction is the kind of a bulk change.
  *
- * Until an upgrade from a release without this service is finalized, only dead jobs can be listed.
- * All other calls fail with "unimplemented".
+ * @generated from enum almanac.v1.JobAction
+ */
+export enum JobAction {
+  /**
+   * Not used.
+   *
+   * @generated from enum value: JOB_ACTION_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * Make jobs ready that are dead, in backoff or snoozed.
+   *
+   * @generated from enum value: JOB_ACTION_RETRY = 1;
+   */
+  RETRY = 1,
+
+  /**
+   * Cancel the jobs' events for all groups of the topic. It also needs the permission to publish.
+   *
+   * @generated from enum value: JOB_ACTION_CANCEL = 2;
+   */
+  CANCEL = 2,
+
+  /**
+   * Delete dead jobs.
+   *
+   * @generated from enum value: JOB_ACTION_PURGE = 3;
+   */
+  PURGE = 3,
+}
+
+/**
+ * Describes the enum almanac.v1.JobAction.
+ */
+export const JobActionSchema: GenEnum<JobAction> = /*@__PURE__*/
+  enumDesc(file_almanac_v1_jobs, 1);
+
+/**
+ * Jobs lists, counts and changes the jobs of a consumer group. A job is an event that the group has
+ * not acked. Until an upgrade is finalized, the states that it adds fail with "unimplemented".
  *
  * @generated from service almanac.v1.Jobs
  */
 export const Jobs: GenService<{
   /**
-   * List returns one page of the group's jobs in one state. Jobs are sorted by partition. Within a
+   * List returns one page of the group's jobs. Jobs are sorted by partition, dead ones last. In a
    * partition, dead jobs are sorted by number, and the others by position. A job that changes its
    * state between two calls may appear in both lists, or in neither.
    *
@@ -324,6 +763,29 @@ export const Jobs: GenService<{
     methodKind: "unary";
     input: typeof JobsRetryRequestSchema;
     output: typeof JobsRetryResponseSchema;
+  },
+  /**
+   * Count counts the selected jobs for about a second. Repeat the call with each response's token,
+   * and add up the results.
+   *
+   * @generated from rpc almanac.v1.Jobs.Count
+   */
+  count: {
+    methodKind: "unary";
+    input: typeof JobsCountRequestSchema;
+    output: typeof JobsCountResponseSchema;
+  },
+  /**
+   * Change retries, cancels or purges one batch of the selected jobs. Repeat the call with each
+   * response's token, and add up the results. It ignores events that are published after the first
+   * call. A retry or a purge also ignores jobs that die after it. A failed call is safe to repeat.
+   *
+   * @generated from rpc almanac.v1.Jobs.Change
+   */
+  change: {
+    methodKind: "unary";
+    input: typeof JobsChangeRequestSchema;
+    output: typeof JobsChangeResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_almanac_v1_jobs, 0);

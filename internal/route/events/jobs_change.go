@@ -1,0 +1,236 @@
+package events
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/command"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// JobAction is the kind of a bulk change.
+type JobAction uint8
+
+// These are the bulk changes. They have the numbers of almanacv1.JobAction.
+const (
+	ActionRetry JobAction = iota + 1
+	ActionCancel
+	ActionPurge
+)
+
+// JobChange requests one batch of a bulk change.
+type JobChange struct {
+	JobQuery
+	Action JobAction
+	DryRun bool
+	Rate   int // the maximum number of changed jobs per second; 0 means no limit
+}
+
+// JobsChanged is the result of one batch.
+type JobsChanged struct {
+	Changed uint64
+	Left    map[string]uint64 // the matching jobs that were left alone, by reason
+	Next    *JobMark          // nil after the last batch
+}
+
+// Besides its state, these are the reasons to leave a job alone. They are part of the API.
+const (
+	leftCancelled = "cancelled"
+	leftGone      = "gone"
+	leftListFull  = "retry_list_full"
+)
+
+// maxParallelChanges is the maximum number of concurrent commands of a batch.
+const maxParallelChanges = 64
+
+// ChangeJobs retries, cancels or purges one batch of the selected jobs.
+func (g Groups) ChangeJobs(ctx context.Context, c *JobChange) (JobsChanged, error) {
+	b := jobBatch{change: c, result: JobsChanged{Left: map[string]uint64{}}}
+	query := c.JobQuery
+	if c.Action == ActionCancel && !c.only(JobDead) {
+		// The result also reports the jobs that will still run because their state is not selected.
+		query.States = slices.Concat(c.States, unfinishedStates)
+	}
+	b.jobListing = jobListing{Groups: g, query: &query, at: c.From, take: b.add}
+	if err := b.setCutoff(ctx); err != nil {
+		return JobsChanged{}, err
+	}
+	next, err := b.page(ctx)
+	if err != nil {
+		return JobsChanged{}, err
+	}
+	b.result.Next = next
+	err = b.apply(ctx)
+	if err == nil && c.Rate > 0 && next != nil {
+		end := b.began.Add(time.Duration(b.size()) * time.Second / time.Duration(c.Rate))
+		err = sleep(ctx, end.Sub(g.store.Clock().Mono()))
+	}
+	if b.result.Changed > 0 && !c.DryRun {
+		err = fault.Partial(err, "some of the jobs were changed", "repeat the request")
+	}
+	return b.result, err
+}
+
+// jobBatch collects jobs of one partition from a listing, and then changes them.
+type jobBatch struct {
+	jobListing
+	change *JobChange
+
+	partition base.PartitionID
+	cancels   []timeline.Ref
+	letters   []uint64        // the numbers of the dead letters to redrive or purge
+	waiting   []base.Position // the jobs whose backoff or snooze ends
+
+	mu     sync.Mutex // guards result while commands are in flight
+	result JobsChanged
+}
+
+func (b *jobBatch) size() int { return len(b.cancels) + len(b.letters) + len(b.waiting) }
+
+func (b *jobBatch) maxSize() int {
+	if b.change.Rate > 0 {
+		return min(max(b.change.Rate/10, 1), maxRedriveBatch)
+	}
+	return maxRedriveBatch
+}
+
+// setCutoff makes a change end, even if jobs keep arriving or the retried ones die again.
+func (b *jobBatch) setCutoff(ctx context.Context) error {
+	if b.at.EndMS != 0 {
+		return nil
+	}
+	present, wait, err := b.boundToPresent(ctx, &DeadLetterSelection{})
+	if err != nil {
+		return err
+	}
+	b.at.EndMS = present.BeforeMS
+	return sleep(ctx, wait)
+}
+
+func (b *jobBatch) afterCutoff(j *Job) bool {
+	if j.State == JobDead && b.change.Action != ActionCancel {
+		return j.FailedMS >= b.at.EndMS
+	}
+	// The revision of a rescheduled event does not show when it was published.
+	return j.Event.Revision.Millis() >= b.at.EndMS && j.Event.Handle == j.Event.Position
+}
+
+// reasonToLeave returns why the change does not apply to a job, or "" if it does.
+func (c *JobChange) reasonToLeave(j *Job) string {
+	applies := c.has(j.State)
+	switch c.Action {
+	case ActionRetry:
+		applies = j.State == JobDead || j.State == JobBackoff || j.State == JobSnoozed
+	case ActionPurge:
+		applies = j.State == JobDead
+	}
+	if !applies {
+		return j.State.String()
+	}
+	if j.Event.Flags.Withdrawn() && c.Action != ActionPurge {
+		return leftCancelled
+	}
+	return ""
+}
+
+// add considers a matching job. It returns false if the job belongs to the next batch.
+func (b *jobBatch) add(j *Job) bool {
+	if b.afterCutoff(j) {
+		return true
+	}
+	if reason := b.change.reasonToLeave(j); reason != "" || b.change.DryRun {
+		b.count(reason)
+		return true
+	}
+	if b.size() == b.maxSize() || (b.size() > 0 && j.Partition != b.partition.Partition) {
+		return false
+	}
+	b.partition = base.PartitionID{Topic: b.at.Topic, Partition: j.Partition}
+	switch {
+	case b.change.Action == ActionCancel && j.State == JobPending: // the handle survives a reschedule
+		b.cancels = append(b.cancels, timeline.Ref{Position: j.Event.Handle})
+	case b.change.Action == ActionCancel:
+		b.cancels = append(b.cancels, timeline.Ref{Position: j.Event.Position})
+	case j.State == JobDead:
+		b.letters = append(b.letters, j.Number)
+	default:
+		b.waiting = append(b.waiting, j.Event.Position)
+	}
+	return true
+}
+
+// count records a job that was left alone for a reason, or was changed if the reason is empty.
+func (b *jobBatch) count(reason string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if reason == "" {
+		b.result.Changed++
+	} else {
+		b.result.Left[reason]++
+	}
+}
+
+func (b *jobBatch) apply(ctx context.Context) error {
+	if len(b.cancels) > 0 {
+		return b.proposeCancels(ctx)
+	}
+	commands, ctx := errgroup.WithContext(ctx)
+	commands.SetLimit(maxParallelChanges)
+	if len(b.letters) > 0 {
+		op := &timeline.DeadLetterOp{Numbers: b.letters, Redrive: b.change.Action == ActionRetry}
+		commands.Go(func() error { return b.propose(ctx, op) })
+	}
+	// One replay could name all these jobs, but it would repeat a job that was acked meanwhile.
+	for _, pos := range b.waiting {
+		commands.Go(func() error { return b.propose(ctx, &timeline.DeadLetterOp{Retry: &pos}) })
+	}
+	return commands.Wait()
+}
+
+func (b *jobBatch) proposeCancels(ctx context.Context) error {
+	res, err := b.router.Propose(ctx, base.PointSpan(keys.Partition(b.partition)),
+		command.Header{Kind: command.KindCancel}, &timeline.Cancel{Partition: b.partition, Events: b.cancels})
+	if err != nil {
+		return err
+	}
+	for _, c := range res.Changes {
+		switch c.Result {
+		case timeline.ResultAlreadyCancelled:
+			b.count(leftCancelled)
+		case timeline.ResultNotFound:
+			b.count(leftGone)
+		default:
+			b.count("")
+		}
+	}
+	return nil
+}
+
+func (b *jobBatch) propose(ctx context.Context, op *timeline.DeadLetterOp) error {
+	op.Partition, op.Group = b.partition, b.at.Group
+	res, err := b.router.Propose(ctx, base.PointSpan(keys.Partition(b.partition)),
+		command.Header{Kind: command.KindDeadLetters}, op)
+	if err != nil {
+		return err
+	}
+	for _, outcome := range res.Outcomes {
+		switch {
+		case outcome == timeline.Full:
+			b.count(leftListFull)
+		case outcome == timeline.NotFound:
+			b.count(leftGone)
+		case outcome == timeline.Done && b.change.Action == ActionRetry:
+			b.count(leftCancelled)
+		default:
+			b.count("")
+		}
+	}
+	return nil
+}

@@ -1,0 +1,118 @@
+package events
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// JobState is the state of an event that a group has not acked.
+type JobState uint8
+
+// These are the states of a job. They have the numbers of almanacv1.JobState, which explains them.
+const (
+	JobRunning JobState = iota + 1
+	JobRetrying
+	JobDead
+	JobPending
+	JobReady
+	JobBackoff
+	JobSnoozed
+)
+
+// unfinishedStates are the states from which a job may still run by itself. They are disjoint.
+var unfinishedStates = []JobState{JobPending, JobReady, JobRunning, JobBackoff, JobSnoozed}
+
+func (s JobState) String() string {
+	return [...]string{"", "running", "retrying", "dead", "pending", "ready", "backoff", "snoozed"}[s]
+}
+
+// Selector selects jobs of a group. A job must match every field that is set. A selector never
+// leaves the gateway, so no node of another release can ignore a part of it.
+type Selector struct {
+	States        []JobState // JobRetrying overlaps with other states, so it must be alone
+	Partition     *base.Partition
+	Event         timeline.Filter // its States are ignored
+	Error         *string         // the whole text of the last error
+	ErrorContains string
+	ErrorPattern  *string // see errorPattern
+	// The last failure must lie in [FailedAfterMS, FailedBeforeMS). 0 means no bound.
+	FailedAfterMS, FailedBeforeMS int64
+}
+
+func (s *Selector) has(state JobState) bool {
+	return len(s.States) == 0 || slices.Contains(s.States, state)
+}
+
+func (s *Selector) only(state JobState) bool { return len(s.States) == 1 && s.States[0] == state }
+
+// matches checks everything except the partition, which instead limits what is read.
+func (s *Selector) matches(j *Job) bool {
+	filter := s.Event
+	filter.States = timeline.Cancelled // a cancelled event can still be running or dead
+	return s.has(j.State) && filter.SelectsDue(&j.Event) && s.matchesFailureTime(j.FailedMS) && s.matchesError(j.Error)
+}
+
+func (s *Selector) boundsFailureTime() bool { return s.FailedAfterMS != 0 || s.FailedBeforeMS != 0 }
+
+func (s *Selector) matchesFailureTime(ms int64) bool {
+	if ms == 0 {
+		return !s.boundsFailureTime()
+	}
+	return ms >= s.FailedAfterMS && (s.FailedBeforeMS == 0 || ms < s.FailedBeforeMS)
+}
+
+func (s *Selector) matchesError(text string) bool {
+	if s.Error != nil && text != *s.Error {
+		return false
+	}
+	return strings.Contains(text, s.ErrorContains) && (s.ErrorPattern == nil || errorPattern(text) == *s.ErrorPattern)
+}
+
+// errorPattern replaces the numbers and IDs in an error's text with "#". These are the words that
+// contain a digit, and email addresses.
+func errorPattern(text string) string {
+	pattern := make([]byte, 0, 128)
+	for text != "" {
+		end := 0
+		for end < len(text) && isWordByte(text[end]) {
+			end++
+		}
+		pattern = appendMasked(pattern, text[:end])
+		if end < len(text) {
+			pattern = append(pattern, text[end])
+			end++
+		}
+		text = text[end:]
+	}
+	return string(pattern)
+}
+
+func isDigit(r rune) bool { return '0' <= r && r <= '9' }
+
+func isWordByte(c byte) bool {
+	isLetter := ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z')
+	return isLetter || isDigit(rune(c)) || strings.IndexByte("-_+.@", c) >= 0
+}
+
+// appendMasked masks the parts of a word between its dots separately, so that "psycopg2.DataError"
+// keeps its class. Adjacent masks merge, so that "1.5s" and "2s" are equal.
+func appendMasked(pattern []byte, word string) []byte {
+	if strings.IndexByte(word, '@') > 0 {
+		return append(pattern, '#')
+	}
+	separator, afterMask := "", false
+	for part := range strings.SplitSeq(word, ".") {
+		masked := strings.ContainsFunc(part, isDigit)
+		if masked {
+			part = "#"
+		}
+		if !masked || !afterMask {
+			pattern = append(append(pattern, separator...), part...)
+		}
+		separator, afterMask = ".", masked
+	}
+	return pattern
+}
