@@ -217,7 +217,7 @@ func TestUsage(t *testing.T) {
 
 func TestTopicCommands(t *testing.T) {
 	s := newFakeShell(t)
-	const topic = `{"topic":"t","partitions":4,"protocol":"raft","replicas":3,"retention_ms":3600000,"retention_bytes":0,"retention_hard":false,"quota_bytes":0,"rate_events":0,"rate_bytes":0,"max_event_bytes":0,"max_horizon_ms":0,"dedup_window_ms":604800000,"key_index":false,"in":"zone=a","leaders_in":"zone=b","ranges":0,"bytes":0}` + "\n"
+	const topic = `{"topic":"t","partitions":4,"protocol":"raft","replicas":3,"retention_ms":3600000,"retention_bytes":0,"retention_hard":false,"protected":false,"quota_bytes":0,"rate_events":0,"rate_bytes":0,"max_event_bytes":0,"max_horizon_ms":0,"dedup_window_ms":604800000,"key_index":false,"in":"zone=a","leaders_in":"zone=b","ranges":0,"bytes":0}` + "\n"
 	s.want(s.ok("topic", "create", "t", "--partitions", "4", "--retention", "1h", "--in", "zone=a", "--leaders-in",
 		"zone=b", "-o", "json"), topic)
 	if r := s.run("topic", "create", "t"); r.code != 1 || !strings.Contains(r.err, "already_exists") {
@@ -231,7 +231,7 @@ func TestTopicCommands(t *testing.T) {
 	s.want(s.ok("topic", "describe", "t", "-o", "json"), topic)
 	s.want(s.ok("topic", "list", "-o", "json"),
 		topic+
-			`{"topic":"u","partitions":8,"protocol":"chain","replicas":3,"retention_ms":0,"retention_bytes":0,"retention_hard":false,"quota_bytes":0,"rate_events":0,"rate_bytes":0,"max_event_bytes":0,"max_horizon_ms":0,"dedup_window_ms":604800000,"key_index":false,"in":"","leaders_in":"","ranges":0,"bytes":0}`+"\n")
+			`{"topic":"u","partitions":8,"protocol":"chain","replicas":3,"retention_ms":0,"retention_bytes":0,"retention_hard":false,"protected":false,"quota_bytes":0,"rate_events":0,"rate_bytes":0,"max_event_bytes":0,"max_horizon_ms":0,"dedup_window_ms":604800000,"key_index":false,"in":"","leaders_in":"","ranges":0,"bytes":0}`+"\n")
 	s.want(s.ok("topic", "list"), "TOPIC  PARTITIONS  PROTOCOL  REPLICAS  KEPT     QUOTA  RATE  MAX EVENT  MAX "+
 		"HORIZON  DEDUP WINDOW  KEY INDEX  IN      LEADERS IN  RANGES  SIZE\nt      4           raft      3         "+
 		"1h       any    any   any        any          7d            no         zone=a  zone=b      0       0 B\nu   "+

@@ -184,16 +184,22 @@ func TestEventListKeepsCancelledJobThatBlocksItsKey(t *testing.T) {
 func TestEventListCompletesStates(t *testing.T) {
 	s := newFakeShell(t)
 	s.want(s.ok("__complete", "event", "list", "t", "--state", ""), "pending\ndue\nall\n:4\n")
-	s.want(s.ok("__complete", "event", "list", "t", "--group", "g", "--state", ""), "dead\nretrying\nrunning\n:4\n")
+	s.want(s.ok("__complete", "event", "list", "t", "--group", "g", "--state", ""),
+		"backoff\ndead\npending\nready\nretrying\nrunning\nsnoozed\n:4\n")
 }
 
 func TestJobCommandsRejectInvalidFlags(t *testing.T) {
 	s := newFakeShell(t)
 	for _, line := range []string{
 		"list t --state dead", "list t --group g", "list t --group g --state due", "list t --group= --state dead",
-		"list t --group g --state dead --id-prefix a", "retry t --id a", "retry t --group g", "retry t --group g --id=",
+		"list t --group g --state dead --id-prefix=", "retry t --id a", "retry t --group g", "retry t --group g --id=",
 		"retry t --group g --rate 1", "retry t --group g --id a --older-than 1h", "retry t --group g --number 1",
 		"retry t --group g --at-position 1-0", "retry t --group g --id a --partition 0",
+		"retry t --group g --state dead --key=", "retry t --group g --state dead,", "retry t --group g --id a --dry-run",
+		"retry t --group g --error-contains x", "retry t --group g --state dead --failed-after=",
+		"cancel t --group g --state ready", "cancel t --state ready --all", "cancel t --group= --all",
+		"cancel t --error-contains x", "cancel t --id a --group g", "cancel t --group g --state ready --header=",
+		"count t --by error", "count t --group g --state dead --by day", "list t --error-contains x",
 	} {
 		if r := s.run(strings.Fields("event " + line)...); r.code != cli.ExitUsage {
 			t.Errorf("%s: %+v", line, r)

@@ -38,3 +38,8 @@ func Given[T any](cmd *cobra.Command, flag string, value *T) *T {
 	}
 	return nil
 }
+
+// ProtectFlag adds the flag --protect. `kind` is "topic" or "keyspace".
+func ProtectFlag(flags *pflag.FlagSet, protect *bool, kind string) {
+	flags.BoolVar(protect, "protect", false, "make a deletion of the "+kind+" fail, until you pass --protect=false")
+}

@@ -155,6 +155,7 @@ are divided into shards, which are called ranges. Each range is replicated on se
 func newKeyspaceAlterCommand(a *cli.App) *cobra.Command {
 	var p policy
 	var protocol cli.ProtocolChange
+	var protect bool
 	cmd := &cobra.Command{
 		Use:   "alter KEYSPACE",
 		Short: "Change the settings of a keyspace, or split it into more ranges (shards)",
@@ -174,6 +175,7 @@ wait, pass --no-wait. To limit the wait, pass --timeout.`,
 				SplitBytes: (*uint64)(cli.Given(cmd, "split-size", &p.split)),
 				In:         cli.Given(cmd, "in", &p.in),
 				LeadersIn:  cli.Given(cmd, "leaders-in", &p.leaders),
+				Protected:  cli.Given(cmd, "protect", &protect),
 				Protocol:   cli.Given(cmd, "protocol", &protocol.To),
 				HistoryMs:  (*int64)(cli.Given(cmd, "history", &p.history)),
 				QuotaBytes: (*uint64)(cli.Given(cmd, "quota-bytes", &p.quota)),
@@ -201,6 +203,7 @@ wait, pass --no-wait. To limit the wait, pass --timeout.`,
 	}
 	p.flags(cmd.Flags())
 	protocol.Flags(cmd)
+	cli.ProtectFlag(cmd.Flags(), &protect, "keyspace")
 	return cmd
 }
 
@@ -326,8 +329,11 @@ func keyspaceRecord(k *almanacv1.Keyspace) *cli.Record {
 	if since := k.GetHistorySinceMs(); since != 0 {
 		history += " since " + cli.ClockText(since, cli.LocalZone())
 	}
+	if k.GetProtected() {
+		history += ", protected"
+	}
 	r.Column("history", history, (&cli.Record{}).Num("history_ms", k.GetHistoryMs()).
-		Num("history_since_ms", k.GetHistorySinceMs()))
+		Num("history_since_ms", k.GetHistorySinceMs()).Flag("protected", k.GetProtected()))
 	r.Num("ranges", int64(k.GetRanges()))
 	r.Num("bytes", int64(k.GetBytes())).As("size", cli.ByteCount(k.GetBytes()))
 	r.Num("old_bytes", int64(k.GetOldBytes())).As("old", cli.ByteCount(k.GetOldBytes()))

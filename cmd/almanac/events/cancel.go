@@ -1,20 +1,23 @@
 package events
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
 // cancelFlags are the flags of `event cancel`. They either identify one event or select many.
 type cancelFlags struct {
-	ref         refFlags
-	filter      filterFlags
-	all, dryRun bool
+	ref refFlags
+	bulkFlags
+	all bool
 }
 
 func newEventCancelCommand(a *cli.App) *cobra.Command {
@@ -41,29 +44,38 @@ The message ID of a cancelled event stays reserved. Publishing that ID again has
 
 To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key and
 --header. To cancel every pending event, pass --all. If the command is interrupted, run it again
-to cancel the remaining events.`,
+to cancel the remaining events.
+
+To also cancel events that are due, select a consumer group's jobs with --group and --state. The
+group only selects: the events are cancelled for all groups. A running job may still finish.`,
 		Example: `almanac event cancel reminders --id order-17/call
-almanac event cancel reminders --id-prefix order-17/ --dry-run`,
+almanac event cancel reminders --id-prefix order-17/ --dry-run
+almanac event cancel reminders --group mail --state pending,ready,backoff --header release=41`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if f.ref.id != "" || f.ref.position != "" || cmd.Flags().Changed("partition") {
 				return f.cancelOne(cmd, a, args[0])
 			}
-			for _, name := range []string{"id", "at-position", "key", "id-prefix", "from", "to"} {
-				// An empty value is probably an unset shell variable. Ignoring the flag would
-				// cancel more events than intended.
-				if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" {
-					return cli.Usage(fmt.Errorf("--%s must not be empty", name),
-						"give the flag a value, or omit the flag to cancel events without that filter")
-				}
+			if err := rejectEmpty(cmd, "id", "at-position", "key", "id-prefix", "from", "to"); err != nil {
+				return err
+			}
+			if err := f.checkSelection(cmd); err != nil {
+				return err
+			}
+			f.key = f.ref.key
+			if anyGiven(cmd, "group", "state") || anyGiven(cmd, failureFilters...) {
+				return f.cancelJobs(cmd, a, args[0])
 			}
 			return f.cancelMany(cmd, a, args[0])
 		},
 	}
 	f.ref.add(cmd.Flags())
-	f.filter.addOthers(cmd.Flags())
-	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic")
-	cmd.Flags().BoolVar(&f.dryRun, "dry-run", false, "only print how many events would be cancelled")
+	f.addOthers(cmd.Flags())
+	f.addBulk(cmd.Flags())
+	cmd.Flags().StringVar(&f.group, "group", "",
+		"select jobs by their state in this consumer group. The cancel still affects all groups")
+	cmd.Flags().StringVar(&f.state, "state", "", "with --group, the jobs to cancel: "+jobStatesText)
+	cmd.Flags().BoolVar(&f.all, "all", false, "cancel all pending events of the topic, or all jobs in --state")
 	return cmd
 }
 
@@ -72,7 +84,8 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 	if err != nil {
 		return err
 	}
-	for _, name := range []string{"from", "to", "id-prefix", "header", "all", "dry-run"} {
+	bulkOnly := []string{"from", "to", "id-prefix", "header", "all", "dry-run", "group", "state"}
+	for _, name := range slices.Concat(bulkOnly, failureFilters) {
 		if cmd.Flags().Changed(name) {
 			return cli.Usagef(
 				"--%s is for cancelling many events, so it cannot be combined with --id, --at-position or --partition",
@@ -89,14 +102,9 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 	})
 }
 
-func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) error {
-	f.filter.key = f.ref.key
-	filter, _, err := f.filter.filter(cli.ParseWhen)
-	if err != nil {
-		return err
-	}
-	some := !filter.From.IsZero() || !filter.To.IsZero() || filter.IDPrefix != "" || f.filter.key != "" ||
-		len(filter.Headers) > 0
+// checkSelection requires either filters or --all.
+func (f *cancelFlags) checkSelection(cmd *cobra.Command) error {
+	some := anyGiven(cmd, jobFilters...)
 	switch {
 	case some && f.all:
 		return cli.Usagef("--all cannot be combined with flags that filter events")
@@ -104,6 +112,22 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 		return cli.Usage(fmt.Errorf("no events are selected"),
 			"pass --id to cancel one event, a filter such as --id-prefix to cancel several, or --all to cancel every "+
 				"pending event")
+	}
+	return nil
+}
+
+func (f *cancelFlags) cancelJobs(cmd *cobra.Command, a *cli.App, topic string) error {
+	s, _, err := f.selector(cmd)
+	if err != nil {
+		return err
+	}
+	return f.change(cmd, a, topic, s, almanacv1.JobAction_JOB_ACTION_CANCEL, "cancelled")
+}
+
+func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) error {
+	filter, _, err := f.filter(cli.ParseWhen)
+	if err != nil {
+		return err
 	}
 	m := cli.NewMeter(a)
 	o := client.CancelOptions{All: f.all, DryRun: f.dryRun, Progress: func(n client.Cancels) {
@@ -127,9 +151,27 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 			return err
 		case err != nil:
 			err = cli.Partial(err, "")
+		default:
+			noteDueMatches(cmd.Context(), a, c, topic, filter)
 		}
 		return errors.Join(err, a.Emit(a.Out, r, text))
 	})
+}
+
+// noteDueMatches warns of the matching events that a cancel of pending events leaves to run. It
+// ignores errors, because the cancel has succeeded, and counting needs another permission.
+func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic string, filter client.EventFilter) {
+	filter.Due = true
+	counts, err := c.Events.Count(ctx, topic, filter, client.CountOptions{Waiting: true})
+	if err != nil || len(counts) == 0 || counts[0].Waiting == 0 {
+		return
+	}
+	left := eventCount(counts[0].Waiting)
+	if counts[0].Estimated {
+		left = "about " + left
+	}
+	a.Note("matched but left alone: " + left + " already due, which may still run; to cancel them, add " +
+		"--group GROUP --state ready,running,backoff,snoozed")
 }
 
 func eventCount(n uint64) string {

@@ -12,8 +12,8 @@ import (
 )
 
 func newEventCountCommand(a *cli.App) *cobra.Command {
-	var f filterFlags
-	var state, by string
+	var f selectorFlags
+	var by string
 	var exact bool
 	cmd := &cobra.Command{
 		Use:   "count TOPIC",
@@ -23,13 +23,20 @@ events that are not due yet. To count due events, use --state. To get a separate
 minute, hour or day, use --by.
 
 Large counts may be estimates, which are marked with ~. The command starts to estimate after it
-has read 200,000 events. To get exact counts, pass --exact.`,
-		Example: "almanac event count reminders --by hour --to 'tomorrow 23:59'",
-		Args:    cli.CheckArgs,
+has read 200,000 events. To get exact counts, pass --exact.
+
+With --group and --state, the command counts that consumer group's jobs exactly. With --by error,
+it groups them by their last error, and ignores the numbers and IDs in its text.`,
+		Example: `almanac event count reminders --by hour --to 'tomorrow 23:59'
+almanac event count reminders --group mail --state dead --by error`,
+		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			filter, zone, err := f.filter(parserForState(state))
+			if f.readsJobs(cmd) || by == "error" {
+				return countJobs(cmd, a, args[0], &f, by)
+			}
+			filter, zone, err := f.filter(parserForState(f.state))
 			if err == nil {
-				err = filterState(&filter, state)
+				err = filterState(&filter, f.state)
 			}
 			if err != nil {
 				return err
@@ -55,10 +62,9 @@ has read 200,000 events. To get exact counts, pass --exact.`,
 			})
 		},
 	}
-	f.add(cmd.Flags())
-	cmd.Flags().StringVar(&state, "state", "pending",
-		"which events to count: \"pending\" (not due yet), \"due\" or \"all\"")
-	cmd.Flags().StringVar(&by, "by", "", "print a separate count for each \"minute\", \"hour\" or \"day\" of due time")
+	f.addForReading(cmd, "count")
+	cmd.Flags().StringVar(&by, "by", "",
+		"print a separate count for each \"minute\", \"hour\" or \"day\" of due time; with --group, for each \"error\"")
 	cmd.Flags().BoolVar(&exact, "exact", false, "read every event instead of estimating large counts")
 	return cmd
 }

@@ -147,7 +147,7 @@ and is identified by its partition and its number. To look up both values, run
 
 func newLettersRedriveCommand(a *cli.App) *cobra.Command {
 	var f letterFlags
-	var rate int
+	var bulk bulkFlags
 	cmd := &cobra.Command{
 		Use:   "redrive TOPIC --group GROUP",
 		Short: "Deliver dead-lettered events to their consumer group again",
@@ -156,21 +156,26 @@ called dead letters, are then treated as if they had never failed. Other groups 
 affected.
 
 By default, the command redrives the whole queue. To redrive only some dead letters, use
---partition, --number or --older-than. If the command is interrupted, run it again to redrive
+filters such as --error-contains. If the command is interrupted, run it again to redrive
 the rest.`,
 		Example: "almanac dlq redrive reminders --group mail --rate 100",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return f.redrive(cmd, a, args[0], "redriven", rate)
+			if needsSelector(cmd) {
+				return bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_RETRY, "redriven")
+			}
+			return f.redrive(cmd, a, args[0], "redriven", bulk.rate)
 		},
 	}
 	f.add(cmd)
-	cmd.Flags().IntVar(&rate, "rate", 0, "maximum number of events to redrive per second (default: no limit)")
+	bulk.addForLetters(cmd.Flags())
+	cmd.Flags().IntVar(&bulk.rate, "rate", 0, "maximum number of events to redrive per second (default: no limit)")
 	return cmd
 }
 
 func newLettersPurgeCommand(a *cli.App) *cobra.Command {
 	var f letterFlags
+	var bulk bulkFlags
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "purge TOPIC --group GROUP",
@@ -178,14 +183,17 @@ func newLettersPurgeCommand(a *cli.App) *cobra.Command {
 		Long: `Delete events from a consumer group's dead-letter queue. These events are called dead letters.
 
 By default, the command purges the whole queue. To purge only some dead letters, use
---partition, --number or --older-than. On a terminal, the command asks for confirmation. If the
+filters such as --error-contains. On a terminal, the command asks for confirmation. If the
 command is interrupted, run it again to purge the rest.`,
 		Example: "almanac dlq purge reminders --group mail --older-than 30d",
 		Args:    cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.Confirm(yes, false,
+			if err := a.Confirm(yes || bulk.dryRun, false,
 				"purging dead letters of group "+cli.Printable([]byte(f.group))); err != nil {
 				return err
+			}
+			if needsSelector(cmd) {
+				return bulk.changeWithLetters(cmd, a, args[0], &f, almanacv1.JobAction_JOB_ACTION_PURGE, "purged")
 			}
 			return f.change(cmd, a, args[0], "purged",
 				func(c *client.Client, s *almanacv1.DeadLetterSelection, progress func(uint64)) error {
@@ -194,6 +202,7 @@ command is interrupted, run it again to purge the rest.`,
 		},
 	}
 	f.add(cmd)
+	bulk.addForLetters(cmd.Flags())
 	cli.YesFlag(cmd, &yes)
 	return cmd
 }

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"time"
 
@@ -15,46 +14,27 @@ import (
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
-// jobStates maps the values of --state that need --group.
-var jobStates = map[string]almanacv1.JobState{
-	"running":  almanacv1.JobState_JOB_STATE_RUNNING,
-	"retrying": almanacv1.JobState_JOB_STATE_RETRYING,
-	"dead":     almanacv1.JobState_JOB_STATE_DEAD,
-}
-
-// completeListState offers a shell the values of --state that fit the presence of --group.
-func completeListState(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
-	if cmd.Flags().Changed("group") {
-		return slices.Sorted(maps.Keys(jobStates)), cobra.ShellCompDirectiveNoFileComp
-	}
-	return []string{"pending", "due", "all"}, cobra.ShellCompDirectiveNoFileComp
-}
-
 // jobsPerPage is the size of the pages that `almanac event list --group` requests.
 const jobsPerPage = 500
 
 // listJobs implements `almanac event list --group`. A limit of 0 means all jobs.
-func listJobs(cmd *cobra.Command, a *cli.App, topic, group, state, tz string, limit int) error {
-	r := &almanacv1.JobsListRequest{Topic: topic, Group: group, State: jobStates[state], Limit: jobsPerPage}
-	switch {
-	case r.State == almanacv1.JobState_JOB_STATE_UNSPECIFIED:
-		return cli.Usagef("with --group, --state must be running, retrying or dead")
-	case group == "":
-		return cli.Usagef("--state %s requires --group", state)
-	case anyGiven(cmd, "from", "to", "id-prefix", "key", "header"):
-		return cli.Usagef("--group cannot be combined with --from, --to, --id-prefix, --key or --header")
-	case limit > 0:
-		r.Limit = uint32(min(limit, jobsPerPage))
-	}
-	zone, err := cli.ZoneNamed(tz)
+func listJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, limit int) error {
+	s, zone, err := f.selector(cmd)
 	if err != nil {
 		return err
+	}
+	r := &almanacv1.JobsListRequest{Topic: topic, Group: f.group, Selector: s, Limit: jobsPerPage}
+	if limit > 0 {
+		r.Limit = uint32(min(limit, jobsPerPage))
+	}
+	if slices.Contains([]string{"running", "retrying", "dead"}, f.state) && !anyGiven(cmd, jobFilters...) {
+		r.State, r.Selector = s.States[0], nil // this form also works before an upgrade is finalized
 	}
 	return a.With(cmd.Context(), func(c *client.Client) error {
 		out, n := bufio.NewWriter(a.Out), 0
 		for j, err := range c.Jobs.List(cmd.Context(), r) {
 			if err == nil {
-				record, text := describeJob(topic, state, j, zone)
+				record, text := describeJob(topic, j, zone, len(s.States) > 1)
 				err = a.Emit(out, record, text)
 			}
 			if n++; err != nil || n == limit {
@@ -65,12 +45,50 @@ func listJobs(cmd *cobra.Command, a *cli.App, topic, group, state, tz string, li
 	})
 }
 
-func anyGiven(cmd *cobra.Command, flags ...string) bool {
-	return slices.ContainsFunc(flags, cmd.Flags().Changed)
+// countJobs implements `almanac event count --group`.
+func countJobs(cmd *cobra.Command, a *cli.App, topic string, f *selectorFlags, by string) error {
+	s, zone, err := f.selector(cmd)
+	if err != nil {
+		return err
+	}
+	if by != "" && by != "error" {
+		return cli.Usagef("with --group, --by must be error, not %q", by)
+	}
+	request := &almanacv1.JobsCountRequest{Topic: topic, Group: f.group, Selector: s, ByError: by == "error"}
+	return a.With(cmd.Context(), func(c *client.Client) error {
+		total, err := c.Jobs.Count(cmd.Context(), request)
+		if err != nil {
+			return err
+		}
+		if !request.ByError {
+			return a.Emit(a.Out, (&cli.Record{}).Num("count", int64(total.Count)), fmt.Sprint(total.Count))
+		}
+		var records []*cli.Record
+		others := total.Count
+		for _, g := range total.Errors {
+			others -= g.Count
+			records = append(records, errorGroupRecord(g, zone))
+		}
+		if others > 0 {
+			a.Note(fmt.Sprintf("%d jobs with rarer errors are not shown", others))
+		}
+		return a.List(records)
+	})
+}
+
+func errorGroupRecord(g *almanacv1.JobErrorGroup, zone *time.Location) *cli.Record {
+	last := "-"
+	if g.LastFailedMs != 0 {
+		last = cli.ClockText(g.LastFailedMs, zone)
+	}
+	r := (&cli.Record{}).Num("count", int64(g.Count)).Num("last_failed_ms", g.LastFailedMs).As("last failure", last)
+	return r.Column("pattern", cli.Printable([]byte(g.Pattern)),
+		(&cli.Record{}).Str("pattern", g.Pattern).Str("example", g.Example))
 }
 
 // describeJob formats a job as a record for JSON, and as a line of text.
-func describeJob(topic, state string, j *almanacv1.Job, zone *time.Location) (r *cli.Record, text string) {
+func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState bool) (r *cli.Record, text string) {
+	state := cli.EnumText(j.GetState(), "JOB_STATE_")
 	e := j.GetEvent()
 	at := client.Position{DueMS: e.GetPosition().GetDueMs(), Sequence: e.GetPosition().GetSequence()}
 	r = (&cli.Record{}).Str("topic", topic).Num("partition", int64(e.GetPartition())).Str("position", at.String()).
@@ -78,19 +96,26 @@ func describeJob(topic, state string, j *almanacv1.Job, zone *time.Location) (r 
 		Num("attempt", int64(j.GetAttempt())).Num("failures", int64(j.GetFailures())).Str("error", j.GetError())
 	text = fmt.Sprintf("%s/%d %s%s attempt=%d failures=%d", topic, e.GetPartition(), at,
 		idAndKeyText(e.GetMessageId(), e.GetOrderingKey()), j.GetAttempt(), j.GetFailures())
+	if showState {
+		text += " state=" + state
+	}
 	switch j.GetState() {
+	case almanacv1.JobState_JOB_STATE_PENDING:
+		r.Num("due_ms", at.DueMS)
+		text += " due " + cli.ClockText(at.DueMS, zone)
 	case almanacv1.JobState_JOB_STATE_RUNNING:
 		r.Num("since_ms", j.GetSinceMs()).Num("deadline_ms", j.GetDeadlineMs()).Str("member", j.GetMember())
 		text += fmt.Sprintf(" member=%s since %s deadline %s", cli.Printable([]byte(j.GetMember())),
 			cli.ClockText(j.GetSinceMs(), zone), cli.ClockText(j.GetDeadlineMs(), zone))
-	case almanacv1.JobState_JOB_STATE_RETRYING:
+	case almanacv1.JobState_JOB_STATE_RETRYING, almanacv1.JobState_JOB_STATE_READY,
+		almanacv1.JobState_JOB_STATE_BACKOFF, almanacv1.JobState_JOB_STATE_SNOOZED:
 		r.Num("next_attempt_ms", j.GetNextAttemptMs())
 		next := "now"
 		if j.GetNextAttemptMs() > time.Now().UnixMilli() {
 			next = cli.ClockText(j.GetNextAttemptMs(), zone)
 		}
 		text += " next attempt " + next
-	default:
+	case almanacv1.JobState_JOB_STATE_DEAD:
 		r.Num("number", int64(j.GetNumber())).Num("died_ms", j.GetDiedMs())
 		text += fmt.Sprintf(" number=%d died %s", j.GetNumber(), cli.ClockText(j.GetDiedMs(), zone))
 	}
@@ -107,7 +132,7 @@ func describeJob(topic, state string, j *almanacv1.Job, zone *time.Location) (r 
 func newEventRetryCommand(a *cli.App) *cobra.Command {
 	var letters letterFlags
 	var ref refFlags
-	var rate int
+	var bulk bulkFlags
 	cmd := &cobra.Command{
 		Use:   "retry TOPIC --group GROUP --id ID",
 		Short: "Run a consumer group's retrying or dead job now",
@@ -115,23 +140,33 @@ func newEventRetryCommand(a *cli.App) *cobra.Command {
 ends its backoff. If the event is a dead letter, the command redrives it, which also resets its
 failure count. Other groups are not affected.
 
-Select the jobs in one of three ways:
+Select the jobs in one of four ways:
+  - By selector: pass --state and any filters, such as --error-contains or --key. The states
+    dead, backoff and snoozed can be retried. If the command is interrupted, run it again.
   - By message ID: pass --id. If the event has an ordering key, also pass --key.
   - By position: pass --partition and --at-position, as printed by "almanac event list --group".
   - By the filters of "almanac dlq redrive": --partition, --number and --older-than. They select
     only dead letters. The dead letter of a cancelled event is deleted, and is not counted.`,
 		Example: `almanac event retry reminders --group mail --id order-17/call
+almanac event retry reminders --group mail --state dead,backoff --key customer-17
 almanac event retry reminders --group mail --older-than 1h --rate 100`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			filtered := anyGiven(cmd, "state", "dry-run", "from", "to", "id-prefix", "header") ||
+				anyGiven(cmd, failureFilters...)
 			switch one := anyGiven(cmd, "id", "key", "at-position"); {
+			case filtered && anyGiven(cmd, "id", "at-position"):
+				return cli.Usagef("--id and --at-position cannot be combined with --state, filters or --dry-run")
+			case filtered:
+				bulk.key = ref.key
+				return bulk.changeWithLetters(cmd, a, args[0], &letters, almanacv1.JobAction_JOB_ACTION_RETRY, "retried")
 			case one && anyGiven(cmd, "number", "older-than", "rate"):
 				return cli.Usagef("--id and --at-position cannot be combined with --number, --older-than or --rate")
 			case !one && !anyGiven(cmd, "partition", "number", "older-than"):
 				return cli.Usage(errors.New("no job is specified"),
-					"pass --id, --at-position or a filter; to retry all dead letters, use `almanac dlq redrive`")
+					"pass --id, --at-position or --state; to retry all dead letters, pass --state dead")
 			case !one:
-				return letters.redrive(cmd, a, args[0], "retried", rate)
+				return letters.redrive(cmd, a, args[0], "retried", bulk.rate)
 			}
 			ref.partition = letters.partition
 			event, err := ref.ref(cmd)
@@ -151,6 +186,9 @@ almanac event retry reminders --group mail --older-than 1h --rate 100`,
 	letters.add(cmd)
 	cmd.Flags().Lookup("partition").Usage = "partition of the event at --at-position, or of the dead letters to retry"
 	ref.addOthers(cmd.Flags())
-	cmd.Flags().IntVar(&rate, "rate", 0, "maximum number of dead letters to retry per second (default: no limit)")
+	bulk.addOthers(cmd.Flags())
+	bulk.addBulk(cmd.Flags())
+	cmd.Flags().StringVar(&bulk.state, "state", "", "retry the jobs in these states, such as dead,backoff")
+	cmd.Flags().IntVar(&bulk.rate, "rate", 0, "maximum number of jobs to retry per second (default: no limit)")
 	return cmd
 }

@@ -107,10 +107,9 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 		return filter, nil, err
 	}
 	filter = client.EventFilter{IDPrefix: f.idPrefix, OrderingKey: []byte(f.key)}
-	y, m, d := time.Now().In(zone).Date()
 	// Parse relative to today's midnight instead of the current time, so that a time of day that
 	// has already passed is still accepted.
-	today := time.Date(y, m, d, 0, 0, 0, 0, zone)
+	today := midnight(zone)
 	if f.from != "" {
 		if filter.From, err = parse(f.from, today, zone); err != nil {
 			return filter, nil, err
@@ -146,39 +145,42 @@ func parseHeaders(flags []string) (headers []client.Header, err error) {
 }
 
 func newEventListCommand(a *cli.App) *cobra.Command {
-	var f filterFlags
-	var state, group string
+	var f selectorFlags
 	var limit int
 	cmd := &cobra.Command{
 		Use:   "list TOPIC",
-		Short: "List the events of a topic, or the running, retrying or dead jobs of a consumer group",
+		Short: "List the events of a topic, or the jobs of a consumer group",
 		Long: `List the events of a topic in order of due time. By default, the command lists only pending
 events, which are events that are not due yet. To list due events, use --state. If you pass
 several filters, an event must match all of them. Listing does not consume events.
 
-With --group, the command lists that consumer group's jobs in one state, by partition:
+With --group, the command lists that consumer group's jobs in the given states, by partition:
+  pending   the event is not due yet
+  ready     the job waits only for a member, a limit, or an earlier event with its key
   running   a member is processing the event; shows the member, the start and the ack deadline
-  retrying  the event waits for another attempt; shows the time of that attempt
+  backoff   the job has failed; shows the time of its next attempt
+  snoozed   a member has postponed the job; shows the time of its next attempt
   dead      the event is in the dead-letter queue; shows its number there
+  retrying  the job waits for another attempt, for any reason; cannot be combined with others
 
 Each job also shows its attempt number, its number of failures and its last error. To run a
 retrying or dead job now, use "almanac event retry".`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
 almanac event list reminders --id-prefix order-17/ --state all
-almanac event list reminders --group mail --state retrying`,
+almanac event list reminders --group mail --state dead,backoff --error-contains 'timed out'`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if limit < 0 || limit == 0 && cmd.Flags().Changed("limit") {
 				return cli.Usagef("--limit must be at least 1")
 			}
-			if _, ofGroup := jobStates[state]; ofGroup || cmd.Flags().Changed("group") {
-				return listJobs(cmd, a, args[0], group, state, f.tz, limit)
+			if f.readsJobs(cmd) {
+				return listJobs(cmd, a, args[0], &f, limit)
 			}
-			filter, zone, err := f.filter(parserForState(state))
+			filter, zone, err := f.filter(parserForState(f.state))
 			if err != nil {
 				return err
 			}
-			if err := filterState(&filter, state); err != nil {
+			if err := filterState(&filter, f.state); err != nil {
 				return err
 			}
 			return a.With(cmd.Context(), func(c *client.Client) error {
@@ -195,12 +197,7 @@ almanac event list reminders --group mail --state retrying`,
 			})
 		},
 	}
-	f.add(cmd.Flags())
-	cmd.Flags().StringVar(&state, "state", "pending",
-		"which events to list: \"pending\" (not due yet), \"due\" or \"all\"; with --group, \"running\", "+
-			"\"retrying\" or \"dead\"")
-	cmd.Flags().StringVar(&group, "group", "", "list the jobs of this consumer group. Requires --state")
-	cobra.CheckErr(cmd.RegisterFlagCompletionFunc("state", completeListState))
+	f.addForReading(cmd, "list")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
 	return cmd
 }

@@ -174,6 +174,7 @@ func newTopicAlterCommand(a *cli.App) *cobra.Command {
 	var in, leaders string
 	var l topicLimits
 	var protocol cli.ProtocolChange
+	var protect bool
 	cmd := &cobra.Command{
 		Use:   "alter TOPIC",
 		Short: "Change the settings of a topic",
@@ -198,6 +199,7 @@ almanac topic alter reminders --dedup-window 1d`,
 				QuotaBytes:     (*uint64)(cli.Given(cmd, "quota-bytes", &l.quota)),
 				RateEvents:     cli.Given(cmd, "rate-events", &l.events),
 				RateBytes:      (*uint64)(cli.Given(cmd, "rate-bytes", &l.bytes)),
+				Protected:      cli.Given(cmd, "protect", &protect),
 				Protocol:       cli.Given(cmd, "protocol", &protocol.To)}
 			if proto.Equal(request, &almanacv1.AlterTopicRequest{Name: args[0]}) {
 				return cli.Usagef(
@@ -229,6 +231,7 @@ almanac topic alter reminders --dedup-window 1d`,
 	cli.PlacementFlags(cmd.Flags(), &in, &leaders)
 	l.flags(cmd.Flags())
 	protocol.Flags(cmd)
+	cli.ProtectFlag(cmd.Flags(), &protect, "topic")
 	return cmd
 }
 
@@ -263,7 +266,8 @@ func topicRecord(t client.Topic) *cli.Record {
 	r.Str("topic", t.Name).Num("partitions", int64(t.Partitions)).Str("protocol", t.Protocol).
 		Num("replicas", int64(t.Replicas))
 	r.Column("kept", retentionText(&t), (&cli.Record{}).Num("retention_ms", t.Retention.Milliseconds()).
-		Num("retention_bytes", int64(t.RetentionBytes)).Flag("retention_hard", t.RetentionHard))
+		Num("retention_bytes", int64(t.RetentionBytes)).Flag("retention_hard", t.RetentionHard).
+		Flag("protected", t.Protected))
 	r.Num("quota_bytes", int64(t.QuotaBytes)).As("quota", limitText(t.QuotaBytes, cli.ByteCount))
 	r.Column("rate", limitText(t.RateEvents,
 		func(n uint64) string { return strconv.FormatUint(n, 10) })+", "+limitText(t.RateBytes, cli.ByteCount),
@@ -292,6 +296,9 @@ func retentionText(t *client.Topic) string {
 	}
 	if t.RetentionHard {
 		kept += ", hard"
+	}
+	if t.Protected {
+		kept += ", protected"
 	}
 	return kept
 }

@@ -492,6 +492,7 @@ func shellPrefetch(s shell) {
 
 func shellKeyspaces(s shell) {
 	const fields = "keyspace keyspace_id protocol replicas split_bytes in leaders_in history_ms history_since_ms " +
+		"protected " +
 		"ranges bytes old_bytes live_bytes quota_bytes"
 	made := s.wants(s.do(0, "keyspace", "create", "orders", "--split-size", "8MiB", "--split-at", "p,g"), 1, fields)[0]
 	if made["keyspace"] != "orders" || made.num("replicas") != 3 || made.num("split_bytes") != 8<<20 ||

@@ -1,0 +1,117 @@
+package events
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+// bulkFlags are the flags of a command that changes the selected jobs.
+type bulkFlags struct {
+	selectorFlags
+	dryRun bool
+	rate   int
+}
+
+// addBulk adds the flags that all such commands define alike.
+func (f *bulkFlags) addBulk(flags *pflag.FlagSet) {
+	f.addFailureFilters(flags)
+	flags.BoolVar(&f.dryRun, "dry-run", false, "only print how many events would be affected")
+}
+
+// addForLetters adds the flags of a `dlq` command, which selects only dead jobs.
+func (f *bulkFlags) addForLetters(flags *pflag.FlagSet) {
+	f.state = "dead"
+	f.add(flags)
+	f.addBulk(flags)
+}
+
+// needsSelector reports whether a command on dead letters has flags beyond letterFlags. Without
+// them, it uses the DeadLetters service, which nodes of earlier releases have too.
+func needsSelector(cmd *cobra.Command) bool {
+	return anyGiven(cmd, jobFilters...) || anyGiven(cmd, "state", "dry-run")
+}
+
+// changeWithLetters is like change, for a command that also has letterFlags.
+func (f *bulkFlags) changeWithLetters(
+	cmd *cobra.Command, a *cli.App, topic string, letters *letterFlags, action almanacv1.JobAction, done string,
+) error {
+	if anyGiven(cmd, "number") {
+		return cli.Usagef("--number identifies one dead letter, so it cannot be combined with filters or --dry-run")
+	}
+	if anyGiven(cmd, "older-than") && anyGiven(cmd, "failed-before") {
+		return cli.Usagef("--older-than and --failed-before cannot be combined")
+	}
+	selection, err := letters.selection(cmd, topic)
+	if err != nil {
+		return err
+	}
+	f.group = letters.group
+	s, _, err := f.selector(cmd)
+	if err != nil {
+		return err
+	}
+	s.Partition = selection.Partition
+	if selection.BeforeMs != 0 {
+		s.FailedBeforeMs = &selection.BeforeMs
+	}
+	return f.change(cmd, a, topic, s, action, done)
+}
+
+// change makes a bulk change, and prints its result even if it fails partway. `done` is the verb
+// for that result, such as "purged".
+func (f *bulkFlags) change(
+	cmd *cobra.Command, a *cli.App, topic string, s *almanacv1.JobSelector, action almanacv1.JobAction, done string,
+) error {
+	if f.rate < 0 {
+		return cli.Usagef("--rate must not be negative")
+	}
+	request := &almanacv1.JobsChangeRequest{
+		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun, Rate: uint32(min(f.rate, math.MaxInt32)),
+	}
+	label := done
+	if f.dryRun {
+		label = "would be " + done
+	}
+	if action == almanacv1.JobAction_JOB_ACTION_CANCEL {
+		label += " for all groups of the topic"
+	}
+	return a.With(cmd.Context(), func(c *client.Client) error {
+		meter := cli.NewMeter(a)
+		result, err := c.Jobs.Change(cmd.Context(), request, func(n uint64) { meter.Show(n, label) })
+		meter.Clear()
+		if err != nil && (result.Changed == 0 || f.dryRun) {
+			return err
+		}
+		if err != nil {
+			err = cli.Partial(err, "")
+		}
+		left, leftText := describeLeft(result.Left)
+		r := (&cli.Record{}).Str("topic", topic).Str("group", f.group).Num(done, int64(result.Changed)).
+			Flag("dry_run", f.dryRun).Objects("left", "", left)
+		return errors.Join(err, a.Emit(a.Out, r, fmt.Sprintf("%d %s%s", result.Changed, label, leftText)))
+	})
+}
+
+// describeLeft formats the jobs that a change has left alone, for JSON and as the end of a line.
+func describeLeft(left map[string]uint64) (records []*cli.Record, text string) {
+	if len(left) == 0 {
+		return nil, ""
+	}
+	var parts []string
+	for _, reason := range slices.Sorted(maps.Keys(left)) {
+		records = append(records, (&cli.Record{}).Str("reason", reason).Num("count", int64(left[reason])))
+		parts = append(parts, fmt.Sprintf("%d %s", left[reason], reason))
+	}
+	return records, "; matched but left alone: " + strings.Join(parts, ", ")
+}

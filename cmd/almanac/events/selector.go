@@ -1,0 +1,163 @@
+package events
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+// jobStates maps the values that --state takes together with --group.
+var jobStates = map[string]almanacv1.JobState{
+	"pending":  almanacv1.JobState_JOB_STATE_PENDING,
+	"ready":    almanacv1.JobState_JOB_STATE_READY,
+	"running":  almanacv1.JobState_JOB_STATE_RUNNING,
+	"backoff":  almanacv1.JobState_JOB_STATE_BACKOFF,
+	"snoozed":  almanacv1.JobState_JOB_STATE_SNOOZED,
+	"dead":     almanacv1.JobState_JOB_STATE_DEAD,
+	"retrying": almanacv1.JobState_JOB_STATE_RETRYING,
+}
+
+const jobStatesText = "a comma-separated list of pending, ready, running, backoff, snoozed and dead"
+
+// These are the names of the flags that narrow a selection.
+var (
+	eventFilters   = []string{"from", "to", "id-prefix", "key", "header"}
+	failureFilters = []string{"error-contains", "error-pattern", "failed-after", "failed-before"}
+	jobFilters     = slices.Concat(eventFilters, failureFilters)
+)
+
+// completeListState offers a shell the values of --state that fit the presence of --group.
+func completeListState(cmd *cobra.Command, _ []string, _ string) ([]string, cobra.ShellCompDirective) {
+	if cmd.Flags().Changed("group") {
+		return slices.Sorted(maps.Keys(jobStates)), cobra.ShellCompDirectiveNoFileComp
+	}
+	return []string{"pending", "due", "all"}, cobra.ShellCompDirectiveNoFileComp
+}
+
+// selectorFlags are the flags that select jobs of a consumer group. Each command defines --group
+// and --state itself, because their defaults differ.
+type selectorFlags struct {
+	filterFlags
+	group, state                string
+	errorContains, errorPattern string
+	failedAfter, failedBefore   string
+}
+
+func (f *selectorFlags) addFailureFilters(flags *pflag.FlagSet) {
+	flags.StringVar(&f.errorContains, "error-contains", "", "select jobs whose last error contains this text")
+	flags.StringVar(&f.errorPattern, "error-pattern", "",
+		"select jobs whose last error has this pattern, as printed by \"almanac event count --by error\"")
+	flags.StringVar(&f.failedAfter, "failed-after", "", "select jobs that last failed at or after this time")
+	flags.StringVar(&f.failedBefore, "failed-before", "", "select jobs that last failed before this time")
+}
+
+// addForReading adds all flags, for a command that reads either events or jobs.
+func (f *selectorFlags) addForReading(cmd *cobra.Command, verb string) {
+	f.add(cmd.Flags())
+	f.addFailureFilters(cmd.Flags())
+	cmd.Flags().StringVar(&f.state, "state", "pending",
+		"which events to "+verb+": \"pending\" (not due yet), \"due\" or \"all\"; with --group, "+jobStatesText)
+	cmd.Flags().StringVar(&f.group, "group", "", verb+" the jobs of this consumer group. Requires --state")
+	cobra.CheckErr(cmd.RegisterFlagCompletionFunc("state", completeListState))
+}
+
+// readsJobs reports whether the flags of addForReading refer to a group's jobs.
+func (f *selectorFlags) readsJobs(cmd *cobra.Command) bool {
+	first, _, _ := strings.Cut(f.state, ",")
+	_, isJobState := jobStates[first]
+	return (isJobState && f.state != "pending") || anyGiven(cmd, "group") || anyGiven(cmd, failureFilters...)
+}
+
+func anyGiven(cmd *cobra.Command, flags ...string) bool {
+	return slices.ContainsFunc(flags, cmd.Flags().Changed)
+}
+
+// rejectEmpty rejects flags with an empty value, which is probably an unset shell variable.
+// Ignoring such a flag would select more than the user intends.
+func rejectEmpty(cmd *cobra.Command, flags ...string) error {
+	for _, name := range flags {
+		if flag := cmd.Flags().Lookup(name); flag.Changed && flag.Value.String() == "" {
+			return cli.Usage(fmt.Errorf("--%s must not be empty", name),
+				"give the flag a value, or omit the flag to select events without that filter")
+		}
+	}
+	return nil
+}
+
+// selector returns the selector that the flags describe, and the time zone of --tz.
+func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *time.Location, error) {
+	if err := rejectEmpty(cmd, jobFilters...); err != nil {
+		return nil, nil, err
+	}
+	states, err := f.states(cmd)
+	if err != nil {
+		return nil, nil, err
+	}
+	parse := cli.ParsePast
+	if slices.Contains(states, almanacv1.JobState_JOB_STATE_PENDING) {
+		parse = cli.ParseWhen
+	}
+	filter, zone, err := f.filter(parse)
+	if err != nil {
+		return nil, nil, err
+	}
+	s := &almanacv1.JobSelector{
+		States:        states,
+		IdPrefix:      cli.Given(cmd, "id-prefix", &f.idPrefix),
+		FromMs:        cli.Given(cmd, "from", new(filter.From.UnixMilli())),
+		ToMs:          cli.Given(cmd, "to", new(filter.To.UnixMilli())),
+		ErrorContains: cli.Given(cmd, "error-contains", &f.errorContains),
+		ErrorPattern:  cli.Given(cmd, "error-pattern", &f.errorPattern),
+	}
+	if f.key != "" {
+		s.OrderingKey = filter.OrderingKey
+	}
+	for _, h := range filter.Headers {
+		s.Headers = append(s.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
+	}
+	if s.FailedAfterMs, err = failureTime(f.failedAfter, zone); err != nil {
+		return nil, nil, err
+	}
+	s.FailedBeforeMs, err = failureTime(f.failedBefore, zone)
+	return s, zone, err
+}
+
+func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState, err error) {
+	if f.group == "" {
+		return nil, cli.Usagef("selecting jobs by their state or their failure requires --group")
+	}
+	if flag := cmd.Flags().Lookup("state"); flag != nil && !flag.Changed {
+		return nil, cli.Usagef("selecting the jobs of a group requires --state, which is %s", jobStatesText)
+	}
+	for name := range strings.SplitSeq(f.state, ",") {
+		state, ok := jobStates[strings.TrimSpace(name)]
+		if !ok {
+			return nil, cli.Usagef("with --group, --state must be %s, not %q", jobStatesText, f.state)
+		}
+		states = append(states, state)
+	}
+	return states, nil
+}
+
+// failureTime parses an optional time in the past. A time of day refers to today.
+func failureTime(text string, zone *time.Location) (*int64, error) {
+	if text == "" {
+		return nil, nil
+	}
+	t, err := cli.ParsePast(text, midnight(zone), zone)
+	return new(t.UnixMilli()), err
+}
+
+// midnight returns the start of today.
+func midnight(zone *time.Location) time.Time {
+	y, m, d := time.Now().In(zone).Date()
+	return time.Date(y, m, d, 0, 0, 0, 0, zone)
+}
