@@ -70,15 +70,15 @@ func TestJobs(t *testing.T) {
 	w.rows(2)
 	w.shows("#list", shownText)
 	w.picture("jobs-dead")
-	w.confirm("redrive", "Retry <b>job-0?")
-	next("<b>job-0")
+	w.confirm("redrive", "Retry <b>job-1?")
+	next("<b>job-1")
 	w.rows(1)
-	w.confirm("purge", "Purge <b>job-1?")
+	w.confirm("purge", "Purge <b>job-0?")
 	w.shows("#no-jobs", "has no dead letters")
 
 	// The retrying jobs fill two pages.
-	w.press(`[data-tab="retrying"]`)
-	w.shows("#list tbody tr:first-child", "<b>job-2") // job-0 stays until its member reports that it runs
+	w.press(`[data-tab="backoff"]`)
+	w.shows("#list tbody tr:first-child", "<b>job-2")
 	w.rows(20)
 	w.press("#list tbody button")
 	w.shows("#job pre", shownText)
@@ -104,7 +104,7 @@ func TestJobs(t *testing.T) {
 	w.rows(2)
 	w.shows("#list", "<b>worker")
 	w.picture("jobs-running")
-	w.confirm("cancel", "Cancel <b>job-0?")
+	w.confirm("cancel", "Cancel <b>job-1?")
 	w.rows(1)
 
 	w.do("the window", chromedp.EmulateViewport(390, 900))

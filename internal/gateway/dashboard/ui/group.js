@@ -27,7 +27,7 @@ const loadPartitions = poll(requireFound(async () => {
   const worst = order.find(s => partitions.some(p => p.state === s)), stuck = partitions.filter(stalled), more = partitions.some(p => p.lagMore) ? '+' : '';
   paused = !!policy.paused;
   backlog = sum('lag');
-  updateJobs({ running: sum('inFlight'), retrying: sum('retrying'), dead: sum('dead') }, loadPartitions);
+  updateJobs({ ready: sum('lag'), running: sum('inFlight'), backoff: sum('retrying'), dead: sum('dead') }, loadPartitions);
   render($('#about'), `Ack deadline: ${formatDuration(+policy.ackDeadlineMs)}. An event is dead-lettered after ${plural(policy.maxAttempts, 'failure')}.${flowLimits(policy)}`);
   render($('#pause'), paused ? 'Resume…' : 'Pause…');
   $('#pause').classList.toggle('main', paused);

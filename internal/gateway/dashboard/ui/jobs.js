@@ -1,91 +1,143 @@
-// The jobs on the page of a consumer group: one tab each for the running, the retrying and the dead
-// ones. The user can retry, cancel or purge one job. Dead letters are also grouped by their last
-// error, and can be redriven or purged together.
+// The jobs on the page of a consumer group. A tab selects their state, the search field filters
+// them, and a table groups them by their last error. The user can retry, cancel or purge one job,
+// or all selected ones.
 import { call, callStream, poll, Failure } from './api.js';
-import { confirmAction, toast } from './ask.js';
+import { confirmAction } from './ask.js';
+import { changeJobs, countJobs } from './bulk.js';
 import { eventName, prettyJSON } from './events.js';
 import { pager } from './pages.js';
+import { parseSearch } from './search.js';
 import { $, $$, el, render, int, plural, formatDuration, formatTimestamp, decodeBytes, printable, now } from './words.js';
 
 const parameters = new URLSearchParams(location.search), topic = parameters.get('topic') ?? '', group = parameters.get('name') ?? '';
 
-// A page lists pageRows jobs. The table of errors has up to maxErrors rows, and counts the first
-// maxCounted dead letters.
-const pageRows = 20, maxErrors = 12, maxCounted = 200, maxPayloadBytes = 64 << 10;
+// A page lists pageRows jobs. The table of errors has up to maxErrors rows.
+const pageRows = 20, maxErrors = 12, maxPayloadBytes = 64 << 10;
 
 const fromNow = ms => +ms > now() ? 'in ' + formatDuration(ms - now()) : 'now';
 
-// tabs describes each state of a job. Its columns are [heading, function that returns the cell].
+const stateOf = j => j.state.replace('JOB_STATE_', '').toLowerCase();
+const nextAttempt = ['Next attempt', j => fromNow(j.nextAttemptMs)];
+
+// tabs describes each state of a job. Its actions apply to one job, and its changes to all selected
+// ones. Its columns are [heading, function that returns the cell].
 const tabs = {
+  all: { none: `${printable(group)} has no jobs.`, changes: ['retry', 'cancel'], columns: [['State', stateOf]] },
+  pending: { none: 'No event is scheduled.', actions: ['cancel'], changes: ['cancel'], columns: [['Due', j => fromNow(j.event.position.dueMs)]] },
+  ready: { none: 'No job is waiting for a member.', actions: ['cancel'], changes: ['cancel'], columns: [['Due', j => formatDuration(now() - j.event.position.dueMs) + ' ago']] },
   running: {
-    none: 'No member is processing an event.', actions: ['cancel'],
+    none: 'No member is processing an event.', actions: ['cancel'], changes: ['cancel'],
     columns: [['Member', j => el('bdi', {}, printable(j.member ?? '') || '–')], ['Running for', j => formatDuration(now() - j.sinceMs)], ['Deadline', j => fromNow(j.deadlineMs)]],
   },
-  retrying: { none: 'No event is waiting for a retry.', actions: ['retry', 'cancel'], columns: [['Next attempt', j => fromNow(j.nextAttemptMs)]] },
-  dead: { none: `${printable(group)} has no dead letters.`, actions: ['redrive', 'purge'], columns: [['Dead-lettered', j => formatDuration(now() - j.diedMs) + ' ago']] },
+  backoff: { none: 'No job is in backoff. A job whose backoff has ended is listed under Ready.', actions: ['retry', 'cancel'], changes: ['retry', 'cancel'], columns: [nextAttempt] },
+  snoozed: { none: 'No job is snoozed.', actions: ['retry', 'cancel'], changes: ['retry', 'cancel'], columns: [nextAttempt] },
+  dead: { none: `${printable(group)} has no dead letters.`, actions: ['redrive', 'purge'], changes: ['retry', 'purge'], columns: [['Dead-lettered', j => formatDuration(now() - j.diedMs) + ' ago']] },
 };
 
 let tab; // undefined until the group's counts are known
-let error = null; // the error by which dead letters are filtered; null selects all of them
+let pattern = null; // the selected group of errors; null selects all of them
 let opened = null; // { id, content } of the job whose details are shown
 let listed = new Map(), reloadCounts;
 
-const selection = () => ({ topic, group, ...(error === null ? {} : { error }) });
+const search = () => $('#search').value.trim();
+const statesOfTab = () => tab === 'all' ? Object.keys(tabs).slice(1) : [tab];
+
+// selection returns the part of a request that selects jobs. It throws if the search is invalid.
+const selection = (states, errorPattern) => ({
+  topic, group, selector: { ...parseSearch(search()), states: states.map(s => 'JOB_STATE_' + s.toUpperCase()), errorPattern: errorPattern ?? undefined },
+});
+
+function describeSelection(states) {
+  const parts = ['State: ' + states.join(', ')];
+  if (search()) parts.push('Search: ' + search());
+  if (pattern !== null) parts.push('Last error: ' + (pattern || 'none reported'));
+  return printable(parts.join('. ') + '.');
+}
+
 const letterOf = j => ({ topic, group, partition: j.event.partition ?? 0, number: j.number ?? 0 });
 const refOf = ({ event }) => ({ partition: event.partition ?? 0, handle: event.position });
-const idOf = ({ event: e, number }) => [e.partition, e.position.dueMs, e.position.sequence, number].join('/');
+const idOf = ({ event: e, number, diedMs }) => [e.partition, e.position.dueMs, e.position.sequence, number, diedMs].join('/');
 const isCancelled = j => j.event.state === 'EVENT_STATE_CANCELLED';
-const actionsOf = j => tabs[tab].actions.filter(name => name === 'purge' || !isCancelled(j));
+const actionsOf = j => tabs[stateOf(j)].actions.filter(name => name === 'purge' || !isCancelled(j));
+const isRejection = e => e instanceof Failure && ['not_found', 'invalid_argument', 'unimplemented'].includes(e.reason);
 const pages = pager($('#job-pages'), () => load());
+
+// readPage fills the current page, which takes several calls if few jobs match.
+async function readPage(isWanted) {
+  const jobs = [];
+  let token = pages.from;
+  try {
+    const request = { ...selection(statesOfTab(), pattern), newestFirst: tab === 'dead', payloadBytes: 201 };
+    do {
+      const page = await call('Jobs/List', { ...request, token, limit: pageRows - jobs.length });
+      jobs.push(...page.jobs ?? []);
+      token = page.token;
+    } while (token && jobs.length < pageRows && isWanted());
+    return { jobs, token };
+  } catch (e) {
+    if (!isRejection(e)) throw e;
+    return { jobs: [], failure: e.message };
+  }
+}
 
 const load = poll(async () => {
   if (!tab) return;
-  const request = () => ({ ...selection(), state: 'JOB_STATE_' + tab.toUpperCase(), token: pages.from, limit: pageRows, payloadBytes: 201 }), sent = request();
-  let page, sample;
-  try {
-    [page, sample] = await Promise.all([call('Jobs/List', sent), tab === 'dead' && call('Jobs/List', { topic, group, state: sent.state, limit: maxCounted, payloadBytes: 1 })]);
-  } catch (e) {
-    if (!(e instanceof Failure) || !['not_found', 'invalid_argument', 'unimplemented'].includes(e.reason)) throw e;
-    page = { failure: e.message };
-  }
-  if (JSON.stringify(sent) !== JSON.stringify(request())) return; // the user has moved on, and another run follows
-  if (!page.jobs && pages.from) { pages.restart(); load(); return; }
-  listed = new Map((page.jobs ?? []).map(j => [idOf(j), j]));
+  const view = () => JSON.stringify([tab, search(), pattern, pages.from]), requested = view();
+  const page = await readPage(() => view() === requested);
+  if (view() !== requested) return; // the user has moved on, and another run follows
+  if (!page.jobs.length && pages.from) { pages.restart(); load(); return; }
+  listed = new Map(page.jobs.map(j => [idOf(j), j]));
   pages.show(page.token);
-  render($('#no-jobs'), page.failure ?? (listed.size ? '' : error === null ? tabs[tab].none : 'No dead letter has this error.'));
-  $('#letters').hidden = !sample?.jobs;
-  if (sample?.jobs) showErrors(sample);
+  const none = search() || pattern !== null ? 'No job matches.' : tabs[tab].none;
+  render($('#no-jobs'), page.failure ?? (listed.size ? '' : none));
   showList();
 });
 
-// updateJobs receives the group's number of jobs in each state, and a function that reloads them.
-// Its first call selects the tab: the one in the URL, or else the worst state that has jobs.
+// updateJobs receives the group's numbers of jobs, and a function that reloads them. Its first call
+// selects the tab: the one in the URL, or else the worst state that may have jobs.
 export function updateJobs(counts, reload) {
   reloadCounts = reload;
   render($('#dead-count'), counts.dead ? int(counts.dead) : '');
   if (tab) return;
   const names = Object.keys(tabs).toReversed();
-  selectTab(names.find(name => name === parameters.get('jobs')) ?? names.find(name => counts[name]) ?? 'dead');
+  tab = names.find(name => name === parameters.get('jobs')) ?? names.find(name => counts[name]) ?? 'dead';
+  $('#search').value = parameters.get('search') ?? '';
+  restart();
 }
 
-function selectTab(name) {
-  [tab, error, opened, listed] = [name, null, null, new Map()];
+// restart discards the results of the previous tab or search, and loads the new ones.
+function restart() {
+  pattern = null;
+  opened = null;
+  listed = new Map();
+  counted = false;
   for (const b of $$('#tabs button')) b.setAttribute('aria-pressed', b.dataset.tab === tab);
-  $('#letters').hidden = true;
-  render($('#no-jobs'));
+  for (const b of $$('#bulk button')) b.hidden = !tabs[tab].changes.includes(b.dataset.change);
+  $('#matches').hidden = true;
+  render($('#no-jobs'), 'Searching…');
   pages.restart();
   pages.show();
   showList();
   load();
+  loadErrors();
+}
+
+// navigate shows a tab with the current search, and records both in the URL.
+function navigate(name) {
+  tab = name;
+  restart();
+  parameters.set('jobs', tab);
+  if (search()) parameters.set('search', search()); else parameters.delete('search');
+  history.replaceState(null, '', '?' + parameters);
 }
 
 $('#tabs').addEventListener('click', e => {
   const name = e.target.closest('button')?.dataset.tab;
-  if (!name) return;
-  parameters.set('jobs', name);
-  history.replaceState(null, '', '?' + parameters);
-  selectTab(name);
+  if (name) navigate(name);
 });
+
+// Every edit applies at once, so that a change never covers more jobs than the field describes.
+$('#search').addEventListener('input', () => navigate(tab));
 
 function showList() {
   const { columns } = tabs[tab], heading = (text, kind) => el('th', { class: kind }, text);
@@ -142,7 +194,7 @@ async function details(j) {
 // ---- Changes of one job ----------------------------------------------------------------------------------------------
 
 const totalDone = parts => +(parts.at(-1)?.done ?? 0);
-const refresh = () => { reloadCounts(); load(); };
+const refresh = () => { reloadCounts(); load(); loadErrors(); };
 
 // changeLetter redrives or purges one dead letter.
 async function changeLetter(method, j) {
@@ -152,7 +204,7 @@ async function changeLetter(method, j) {
 // actions describes the buttons of a job. work makes the change, and returns a message about it.
 const actions = {
   retry: {
-    verb: 'Retry', text: `${printable(group)} will receive the event now, instead of after its backoff.`,
+    verb: 'Retry', text: `${printable(group)} will receive the event now, instead of after its backoff or snooze.`,
     async work(j) { await call('Jobs/Retry', { topic, group, event: refOf(j) }); return `${printable(group)} will receive the event again.`; },
   },
   redrive: {
@@ -180,57 +232,63 @@ const confirmJobAction = ({ verb, danger, text, work }, j) => confirmAction({
   title: `${verb} ${eventName(j.event)}?`, text, verb: verb + ' 1 job', danger, work: () => work(j).finally(refresh),
 });
 
-// ---- Dead letters by error -------------------------------------------------------------------------------------------
+// ---- Jobs by error, and changes of all selected jobs -----------------------------------------------------------------
 
-function showErrors({ jobs, token }) {
-  const byError = Map.groupBy(jobs, j => j.error ?? '');
-  if (error !== null && !byError.has(error)) byError.set(error, [...listed.values()]);
-  const row = (e, description, found) => el('tr', { 'data-id': e === null ? 'all' : '=' + e }, el('td', {}, el('label', {}, el('input', { type: 'radio', name: 'error', 'data-all': e === null && '', value: e ?? '' }), description)),
-    el('td', { class: 'n' }, int(found.length) + (token ? '+' : '')), el('td', { class: 'n wide' }, found.length ? formatDuration(now() - Math.max(...found.map(j => +j.diedMs))) + ' ago' : '–'));
-  render($('#errors tbody'), row(null, 'Any error', jobs), ...[...byError].toSorted(([, a], [, b]) => b.length - a.length).slice(0, maxErrors).map(([e, found]) => row(e, e ? el('code', {}, el('bdi', {}, printable(e))) : 'No error reported', found)));
-  for (const r of $$('#errors input')) r.checked = error === null ? 'all' in r.dataset : !('all' in r.dataset) && r.value === error;
-  render($('#counted'), token ? `Only the first ${jobs.length} are counted.` : '');
-  render($('#choice'), `Redrive delivers ${error === null ? 'all events' : 'the events with this error'} to ${printable(group)} again. Purge removes them from the dead-letter queue.`);
+let counted = false; // the table shows a complete count, which a partial one must not replace
+
+// The count reads every job. It has its own polling loop, so that it does not delay the list.
+const loadErrors = poll(async () => {
+  if (!tab) return;
+  const view = () => JSON.stringify([tab, search()]), requested = view();
+  try {
+    for await (const totals of countJobs(selection(statesOfTab(), null))) {
+      if (view() !== requested) return;
+      if (totals.complete || !counted) showErrors(totals);
+    }
+  } catch (e) {
+    if (!isRejection(e)) throw e; // the list shows a rejection
+  }
+});
+
+function errorRow(e) {
+  const all = e.pattern === null;
+  const text = e.pattern ? el('code', { title: printable(e.example) }, el('bdi', {}, printable(e.pattern))) : 'No error reported';
+  return el('tr', { 'data-id': all ? 'all' : '=' + e.pattern },
+    el('td', {}, el('label', {}, el('input', { type: 'radio', name: 'error', 'data-all': all && '', value: e.pattern ?? '' }), all ? 'Any error' : text)),
+    el('td', { class: 'n' }, int(e.count)), el('td', { class: 'n wide' }, e.lastFailedMs ? formatDuration(now() - e.lastFailedMs) + ' ago' : '–'));
 }
 
-$('#errors').addEventListener('change', e => { error = 'all' in e.target.dataset ? null : e.target.value; pages.restart(); load(); });
+const patternOf = radio => 'all' in radio.dataset ? null : radio.value;
 
-// withDryRun returns a click handler. The handler calls dryRun, which counts the affected events
-// and returns the options of a confirmation dialog, and then opens that dialog. If the dry run
-// fails, the handler shows the error instead.
-const withDryRun = dryRun => async () => {
-  try {
-    confirmAction(await dryRun());
-  } catch (e) {
-    if (!(e instanceof Failure)) throw e;
-    toast(e.message);
-  }
-};
+function showErrors({ count, errors, complete }) {
+  counted = complete;
+  const shown = errors.filter((e, i) => i < maxErrors || e.pattern === pattern);
+  if (pattern !== null && !shown.some(e => e.pattern === pattern)) shown.push({ pattern, example: '', count: 0 });
+  const all = { pattern: null, count, lastFailedMs: Math.max(0, ...errors.map(e => e.lastFailedMs)) };
+  render($('#errors tbody'), ...[all, ...shown].map(errorRow));
+  for (const radio of $$('#errors input')) radio.checked = patternOf(radio) === pattern;
+  const others = shown.reduce((n, e) => n - e.count, count);
+  const notes = [
+    !complete && 'Still counting…',
+    shown.some(e => e.pattern.includes('#')) && '# stands for a number or an ID.',
+    others && `${plural(others, 'job has', 'jobs have')} rarer errors, which a search finds.`,
+  ];
+  render($('#counted'), notes.filter(Boolean).join(' '));
+  render($('#choice'), describeSelection(statesOfTab()));
+  $('#matches').hidden = !count && pattern === null;
+}
 
-const errorSuffix = () => error === null ? '' : ` Their last error: ${printable(error) || 'none reported'}`;
+$('#errors').addEventListener('change', e => {
+  pattern = patternOf(e.target);
+  render($('#choice'), describeSelection(statesOfTab()));
+  pages.restart();
+  load();
+});
 
-$('#redrive').addEventListener('click', withDryRun(async () => {
-  const select = selection(), n = plural(totalDone(await callStream('DeadLetters/Redrive', { select, dryRun: true }, null)), 'dead letter');
-  return {
-    title: `Redrive ${n}?`, text: `${printable(group)} will receive the selected events again.${errorSuffix()}`, verb: 'Redrive ' + n, fields: { 'Maximum events per second': '100' },
-    async work(f) {
-      const rate = Number(f['Maximum events per second']);
-      if (!Number.isInteger(rate) || rate < 1) throw new Failure('the rate must be a whole number above 0');
-      const done = totalDone(await callStream('DeadLetters/Redrive', { select, rate }, null));
-      refresh();
-      return `${printable(group)} will receive ${plural(done, 'event')} again.`;
-    },
-  };
-}));
-
-$('#purge').addEventListener('click', withDryRun(async () => {
-  const select = selection(), n = plural(totalDone(await callStream('DeadLetters/Purge', { select, dryRun: true }, null)), 'dead letter');
-  return {
-    title: `Purge ${n}?`, text: `${printable(group)} will never receive the selected events again. This cannot be undone.${errorSuffix()}`, verb: 'Purge ' + n, danger: true,
-    async work() {
-      const done = totalDone(await callStream('DeadLetters/Purge', { select }, null));
-      refresh();
-      return `Purged ${plural(done, 'dead letter')}.`;
-    },
-  };
-}));
+$('#bulk').addEventListener('click', e => {
+  const name = e.target.dataset.change;
+  if (!name) return;
+  // A retry of all states would also run the jobs that are snoozed until next week.
+  const states = tab === 'all' && name === 'retry' ? ['backoff', 'dead'] : statesOfTab();
+  changeJobs(name, selection(states, pattern), describeSelection(states), refresh);
+});
