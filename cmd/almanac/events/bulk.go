@@ -77,7 +77,8 @@ func (f *bulkFlags) change(
 		return cli.Usagef("--rate must not be negative")
 	}
 	request := &almanacv1.JobsChangeRequest{
-		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun, Rate: uint32(min(f.rate, math.MaxInt32)),
+		Topic: topic, Group: f.group, Selector: s, Action: action, DryRun: f.dryRun,
+		Rate: uint32(min(f.rate, math.MaxInt32)),
 	}
 	label := done
 	if f.dryRun {

@@ -159,7 +159,8 @@ almanac event retry reminders --group mail --older-than 1h --rate 100`,
 				return cli.Usagef("--id and --at-position cannot be combined with --state, filters or --dry-run")
 			case filtered:
 				bulk.key = ref.key
-				return bulk.changeWithLetters(cmd, a, args[0], &letters, almanacv1.JobAction_JOB_ACTION_RETRY, "retried")
+				return bulk.changeWithLetters(cmd, a, args[0], &letters,
+					almanacv1.JobAction_JOB_ACTION_RETRY, "retried")
 			case one && anyGiven(cmd, "number", "older-than", "rate"):
 				return cli.Usagef("--id and --at-position cannot be combined with --number, --older-than or --rate")
 			case !one && !anyGiven(cmd, "partition", "number", "older-than"):

@@ -109,7 +109,9 @@ type jobsRequest interface {
 func jobQuery(r jobsRequest, m *almanacv1.JobSelector) (*events.JobQuery, error) {
 	from, tokenErr := jobMarkOf(r.GetToken())
 	selector, selectorErr := selectorOf(m)
-	q := &events.JobQuery{Topic: r.GetTopic(), Group: r.GetGroup(), Selector: selector, From: from, Budget: jobScanBudget}
+	q := &events.JobQuery{
+		Topic: r.GetTopic(), Group: r.GetGroup(), Selector: selector, From: from, Budget: jobScanBudget,
+	}
 	return q, cmp.Or(catalogue.CheckName("topic", q.Topic), tokenErr, selectorErr)
 }
 

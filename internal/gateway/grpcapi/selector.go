@@ -87,6 +87,7 @@ func checkKnownFields(m proto.Message) error {
 	if len(m.ProtoReflect().GetUnknown()) == 0 {
 		return nil
 	}
-	return fault.New(fault.Unimplemented, "the %s has a field that this node does not know", proto.MessageName(m).Name()).
+	name := proto.MessageName(m).Name()
+	return fault.New(fault.Unimplemented, "the %s has a field that this node does not know", name).
 		WithRemedy("upgrade all nodes to the client's version")
 }

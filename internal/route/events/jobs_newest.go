@@ -84,9 +84,10 @@ func (q *deadQueue) setBuffered(jobs []Job) {
 // fill reads the next page of a queue, and returns its size in bytes.
 func (l *jobListing) fill(ctx context.Context, q *deadQueue) (size int, err error) {
 	l.reads++
+	limit := l.readLimit(!q.sparse)
 	reply, err := l.router.ReadEvents(ctx, &wire.EventRead{
 		Topic: l.at.Topic, From: q.partition, To: q.partition + 1,
-		DeadLetters: &wire.DeadLetters{Group: l.at.Group, From: *q.below, Limit: l.readLimit(!q.sparse), Backward: true},
+		DeadLetters: &wire.DeadLetters{Group: l.at.Group, From: *q.below, Limit: limit, Backward: true},
 	})
 	if err != nil {
 		return 0, err

@@ -233,7 +233,8 @@ func TestSelectorMatchesPlainFilter(t *testing.T) {
 		}
 	}
 	poll.True(t, "the leaders know all running jobs", func() bool {
-		r, err := m.Jobs.Count(m.ctx, &almanacv1.JobsCountRequest{Topic: "t", Group: "g", Selector: inStates(jobRunning)})
+		r, err := m.Jobs.Count(m.ctx,
+			&almanacv1.JobsCountRequest{Topic: "t", Group: "g", Selector: inStates(jobRunning)})
 		return err == nil && int(r.Count) == running
 	})
 	for _, listed := range m.compare(inStates(allJobStates...), false) {
@@ -266,10 +267,13 @@ func TestJobsChangeRejectsSelectorsThatCouldWiden(t *testing.T) {
 	future.ProtoReflect().SetUnknown(append(protowire.AppendTag(nil, 99, protowire.VarintType), 1))
 	for _, s := range []*almanacv1.JobSelector{
 		nil, {}, future, inStates(0), inStates(259), inStates(almanacv1.JobState_JOB_STATE_RETRYING),
-		{States: dead, IdPrefix: new("")}, {States: dead, OrderingKey: []byte{}}, {States: dead, ErrorContains: new("")},
+		{States: dead, IdPrefix: new("")}, {States: dead, OrderingKey: []byte{}},
+		{States: dead, ErrorContains: new("")},
 		{States: dead, ToMs: new(int64(0))}, {States: dead, FailedBeforeMs: new(int64(0))},
 	} {
-		r := &almanacv1.JobsChangeRequest{Topic: "t", Group: "g", Selector: s, Action: almanacv1.JobAction_JOB_ACTION_PURGE}
+		r := &almanacv1.JobsChangeRequest{
+			Topic: "t", Group: "g", Selector: s, Action: almanacv1.JobAction_JOB_ACTION_PURGE,
+		}
 		if _, err := p.Jobs.Change(p.ctx, r, nil); err == nil {
 			t.Errorf("%v was accepted", s)
 		}
@@ -327,7 +331,8 @@ func TestOverviewListsOnlyGroupsWithFailures(t *testing.T) {
 		{300, 0, almanacv1.DeliveryAction_DELIVERY_ACTION_SNOOZE, 24 * time.Hour},
 		{1, 1, almanacv1.DeliveryAction_DELIVERY_ACTION_NACK, time.Hour},
 	} {
-		p.check(p.Events.Publish(p.ctx, "t", slices.Repeat([]client.NewEvent{{OrderingKey: []byte("k")}}, step.jobs)...))
+		p.check(p.Events.Publish(p.ctx, "t",
+			slices.Repeat([]client.NewEvent{{OrderingKey: []byte("k")}}, step.jobs)...))
 		p.answer(step.jobs, func(_ string, u *almanacv1.DeliveryUpdate) {
 			u.Action, u.DurationMs = step.action, step.delay.Milliseconds()
 		})
@@ -335,7 +340,8 @@ func TestOverviewListsOnlyGroupsWithFailures(t *testing.T) {
 		poll.Until(t, time.Minute, "the overview", func(ctx context.Context) error {
 			o, err := p.Cluster.Overview(ctx)
 			p.check(o, err)
-			if len(o.Topics) != 1 || int(o.Topics[0].Waiting) != retrying || len(o.FailingGroups) != step.failingGroups {
+			if len(o.Topics) != 1 || int(o.Topics[0].Waiting) != retrying ||
+				len(o.FailingGroups) != step.failingGroups {
 				return fmt.Errorf("the topics are %v, and the failing groups are %v", o.Topics, o.FailingGroups)
 			}
 			return nil
