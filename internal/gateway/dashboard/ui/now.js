@@ -15,6 +15,13 @@ const hasNoKeys = () => fetch('/v1/kv/default/?limit=1').then(async a => a.ok &&
 // isUncounted reports whether the node is still counting a topic's events, or has failed to.
 const isUncounted = t => t.pending?.estimated && !+t.pending.count;
 
+// waitingTime returns how long the oldest runnable job has waited, or '' if no job could run now.
+// Nodes of an earlier release report only the oldest due time.
+function waitingTime({ readySinceMs, oldestMs }) {
+  const since = +(readySinceMs ?? oldestMs ?? 0);
+  return since && since <= now() ? formatDuration(now() - since) : '';
+}
+
 const chart = new Timeline($('.timeline'), {
   count: () => [...(latest.due ?? []).map(c => toBar(c, 'due')), ...(latest.pending ?? []).map(c => toBar(c, 'pending'))],
   changed: () => chart.load(),
@@ -77,7 +84,7 @@ function problemRow(p) {
   }
   const [kind, colour] = states[g.state], reason = p.text.slice(`group ${g.group} of topic ${g.topic}`.length);
   return line(g.topic + '/' + g.group, kind, colour,
-    [el('b', {}, 'Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic), sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting, the oldest for ${formatDuration(now() - g.oldestMs)}.`],
+    [el('b', {}, 'Group ', groupLink(g.topic, g.group), ' of topic ', topicLink(g.topic), sentence(reason)), ` ${plural(+g.lag, 'event')} ${+g.lag === 1 ? 'is' : 'are'} waiting${waitingTime(g) && ', the oldest for ' + waitingTime(g)}.`],
     ...(kind === 'Paused' ? [el('button', { type: 'button', 'data-topic': g.topic, 'data-group': g.group }, 'Resume…')] : []));
 }
 
@@ -117,7 +124,7 @@ function topicRow(t) {
   return el('tr', { 'data-id': t.name },
     el('td', { class: 'name' }, topicLink(t.name)), el('td', {}, sparkline(t.hours.map(Number))), el('td', { class: 'n' }, isUncounted(t) ? 'counting…' : (t.pending?.estimated ? '~' : '') + int(pending)),
     el('td', { class: 'n wide' }, +t.nextDueMs ? left < 1000 ? '0 s' : formatDuration(left) : '–'),
-    el('td', { class: 'n' + colour }, int(t.waiting ?? 0)), el('td', { class: 'n wide' + colour }, +t.oldestMs ? formatDuration(now() - t.oldestMs) : '–'),
+    el('td', { class: 'n' + colour }, int(t.waiting ?? 0)), el('td', { class: 'n wide' + colour }, waitingTime(t) || '–'),
     el('td', { class: 'n wide' + (+t.dead ? '' : ' quiet') }, int(t.dead ?? 0)));
 }
 
