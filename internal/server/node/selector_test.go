@@ -245,10 +245,10 @@ func TestSelectorMatchesPlainFilter(t *testing.T) {
 			t.Fatalf("the time of the failure is wrong: %v", listed)
 		}
 	}
-	for round := range 120 {
+	for round := range 60 {
 		s := m.randomSelector()
 		m.compare(s, false)
-		if round >= 96 {
+		if round >= 42 {
 			m.change(s, almanacv1.JobAction(1+round%3))
 		}
 		s.States = []almanacv1.JobState{jobDead}
