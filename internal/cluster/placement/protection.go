@@ -15,6 +15,10 @@ func (t *owners) checkProtectable(name string, protected bool, deletion catalogu
 
 // errProtected is the error of a deletion. `kind` is "topic" or "keyspace".
 func errProtected(kind, name string) error {
+	remedy := "remove the protection with `almanac topic alter %s --protect=false`"
+	if kind == "keyspace" {
+		remedy = "remove the protection with `almanac keyspace alter %s --protect=false`"
+	}
 	return fault.New(fault.Invalid, "cannot delete %s %q: it is protected", kind, name).
-		WithRemedy("remove the protection with `almanac %s alter %s --protect=false`", kind, fault.ShellQuote(name))
+		WithRemedy(remedy, fault.ShellQuote(name))
 }
