@@ -410,7 +410,9 @@ type GroupsCreateResponse struct {
 	Group *Group `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
 	// Whether this call created the group. If an earlier attempt created the group but its response
 	// was lost, the retry reports false.
-	Created       bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
+	Created bool `protobuf:"varint,2,opt,name=created,proto3" json:"created,omitempty"`
+	// The group already existed, and was created with another start than the request's.
+	OtherStart    bool `protobuf:"varint,3,opt,name=other_start,json=otherStart,proto3" json:"other_start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -455,6 +457,13 @@ func (x *GroupsCreateResponse) GetGroup() *Group {
 func (x *GroupsCreateResponse) GetCreated() bool {
 	if x != nil {
 		return x.Created
+	}
+	return false
+}
+
+func (x *GroupsCreateResponse) GetOtherStart() bool {
+	if x != nil {
+		return x.OtherStart
 	}
 	return false
 }
@@ -1518,10 +1527,12 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x05start\x18\x03 \x01(\v2\x16.almanac.v1.GroupStartR\x05start\x12/\n" +
 	"\x06policy\x18\x04 \x01(\v2\x17.almanac.v1.GroupPolicyR\x06policy\x12,\n" +
 	"\x04push\x18\x05 \x01(\v2\x18.almanac.v1.PushSettingsR\x04push\x12*\n" +
-	"\rif_not_exists\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\vifNotExists\"Y\n" +
+	"\rif_not_exists\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x00R\vifNotExists\"z\n" +
 	"\x14GroupsCreateResponse\x12'\n" +
 	"\x05group\x18\x01 \x01(\v2\x11.almanac.v1.GroupR\x05group\x12\x18\n" +
-	"\acreated\x18\x02 \x01(\bR\acreated\"\x9f\x01\n" +
+	"\acreated\x18\x02 \x01(\bR\acreated\x12\x1f\n" +
+	"\vother_start\x18\x03 \x01(\bR\n" +
+	"otherStart\"\x9f\x01\n" +
 	"\x12GroupsAlterRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12/\n" +

@@ -130,7 +130,7 @@ var kinds = [...]kind{
 		applyCountLive),
 	KindSetPolicy: withBody(kind{name: "topic policy", loads: true}, encodeSetPolicy, decodeSetPolicy, applySetPolicy),
 	KindSweep: withBody(kind{
-		name: "sweep", raisesClock: true, internal: true, changedAt: levels{timeline.WaitingLevel},
+		name: "sweep", raisesClock: true, internal: true,
 	}, encodeSweep, decodeSweep, applySweep),
 	KindCancel: withBody(kind{name: "cancel", gated: true, changedAt: levels{timeline.Level, timeline.WaitingLevel}},
 		encodeCancel, decodeCancel, applyCancel),

@@ -982,7 +982,8 @@ class GroupsCreateRequest(Message):
 class GroupsCreateResponse(Message):
     group: Group
     created: b.bool
-    def __init__(self, *, group: Group | None = ..., created: b.bool | None = ...) -> None: ...
+    other_start: b.bool
+    def __init__(self, *, group: Group | None = ..., created: b.bool | None = ..., other_start: b.bool | None = ...) -> None: ...
 
 class GroupsAlterRequest(Message):
     topic: b.str
