@@ -61,7 +61,7 @@ func (p *partition) outcomes(r storage.Reader, after, upTo base.Position) (list 
 // deadEvents returns the sequence numbers of the events in a group's dead-letter queue.
 func (p *partition) deadEvents(r storage.Reader, g base.GroupID) (dead map[uint64]bool, err error) {
 	lower := append(bytes.Clone(p.groupPrefix(keys.FamilyDead, g)), byEvent)
-	it, err := r.NewIter(lower, base.PrefixEnd(lower))
+	it, err := r.NewIter(lower, append(bytes.Clone(lower), byID))
 	if err != nil {
 		return nil, err
 	}
