@@ -22,7 +22,7 @@ func placeOrder(ctx context.Context, c *client.Client) error {
 func payOrder(ctx context.Context, c *client.Client) error {
 	_, err := c.Update(ctx, func(tx *client.Tx) error {
 		tx.Put([]byte("orders/17"), []byte("paid"))
-		return tx.CancelIfPending("reminders", client.EventRef{MessageID: "pay-17"})
+		return tx.CancelIfUnfinished("reminders", client.EventRef{MessageID: "pay-17"})
 	})
 	return err
 }
