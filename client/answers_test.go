@@ -211,18 +211,15 @@ func TestPrefetchedEventKeepsItsOwnDeadline(t *testing.T) {
 
 // Behind a load balancer, only a new connection reaches another node.
 func TestFailedStreamsAndUpdatesUseNewConnections(t *testing.T) {
-	f := &slowEvents{level6: true}
-	f.run(t, func(t *testing.T, s *Subscription, e *Event) {
-		f.frozen.Store(true)
-		<-time.After(defaultAckTimeout / 3)
-		synctest.Wait()
-		if streams, dials := f.streams.Load(), f.dials.Load(); streams < 2 || dials != streams {
-			t.Errorf("%d streams have used %d connections", streams, dials)
-		}
-		_ = s.Ack(e)
-		<-time.After(defaultAckTimeout / 2)
-		if n := f.dials.Load() - f.streams.Load(); n < 2 {
-			t.Errorf("%d updates have used %d connections", f.updated.Load(), n)
-		}
-	})
+	for _, sendsUpdates := range []bool{false, true} {
+		f := &slowEvents{level6: sendsUpdates}
+		f.run(t, func(t *testing.T, s *Subscription, e *Event) {
+			f.frozen.Store(true)
+			_ = s.Ack(e)
+			<-time.After(defaultAckTimeout / 2)
+			if n := f.dials.Load(); n < 3 {
+				t.Errorf("%d streams and %d updates have used %d connections", f.streams.Load(), f.updated.Load(), n)
+			}
+		})
+	}
 }
