@@ -18,7 +18,7 @@ func TestJobsIncludesDeliveriesOfEarlierLeader(t *testing.T) {
 	env, err := command.Encode(command.Header{Kind: command.KindAssign, SpanEpoch: 1}, &timeline.Assign{
 		List: []timeline.Assignment{{
 			GroupPartition: timeline.GroupPartition{Partition: p, Group: 1}, Position: found.Position,
-			Attempt: 1, Member: 7, Polled: true, AtMS: 1000, LeftMS: 600_000,
+			Attempt: 1, Member: 7, Kind: timeline.PollingMember, AtMS: 1000, LeftMS: 600_000,
 		}},
 	})
 	g.must(err)

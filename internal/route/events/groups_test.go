@@ -142,7 +142,7 @@ func TestGroupLifecycle(t *testing.T) {
 		}
 
 		for _, dry := range []bool{true, false} {
-			effects, err := groups.Reset(t.Context(), "t", "g", nil, earliest.Start, dry)
+			effects, err := groups.Reset(t.Context(), "t", "g", nil, earliest.Start, events.ResetOptions{DryRun: dry})
 			must(err)
 			again := uint64(0)
 			for _, e := range effects {
