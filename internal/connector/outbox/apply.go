@@ -24,14 +24,42 @@ func (l ledger) apply(ctx context.Context, topic string, from head, rows []*row)
 		if err == nil {
 			return b, r, nil
 		}
+		// The refused attempt may have used up the user's rate. Giving up would forget its lesson,
+		// and so repeat it forever.
+		if attempt > 1 && client.ReasonOf(err) == client.ReasonRateLimited && ctx.Err() == nil {
+			sleep(ctx, minRetryDelay)
+			continue
+		}
 		rows, err = avoidRejection(rows, b, err)
 		if err != nil {
 			return batch{}, nil, err
 		}
-		if attempt == maxLargeAttempts {
+		if attempt >= maxLargeAttempts {
 			rows = rows[:min(len(rows), smallBatchRows)]
 		}
 	}
+}
+
+// withinRate returns the rows that a topic's rate limits allow in about a second. A larger
+// transaction would pass, and then make all other publishers wait.
+func (l ledger) withinRate(ctx context.Context, topic string, rows []*row) []*row {
+	if len(rows) <= smallBatchRows {
+		return rows
+	}
+	t, err := l.client.Events.DescribeTopic(ctx, topic)
+	if err != nil {
+		return rows[:smallBatchRows] // The commit reports a lasting error.
+	}
+	bytes := 0.0
+	for i, r := range rows {
+		tooMany := t.RateEvents > 0 && float64(i) >= float64(t.RateEvents)
+		tooLarge := t.RateBytes > 0 && bytes >= float64(t.RateBytes)
+		if tooMany || tooLarge {
+			return rows[:i]
+		}
+		bytes += float64(r.bytes)
+	}
+	return rows
 }
 
 // avoidRejection returns the rows for the next attempt after the commit of b has failed. It either

@@ -145,3 +145,15 @@ func TestCommandInstallsStopsAndAdopts(t *testing.T) {
 		t.Errorf("the health check returns %s", response.Status)
 	}
 }
+
+func TestRefusedRowBlocksNothingUnderTheRateOfItsUser(t *testing.T) {
+	d := newDeployment(t)
+	d.almanac("user", "add", "relay", "read:default/*", "write:default/*", "publish:jobs")
+	d.almanac("user", "alter", "relay", "--rate-bytes", "100KiB")
+	asRelay := d.tokenFlag("relay")
+	d.almanac("access", "on", d.tokenFlag("root"))
+	d.exec(`SELECT almanac.reschedule('jobs', 'missing', delay => '1 hour');
+		SELECT almanac.publish('jobs', repeat('x', 40000)) FROM generate_series(1, 15)`)
+	d.startRelay(d.url("relay"), asRelay)
+	d.await(waitingTopics)
+}

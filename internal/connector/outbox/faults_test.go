@@ -62,7 +62,8 @@ func (c call) queue(b *pgx.Batch) {
 	}
 }
 
-// write runs transactions until stop is closed. It ignores their errors, because PostgreSQL crashes.
+// write runs transactions until stop is closed. It ignores their errors, because PostgreSQL
+// crashes.
 func write(ctx context.Context, stop <-chan struct{}, pool *pgxpool.Pool, random *rand.Rand) {
 	for round := 0; ; round++ {
 		select {

@@ -124,6 +124,11 @@ func (l ledger) prune(ctx context.Context, topic string, h *head, now time.Time)
 	if now.Sub(h.MarkedAt) < receiptRetention {
 		return nil
 	}
+	if now.Sub(h.MarkedAt) >= 2*receiptRetention {
+		// No commit has stored a mark for a whole period, perhaps because the receipts fill the
+		// keyspace's quota. Only the last one may have been settled recently.
+		h.MarkedBatch = max(h.MarkedBatch, h.Position.Batch-1)
+	}
 	expired := client.Between(l.receiptKey(topic, 0), l.receiptKey(topic, h.MarkedBatch+1))
 	if _, err := l.kv().Delete(ctx, expired); err != nil {
 		return err

@@ -92,12 +92,17 @@ func (r *Relay) disagreements(ctx context.Context) ([]*disagreement, error) {
 }
 
 // Adopt makes PostgreSQL accept Almanac's history of each topic on which they disagree, and returns
-// those topics. If discard is set, their waiting rows move to the table of failures. Adopt does not
-// change other topics, so it is safe to repeat.
+// those topics. If discard is set, their waiting rows move to the table of failures. Adopt does
+// nothing without a disagreement, so it is safe to repeat.
 func (r *Relay) Adopt(ctx context.Context, discard bool) (topics []string, err error) {
 	found, err := r.disagreements(ctx)
 	if err != nil {
 		return nil, err
+	}
+	if discard && len(found) > 0 {
+		if topics, err = r.discardIfCloned(ctx); err != nil {
+			return nil, err
+		}
 	}
 	for _, d := range found {
 		// The rows leave first, because no relay can apply them while the disagreement lasts.
@@ -110,6 +115,31 @@ func (r *Relay) Adopt(ctx context.Context, discard bool) (topics []string, err e
 			return nil, err
 		}
 		topics = append(topics, d.topic)
+	}
+	slices.Sort(topics)
+	return slices.Compact(topics), nil
+}
+
+// discardIfCloned discards the rows of all topics if Almanac has never seen this outbox, and
+// returns those topics. A topic that has had no batch cannot disagree, but the original relays its
+// rows too.
+func (r *Relay) discardIfCloned(ctx context.Context) (topics []string, err error) {
+	l, err := r.ledger(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if known, err := l.topics(ctx); err != nil || len(known) > 0 {
+		return nil, err
+	}
+	backlogs, err := r.db.backlogs(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, b := range backlogs {
+		if err := r.db.discard(ctx, b.Topic); err != nil {
+			return nil, err
+		}
+		topics = append(topics, b.Topic)
 	}
 	return topics, nil
 }

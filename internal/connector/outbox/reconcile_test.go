@@ -84,3 +84,26 @@ func TestRelayStopsAtAnotherHistoryOfAlmanac(t *testing.T) {
 	// Both clusters now have a batch 1, which only the tokens distinguish.
 	wantError(t, original.Run(f.ctx), "almanac outbox adopt")
 }
+
+func TestCloneDiscardsTopicsThatHadNoBatch(t *testing.T) {
+	f := newFixture(t)
+	f.relayJob("a")
+	f.exec("SELECT almanac.publish('new', 'inherited')")
+	f.useNewCluster()
+	f.adopt(true, "jobs", "new")
+	f.await(waitingTopics)
+}
+
+func TestReceiptsExpireWithoutAnotherCommit(t *testing.T) {
+	f := newFixture(t)
+	f.relayJob("a")
+	f.relayJob("b")
+	l, err := f.relay.ledger(f.ctx)
+	check(t, err)
+	h, err := l.head(f.ctx, "jobs")
+	check(t, err)
+	check(t, l.prune(f.ctx, "jobs", &h, time.Now().Add(2*receiptRetention)))
+	if first, err := l.receiptAfter(f.ctx, "jobs", position{}); first != nil || err != nil {
+		t.Errorf("the first receipt is %+v, %v", first, err)
+	}
+}

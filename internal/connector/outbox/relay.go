@@ -157,7 +157,7 @@ func (r *Relay) relayBatch(ctx context.Context, topic string, limit int) (relaye
 	if err := l.prune(ctx, topic, &h, r.now()); err != nil {
 		return 0, false, err
 	}
-	b, receipt, err := l.apply(ctx, topic, h, rows)
+	b, receipt, err := l.apply(ctx, topic, h, l.withinRate(ctx, topic, rows))
 	if err != nil {
 		return 0, false, err
 	}

@@ -33,8 +33,8 @@ func TestRelayPassesOpenTransactions(t *testing.T) {
 	f.wantPayloads("jobs", "before", "after", "slow")
 }
 
-// interruptBatch relays one batch of "jobs", and calls a function just before the commit in Almanac,
-// which is where the relay reads its clock.
+// interruptBatch relays one batch of "jobs", and calls a function just before the commit in
+// Almanac, which is where the relay reads its clock.
 func (f *fixture) interruptBatch(interruption func()) error {
 	r := f.newRelay(f.client)
 	r.now = func() time.Time {
@@ -175,4 +175,13 @@ func TestHandlerReportsAgeAndHealth(t *testing.T) {
 	f.postgres.Crash()
 	wantResponse(t, f.relay, "/healthz", http.StatusServiceUnavailable, "PostgreSQL")
 	wantResponse(t, f.relay, "/metrics", http.StatusOK, "almanac_outbox_database_up 0")
+}
+
+func TestBatchRespectsTheRateOfItsTopic(t *testing.T) {
+	f := newFixture(t)
+	f.createTopic("slow", client.TopicOptions{Partitions: 1, RateEvents: 10})
+	f.exec("SELECT almanac.publish('slow', '') FROM generate_series(1, 100)")
+	if n, more, err := f.relay.relayBatch(f.ctx, "slow", maxBatchRows); n != 10 || !more || err != nil {
+		t.Errorf("the batch has %d rows; more: %t, error: %v", n, more, err)
+	}
 }

@@ -157,5 +157,7 @@ REVOKE EXECUTE ON FUNCTION
     almanac.publish(text, jsonb, text, text, timestamptz, interval, boolean, jsonb),
     almanac.publish_bytes, almanac.cancel, almanac.reschedule, almanac.outbox_insert
 FROM PUBLIC;
+-- The relay needs this one, even where the default privileges of functions are revoked.
+GRANT EXECUTE ON FUNCTION almanac.outbox_version TO PUBLIC;
 
 END $schema$;
