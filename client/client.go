@@ -209,6 +209,11 @@ func (c *Client) Close() error {
 // necessary.
 func (c *Client) server(address string) (*server, error) { return c.serverNamed(address, address) }
 
+// secondConnection returns another entry for a server, whose calls never wait behind deliveries.
+func (c *Client) secondConnection(s *server) (*server, error) {
+	return c.serverNamed("second "+s.address, s.address)
+}
+
 func (c *Client) serverNamed(name, address string) (*server, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -256,6 +261,7 @@ func (c *Client) current() *server { return c.used.Load() }
 // in round-robin order becomes the default.
 func (c *Client) failOver(s *server) {
 	s.avoid()
+	c.reconnect(s)
 	c.used.CompareAndSwap(s, c.after(s))
 }
 
@@ -290,10 +296,10 @@ func (c *Client) candidates(first *server) []*server {
 
 // server is the client's view of one node: a gRPC connection, and the stream that KV calls share.
 type server struct {
-	address   string
-	createdAt time.Time
-	conn      *grpc.ClientConn
-	requests  *requestIDs
+	address     string
+	reconnector reconnector
+	conn        *grpc.ClientConn
+	requests    *requestIDs
 	// lastDial is the result of the last connection attempt. It is nil before the first attempt. It
 	// also stays nil if DialOptions replace the client's dialer.
 	lastDial atomic.Pointer[dialResult]
@@ -315,12 +321,14 @@ type server struct {
 }
 
 func newServer(address string, requests *requestIDs, opts Options) (*server, error) {
-	s := &server{address: address, createdAt: time.Now(), requests: requests, certs: opts.Certs, auth: opts.auth}
+	s := &server{address: address, requests: requests, certs: opts.Certs, auth: opts.auth}
+	s.reconnector.init(address)
 	dial := s.dial
 	if len(opts.DialOptions) > 0 {
 		dial = s.dialCounting
 	}
 	options := append([]grpc.DialOption{
+		grpc.WithResolvers(s.reconnector.resolver),
 		grpc.WithContextDialer(dial),
 		grpc.WithTransportCredentials(countingCredentials{s.credentials(), s}),
 		grpc.WithConnectParams(grpc.ConnectParams{

@@ -59,14 +59,16 @@ type mux struct {
 // muxStream is one gRPC stream of a mux.
 type muxStream struct {
 	grpc.ClientStream
-	sentBytes int  // owned by the sender
-	replaced  bool // protected by mux.mu
+	connection uint64 // reconnector.count when the stream was opened
+	sentBytes  int    // owned by the sender
+	replaced   bool   // protected by mux.mu
 }
 
 func openMuxStream(ctx context.Context, s *server) (*muxStream, error) {
 	desc := &grpc.StreamDesc{StreamName: "Stream", ServerStreams: true, ClientStreams: true}
+	connection := s.reconnector.count.Load()
 	stream, err := s.conn.NewStream(ctx, desc, almanacv1.KV_Stream_FullMethodName, grpc.ForceCodecV2(frameCodec{}))
-	return &muxStream{ClientStream: stream}, err
+	return &muxStream{ClientStream: stream, connection: connection}, err
 }
 
 // frame is an encoded StreamRequest.
@@ -326,10 +328,12 @@ func (m *mux) send(ctx context.Context) {
 	}
 }
 
-// sendFrame sends a frame, on a new stream if a proxy might not forward it on the current one.
+// sendFrame sends a frame, on a new stream if a proxy might not forward it on the current one, or
+// if that uses a replaced connection.
 func (m *mux) sendFrame(ctx context.Context, f *frame) error {
 	size := messageHeaderBytes + len(f.bytes)
-	if m.server.proxied.Load() && m.stream.sentBytes+size > proxyBodyBytes {
+	reconnected := m.stream.connection != m.server.reconnector.count.Load()
+	if reconnected || (m.server.proxied.Load() && m.stream.sentBytes+size > proxyBodyBytes) {
 		m.mu.Lock()
 		m.stream.replaced = true
 		m.draining++

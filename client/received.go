@@ -56,3 +56,20 @@ func (s *server) dialCounting(ctx context.Context, address string) (net.Conn, er
 	}
 	return s.counting(conn), nil
 }
+
+// ownConnection returns a new entry for a server, which counts only one stream's bytes. Its
+// connection closes when ctx ends, or the client is closed.
+func (c *Client) ownConnection(ctx context.Context, s *server) *server {
+	own, err := newServer(s.address, c.requests, c.opts)
+	if err != nil { // The same arguments have succeeded for s.
+		return s
+	}
+	go func() {
+		select {
+		case <-ctx.Done():
+		case <-c.ctx.Done():
+		}
+		_ = own.close()
+	}()
+	return own
+}

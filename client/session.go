@@ -86,6 +86,7 @@ func (s *Subscription) resume(ctx context.Context, a *attempts, from *server, e 
 	a.next = s.c.hinted(e)
 	if a.next == nil && (e.shouldFailOver() || broken || e.Reason == ReasonDeadline) {
 		a.next = s.c.after(from)
+		s.c.reconnect(from)
 		// If the node has only lost this topic's leaders, the client's other calls must stay.
 		if e.outcome != rejected || e.Reason != ReasonUnavailable {
 			s.c.failOver(from)
@@ -213,7 +214,7 @@ func (s *Subscription) restart(ctx context.Context, node *server) (*server, *alm
 	held := s.heldEvents()
 	credits := max(s.options.Prefetch-s.inbox.restart(time.Now(), s.keepsEvents), 0)
 	s.heartbeat = heartbeat{via: node}
-	if s.streamErr != nil {
+	if node.proxied.Load() {
 		s.heartbeat.via = s.c.ownConnection(ctx, node)
 	}
 	s.node = node

@@ -3,6 +3,7 @@ package client
 import (
 	"cmp"
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -39,7 +40,6 @@ type updateQueue struct {
 // updateCall is one call of UpdateDeliveries.
 type updateCall struct {
 	node     *server
-	via      *server // the second connection to the node
 	updates  []*update
 	response almanacv1.UpdateDeliveriesResponse
 	err      *Error
@@ -81,28 +81,23 @@ func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 		if len(updates) == 0 {
 			return
 		}
-		for _, node := range s.c.candidates(next) {
-			// Only a closed client has no connection.
-			if via, err := s.c.secondConnection(node); err == nil && !busy[via] {
-				busy[via] = true
-				next = s.c.after(node)
-				go s.callUpdate(ctx, &updateCall{node: node, via: via, updates: updates}, finished)
-				break
-			}
+		nodes := s.c.candidates(next)
+		if i := slices.IndexFunc(nodes, func(n *server) bool { return !busy[n] }); i >= 0 {
+			busy[nodes[i]] = true
+			next = s.c.after(nodes[i])
+			go s.callUpdate(ctx, &updateCall{node: nodes[i], updates: updates}, finished)
 		}
 		select {
 		case <-ctx.Done():
 		case <-time.After(updateDelay(s.AckDeadline())):
-			for via := range busy {
-				s.c.retireSecondConnection(via)
-			}
+			maps.DeleteFunc(busy, func(node *server, _ bool) bool { return s.reconnectUpdates(node) })
 		case call := <-finished:
-			delete(busy, call.via)
+			delete(busy, call.node)
 			if s.confirmUpdates(q, call) {
 				next, failures = call.node, 0
 				continue
 			}
-			s.c.retireSecondConnection(call.via)
+			s.reconnectUpdates(call.node)
 			if call.err != nil && call.err.Reason == ReasonTooLarge {
 				limit = max(len(call.updates)/2, 1)
 			}
@@ -111,6 +106,12 @@ func (s *Subscription) sendUpdates(q *updateQueue, next *server) {
 			failures++
 		}
 	}
+}
+
+// reconnectUpdates is like Client.reconnect, for the connection that carries updates.
+func (s *Subscription) reconnectUpdates(node *server) bool {
+	second, err := s.c.secondConnection(node)
+	return err == nil && s.c.reconnect(second)
 }
 
 // wantedUpdates removes the finished updates from a queue, and returns up to `limit` of the others.
@@ -128,7 +129,9 @@ func (s *Subscription) callUpdate(ctx context.Context, call *updateCall, finishe
 	}
 	limited, cancel := context.WithTimeout(ctx, defaultRetryFor)
 	defer cancel()
-	call.err = call.via.unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
+	if node, err := s.c.secondConnection(call.node); err == nil { // It fails once the client is closed.
+		call.err = node.unary(limited, almanacv1.Events_UpdateDeliveries_FullMethodName, request, &call.response)
+	}
 	select {
 	case finished <- call:
 	case <-ctx.Done():
