@@ -72,8 +72,9 @@ func (s *Selector) matchesError(text string) bool {
 }
 
 // errorPattern replaces the numbers and IDs in an error's text with "#". These are the words that
-// contain a digit, and email addresses.
+// contain a digit, and email addresses. It keeps only the first line, so a stack trace is left out.
 func errorPattern(text string) string {
+	text, _, _ = strings.Cut(text, "\n")
 	pattern := make([]byte, 0, 128)
 	for text != "" {
 		end := 0
