@@ -5,6 +5,7 @@
 package events
 
 import (
+	"context"
 	"sync/atomic"
 	"time"
 
@@ -37,14 +38,15 @@ type Options struct {
 
 // Gateway handles all event requests that arrive at one node. It is safe for concurrent use.
 type Gateway struct {
-	opts      Options
-	router    *router.Router
-	store     *store.Store
-	peers     *rpc.Peers
-	publishes coalesce.Queue[base.RangeID, *publishPart]
-	acks      coalesce.Queue[base.RangeID, *ackPart]
-	choices   choices
-	topics    topicCache
+	opts       Options
+	router     *router.Router
+	store      *store.Store
+	peers      *rpc.Peers
+	publishes  coalesce.Queue[base.RangeID, *publishPart]
+	acks       coalesce.Queue[base.RangeID, *ackPart]
+	choices    choices
+	topics     topicCache
+	background background
 	// leaderRespondedAt is when any session last got a response, as a clock.Mono.
 	leaderRespondedAt atomic.Int64
 }
@@ -57,6 +59,7 @@ func New(o Options) *Gateway {
 	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers}
 	g.publishes.Weigh, g.publishes.Limit = func(p *publishPart) int { return p.bytes }, commandBytes
 	g.acks.Weigh, g.acks.Limit = (*ackPart).weight, maxAcksPerCommand
+	g.background.ctx, g.background.cancel = context.WithCancel(context.Background())
 	g.choices.topics = make(map[base.TopicID]*choice)
 	g.topics.byName = make(map[string]cachedTopic)
 	return g

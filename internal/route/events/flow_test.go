@@ -465,6 +465,7 @@ func flow(t *testing.T, seed uint64) (wrong []string) {
 		<-time.After(5 * time.Second) // members leave
 		server.Stop()
 		running.Wait()
+		w.events.Close()
 		w.peers.Close()
 		w.gateway.Close()
 	})

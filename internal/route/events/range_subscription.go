@@ -371,8 +371,15 @@ func (l *rangeSubscription) close() {
 // that. The member's jobs would otherwise wait for their deadlines. The caller must wait until
 // rangeSubscription.run has returned.
 func (l *rangeSubscription) ensureReleased(ctx context.Context) {
-	if l.released != nil && <-l.released == nil {
-		return
+	if l.released != nil {
+		select {
+		case <-ctx.Done():
+			return
+		case err := <-l.released:
+			if err == nil {
+				return
+			}
+		}
 	}
 	l.sub.mu.Lock()
 	l.unusedCredit = 0

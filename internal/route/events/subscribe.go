@@ -447,7 +447,7 @@ func (s *Subscription) end(release bool) {
 	s.release()
 	if m := s.Member(); first && release && m.Roams() && s.passed > 0 {
 		for _, l := range s.ranges {
-			go l.ensureReleased(context.WithoutCancel(s.running))
+			s.gateway.background.start(l.ensureReleased)
 		}
 	}
 }

@@ -210,6 +210,7 @@ func (n *node) kill() {
 	n.log, n.state = n.log.CrashClone(nil), n.state.CrashClone(nil)
 	m.stop()
 	m.work.Wait()
+	m.events.Close()
 	m.placement.Close()
 	m.peers.Close()
 	_ = m.store.Close()

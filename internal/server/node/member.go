@@ -259,6 +259,7 @@ func (m *member) stop(ctx context.Context) {
 	case <-ctx.Done():
 	case <-lingered:
 	}
+	m.events.Close()
 	m.txns.Close()
 	m.stopHeartbeats()
 	m.placement.Close()
