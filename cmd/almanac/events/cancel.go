@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -152,7 +153,7 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 		case err != nil:
 			err = cli.Partial(err, "")
 		default:
-			noteDueMatches(cmd.Context(), a, c, topic, filter)
+			noteDueMatches(cmd.Context(), a, c, topic, f.eventSelector(cmd, filter))
 		}
 		return errors.Join(err, a.Emit(a.Out, r, text))
 	})
@@ -160,18 +161,22 @@ func (f *cancelFlags) cancelMany(cmd *cobra.Command, a *cli.App, topic string) e
 
 // noteDueMatches warns of the matching events that a cancel of pending events leaves to run. It
 // ignores errors, because the cancel has succeeded, and counting needs another permission.
-func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic string, filter client.EventFilter) {
-	filter.Due = true
-	counts, err := c.Events.Count(ctx, topic, filter, client.CountOptions{Waiting: true})
-	if err != nil || len(counts) == 0 || counts[0].Waiting == 0 {
-		return
+//
+// It counts jobs and not events, because retention may have left a waiting job with only a copy.
+func noteDueMatches(ctx context.Context, a *cli.App, c *client.Client, topic string, s *almanacv1.JobSelector) {
+	const states = "ready,running,backoff,snoozed"
+	for name := range strings.SplitSeq(states, ",") {
+		s.States = append(s.States, jobStates[name])
 	}
-	left := eventCount(counts[0].Waiting)
-	if counts[0].Estimated {
-		left = "about " + left
+	groups, _ := c.Groups.List(ctx, topic)
+	for _, g := range groups {
+		due, err := c.Jobs.Count(ctx, &almanacv1.JobsCountRequest{Topic: topic, Group: g.GetName(), Selector: s})
+		if err == nil && due.GetCount() > 0 {
+			a.Note(fmt.Sprintf(
+				"matched but left alone: %s already due, which may run; to cancel them, add --group %s --state %s",
+				eventCount(due.GetCount()), g.GetName(), states))
+		}
 	}
-	a.Note("matched but left alone: " + left + " already due, which may still run; to cancel them, add " +
-		"--group GROUP --state ready,running,backoff,snoozed")
 }
 
 func eventCount(n uint64) string {

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
 
@@ -109,8 +110,18 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	if err != nil {
 		return nil, nil, err
 	}
+	s := f.eventSelector(cmd, filter)
+	s.States = states
+	if s.FailedAfterMs, err = failureTime(f.failedAfter, zone); err != nil {
+		return nil, nil, err
+	}
+	s.FailedBeforeMs, err = failureTime(f.failedBefore, zone)
+	return s, zone, err
+}
+
+// eventSelector returns a selector without states and failure times.
+func (f *selectorFlags) eventSelector(cmd *cobra.Command, filter client.EventFilter) *almanacv1.JobSelector {
 	s := &almanacv1.JobSelector{
-		States:        states,
 		IdPrefix:      cli.Given(cmd, "id-prefix", &f.idPrefix),
 		FromMs:        cli.Given(cmd, "from", new(filter.From.UnixMilli())),
 		ToMs:          cli.Given(cmd, "to", new(filter.To.UnixMilli())),
@@ -123,11 +134,7 @@ func (f *selectorFlags) selector(cmd *cobra.Command) (*almanacv1.JobSelector, *t
 	for _, h := range filter.Headers {
 		s.Headers = append(s.Headers, &almanacv1.Header{Name: h.Name, Value: h.Value})
 	}
-	if s.FailedAfterMs, err = failureTime(f.failedAfter, zone); err != nil {
-		return nil, nil, err
-	}
-	s.FailedBeforeMs, err = failureTime(f.failedBefore, zone)
-	return s, zone, err
+	return s
 }
 
 func (f *selectorFlags) states(cmd *cobra.Command) (states []almanacv1.JobState, err error) {
