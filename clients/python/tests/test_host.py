@@ -31,8 +31,8 @@ asyncio.run(main())
 HOST_HANDLES_SIGTERM = """
 received = []
 signal.signal(signal.SIGTERM, lambda *_: received.append(1))
-asyncio.run(AsyncAlmanac(endpoint).work(topic, "g", lambda _: os.kill(os.getpid(), signal.SIGTERM)))
-assert received == [1]
+asyncio.run(AsyncAlmanac(endpoint).work(topic, "g", lambda _: [signal.raise_signal(signal.SIGTERM) for _ in "12"]))
+assert received == [1, 1]
 """
 
 HOST_EXITS_ON_SIGTERM = """

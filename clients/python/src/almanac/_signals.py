@@ -48,8 +48,10 @@ def _host_handler(number: int) -> Callable[[int, Any], object] | None:
 
 
 def _handle(received: int, frame: object) -> None:
-    for number in _SIGNALS:  # A second signal ends the process.
-        signal.signal(number, signal.SIG_DFL)
+    # A second signal ends the process, unless the host handles it. A supervisor such as Uvicorn's
+    # sends one of its own after Ctrl-C.
+    for number in _SIGNALS:
+        signal.signal(number, _host_handler(number) or signal.SIG_DFL)
     own = [stop for stop, pid in listeners.copy().items() if pid == os.getpid()]
     for stop in own:
         with suppress(RuntimeError):  # The worker's event loop was closed.
