@@ -8,11 +8,17 @@ import sys
 import griffe
 
 
+def is_internal(breakage: griffe.Breakage) -> bool:
+    """Griffe compares the source of assignments in `__init__`, which is not part of the API."""
+    changed_value = breakage.kind == griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
+    return changed_value and breakage.obj.labels == {"instance-attribute"}
+
+
 def main(released_source: str, current_source: str) -> int:
     """Print the breaking changes, and return the exit status."""
     released = griffe.load("almanac", search_paths=[released_source], resolve_aliases=True)
     current = griffe.load("almanac", search_paths=[current_source], resolve_aliases=True)
-    breakages = list(griffe.find_breaking_changes(released, current))
+    breakages = [b for b in griffe.find_breaking_changes(released, current) if not is_internal(b)]
     for breakage in breakages:
         print(breakage.explain())
     return 1 if breakages else 0
