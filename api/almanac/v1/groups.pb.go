@@ -1175,8 +1175,7 @@ type GroupsResetRequest struct {
 	Partition *uint32 `protobuf:"varint,4,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	// Change nothing, and only report the effect that the reset would have.
 	DryRun bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	// Keep the skipped events that are snoozed, in backoff or set aside behind their keys. The call
-	// fails if an upgrade from 0.1.0 has not been finalized, but nodes of that release ignore the field.
+	// Keep the skipped events that are snoozed, in backoff or set aside behind their keys.
 	KeepWaiting   bool `protobuf:"varint,6,opt,name=keep_waiting,json=keepWaiting,proto3" json:"keep_waiting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1582,14 +1581,14 @@ const file_almanac_v1_groups_proto_rawDesc = "" +
 	"\x05acked\x18\x03 \x01(\x04R\x05acked\x12\x10\n" +
 	"\x03lag\x18\x04 \x01(\x04R\x03lag\x12\x1f\n" +
 	"\vlateness_ms\x18\x05 \x01(\x03R\n" +
-	"latenessMs\"\xd5\x01\n" +
+	"latenessMs\"\xdd\x01\n" +
 	"\x12GroupsResetRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12&\n" +
 	"\x02to\x18\x03 \x01(\v2\x16.almanac.v1.GroupStartR\x02to\x12!\n" +
 	"\tpartition\x18\x04 \x01(\rH\x00R\tpartition\x88\x01\x01\x12\x17\n" +
-	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12!\n" +
-	"\fkeep_waiting\x18\x06 \x01(\bR\vkeepWaitingB\f\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\x12)\n" +
+	"\fkeep_waiting\x18\x06 \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x06R\vkeepWaitingB\f\n" +
 	"\n" +
 	"_partition\"M\n" +
 	"\x13GroupsResetResponse\x126\n" +

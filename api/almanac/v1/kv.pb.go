@@ -2291,8 +2291,7 @@ type TxnItem struct {
 	// cluster support it.
 	IfPending bool `protobuf:"varint,7,opt,name=if_pending,json=ifPending,proto3" json:"if_pending,omitempty"`
 	// Applies only to `cancel`, which then acts like Events.Cancel: it also stops events that are
-	// already due, and never fails the transaction. It requires that an upgrade from 0.1.0 has been
-	// finalized. Nodes of that release ignore the field, and so refuse events that are not pending.
+	// already due, and never fails the transaction.
 	IfUnfinished  bool `protobuf:"varint,8,opt,name=if_unfinished,json=ifUnfinished,proto3" json:"if_unfinished,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3472,7 +3471,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x01 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12.\n" +
 	"\x05reads\x18\x03 \x03(\v2\x18.almanac.v1.RangeRequestR\x05reads\x12)\n" +
-	"\x05items\x18\x04 \x03(\v2\x13.almanac.v1.TxnItemR\x05items\"\x98\x03\n" +
+	"\x05items\x18\x04 \x03(\v2\x13.almanac.v1.TxnItemR\x05items\"\xa0\x03\n" +
 	"\aTxnItem\x12*\n" +
 	"\x03put\x18\x01 \x01(\v2\x16.almanac.v1.PutRequestH\x00R\x03put\x123\n" +
 	"\x06delete\x18\x02 \x01(\v2\x19.almanac.v1.DeleteRequestH\x00R\x06delete\x126\n" +
@@ -3483,8 +3482,8 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"reschedule\x12&\n" +
 	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ack\x12\x1d\n" +
 	"\n" +
-	"if_pending\x18\a \x01(\bR\tifPending\x12#\n" +
-	"\rif_unfinished\x18\b \x01(\bR\fifUnfinishedB\x06\n" +
+	"if_pending\x18\a \x01(\bR\tifPending\x12+\n" +
+	"\rif_unfinished\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x06R\fifUnfinishedB\x06\n" +
 	"\x04item\"\x9f\x01\n" +
 	"\x06TxnAck\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +

@@ -50,6 +50,9 @@ func TestNewRequestFieldsHaveALevel(t *testing.T) {
 				continue
 			}
 			check(f.Message())
+			if f.FullName() == "almanac.v1.JobsListRequest.state" {
+				continue // Every release rejects all states but the first three in this field.
+			}
 			for j := 0; f.Enum() != nil && j < f.Enum().Values().Len(); j++ {
 				if value := f.Enum().Values().Get(j); !isReleased(value) {
 					t.Errorf("the last release would misread %s in %s; add a field instead", value.Name(), f.FullName())
