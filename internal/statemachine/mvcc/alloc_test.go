@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"runtime/debug"
 	"testing"
 
 	"github.com/almanacdb/almanac/internal/core/base"
@@ -57,6 +58,8 @@ func TestLargeResultIsEncodedInOneAllocation(t *testing.T) {
 			Version: 1000,
 		}
 	}
+	// Buffers of this size start collections, whose own allocations would be counted.
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	if n := testing.AllocsPerRun(3, func() { AppendKeyValues(nil, kvs) }); n > 2 {
 		t.Errorf("%v allocations", n)
 	}
