@@ -100,7 +100,8 @@ type member struct{ topic, group string }
 // paused.
 func (a *inspector) topic(ctx context.Context, topic client.Topic) (members []member) {
 	topic.Bytes = 0 // an estimate
-	a.note("topic %+v", topic)
+	// The releases had no such field.
+	a.note("topic %s", strings.Replace(fmt.Sprintf("%+v", topic), " Protected:false", "", 1))
 	for e, err := range a.c.Events.List(ctx, topic.Name, client.EventFilter{All: true}, 0) {
 		if err != nil {
 			a.t.Fatal(err)
