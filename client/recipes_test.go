@@ -58,7 +58,7 @@ func pay(ctx context.Context, c *client.Client, id string) error {
 			return errors.New("order " + id + " is not open")
 		}
 		tx.Put(order.Key, []byte("paid"))
-		tx.CancelIfUnfinished("timeouts", client.EventRef{MessageID: "pay/" + id})
+		tx.CancelIfPending("timeouts", client.EventRef{MessageID: "pay/" + id})
 		return nil
 	})
 	return err

@@ -150,26 +150,15 @@ func (t *topic) startCursor(m *almanacv1.GroupStart) (*almanacv1.Position, error
 }
 
 // begin resets the group's cursor in a partition to the position `behind`. It returns how many
-// events the group will skip, and how many it will receive again. In a dry run, it only computes
-// these counts. The request is nil for a new group.
-func (g *group) begin(
-	partition uint32, behind *almanacv1.Position, r *almanacv1.GroupsResetRequest,
-) *almanacv1.GroupReset {
+// events the group will skip, and how many it will receive again. If `dry` is true, it only
+// computes these counts.
+func (g *group) begin(partition uint32, behind *almanacv1.Position, dry bool) *almanacv1.GroupReset {
 	out := &almanacv1.GroupReset{Partition: partition, Cursor: behind}
 	for _, e := range g.t.due() {
 		if e.GetPartition() != partition {
 			continue
 		}
 		over, settled := inOrder(e.GetPosition(), behind) <= 0, g.at(e).settled()
-		switch {
-		case g.at(e).standing != almanacv1.EventStanding_EVENT_STANDING_RETRYING:
-		case !over:
-			out.Woken++
-		case r.GetKeepWaiting():
-			continue
-		default:
-			out.DroppedWaiting++
-		}
 		if over && !settled {
 			out.Skipped++
 		}
@@ -180,7 +169,7 @@ func (g *group) begin(
 		if over || e.cancelled {
 			fresh.standing = almanacv1.EventStanding_EVENT_STANDING_ACKED
 		}
-		if !r.GetDryRun() {
+		if !dry {
 			g.events[e] = fresh
 		}
 	}
@@ -254,7 +243,7 @@ func (s *Server) newGroup(
 		generations: make([]uint64, n), numbers: make([]uint64, n),
 	}
 	for i := range n {
-		g.begin(i, behind, nil)
+		g.begin(i, behind, false)
 	}
 	t.groups[name] = g
 	return g, nil
@@ -428,7 +417,7 @@ func (x groupsServer) Reset(
 	out := &almanacv1.GroupsResetResponse{}
 	for i := range g.t.info.GetPartitions() {
 		if r.Partition == nil || r.GetPartition() == i {
-			out.Partitions = append(out.Partitions, g.begin(i, behind, r))
+			out.Partitions = append(out.Partitions, g.begin(i, behind, r.GetDryRun()))
 			if !r.GetDryRun() {
 				g.generations[i]++
 			}

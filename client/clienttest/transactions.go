@@ -53,8 +53,8 @@ func checkCommit(r *almanacv1.CommitRequest, newest uint64) error {
 	}
 	seen := map[string]bool{}
 	for _, item := range r.GetItems() {
-		if (item.GetIfPending() || item.GetIfUnfinished()) && item.GetCancel() == nil {
-			return invalid("if_pending and if_unfinished are valid only for a cancel")
+		if item.GetIfPending() && item.GetCancel() == nil {
+			return invalid("if_pending is valid only for a cancel")
 		}
 		put, del := item.GetPut(), item.GetDelete()
 		if put == nil && del == nil {

@@ -34,10 +34,6 @@ func (s *Server) eventOps(item *almanacv1.TxnItem, to *almanacv1.CommitResponse)
 		}, func() { to.PublishOutcomes = append(to.PublishOutcomes, t.publish(e, partition, false).GetOutcome()) }})
 	}
 	for _, ref := range cancel.GetEvents() {
-		if item.GetIfUnfinished() {
-			list = append(list, eventOp{func() string { return "" }, func() { t.cancel(ref) }})
-			continue
-		}
 		if item.GetIfPending() && t.pending(ref) != "" {
 			continue
 		}
