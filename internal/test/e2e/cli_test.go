@@ -104,7 +104,7 @@ func (s shell) wants(objects []object, n int, fields string) []object {
 const (
 	kvFields    = "key value create_revision create_revision_str mod_revision mod_revision_str version"
 	eventFields = "topic partition position id key due_ms delivered_ms lateness_ms attempt payload"
-	topicFields = "topic partitions protocol replicas retention_ms retention_bytes retention_hard quota_bytes " +
+	topicFields = "topic partitions protocol replicas retention_ms retention_bytes retention_hard protected quota_bytes " +
 		"rate_events rate_bytes max_event_bytes max_horizon_ms dedup_window_ms key_index in leaders_in ranges bytes"
 )
 
@@ -385,7 +385,7 @@ func shellFailures(s shell) {
 	}
 	for _, flag := range []string{"--dry-run", "--yes"} {
 		r := s.wants(s.do(0, "group", "reset", "d", "--group", "g", "--to", "earliest", flag), 1,
-			"topic group reset again skipped")[0]
+			"topic group reset again skipped dropped_waiting woken")[0]
 		if r.num("again") != 1 || r.num("skipped") != 0 || r["reset"] != (flag == "--yes") {
 			s.t.Errorf("reset %s: %v", flag, r)
 		}
