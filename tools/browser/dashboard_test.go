@@ -283,6 +283,7 @@ func (w *window) group(api *client.Client) {
 	if err := member.Close(ctx); err != nil {
 		w.t.Fatal(err)
 	}
+	w.press(`#tabs [data-tab="dead"]`) // The page has opened on its ready job.
 	w.shows("#errors", "no route")
 	w.shows("#errors", "<script>alert(#)</script>")
 	w.rows(2)
