@@ -25,8 +25,9 @@ func (l ledger) apply(ctx context.Context, topic string, from head, rows []*row)
 			return b, r, nil
 		}
 		// The refused attempt may have used up the user's rate. Giving up would forget its lesson,
-		// and so repeat it forever.
+		// and so repeat it forever. A single row makes the next refusals cheap.
 		if attempt > 1 && client.ReasonOf(err) == client.ReasonRateLimited && ctx.Err() == nil {
+			rows = rows[:1]
 			sleep(ctx, minRetryDelay)
 			continue
 		}

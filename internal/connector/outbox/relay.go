@@ -111,7 +111,7 @@ func (r *Relay) drain(ctx context.Context, topic string) error {
 	for {
 		relayed, more, err := r.relayBatch(ctx, topic, limit)
 		// If few rows fit into a batch, reading many for the next one would be wasted work.
-		limit = min(max(2*relayed, smallBatchRows), maxBatchRows)
+		limit = min(max(2*relayed, 1), maxBatchRows)
 		switch {
 		case ctx.Err() != nil:
 			return nil
