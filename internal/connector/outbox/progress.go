@@ -5,6 +5,8 @@ import (
 	"errors"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/almanacdb/almanac/internal/core/fault"
 )
 
 // position identifies a batch of a topic. The random token distinguishes batches that have the same
@@ -17,17 +19,16 @@ type position struct {
 // errSuperseded means that a topic's state has changed since the relay read it.
 var errSuperseded = errors.New("another relay has advanced the topic")
 
-// identity returns the ID of the outbox. It creates one if the schema was copied without its data.
+// identity returns the ID of the outbox. It never creates one, because a restore may be about to load
+// the old ID, and a new one would hide all receipts.
 func (db *Database) identity(ctx context.Context) (string, error) {
-	const read = "SELECT id::text FROM almanac.outbox_identity"
-	const create = `INSERT INTO almanac.outbox_identity DEFAULT VALUES
-		ON CONFLICT (singleton) DO UPDATE SET singleton = true RETURNING id::text`
-	ids, err := query(ctx, db, pgx.RowTo[string], read)
-	if err == nil && len(ids) == 0 {
-		ids, err = query(ctx, db, pgx.RowTo[string], create)
-	}
+	ids, err := query(ctx, db, pgx.RowTo[string], "SELECT id::text FROM almanac.outbox_identity")
 	if err != nil {
 		return "", err
+	}
+	if len(ids) == 0 {
+		return "", fault.New(fault.NotFound, "the table almanac.outbox_identity is empty").WithRemedy(
+			"wait until a restore has ended; if the schema was copied without data, apply `almanac outbox schema`")
 	}
 	return ids[0], nil
 }

@@ -11,6 +11,8 @@ END IF;
 PERFORM pg_advisory_xact_lock(27422289782792547);
 IF EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
            WHERE n.nspname = 'almanac' AND p.proname = 'outbox_version') THEN
+    -- A dump without data has no ID.
+    INSERT INTO almanac.outbox_identity DEFAULT VALUES ON CONFLICT DO NOTHING;
     RETURN;
 END IF;
 

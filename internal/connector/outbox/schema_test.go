@@ -43,6 +43,7 @@ func TestSchemaIsVersionedAndRepeatable(t *testing.T) {
 	f.exec(example(t, "sql", "GRANT"))
 	f.exec("DELETE FROM almanac.outbox_identity") // as in a dump without data
 	f.exec("SELECT almanac.publish('jobs', 'kept')")
+	wantError(t, f.relay.Run(f.ctx), "outbox_identity is empty")
 	f.exec(Schema)
 	f.drain("jobs")
 	f.wantPayloads("jobs", "kept")
