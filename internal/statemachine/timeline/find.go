@@ -89,11 +89,29 @@ func (p *partition) deliveryState(r storage.Reader, g *Group, pos base.Position)
 	if g.Dead == 0 {
 		return s, nil
 	}
-	letters, err := p.copies(r, g.Group, pos.Seq)
-	if len(letters) > 0 {
+	dead, err := p.hasDeadLetter(r, g.Group, pos)
+	if dead {
 		s.DeliveryState = DeadLettered
 	}
 	return s, err
+}
+
+// hasDeadLetter reports whether a group's dead letters include the event at pos.
+func (p *partition) hasDeadLetter(r storage.Reader, g base.GroupID, pos base.Position) (found bool, err error) {
+	indexed, err := firstUnder(r, append(p.groupPrefix(keys.FamilyDead, g), byEvent))
+	if err != nil {
+		return false, err
+	}
+	if indexed != nil {
+		letters, err := p.copies(r, g, pos.Seq)
+		return len(letters) > 0, err
+	}
+	// A range below feature level 3 has no index.
+	err = ScanDead(r, p.id, g, 0, func(d DeadLetter) bool {
+		found = d.Event.Position == pos
+		return !found
+	})
+	return found, err
 }
 
 // find returns the position and the encoded value of the event that ref identifies. If there is no
