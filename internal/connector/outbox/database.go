@@ -28,6 +28,8 @@ const (
 	schemaVersion  = 1
 	connectTimeout = 5 * time.Second
 	queryTimeout   = 30 * time.Second
+	// A demoted primary keeps answering the relay's reads. Only a new connection finds its successor.
+	connectionLifetime = 30 * time.Second
 )
 
 // Database is a PostgreSQL database that contains an outbox. It is safe for concurrent use.
@@ -80,6 +82,7 @@ func poolConfig(address string) (*pgxpool.Config, error) {
 			WithRemedy("use postgres://USER:PASSWORD@HOST:PORT/DATABASE, and percent-encode special characters " +
 				"in each part, such as %%40 for @")
 	}
+	config.MaxConnLifetime = min(config.MaxConnLifetime, connectionLifetime)
 	conn := config.ConnConfig
 	conn.ConnectTimeout = cmp.Or(conn.ConnectTimeout, connectTimeout)
 	conn.DefaultQueryExecMode = pgx.QueryExecModeExec // PgBouncer may not keep prepared statements
