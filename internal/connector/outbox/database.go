@@ -28,7 +28,8 @@ const (
 	schemaVersion  = 1
 	connectTimeout = 5 * time.Second
 	queryTimeout   = 30 * time.Second
-	// A demoted primary keeps answering the relay's reads. Only a new connection finds its successor.
+	// A demoted primary keeps answering the relay's reads. Only a new connection finds its
+	// successor.
 	connectionLifetime = 30 * time.Second
 )
 

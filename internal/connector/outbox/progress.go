@@ -19,8 +19,8 @@ type position struct {
 // errSuperseded means that a topic's state has changed since the relay read it.
 var errSuperseded = errors.New("another relay has advanced the topic")
 
-// identity returns the ID of the outbox. It never creates one, because a restore may be about to load
-// the old ID, and a new one would hide all receipts.
+// identity returns the ID of the outbox. It never creates one, because a restore may be about to
+// load the old ID, and a new one would hide all receipts.
 func (db *Database) identity(ctx context.Context) (string, error) {
 	ids, err := query(ctx, db, pgx.RowTo[string], "SELECT id::text FROM almanac.outbox_identity")
 	if err != nil {
