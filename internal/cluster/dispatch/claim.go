@@ -236,6 +236,7 @@ func (del *delivery) moveTo(s *session, number uint64) {
 	case deliveryTaken:
 		del.become(deliveryHeld)
 	case deliveryPresumed: // The new session reports whether the application has the event.
+		del.record = recordingUntaken // Its real deadline must replace the recorded one.
 		del.become(deliverySent)
 		del.deadline = 0
 	}

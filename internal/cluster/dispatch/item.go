@@ -99,6 +99,10 @@ func (del *delivery) inFlight() bool { return del.state != deliveryEnded }
 // taken reports whether the leader knows that the application has the event.
 func (del *delivery) taken() bool { return del.state == deliveryTaken || del.state == deliveryHeld }
 
+// timed reports whether the ack deadline runs. The assignment must then have that deadline, or each
+// new leader would start it again.
+func (del *delivery) timed() bool { return del.taken() || del.state == deliveryPresumed }
+
 // heldBy reports whether del is in flight, and has not moved on to a later session than s.
 func (del *delivery) heldBy(s *session) bool { return del.inFlight() && del.session == s }
 

@@ -52,7 +52,7 @@ func (d *Dispatcher) record(it *item) {
 	}
 	it.assigned = true
 	del.record = recordingUntaken
-	if del.taken() {
+	if del.timed() {
 		del.record = recordingTaken
 	}
 	d.changed = append(d.changed, it.ref())
@@ -90,7 +90,7 @@ func (d *Dispatcher) recordAll(s *session) {
 
 // ensureRecorded records a delivery, unless its assignment is up to date.
 func (d *Dispatcher) ensureRecorded(del *delivery) {
-	if del.record == unrecorded || (del.record == recordingUntaken && del.taken()) {
+	if del.record == unrecorded || (del.record == recordingUntaken && del.timed()) {
 		d.record(del.item)
 	}
 }
@@ -163,7 +163,7 @@ func (d *Dispatcher) Recording(now clock.Mono, nowMS int64) *Recording {
 		}
 		a.Member, a.Kind = del.session.member.ID, del.session.member.Kind
 		a.Name, a.SinceMS = del.member, del.sinceMS
-		if del.taken() {
+		if del.timed() {
 			a.LeftMS = max(del.deadline.Sub(now).Milliseconds(), 1)
 			c.taken = append(c.taken, del)
 		}
@@ -190,7 +190,9 @@ func (d *Dispatcher) RecordingDone(c *Recording, committed bool) {
 		return
 	}
 	for _, del := range c.taken {
-		del.record = recordedTaken
+		if del.state != deliverySent { // Its member may have claimed a presumed delivery meanwhile.
+			del.record = recordedTaken
+		}
 	}
 	for _, f := range c.waiting {
 		f()
