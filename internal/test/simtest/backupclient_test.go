@@ -65,7 +65,7 @@ func (c *caller) Err() error {
 
 func (c *backupClient) next() {
 	w := c.w
-	if w.load.stopping {
+	if w.load.stopping && w.count.Backups > 0 { // The faults may have prevented all backups.
 		c.stopped = true
 		return
 	}

@@ -159,6 +159,9 @@ func (b *jobBook) started(j *job) {
 				j, o, w.mono().Sub(o.takenAt))
 		case o.worker.group != orderedGroup && o.Attempt > 1 && w.load.events.answered[o.event()]:
 			// An earlier holder has acked o's event late, which frees its slot.
+		case j.worker.group != orderedGroup && j.Attempt > 1 && j.receivedAt < o.receivedAt &&
+			w.load.events.answered[j.event()]:
+			// The same has happened to j's event while it was prefetched.
 		case j.blocksKey() && o.Partition == j.Partition && bytes.Equal(o.Event.OrderingKey, j.Event.OrderingKey):
 			w.violated("E13: two members hold one key: %v starts while %v has run for %v",
 				j, o, w.mono().Sub(o.takenAt))
