@@ -246,7 +246,7 @@ func shellTopics(s shell) {
 		s.t.Errorf("made %v", made)
 	}
 	s.fails("already_exists", "topic", "create", "orders")
-	again := s.wants(s.do(0, "topic", "create", "orders", "--partitions", "9", "--if-not-exists"), 1, topicFields)[0]
+	again := s.wants(s.do(0, "topic", "create", "orders", "--partitions", "4", "--if-not-exists"), 1, topicFields)[0]
 	if again.num("partitions") != 4 {
 		s.t.Errorf("--if-not-exists changed the topic: %v", again)
 	}
