@@ -170,7 +170,7 @@ func (a *acker) restoreUnsettled(one *ack, outcomes []timeline.Outcome) {
 
 // reject responds to an ack with an error, without proposing it.
 func (a *acker) reject(id uint64, err error) error {
-	return a.respond([]*almanacv1.AckResult{{AckId: id, Error: a.subscriber.Message(err)}})
+	return a.respond([]*almanacv1.AckResult{{AckId: id, Error: a.message(err)}})
 }
 
 // commit proposes the queued acks of a range until its queue is empty.
@@ -217,7 +217,7 @@ func (a *acker) propose(batch []ack) []*almanacv1.AckResult {
 				events, len(outcomes))
 		}
 		if err != nil {
-			failed = a.subscriber.Message(err)
+			failed = a.message(err)
 		}
 	}
 	results := make([]*almanacv1.AckResult, len(batch))
@@ -251,7 +251,7 @@ func (a *acker) proposeExtensions(list []ack) (results []*almanacv1.AckResult) {
 	for _, one := range list {
 		result := &almanacv1.AckResult{AckId: one.id}
 		if err != nil {
-			result.Error = a.subscriber.Message(err)
+			result.Error = a.message(err)
 		} else {
 			result.Outcomes, outcomes = ackOutcomes(outcomes[:len(one.extend)]), outcomes[len(one.extend):]
 		}
@@ -284,4 +284,14 @@ func (a *acker) respond(results []*almanacv1.AckResult) error {
 	return a.subscriber.send(&almanacv1.SubscribeResponse{Response: &almanacv1.SubscribeResponse_AckResults{
 		AckResults: &almanacv1.AckResults{Results: results},
 	}})
+}
+
+// message converts the error of an ack. A node that ends a stream cancels the acks in progress, but
+// the client must repeat them on its next stream, and so must not get a permanent error.
+func (a *acker) message(err error) *almanacv1.Error {
+	if a.ctx.Err() != nil {
+		err = fault.New(fault.Unavailable, "the stream ended before the ack was confirmed").
+			WithRemedy("send the ack again on a new stream")
+	}
+	return a.subscriber.Message(err)
 }
