@@ -42,6 +42,7 @@ const (
 	FamilyAcked  Family = 0x25
 	FamilyRetry  Family = 0x26 // events awaiting redelivery; the key suffix is group ID and event position
 	FamilyDead   Family = 0x27 // dead-letter queues; the key suffix is group ID and entry number
+	FamilyJob    Family = 0x28 // records of jobs; the key suffix starts with the group ID, or 0 for signals
 	FamilyIntent Family = 0x29 // transactions' uncommitted event operations, and their locks
 	FamilyTimer  Family = 0x2a // schedules, and their index by the time up to which they are planned
 	// FamilyRequest records publish requests, so that their retries can be deduplicated. Each
@@ -63,7 +64,7 @@ const (
 // these families, a range owns the keys whose logical key is within the range's span.
 var SpanFamilies = []Family{
 	FamilyVersion, FamilyLock, FamilyTxn, FamilyLease, FamilyPartition, FamilyTimeline, FamilyMessageID,
-	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead,
+	FamilyMoved, FamilyGroup, FamilyAcked, FamilyRetry, FamilyDead, FamilyJob,
 	FamilyIntent, FamilyTimer, FamilyRequest, FamilyCountCheckpoint, FamilyKeyIndex, FamilyGuard,
 }
 

@@ -34,6 +34,8 @@ type Effects struct {
 	DeferredPlans     int
 	// GroupsChanged is set if a consumer group was created, altered, reset or deleted.
 	GroupsChanged bool
+	// Recorded lists the partitions in which the records of jobs may have changed.
+	Recorded []base.PartitionID
 }
 
 // ScheduleChange reports that a command has tried to change a schedule of a partition.
@@ -94,6 +96,7 @@ func (fx *Effects) Reset() {
 	fx.OverQuota, fx.Acked, fx.Failed, fx.Dead, fx.Committed, fx.CommittedBytes = 0, 0, 0, 0, 0, 0
 	fx.Published, fx.Groups, fx.Cancelled, fx.Swept = fx.Published[:0], fx.Groups[:0], fx.Cancelled[:0], fx.Swept[:0]
 	fx.Released, fx.Schedules = fx.Released[:0], fx.Schedules[:0]
+	fx.Recorded = fx.Recorded[:0]
 	fx.Runs, fx.SkippedRuns, fx.DeferredPlans, fx.GroupsChanged = 0, 0, 0, false
 }
 
@@ -114,6 +117,8 @@ func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 		e := &list[i]
 		fx.Released = append(fx.Released, e.Partition)
 		fx.Committed, fx.CommittedBytes = fx.Committed+e.New, fx.CommittedBytes+e.Bytes
+		fx.recordsWritten(&e.Records)
+		fx.Recorded = append(fx.Recorded, e.Partition)
 		if len(e.Cancelled) > 0 {
 			fx.Cancelled = append(fx.Cancelled, Cancelled{e.Partition, e.Cancelled})
 		}
@@ -128,6 +133,14 @@ func (fx *Effects) ended(list []timeline.Ended, clockMS int64) {
 			fx.Acked += len(b.Acks)
 			fx.Groups = append(fx.Groups, GroupChange{Partition: e.Partition, Group: b.Group, Settled: b.Acks})
 		}
+	}
+}
+
+func (fx *Effects) recordsWritten(e *timeline.RecordEffects) {
+	fx.settled(&e.Settle, e.Outcomes)
+	for _, job := range e.Retries {
+		fx.Groups = append(fx.Groups,
+			GroupChange{Partition: job.Partition, Group: job.Group, Retrying: []base.Position{job.Position}})
 	}
 }
 

@@ -39,6 +39,7 @@ func applyCancel(a application, c *timeline.Cancel) (res Result, err error) {
 		changes, err := timeline.ApplyCancel(a.view, a.state.Clock, &a.state.Policy, c)
 		if err == nil && a.Effects != nil {
 			a.Effects.Cancelled = append(a.Effects.Cancelled, Cancelled{c.Partition, changes})
+			a.Effects.Recorded = append(a.Effects.Recorded, c.Partition)
 		}
 		return changes, err
 	})

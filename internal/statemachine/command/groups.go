@@ -144,6 +144,9 @@ func applyDeadLetterOp(a application, l *timeline.DeadLetterOp) (Result, error) 
 		a.Effects.Groups = append(a.Effects.Groups,
 			GroupChange{Partition: l.Partition, Group: l.Group, Retrying: retrying})
 	}
+	if a.Effects != nil {
+		a.Effects.Recorded = append(a.Effects.Recorded, l.Partition)
+	}
 	return Result{Outcomes: outcomes}, err
 }
 

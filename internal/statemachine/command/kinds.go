@@ -50,6 +50,7 @@ const (
 	KindSnooze         Kind = 44 // like KindSettle, but includes a FailureSnooze or a Failure.Member
 	KindAssign         Kind = 45
 	KindTombstones     Kind = 46
+	KindRecords        Kind = 47
 )
 
 // kind holds the properties and handlers of one command type. The table `kinds` has one such entry
@@ -104,6 +105,10 @@ var kinds = [...]kind{
 	KindSnooze: withBody(kind{
 		name: "snooze", level: SnoozeLevel, raisesClock: true, internal: true, changedAt: levels{timeline.WaitingLevel},
 	}, encodeSettle, decodeSettle, applySettle),
+	// Like acks, the steps of running jobs bypass admission control.
+	KindRecords: withBody(kind{
+		name: "records of jobs", level: timeline.RecordsLevel, raisesClock: true, grows: recordsGrow,
+	}, encodeWriteRecords, decodeWriteRecords, applyWriteRecords),
 	KindAssign: withBody(kind{name: "assignment of events", level: AssignLevel, internal: true},
 		encodeAssign, decodeAssign, applyAssign),
 	KindDeadLetters: withBody(kind{name: "dead-letter operation", changedAt: levels{JobsLevel, timeline.WaitingLevel}},

@@ -92,7 +92,7 @@ func decodePrewrite(d bodyDecoder) (*twophase.Prewrite, error) {
 func prewriteGrows(body any) bool {
 	w := body.(*twophase.Prewrite)
 	return putsAny(w.Writes) || slices.ContainsFunc(w.Items, func(it timeline.Item) bool {
-		return it.Publish != nil || it.Move != nil
+		return it.Publish != nil || it.Move != nil || it.Record != nil
 	})
 }
 

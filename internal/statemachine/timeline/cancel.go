@@ -171,6 +171,9 @@ func (e *editor) releaseGroups(cancelled []base.Position) error {
 			if err := e.p.cancelCopies(e.v, &g, pos); err != nil {
 				return err
 			}
+			if err := s.endRecord(pos, StatusCancelled); err != nil {
+				return err
+			}
 			if s.g.Retrying == 0 {
 				continue
 			}

@@ -38,6 +38,9 @@ const (
 
 	scheduleFormat  = 1
 	planIndexFormat = 1
+
+	jobRecordFormat = 1
+	entryFormat     = 1
 )
 
 // appendEvent appends the stored value of an event. The fields are: format version, flags, original
@@ -150,7 +153,11 @@ func eventFlags(pos base.Position, value []byte) (Flags, error) {
 // appendMeta appends a partition's meta record.
 func appendMeta(b []byte, m *Stats) []byte {
 	b = codec.AppendNumbers(append(b, metaFormat), m.NextSeq, m.Minute, uint64(m.Buckets))
-	return codec.AppendPosition(appendSum(appendSum(b, m.Sum), m.Gone), m.Floor)
+	b = codec.AppendPosition(appendSum(appendSum(b, m.Sum), m.Gone), m.Floor)
+	if m.SignalBytes > 0 {
+		b = binary.AppendUvarint(b, m.SignalBytes)
+	}
+	return b
 }
 
 func appendSum(b []byte, s Sum) []byte { return codec.AppendNumbers(b, s.Events, s.Bytes, s.Indexed) }
@@ -170,6 +177,7 @@ func decodeMeta(p base.PartitionID, value []byte) (Stats, error) {
 		Gone:    readSum(&r),
 		Floor:   readPosition(&r),
 	}
+	m.SignalBytes = readOptionalSize(&r, r.Len() > 0)
 	if err := r.End("a partition's record"); err != nil {
 		return Stats{}, corruptRecord(err, "partition %v has a corrupt record", p)
 	}
@@ -241,7 +249,9 @@ func readPosition(r *codec.Reader) base.Position {
 // appendGroup appends the record of a consumer group. It omits the group ID, which is part of the
 // key. For a deleted group, it appends a tombstone: a record that ends after a Start field of 0.
 func appendGroup(b []byte, g *Group) []byte {
-	b = append(b, groupFormat, byte(g.Start)|codec.Flag(indexedFlag, g.Indexed)|codec.Flag(keptFlag, g.KeptBytes > 0))
+	flags := codec.Flag(indexedFlag, g.Indexed) | codec.Flag(keptFlag, g.KeptBytes > 0) |
+		codec.Flag(recordsFlag, g.RecordBytes > 0)
+	b = append(b, groupFormat, byte(g.Start)|flags)
 	if g.Deleted() {
 		return b
 	}
@@ -250,6 +260,9 @@ func appendGroup(b []byte, g *Group) []byte {
 	if g.KeptBytes > 0 {
 		b = binary.AppendUvarint(b, g.KeptBytes)
 	}
+	if g.RecordBytes > 0 {
+		b = binary.AppendUvarint(b, g.RecordBytes)
+	}
 	return AppendPolicy(b, &g.Policy)
 }
 
@@ -257,24 +270,37 @@ func appendGroup(b []byte, g *Group) []byte {
 const (
 	indexedFlag = 0x80 // stores Group.Indexed
 	keptFlag    = 0x40 // the record has Group.KeptBytes
+	recordsFlag = 0x20 // the record has Group.RecordBytes
+
+	sizeFlags = keptFlag | recordsFlag
 )
+
+// readOptionalSize decodes a number that is omitted if it is 0.
+func readOptionalSize(r *codec.Reader, present bool) uint64 {
+	if !present {
+		return 0
+	}
+	n := r.Uvarint()
+	if n == 0 {
+		r.Fail("an optional size must not be 0 when present")
+	}
+	return n
+}
 
 func decodeGroup(p base.PartitionID, id base.GroupID, value []byte) (Group, error) {
 	r := codec.NewReader(value)
 	r.Format(groupFormat, "a group's record")
 	start := r.Byte()
-	g := Group{Group: id, Start: StartRule(start &^ (indexedFlag | keptFlag)), Indexed: start&indexedFlag != 0}
+	g := Group{Group: id, Start: StartRule(start &^ (indexedFlag | sizeFlags)), Indexed: start&indexedFlag != 0}
 	if !g.Deleted() {
 		g.Generation, g.Cursor = r.Uvarint(), readPosition(&r)
 		g.Acked, g.Retrying, g.Dead, g.NextDead = r.Uint32(), r.Uint32(), r.Uvarint(), r.Uvarint()
 		g.DeadBytes, g.Dropped = r.Uvarint(), r.Uvarint()
-		if start&keptFlag != 0 {
-			g.KeptBytes = r.Uvarint()
-		}
+		g.KeptBytes = readOptionalSize(&r, start&keptFlag != 0)
+		g.RecordBytes = readOptionalSize(&r, start&recordsFlag != 0)
 		g.Policy = ReadPolicy(&r)
-	}
-	if start&keptFlag != 0 && g.KeptBytes == 0 {
-		r.Fail("the optional size of the kept events must not be 0 when present")
+	} else if start&sizeFlags != 0 {
+		r.Fail("a deleted group must not have sizes")
 	}
 	if err := r.End("a group's record"); err != nil {
 		return Group{}, corruptRecord(err, "cannot decode group %d in partition %v", id, p)

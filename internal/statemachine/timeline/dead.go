@@ -300,7 +300,10 @@ func (s *redriver) redriveOrPurge(number uint64, redrive bool) (Outcome, base.Po
 	if err := s.p.indexCopy(s.v, s.g.Group, number, &d.Event, false); err != nil {
 		return 0, base.Position{}, err
 	}
-	return outcome, d.Event.Position, s.v.Delete(s.p.deadKey(s.g.Group, number))
+	if err := s.v.Delete(s.p.deadKey(s.g.Group, number)); err != nil {
+		return 0, base.Position{}, err
+	}
+	return outcome, d.Event.Position, s.endPurgedRecord(d.Event.Position)
 }
 
 // replay puts the event at pos into the group's retry list, even if the group has already acked or

@@ -69,6 +69,8 @@ type Group struct {
 	KeptBytes  uint64        // total size of the events in retry entries that are Kept
 	Dropped    uint64        // number of events that retention deleted before the group had finished with them
 	Policy     Policy
+
+	RecordBytes uint64 // total size of the records of the group's jobs
 }
 
 // Deleted reports whether the record is the tombstone of a deleted group. The tombstone is
@@ -204,7 +206,7 @@ func changeGroup(v storage.View, clockMS int64, p *partition, c *ChangeGroup) er
 	}
 	families := []keys.Family{keys.FamilyAcked}
 	if c.Delete {
-		g, families = Group{}, append(families, keys.FamilyRetry, keys.FamilyDead)
+		g, families = Group{}, append(families, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob)
 	} else {
 		if g.Cursor, err = p.start(v, clockMS, &c.To); err != nil {
 			return err

@@ -15,6 +15,7 @@ import (
 // other command may change anything that is locked. A transaction locks:
 //   - the events that it cancels, moves or replaces;
 //   - the deliveries that it acks;
+//   - the records in which it stores a step or a signal;
 //   - its ordering keys and message IDs;
 //   - its request ID.
 //
@@ -35,6 +36,7 @@ const (
 	kindRequest   = 6 // a lock on a request ID
 
 	kindAssignment = 7 // an Assignment, keyed by group and position
+	kindJobRecord  = 8 // a lock on a job's record, keyed by its owner and position
 )
 
 // intent records the changes that one attempt of a transaction will make in a partition if it

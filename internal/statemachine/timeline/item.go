@@ -18,6 +18,7 @@ type Item struct {
 	Move      *Move     // reschedules an event, which must be pending; Move.Partition is ignored
 	Ack       *Ack
 	Decide    *Decision
+	Record    *RecordWrite // stores a step or a signal; requires RecordsLevel
 	// IfPending applies to a Cancel whose event is not pending. Normally such a Cancel makes the
 	// whole transaction fail. With IfPending, the Cancel does nothing instead. It still locks the
 	// message ID, so that no other request can publish the event before the commit.
@@ -52,7 +53,7 @@ func ValidateItems(items []Item) error {
 	}
 	type name struct {
 		partition base.PartitionID
-		group     base.GroupID // set only for an ack
+		group     base.GroupID // set only for an ack or a step
 		Ref
 	}
 	seen := make(map[name]int, len(items))
@@ -61,7 +62,7 @@ func ValidateItems(items []Item) error {
 		one := name{partition: it.Partition}
 		set := 0
 		for _, is := range [...]bool{
-			it.Publish != nil, it.Cancel != nil, it.Move != nil, it.Ack != nil, it.Decide != nil,
+			it.Publish != nil, it.Cancel != nil, it.Move != nil, it.Ack != nil, it.Decide != nil, it.Record != nil,
 		} {
 			if is {
 				set++
@@ -73,6 +74,8 @@ func ValidateItems(items []Item) error {
 		}
 		if it.Ack != nil {
 			one.group, one.Position = it.Ack.Group, it.Ack.Position
+		} else if it.Record != nil {
+			one.group, one.Ref = it.Record.Group, it.Record.Event
 		} else if it.Decide != nil {
 			one.Position = it.Decide.Position
 		} else {
@@ -103,6 +106,7 @@ const (
 
 	itemCancelIfPending    = 6
 	itemCancelIfUnfinished = 7
+	itemRecord             = 8
 )
 
 // AppendItem appends the encoding of an item, without the item's partition. Commands use this
@@ -120,6 +124,8 @@ func AppendItem(b []byte, it *Item) []byte {
 		return AppendRef(append(b, itemCancel), it.Cancel)
 	case it.Move != nil:
 		return AppendMove(append(b, itemMove), it.Move)
+	case it.Record != nil:
+		return AppendRecordWrite(append(b, itemRecord), it.Record)
 	case it.Decide != nil:
 		return codec.AppendPosition(codec.AppendBool(append(b, itemDecide), it.Decide.Skip), it.Decide.Position)
 	default:
@@ -147,6 +153,8 @@ func ReadItem(r *codec.Reader, p base.PartitionID, it *Item) {
 		it.Ack = &Ack{
 			Group: base.GroupID(r.Uvarint()), Generation: r.Uvarint(), Attempt: r.Uint32(), Position: r.Position(),
 		}
+	case itemRecord:
+		it.Record = new(ReadRecordWrite(r, p))
 	case itemDecide:
 		it.Decide = &Decision{Skip: r.Bool(), Position: r.Position()}
 	default:

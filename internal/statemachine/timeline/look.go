@@ -22,7 +22,9 @@ func NextSweep(
 	if l.groups, err = l.p.liveGroups(r); err != nil {
 		return 0, err
 	}
-	for _, old := range []func() (int64, error){l.requests, l.ids, l.deadLetters, l.cancelled, l.events, l.checkpoint} {
+	for _, old := range []func() (int64, error){
+		l.requests, l.ids, l.deadLetters, l.cancelled, l.events, l.checkpoint, l.recordChecks, l.endedRecords,
+	} {
 		ms, err := old()
 		if err != nil {
 			return 0, err
@@ -151,7 +153,12 @@ func (l *sweepProbe) events() (atMS int64, err error) {
 	if x.surplusBytes > 0 {
 		return pos.DueMS, nil
 	}
-	return pos.DueMS + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS), nil
+	return l.expiryOf(pos.DueMS), nil
+}
+
+// expiryOf returns when to sweep something whose retention began at the given time.
+func (l *sweepProbe) expiryOf(ms int64) int64 {
+	return ms + l.policy.RetentionMS + min(l.policy.RetentionMS/16, maxSweepDelayMS)
 }
 
 // checkpoint returns the time at which a Sweep should write the partition's next checkpoint. A

@@ -31,6 +31,7 @@ type target struct {
 	mutable   bool          // the event can still be cancelled, moved or replaced
 	lockKeys  [][]byte      // additional locks that the item needs, on message IDs, ordering keys and acks
 	duplicate bool          // the item publishes an event whose message ID is taken; set by Rejected
+	signalled base.Position // the handle of the event to which the item sends a signal
 }
 
 // Prepare looks up the events that a transaction's operations (items) refer to, and the locks that
@@ -130,6 +131,9 @@ func (t *Preparation) findTarget(p *partition, it *Item) (a target, err error) {
 	if it.Ack != nil {
 		a.lockKeys = [][]byte{p.ackLockKey(it.Ack.Group, it.Ack.Position)}
 		return a, nil
+	}
+	if it.Record != nil {
+		return t.recordTarget(p, it.Record)
 	}
 	if it.Decide != nil {
 		a.event, a.mutable = it.Decide.Position, true
@@ -240,6 +244,8 @@ func (t *Preparation) validatePartition(p *partition, items []Item, targets []ta
 			f, err = a.validatePublish(it)
 			_, taken := a.taken[it.Publish.MessageID]
 			targets[i].duplicate = taken && !it.Publish.Replace
+		case it.Record != nil:
+			f, err = t.validateRecordWrite(it)
 		case it.Decide != nil:
 			f, err = a.validateDecision(it)
 		case it.Ack == nil && !it.IfPending:
@@ -409,6 +415,10 @@ func (t *Preparation) Mark(by base.Holder) (records uint64, err error) {
 		for i := range items {
 			at := targets[i].event
 			in.items[i].Item, marks = items[i], append(marks, targets[i].lockKeys...)
+			if handle := targets[i].signalled; handle != (base.Position{}) { // The event may move meanwhile.
+				in.items[i].Record = new(*items[i].Record)
+				in.items[i].Record.Event = Ref{Position: handle}
+			}
 			// In an intent, IfUnfinished means that the event was already due at the prewrite.
 			cancelsDue := items[i].IfUnfinished && !targets[i].mutable && at != base.Position{}
 			in.items[i].IfUnfinished = cancelsDue

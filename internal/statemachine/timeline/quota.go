@@ -11,7 +11,7 @@ import (
 // quota is a partition's share of its topic's quota.
 type quota struct {
 	share    uint64 // the limit in bytes; 0 means no quota
-	dead     uint64 // bytes used by the dead letters and kept events of all groups
+	dead     uint64 // bytes used by dead letters, kept events and the records of jobs
 	reserved int64  // bytes reserved for events that are validated but not written yet
 }
 
@@ -21,7 +21,7 @@ func (a *publisher) openQuota() error {
 		return nil
 	}
 	groups, err := a.p.liveGroups(a.v)
-	a.quota.dead = copyBytes(groups)
+	a.quota.dead = a.meta.jobBytes(groups)
 	return err
 }
 

@@ -32,6 +32,8 @@ type Stats struct {
 	Floor   base.Position // retention has deleted all events up to this position
 	Minute  uint64        // when old request records and message IDs were last purged, in minutes since 1970
 	Buckets buckets       // which storage buckets might hold this partition's message IDs (for deduplication)
+
+	SignalBytes uint64 // total size of the signals of all events
 }
 
 func (p *partition) readMeta(r storage.Reader) (Stats, bool, error) {

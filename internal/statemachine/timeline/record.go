@@ -17,7 +17,7 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 		"a record of partition %v has the key suffix %x, which is not valid for its record type (key family %x)",
 		p, suffix, byte(f))
 	switch f {
-	case keys.FamilyGroup, keys.FamilyAcked, keys.FamilyRetry, keys.FamilyDead:
+	case keys.FamilyGroup, keys.FamilyAcked, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob:
 		group, rest, err := keys.DecodeOrdered(suffix)
 		if err != nil {
 			return bad
@@ -83,6 +83,9 @@ func CheckRecord(p base.PartitionID, f keys.Family, suffix, value []byte) error 
 // checkOfGroup validates a record that belongs to a consumer group. The argument `rest` is the part
 // of the key after the group ID. If the key is malformed, checkOfGroup returns the error `bad`.
 func checkOfGroup(p base.PartitionID, f keys.Family, g base.GroupID, rest, value []byte, bad error) (err error) {
+	if f == keys.FamilyJob {
+		return checkJobRecord(rest, value, bad)
+	}
 	if f == keys.FamilyGroup {
 		if len(rest) > 0 {
 			return bad

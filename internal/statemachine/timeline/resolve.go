@@ -31,6 +31,7 @@ type Ended struct {
 	Acked     []SettleBatch   // the acks that took effect
 	Cancelled []Changed       // the results of cancelling events that were already due
 	Guarded   bool            // some of the events in Placed may have guards
+	Records   RecordEffects
 }
 
 // In commits or aborts this attempt's write intents within the given span. It returns the effects
@@ -90,6 +91,10 @@ func (e *Ending) end(p *partition, in *intent, done *Ended) error {
 	done.Guarded = slices.ContainsFunc(in.items, func(it intentItem) bool {
 		return it.Move != nil || it.Publish != nil && len(it.Publish.OnlyIf) > 0
 	})
+	done.Records, err = e.commitRecordWrites(in.items)
+	if err != nil {
+		return err
+	}
 	for i := range acks {
 		b, err := settlePrepared(e.View, a.clockMS, &acks[i].SettleBatch)
 		if err != nil {

@@ -12,7 +12,9 @@ import (
 // GroupOf returns the consumer group that a record belongs to, or 0 if there is none. The second
 // result is true if the record is the tombstone of a deleted group.
 func GroupOf(f keys.Family, suffix, value []byte) (id base.GroupID, tombstone bool) {
-	if f != keys.FamilyGroup && f != keys.FamilyAcked && f != keys.FamilyRetry && f != keys.FamilyDead {
+	switch f {
+	case keys.FamilyGroup, keys.FamilyAcked, keys.FamilyRetry, keys.FamilyDead, keys.FamilyJob:
+	default:
 		return 0, false
 	}
 	n, _, _ := keys.DecodeOrdered(suffix)

@@ -39,12 +39,13 @@ func (m *Stats) expiry(policy *base.TopicPolicy, groups []Group, clockMS int64) 
 }
 
 // used returns how many bytes count toward the partition's size limits. That is the size of its
-// events plus the size of its groups' copies of events.
-func (m *Stats) used(groups []Group) uint64 { return m.Bytes + copyBytes(groups) }
+// events plus the size of its groups' copies of events, and of its jobs' records.
+func (m *Stats) used(groups []Group) uint64 { return m.Bytes + m.jobBytes(groups) }
 
-func copyBytes(groups []Group) (n uint64) {
+func (m *Stats) jobBytes(groups []Group) uint64 {
+	n := m.SignalBytes
 	for i := range groups {
-		n += groups[i].DeadBytes + groups[i].KeptBytes
+		n += groups[i].DeadBytes + groups[i].KeptBytes + groups[i].RecordBytes
 	}
 	return n
 }

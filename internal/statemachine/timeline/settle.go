@@ -127,6 +127,13 @@ const (
 	// Extended is the leader's response to a member that still holds the event and has moved its
 	// ack deadline. No command has this outcome.
 	Extended Outcome = 9
+
+	// Only a RecordWrite has the following outcomes.
+	Duplicate Outcome = 10 // the name is taken
+	Waiting   Outcome = 11 // the sleep or wait is not over
+	Elapsed   Outcome = 12 // the sleep is over, or the wait has timed out
+	Signalled Outcome = 13 // the wait has received its signal
+	OverLimit Outcome = 14 // the record has no room for the entry
 )
 
 // ApplySettle applies acks and failed deliveries, and returns one outcome for each, in the order of
@@ -184,6 +191,17 @@ func settleBatch(v storage.View, clockMS int64, of *Settle, b *SettleBatch, out 
 // changed.
 func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	before := s.g
+	if err := s.applyAnswers(b, out); err != nil {
+		return err
+	}
+	if err := s.endSettledRecords(b, out); err != nil || s.g == before {
+		return err
+	}
+	return s.v.Set(s.p.groupKey(s.g.Group), appendGroup(nil, &s.g))
+}
+
+// applyAnswers is like settle, but writes neither the group's record nor those of its jobs.
+func (s *settler) applyAnswers(b *SettleBatch, out []Outcome) error {
 	s.generation = b.Generation
 	s.pending = make([]settlement, 0, len(out))
 	for i, pos := range b.Acks {
@@ -200,10 +218,7 @@ func (s *settler) settle(b *SettleBatch, out []Outcome) error {
 	if err := s.settleBelowCursor(); err != nil {
 		return err
 	}
-	if err := s.settleAboveCursor(); err != nil || s.g == before {
-		return err
-	}
-	return s.v.Set(s.p.groupKey(s.g.Group), appendGroup(nil, &s.g))
+	return s.settleAboveCursor()
 }
 
 // settlement is one ack or failure to apply, with a pointer to where its outcome is stored.

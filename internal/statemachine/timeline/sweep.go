@@ -2,6 +2,7 @@ package timeline
 
 import (
 	"bytes"
+	"math"
 
 	"github.com/almanacdb/almanac/internal/core/base"
 	"github.com/almanacdb/almanac/internal/core/keys"
@@ -93,7 +94,14 @@ func (s *sweeper) partition(id base.PartitionID) error {
 			return err
 		}
 	}
+	records := recordSweep{s, groups}
+	if err := records.beforeRetention(); err != nil {
+		return err
+	}
 	if err := s.retain(groups); err != nil {
+		return err
+	}
+	if err := records.expire(math.MaxInt64); err != nil {
 		return err
 	}
 	if s.keepJobs {

@@ -42,6 +42,19 @@ func (p *partition) findJob(
 	return s.newest.Position, appendEvent(nil, s.newest), taken, nil
 }
 
+// findEvent is like findJob, but decodes the event. It returns nil if there is none.
+func (p *partition) findEvent(r storage.Reader, clockMS int64, ref *Ref) (*Event, error) {
+	pos, value, _, err := p.findJob(r, clockMS, ref)
+	if value == nil || err != nil {
+		return nil, err
+	}
+	e, err := decodeEvent(pos, value)
+	if err != nil {
+		return nil, err
+	}
+	return &e, nil
+}
+
 // jobSearch collects the newest of the unfinished events that match a reference.
 type jobSearch struct {
 	r      storage.Reader

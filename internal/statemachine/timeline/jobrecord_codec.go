@@ -1,0 +1,173 @@
+package timeline
+
+import (
+	"encoding/binary"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/keys"
+)
+
+func appendRecord(b []byte, r *jobRecord) []byte {
+	b = AppendHandle(append(b, jobRecordFormat), r.handle, r.position)
+	b = codec.AppendBytes(b, r.messageID)
+	b = codec.AppendNumbers(b, uint64(r.entries), r.nameBytes, r.valueBytes)
+	b = codec.AppendNumbers(b, uint64(r.wakeMS), uint64(r.checkMS), uint64(r.endedMS))
+	b = codec.AppendBytes(b, r.progress)
+	b = codec.AppendBool(append(b, byte(r.outcome)), r.hasResult)
+	return codec.AppendBytes(b, r.result)
+}
+
+func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
+	const what = "a job's record"
+	d := codec.NewReader(value)
+	d.Format(jobRecordFormat, what)
+	r := &jobRecord{
+		position: pos, handle: ReadHandle(&d, pos), messageID: d.Text(),
+		entries: d.Uint32(), nameBytes: d.Uvarint(), valueBytes: d.Uvarint(),
+		wakeMS: readTime(&d), checkMS: readTime(&d), endedMS: readTime(&d),
+		progress: d.Bytes(), outcome: JobStatus(d.Byte()), hasResult: d.Bool(), result: d.Bytes(),
+	}
+	if (r.checkMS == 0) == (r.endedMS == 0) {
+		d.Fail("the record must have either the time of its next check or that of its end")
+	}
+	if err := d.End(what); err != nil {
+		return nil, corruptRecord(err, "cannot decode the record of the job at %v", pos)
+	}
+	return r, nil
+}
+
+func readTime(d *codec.Reader) int64 {
+	ms := int64(d.Uvarint())
+	if ms < 0 {
+		d.Fail("the time %d ms is negative", ms)
+	}
+	return ms
+}
+
+// appendEntry omits the name, which is part of the key.
+func appendEntry(b []byte, e *Entry) []byte {
+	b = append(b, entryFormat, byte(e.State))
+	b = codec.AppendNumbers(b, uint64(e.Number), uint64(e.AtMS), uint64(e.UntilMS))
+	return appendSender(codec.AppendBytes(b, e.Value), e.Sender)
+}
+
+func readEntryFields(d *codec.Reader, name string) Entry {
+	d.Format(entryFormat, "a job's step")
+	e := Entry{
+		Name: name, State: EntryState(d.Byte()), Number: d.Uint32(), AtMS: readTime(d), UntilMS: readTime(d),
+		Value: d.Bytes(), Sender: readSender(d),
+	}
+	if e.State < EntryValue || e.State > EntryTimedOut {
+		d.Fail("a step has the unknown state %d", e.State)
+	}
+	return e
+}
+
+func decodeEntry(name string, value []byte) (*Entry, error) {
+	d := codec.NewReader(value)
+	e := readEntryFields(&d, name)
+	if err := d.End("a job's step"); err != nil {
+		return nil, corruptRecord(err, "cannot decode the step %q of a job", name)
+	}
+	return &e, nil
+}
+
+// appendSender needs only two bytes for the zero ID, which all but signals have.
+func appendSender(b []byte, id base.RequestID) []byte {
+	return codec.AppendNumbers(b, id.Client, id.Number)
+}
+
+func readSender(d *codec.Reader) base.RequestID {
+	return base.RequestID{Client: d.Uvarint(), Number: d.Uvarint()}
+}
+
+// timeEntry is a decoded key of indexByCheck or indexByEnd.
+type timeEntry struct {
+	ms       int64
+	position base.Position
+	owner    base.GroupID
+}
+
+// decodeTimeEntry decodes what follows the index's byte in a key.
+func decodeTimeEntry(b []byte) (e timeEntry, ok bool) {
+	if len(b) <= 8+positionBytes {
+		return e, false
+	}
+	pos, rest, _ := keys.DecodePosition(b[8:])
+	owner, rest, err := keys.DecodeOrdered(rest)
+	e = timeEntry{int64(binary.BigEndian.Uint64(b)), pos, base.GroupID(owner)}
+	return e, err == nil && len(rest) == 0 && e.ms > 0
+}
+
+// checkJobRecord is like checkOfGroup, for keys.FamilyJob.
+func checkJobRecord(key, value []byte, bad error) (err error) {
+	if len(key) <= positionBytes {
+		return bad
+	}
+	pos, rest, _ := keys.DecodePosition(key[1:])
+	valid := false
+	switch key[0] {
+	case kindRecord:
+		valid = len(rest) == 0
+		_, err = decodeRecord(pos, value)
+	case kindEntry:
+		valid = len(rest) > 0
+		_, err = decodeEntry(string(rest), value)
+	case indexByID, indexByHandle:
+		valid = len(key) == 1+8+positionBytes
+	case indexByCheck, indexByEnd:
+		_, valid = decodeTimeEntry(key[1:])
+	}
+	if !valid || (key[0] > kindEntry && len(value) > 0) {
+		return bad
+	}
+	return err
+}
+
+// AppendRecordWrite appends a write without its partition.
+func AppendRecordWrite(b []byte, w *RecordWrite) []byte {
+	b = AppendRef(append(b, byte(w.Action)), &w.Event)
+	b = codec.AppendNumbers(b, uint64(w.Group), w.Generation, uint64(w.Attempt), w.Member)
+	b = codec.AppendBytes(b, w.Name)
+	b = codec.AppendBytes(codec.AppendBool(b, w.HasValue), w.Value)
+	b = binary.AppendVarint(b, w.DurationMS)
+	b = codec.AppendList(b, w.Awaited, func(b []byte, name *string) []byte { return codec.AppendBytes(b, *name) })
+	return appendSender(b, w.Sender)
+}
+
+// ReadRecordWrite is the inverse of AppendRecordWrite.
+func ReadRecordWrite(d *codec.Reader, p base.PartitionID) RecordWrite {
+	w := RecordWrite{
+		Partition: p, Action: RecordAction(d.Byte()), Event: Ref{MessageID: d.Text(), Position: d.Position()},
+		Group: base.GroupID(d.Uvarint()), Generation: d.Uvarint(), Attempt: d.Uint32(), Member: d.Uvarint(),
+		Name: d.Text(), HasValue: d.Bool(), Value: d.Bytes(), DurationMS: d.Varint(),
+		Awaited: codec.List(d, 2, func(d *codec.Reader, name *string) { *name = d.Text() }),
+		Sender:  readSender(d),
+	}
+	if w.Action < ActionStep || w.Action > ActionSignal {
+		d.Fail("a write to a job's record has the unknown action %d", w.Action)
+	}
+	return w
+}
+
+// AppendJobView appends the encoding of a job for another node.
+func AppendJobView(b []byte, j *JobView) []byte {
+	b = codec.AppendPosition(append(b, byte(j.Status)), j.Position)
+	b = codec.AppendNumbers(b, uint64(j.Revision), uint64(j.Failures), uint64(j.NextMS), uint64(j.EndedMS))
+	b = codec.AppendBytes(codec.AppendBytes(b, j.Error), j.Progress)
+	b = codec.AppendBytes(codec.AppendBool(b, j.HasResult), j.Result)
+	entry := func(b []byte, e *Entry) []byte { return appendEntry(codec.AppendBytes(b, e.Name), e) }
+	return codec.AppendList(codec.AppendList(b, j.Steps, entry), j.Signals, entry)
+}
+
+// ReadJobView is the inverse of AppendJobView.
+func ReadJobView(d *codec.Reader, j *JobView) {
+	entry := func(d *codec.Reader, e *Entry) { *e = readEntryFields(d, d.Text()) }
+	*j = JobView{
+		Status: JobStatus(d.Byte()), Position: d.Position(),
+		Revision: base.Timestamp(d.Uvarint()), Failures: d.Uint32(), NextMS: readTime(d), EndedMS: readTime(d),
+		Error: d.Text(), Progress: d.Bytes(), HasResult: d.Bool(), Result: d.Bytes(),
+		Steps: codec.List(d, 9, entry), Signals: codec.List(d, 9, entry),
+	}
+}

@@ -1,0 +1,251 @@
+package timeline
+
+import (
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/keys"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// RecordQuery asks for some jobs of a group in one range. It requires RecordsLevel.
+type RecordQuery struct {
+	Group base.GroupID
+	Jobs  []JobRef
+	NowMS int64 // the timestamp oracle's time, because the clock of an idle range stands still
+	Bytes int   // the page ends with the job that reaches this size
+	// Entries asks for steps and signals. OnlyEnded reduces an unfinished job to its status and
+	// position, which count nothing against Bytes.
+	Entries, OnlyEnded bool
+}
+
+// JobRef identifies a job within a topic and a group.
+type JobRef struct {
+	Partition base.Partition
+	Ref
+}
+
+// RecordPage is the response to a RecordQuery.
+type RecordPage struct {
+	// Jobs has the first jobs of the query, in order. It is empty only if the group does not exist.
+	Jobs []JobView
+}
+
+// JobView combines a job's record with its state in its group. The API's JobRecord describes the
+// fields.
+type JobView struct {
+	Status          JobStatus
+	Position        base.Position
+	Revision        base.Timestamp // that of the event; 0 if it is gone
+	Failures        uint32
+	NextMS, EndedMS int64
+	Error           string
+	Progress        []byte
+	HasResult       bool
+	Result          []byte
+	Steps, Signals  []Entry
+}
+
+// Weight estimates the view's size in memory, in bytes.
+func (j *JobView) Weight() int {
+	contents := len(j.Error) + len(j.Progress) + len(j.Result)
+	for _, list := range [...][]Entry{j.Steps, j.Signals} {
+		for i := range list {
+			contents += len(list[i].Name) + len(list[i].Value)
+		}
+	}
+	return Weight(contents, len(j.Steps)+len(j.Signals))
+}
+
+// recordReader reads the jobs of one group.
+type recordReader struct {
+	*RecordQuery
+	r       storage.Reader
+	topic   base.TopicID
+	clockMS int64
+	p       *partition
+	g       Group
+}
+
+// open selects a partition, and reports whether the group exists there.
+func (x *recordReader) open(p base.Partition) (ok bool, err error) {
+	if x.p == nil || x.p.id.Partition != p {
+		x.p = newPartition(base.PartitionID{Topic: x.topic, Partition: p})
+		x.g, _, err = x.p.readGroup(x.r, x.Group)
+	}
+	return err == nil && !x.g.Deleted(), err
+}
+
+// AnySettled reports whether one of the jobs, which must be given by position, is acked or dead.
+func AnySettled(r storage.Reader, topic base.TopicID, q *RecordQuery) (bool, error) {
+	x := recordReader{RecordQuery: q, r: r, topic: topic}
+	for _, job := range q.Jobs {
+		if ok, err := x.open(job.Partition); !ok {
+			return true, err
+		}
+		state, err := x.p.deliveryState(r, &x.g, job.Position)
+		if state.DeliveryState == Acked || state.DeliveryState == DeadLettered || err != nil {
+			return true, err
+		}
+	}
+	return false, nil
+}
+
+// ReadRecords answers a query.
+func ReadRecords(r storage.Reader, topic base.TopicID, clockMS int64, q *RecordQuery) (page RecordPage, err error) {
+	x := recordReader{RecordQuery: q, r: r, topic: topic, clockMS: clockMS}
+	for i, size := 0, 0; i < len(q.Jobs) && size <= q.Bytes; i++ {
+		if ok, err := x.open(q.Jobs[i].Partition); !ok {
+			return page, err
+		}
+		j, err := x.view(&q.Jobs[i].Ref)
+		if err != nil {
+			return page, err
+		}
+		if q.OnlyEnded && !j.Status.Ended() {
+			j = JobView{Status: j.Status, Position: j.Position}
+		} else {
+			size += j.Weight()
+		}
+		page.Jobs = append(page.Jobs, j)
+	}
+	return page, nil
+}
+
+func (x *recordReader) view(ref *Ref) (j JobView, err error) {
+	pos, value, taken, err := x.p.findJob(x.r, x.clockMS, ref)
+	if err != nil {
+		return j, err
+	}
+	record, err := x.findRecord(ref, pos, value != nil, taken)
+	if err != nil {
+		return j, err
+	}
+	var handle base.Position
+	switch {
+	case value != nil && (record == nil || record.position == pos):
+		e, err := decodeEvent(pos, value)
+		if err != nil {
+			return j, err
+		}
+		handle = e.Handle
+		j, err = x.viewOfEvent(&e)
+		if err != nil {
+			return j, err
+		}
+	case record != nil:
+		handle = record.handle
+		j = JobView{Status: StatusFinished, Position: record.position}
+	case taken:
+		return x.viewOfDeleted(pos)
+	default:
+		return JobView{Status: StatusUnknown}, nil
+	}
+	if record != nil && record.outcome != 0 && !j.Status.Ended() {
+		record = nil // A replay or a reset has restarted the job.
+	}
+	j.addRecord(record)
+	if x.Entries {
+		err = x.addEntries(&j, record, handle)
+	}
+	return j, err
+}
+
+// findRecord returns the record that a reference names, given the results of findJob. A record
+// outlives its event's ID and handle, so it has its own indexes.
+func (x *recordReader) findRecord(ref *Ref, pos base.Position, found, taken bool) (*jobRecord, error) {
+	if x.g.RecordBytes == 0 {
+		return nil, nil
+	}
+	record, err := x.p.readRecord(x.r, x.Group, pos)
+	certain := taken || (ref.MessageID == "" && (found || record != nil))
+	if certain || err != nil {
+		return record, err
+	}
+	prefix := x.p.recordIndexPrefix(x.Group, indexByHandle, ref.Position.Seq)
+	matches := func(r *jobRecord) bool { return r.handle == ref.Position }
+	if ref.MessageID != "" {
+		prefix = x.p.recordIndexPrefix(x.Group, indexByID, KeyHash([]byte(ref.MessageID)))
+		matches = func(r *jobRecord) bool { return r.messageID == ref.MessageID }
+	}
+	err = searchBackwards(x.r, prefix, func(suffix []byte) (bool, error) {
+		at, _, err := keys.DecodePosition(suffix)
+		if err != nil || (found && at.Compare(pos) <= 0) { // An ID names its newest event.
+			return true, err
+		}
+		r, err := x.p.readRecord(x.r, x.Group, at)
+		if r == nil || !matches(r) {
+			return false, err
+		}
+		record = r
+		return true, nil
+	})
+	return record, err
+}
+
+// viewOfEvent returns what is known about a job apart from its record.
+func (x *recordReader) viewOfEvent(e *Event) (JobView, error) {
+	j := JobView{Status: StatusReady, Position: e.Position, Revision: e.Revision}
+	nowMS := max(x.clockMS, x.NowMS)
+	state, err := x.p.deliveryState(x.r, &x.g, e.Position)
+	switch {
+	case err != nil:
+	case e.Flags.Withdrawn():
+		j.Status = StatusCancelled
+	case e.Position.DueMS > nowMS:
+		j.Status, j.NextMS = StatusPending, e.Position.DueMS
+	case state.DeliveryState == Acked:
+		j.Status = StatusFinished
+	case state.DeliveryState == DeadLettered:
+		j.Status = StatusDead
+		err = x.p.eachCopy(x.r, &x.g, e.Position, func(d *DeadLetter) error {
+			j.Error, j.Failures = d.Error, d.Failures
+			j.EndedMS = d.DiedMS
+			return nil
+		})
+	case state.DeliveryState == Retried:
+		var entry Retry
+		entry, _, err = x.p.readRetry(x.r, x.Group, e.Position)
+		j.Error, j.Failures = entry.Error, entry.Failures
+		if entry.NotBeforeMS > nowMS {
+			j.Status, j.NextMS = StatusBackoff, entry.NotBeforeMS
+			if entry.Snoozed {
+				j.Status = StatusSnoozed
+			}
+		}
+	}
+	return j, err
+}
+
+// viewOfDeleted describes a job of which only the message ID remains.
+func (x *recordReader) viewOfDeleted(pos base.Position) (JobView, error) {
+	meta, _, err := x.p.readMeta(x.r)
+	if pos.Compare(meta.Floor) > 0 {
+		return JobView{Status: StatusCancelled, Position: pos}, err
+	}
+	return JobView{Status: StatusFinished, Position: pos}, err
+}
+
+func (j *JobView) addRecord(r *jobRecord) {
+	if r == nil {
+		return
+	}
+	j.Progress = r.progress
+	if r.outcome == 0 {
+		return
+	}
+	j.Status, j.EndedMS = r.outcome, r.endedMS
+	j.HasResult, j.Result = r.hasResult, r.result
+	j.Error, j.Failures = "", 0
+}
+
+func (x *recordReader) addEntries(j *JobView, record *jobRecord, handle base.Position) error {
+	signals, err := x.p.readRecord(x.r, noGroup, handle)
+	if err != nil {
+		return err
+	}
+	j.Signals, err = x.p.readEntries(x.r, noGroup, signals)
+	if err != nil {
+		return err
+	}
+	j.Steps, err = x.p.readEntries(x.r, x.Group, record)
+	return err
+}

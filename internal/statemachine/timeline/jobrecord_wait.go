@@ -1,0 +1,156 @@
+package timeline
+
+import (
+	"cmp"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+)
+
+// No wake-up is lost, because a signal and a suspension each look for the other in their own
+// command. Whichever comes second makes the job ready.
+
+// checkWait ends a sleep or a wait if it is over, and returns its outcome. The decision is stored,
+// so that all attempts see the same.
+func (s *groupWriter) checkWait(r *jobRecord, e *Entry) (Outcome, error) {
+	before := e.State
+	elapsed := e.UntilMS != 0 && e.UntilMS <= s.clockMS
+	if e.State == EntrySleeping && elapsed {
+		e.State = EntrySlept
+	}
+	if e.State == EntryWaiting {
+		signal, err := s.p.readEntry(s.v, noGroup, r.handle, e.Name)
+		switch {
+		case err != nil:
+			return 0, err
+		case signal != nil && (e.UntilMS == 0 || signal.AtMS <= e.UntilMS):
+			e.State = EntrySignalled
+		case elapsed:
+			// A transaction may have committed the signal in time.
+			if held, err := s.parent.locked(s.p, s.p.recordLockKey(noGroup, r.handle)); held || err != nil {
+				return Locked, err
+			}
+			e.State = EntryTimedOut
+		}
+	}
+	if e.State == before {
+		return waitOutcomes[e.State], nil
+	}
+	return waitOutcomes[e.State], s.records().putEntry(r, e)
+}
+
+var waitOutcomes = [...]Outcome{
+	EntryValue:     Duplicate,
+	EntrySleeping:  Waiting,
+	EntrySlept:     Elapsed,
+	EntryWaiting:   Waiting,
+	EntrySignalled: Signalled,
+	EntryTimedOut:  Elapsed,
+}
+
+// suspensionMS returns the time until the first of a suspension's waits is over.
+func (s *groupWriter) suspensionMS(w pendingWrite) (int64, error) {
+	if w.record == nil {
+		return 0, nil
+	}
+	delay := int64(MaxWaitMS)
+	if w.DurationMS >= 0 {
+		delay = min(delay, w.DurationMS)
+	}
+	for _, name := range w.Awaited {
+		e, err := s.records().entry(w.record, name)
+		if e == nil {
+			return 0, err
+		}
+		if outcome, err := s.checkWait(w.record, e); outcome != Waiting || err != nil {
+			return 0, err
+		}
+		if e.UntilMS != 0 {
+			delay = min(delay, e.UntilMS-s.clockMS)
+		}
+	}
+	return delay, nil
+}
+
+// signal stores a signal, and wakes the jobs that wait for it. The outcome is Already if no group
+// is left to read it.
+func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
+	ed := editor{v: w.v, clockMS: w.clockMS}
+	if err := ed.open(write.Partition); err != nil {
+		return 0, err
+	}
+	// A committed transaction may be about to publish the event.
+	if held, err := w.locked(ed.p, ed.p.idLockKey(write.Event.MessageID)); held || err != nil {
+		return Locked, err
+	}
+	event, err := ed.p.findEvent(w.v, w.clockMS, &write.Event)
+	if event == nil {
+		return NotFound, err
+	}
+	if held, err := w.locked(ed.p, ed.p.recordLockKey(noGroup, event.Handle)); held || err != nil {
+		return Locked, err
+	}
+	r, err := ed.signals().get(event.Handle)
+	if err != nil {
+		return 0, err
+	}
+	if r == nil {
+		r = &jobRecord{position: event.Handle, handle: event.Handle, checkMS: w.clockMS + checkIntervalMS}
+	}
+	first, err := ed.signals().entry(r, write.Name)
+	switch {
+	case err != nil:
+		return 0, err
+	case first != nil && first.Sender == write.Sender && write.Sender != base.RequestID{}:
+		return Done, nil
+	case first != nil:
+		return Duplicate, nil
+	}
+	outcome, err := ed.signals().add(r, write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS)))
+	if err := cmp.Or(err, ed.close()); outcome != Done || err != nil {
+		return outcome, err
+	}
+	return w.wakeAll(ed.p, event, write.Name)
+}
+
+func (w *recordWriter) wakeAll(p *partition, event *Event, name string) (Outcome, error) {
+	groups, err := p.liveGroups(w.v)
+	if err != nil {
+		return 0, err
+	}
+	if mayRun, err := p.mayRun(w.v, groups, event); !mayRun {
+		return Already, err
+	}
+	for _, g := range groups {
+		s := w.forGroup(p, g)
+		err := s.wake(event.Position, name)
+		if err == nil && s.g != g {
+			err = w.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g))
+		}
+		if err != nil {
+			return 0, err
+		}
+	}
+	return Done, nil
+}
+
+// wake ends a job's wait for a signal that has arrived, and its suspension.
+func (s *groupWriter) wake(pos base.Position, name string) error {
+	r, err := s.records().get(pos)
+	if r == nil || r.outcome != 0 {
+		return err
+	}
+	wait, err := s.records().entry(r, name)
+	if wait == nil || wait.State != EntryWaiting {
+		return err
+	}
+	if _, err := s.checkWait(r, wait); err != nil {
+		return err
+	}
+	entry, _, err := s.p.readRetry(s.v, s.g.Group, pos)
+	suspended := entry.Snoozed && entry.NotBeforeMS == r.wakeMS && r.wakeMS > s.clockMS
+	if !suspended {
+		return err
+	}
+	entry.NotBeforeMS = s.clockMS
+	return s.updateRetry(&entry)
+}

@@ -1,0 +1,389 @@
+package timeline
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/statemachine/storage"
+)
+
+// WriteRecords is the command that changes the records of jobs in one range. Each of its writes is
+// idempotent.
+type WriteRecords struct {
+	Writes []RecordWrite
+	// Marked is set if the range may have locks. It is not part of the encoded command.
+	Marked bool
+}
+
+// RecordAction is the kind of a RecordWrite. The values are stored on disk.
+type RecordAction uint8
+
+// These are the actions. All but the last equal those of the API, which describes them.
+const (
+	ActionStep RecordAction = iota + 1
+	ActionSleep
+	ActionWait
+	ActionSuspend
+	ActionProgress
+	ActionFinish
+	ActionSignal
+)
+
+// Forever is the RecordWrite.DurationMS of a wait or a suspension without a time limit.
+const Forever = -1
+
+// RecordWrite is one change to a job's record, or a signal.
+type RecordWrite struct {
+	Partition base.PartitionID
+	Action    RecordAction
+	Event     Ref // only a signal may use a message ID or a handle
+
+	// These fields come from the delivery. A signal has only a Sender.
+	Group      base.GroupID
+	Generation uint64
+	Attempt    uint32
+	Member     uint64
+	Sender     base.RequestID
+
+	Name       string
+	HasValue   bool // tells an empty result from none
+	Value      []byte
+	DurationMS int64
+	Awaited    []string
+}
+
+// Weight estimates the write's size in memory, in bytes.
+func (w *RecordWrite) Weight() int {
+	contents := len(w.Event.MessageID) + len(w.Name) + len(w.Value)
+	for _, name := range w.Awaited {
+		contents += len(name)
+	}
+	return Weight(contents, 1+len(w.Awaited))
+}
+
+// RecordEffects tells the leader what writes have done to deliveries.
+type RecordEffects struct {
+	// Settle has the acks and snoozes that the writes have made, and Outcomes their outcomes.
+	Settle   Settle
+	Outcomes []Outcome
+	// Retries lists the other entries of retry lists that have changed.
+	Retries []JobAt
+}
+
+// JobAt identifies a job by its position.
+type JobAt struct {
+	GroupPartition
+	Position base.Position
+}
+
+// ApplyWriteRecords returns one outcome for each write. An ack or a suspension has those of
+// ApplySettle, and so does any write of a delivery that has ended. The command must have advanced
+// the clock to the oracle's time. Every error is fatal.
+func ApplyWriteRecords(v storage.View, clock base.Timestamp, c *WriteRecords) ([]Outcome, RecordEffects, error) {
+	w := recordWriter{v: v, clockMS: clock.Millis(), mayHaveLocks: c.Marked}
+	outcomes, err := w.apply(c.Writes)
+	return outcomes, w.effects, fatal(err)
+}
+
+// recordWriter applies the writes of one command or transaction.
+type recordWriter struct {
+	v            storage.View
+	clockMS      int64
+	mayHaveLocks bool
+	committed    base.Timestamp // set if a transaction has validated and committed the writes
+	effects      RecordEffects
+}
+
+// pendingWrite is a write with the place of its outcome.
+type pendingWrite struct {
+	*RecordWrite
+	outcome *Outcome
+	record  *jobRecord // nil if the job has ended
+}
+
+func compareBatches(a, b pendingWrite) int {
+	return cmp.Or(cmp.Compare(a.Partition.Partition, b.Partition.Partition), cmp.Compare(a.Group, b.Group),
+		cmp.Compare(a.Generation, b.Generation))
+}
+
+func (w *recordWriter) apply(writes []RecordWrite) (outcomes []Outcome, err error) {
+	outcomes = make([]Outcome, len(writes))
+	pending := make([]pendingWrite, 0, len(writes))
+	for i := range writes {
+		if writes[i].Action != ActionSignal {
+			pending = append(pending, pendingWrite{RecordWrite: &writes[i], outcome: &outcomes[i]})
+			continue
+		}
+		outcomes[i], err = w.signal(&writes[i])
+		if err != nil {
+			return nil, err
+		}
+	}
+	slices.SortStableFunc(pending, compareBatches)
+	for len(pending) > 0 {
+		n := 1
+		for n < len(pending) && compareBatches(pending[0], pending[n]) == 0 {
+			n++
+		}
+		if err := w.applyBatch(pending[:n]); err != nil {
+			return nil, err
+		}
+		pending = pending[n:]
+	}
+	return outcomes, nil
+}
+
+// groupWriter applies the writes that have the same partition, group and generation.
+type groupWriter struct {
+	settler
+	parent *recordWriter
+}
+
+func (w *recordWriter) forGroup(p *partition, g Group) *groupWriter {
+	s := settler{v: w.v, p: p, g: g, clockMS: w.clockMS, mayHaveLocks: w.mayHaveLocks, longLists: true, details: true}
+	return &groupWriter{s, w}
+}
+
+func (w *recordWriter) applyBatch(batch []pendingWrite) error {
+	first := batch[0]
+	p := newPartition(first.Partition)
+	g, _, err := p.readGroup(w.v, first.Group)
+	if err != nil {
+		return err
+	}
+	if g.Deleted() || (GroupGeneration(first.Generation) != g.Generation && w.committed == 0) {
+		for _, write := range batch {
+			*write.outcome = Expired
+		}
+		return nil
+	}
+	s := w.forGroup(p, g)
+	s.generation = first.Generation
+	var answers []pendingWrite
+	for _, write := range batch {
+		if write.Action == ActionFinish || write.Action == ActionSuspend {
+			answers = append(answers, write)
+			continue
+		}
+		*write.outcome, err = s.write(write.RecordWrite)
+		if err != nil {
+			return err
+		}
+	}
+	if err := s.answer(answers); err != nil || s.g == g {
+		return err
+	}
+	return w.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g))
+}
+
+// locked reports whether a transaction holds a lock.
+func (w *recordWriter) locked(p *partition, key []byte) (bool, error) {
+	if !w.mayHaveLocks {
+		return false, nil
+	}
+	_, held, err := p.readLock(w.v, key)
+	return held, err
+}
+
+// fence returns why a delivery may not write to its job's record, or 0 if it may. Attempt numbers
+// are not compared: as with acks in a shared group, the first write wins.
+func (s *groupWriter) fence(pos base.Position) (Outcome, error) {
+	if pos.DueMS > s.clockMS {
+		return NotFound, nil
+	}
+	if held, err := s.parent.locked(s.p, s.p.recordLockKey(s.g.Group, pos)); held || err != nil {
+		return Locked, err
+	}
+	state, err := s.p.deliveryState(s.v, &s.g, pos)
+	switch {
+	case err != nil || state.DeliveryState == Acked:
+		return Already, err
+	case s.parent.committed != 0: // A redrive must not repeat the transaction.
+		return 0, nil
+	case state.DeliveryState == DeadLettered:
+		return Dead, nil
+	case state.DeliveryState == Retried:
+		entry, _, err := s.p.readRetry(s.v, s.g.Group, pos)
+		if err != nil || !SameRound(RoundOf(s.generation), entry.Round) {
+			return Expired, err
+		}
+	}
+	return 0, nil
+}
+
+// open returns the record of a job's current run, which may not be stored yet. If the delivery may
+// not write, it returns nil and the reason.
+func (s *groupWriter) open(pos base.Position) (*jobRecord, Outcome, error) {
+	if refusal, err := s.fence(pos); refusal != 0 || err != nil {
+		return nil, refusal, err
+	}
+	old, err := s.records().get(pos)
+	if err != nil || (old != nil && old.outcome == 0) {
+		return old, 0, err
+	}
+	e, err := s.p.findEvent(s.v, s.clockMS, &Ref{Position: pos})
+	if e == nil || e.Position != pos || e.Undecided() {
+		return nil, NotFound, err
+	}
+	if e.Flags.Withdrawn() {
+		return nil, Already, nil
+	}
+	if old != nil { // A replay or a reset has restarted the job.
+		err = s.records().remove(old)
+	}
+	r := &jobRecord{position: pos, handle: e.Handle, messageID: e.MessageID, checkMS: s.clockMS + checkIntervalMS}
+	return r, 0, err
+}
+
+// write applies a write that leaves its delivery running.
+func (s *groupWriter) write(w *RecordWrite) (Outcome, error) {
+	r, refusal, err := s.open(w.Event.Position)
+	if r == nil || err != nil {
+		return refusal, err
+	}
+	if w.Action == ActionProgress {
+		r.progress = w.Value
+		return Done, s.records().put(r)
+	}
+	e, err := s.records().entry(r, w.Name)
+	if err != nil {
+		return 0, err
+	}
+	if e != nil && w.Action == ActionStep {
+		return Duplicate, nil
+	}
+	if e == nil {
+		e = w.newEntry(s.clockMS)
+		if outcome, err := s.records().add(r, e); outcome != Done || err != nil {
+			return outcome, err
+		}
+		if err := s.resetCounts(w); err != nil || w.Action == ActionStep {
+			return Done, err
+		}
+	}
+	return s.checkWait(r, e)
+}
+
+func (w *RecordWrite) newEntry(clockMS int64) *Entry {
+	e := &Entry{Name: w.Name, AtMS: clockMS}
+	switch w.Action {
+	case ActionSleep:
+		e.State = EntrySleeping
+	case ActionWait:
+		e.State = EntryWaiting
+	default:
+		e.State = EntryValue
+		e.Value, e.Sender = w.Value, w.Sender
+		return e
+	}
+	if w.DurationMS >= 0 {
+		e.UntilMS = clockMS + min(w.DurationMS, MaxWaitMS)
+	}
+	return e
+}
+
+// resetCounts makes the deliveries before a new step count against no limit. The attempt numbers
+// continue.
+func (s *groupWriter) resetCounts(w *RecordWrite) error {
+	if w.Attempt <= 1 || GroupGeneration(w.Generation) != s.g.Generation {
+		return nil
+	}
+	pos := w.Event.Position
+	entry, listed, err := s.p.readRetry(s.v, s.g.Group, pos)
+	if err == nil && !listed { // Only the leader's memory has counted the earlier deliveries.
+		_, err = s.settleAndReport(nil, nil, []Failure{{Position: pos, Kind: FailureAside, Attempt: w.Attempt}})
+		if err == nil {
+			entry, listed, err = s.p.readRetry(s.v, s.g.Group, pos)
+		}
+	}
+	if err != nil || !listed || !SameRound(RoundOf(w.Generation), entry.Round) {
+		return err
+	}
+	reset := entry
+	reset.Deliveries = max(entry.Deliveries, w.Attempt-1)
+	reset.Untaken = reset.Deliveries
+	reset.Failures, reset.Overdue = 0, 0
+	reset.Error, reset.FailedMS = "", 0
+	if reset == entry {
+		return nil
+	}
+	return s.updateRetry(&reset)
+}
+
+// updateRetry rewrites an existing entry of the retry list, and tells the leader.
+func (s *groupWriter) updateRetry(e *Retry) error {
+	fx := &s.parent.effects
+	fx.Retries = append(fx.Retries, JobAt{GroupPartition{Partition: s.p.id, Group: s.g.Group}, e.Position})
+	return s.putRetry(e, true)
+}
+
+// settleAndReport applies acks and failures, and tells the leader.
+func (s *groupWriter) settleAndReport(acks []base.Position, attempts []uint32, failures []Failure) ([]Outcome, error) {
+	b := SettleBatch{
+		Partition: s.p.id, Group: s.g.Group, Generation: s.generation,
+		Acks: acks, Attempts: attempts, Failures: failures,
+	}
+	outcomes := make([]Outcome, b.Len())
+	s.marks = &positions{}
+	if err := s.applyAnswers(&b, outcomes); err != nil {
+		return nil, err
+	}
+	fx := &s.parent.effects
+	fx.Settle.Batches = append(fx.Settle.Batches, b)
+	fx.Outcomes = append(fx.Outcomes, outcomes...)
+	return outcomes, s.unassignIgnored(&b, outcomes)
+}
+
+// answer applies the writes that end their deliveries. Those of a cancelled job are passed on too,
+// because they free its ordering key.
+func (s *groupWriter) answer(writes []pendingWrite) (err error) {
+	if len(writes) == 0 {
+		return nil
+	}
+	var b SettleBatch
+	var finishes, suspensions []pendingWrite
+	for _, w := range writes {
+		pos := w.Event.Position
+		w.record, *w.outcome, err = s.open(pos)
+		switch {
+		case err != nil:
+			return err
+		case w.record == nil && *w.outcome != Already:
+		case w.Action == ActionFinish:
+			finishes = append(finishes, w)
+			b.Acks, b.Attempts = append(b.Acks, pos), append(b.Attempts, w.Attempt)
+		default:
+			delay, err := s.suspensionMS(w)
+			if err != nil {
+				return err
+			}
+			suspensions = append(suspensions, w)
+			b.Failures = append(b.Failures,
+				Failure{Position: pos, Kind: FailureSnooze, Attempt: w.Attempt, DelayMS: delay, Member: w.Member})
+		}
+	}
+	outcomes, err := s.settleAndReport(b.Acks, b.Attempts, b.Failures)
+	if err != nil {
+		return err
+	}
+	for i, w := range append(finishes, suspensions...) {
+		if w.record == nil {
+			continue
+		}
+		*w.outcome = outcomes[i]
+		switch outcomes[i] {
+		case Done:
+			w.record.hasResult, w.record.result = w.HasValue, w.Value
+			w.record.end(StatusSucceeded, s.clockMS)
+		case Retrying:
+			w.record.wakeMS = s.clockMS + b.Failures[i-len(b.Acks)].DelayMS
+		default:
+			continue
+		}
+		if err := s.records().put(w.record); err != nil {
+			return err
+		}
+	}
+	return nil
+}
