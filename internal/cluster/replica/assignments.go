@@ -33,6 +33,7 @@ func (l *leaderState) resumeDeliveries(now clock.Mono) bool {
 // endDeliveries ends all sessions. Their gateways and the rejected requests find the next leader.
 func (l *leaderState) endDeliveries(cause *fault.Error) {
 	l.events.EndAll(cause, l.r.emit)
+	l.awaited.respondToAll()
 	rejectAll(l.recording, cause)
 	l.recording = nil
 }

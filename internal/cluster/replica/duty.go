@@ -27,7 +27,7 @@ func (l *leaderState) startDuties(now clock.Mono) {
 	// leader was allowed to set it up to MaxLeadMS ahead.
 	l.firing = firing{leader: l, leadMS: firstLeadMS, clockPassedAt: now.Add(milliseconds(MaxLeadMS + 1))}
 	if l.events != nil {
-		l.duties = []duty{&l.planner, &l.firing, &l.guards, &l.sweeps}
+		l.duties = []duty{&l.planner, &l.firing, &l.guards, &l.sweeps, &l.awaited}
 	} else {
 		l.tombstones.leader = l
 		l.duties = []duty{&l.expiry, &l.tombstones}

@@ -43,13 +43,14 @@ type leaderState struct {
 	lazy         lazyQueue
 	inFlight     inFlightCommands
 	reads        pendingReads
-	duties       []duty // those of the next six that the range needs
+	duties       []duty // those of the next seven that the range needs
 	firing       firing
 	guards       guards
 	sweeps       sweeps
 	planner      planner
 	expiry       expiry
 	tombstones   tombstones
+	awaited      awaitedJobs
 	rates        rates
 	origins      origins
 	reservations reservation.Table

@@ -126,6 +126,9 @@ func (s *sweeps) applied(now clock.Mono, fx *command.Effects) {
 	for i := range fx.Groups {
 		s.plan(index(fx.Groups[i].Partition), soon)
 	}
+	for _, p := range fx.Recorded {
+		s.plan(index(p), soon)
+	}
 	for i := range fx.Schedules {
 		s.plan(index(fx.Schedules[i].Partition), soon)
 	}

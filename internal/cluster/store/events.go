@@ -91,6 +91,10 @@ func readEvents(
 	case req.Schedules != nil:
 		reply.Schedules, err = timeline.ReadSchedules(snapshot, req.Topic, req.From, req.To, clockMS, req.Schedules)
 		return reply, err
+	case req.Records != nil:
+		page, err := timeline.ReadRecords(snapshot, req.Topic, clockMS, req.Records)
+		reply.Records = &page
+		return reply, err
 	case req.Unfinished != nil:
 		id := base.PartitionID{Topic: req.Topic, Partition: req.From}
 		page, err := timeline.ReadUnfinished(snapshot, id, clockMS, req.Unfinished)

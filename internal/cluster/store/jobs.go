@@ -24,3 +24,15 @@ func (h handlers) jobs(_ base.NodeID, c *wire.Call, done rpc.Done) {
 	}
 	h.store.Submit(c.Range, item)
 }
+
+// awaitJobs serves wire.MethodAwaitJobs.
+func (h handlers) awaitJobs(_ base.NodeID, c *wire.Call, done rpc.Done) {
+	item := &replica.AwaitJobs{Until: h.peers.Deadline(c)}
+	if err := item.Request.Decode(c.Body); err != nil {
+		done(nil, err)
+		return
+	}
+	id, span := c.Range, item.Request.Span()
+	item.Done = func(err error) { done(nil, h.store.redirect(h.store.failIfCorrupt(err), id, span)) }
+	h.store.Submit(id, item)
+}

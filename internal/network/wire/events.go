@@ -35,6 +35,8 @@ type EventRead struct {
 	NextSeqs bool
 	// Unfinished asks for a group's jobs in the partition From. It requires timeline.WaitingLevel.
 	Unfinished *timeline.UnfinishedQuery
+	// Records asks for jobs in the partitions [From, To). It requires timeline.RecordsLevel.
+	Records *timeline.RecordQuery
 }
 
 // DeadLetters requests a page of a consumer group's dead-letter queue.
@@ -60,6 +62,7 @@ type EventReadReply struct {
 	Schedules   []timeline.FoundSchedule
 	NextSeqs    []uint64 // one for each partition, starting with EventRead.From
 	Unfinished  *timeline.UnfinishedPage
+	Records     *timeline.RecordPage
 }
 
 func (x *EventReadReply) resetsWaitingJobs() bool {
@@ -93,7 +96,10 @@ func (x *EventRead) Append(b []byte) []byte {
 	})
 	b = appendSome(binary.AppendUvarint(b, uint64(x.Status)), x.Reset, timeline.AppendStart)
 	backward := x.DeadLetters != nil && x.DeadLetters.Backward
-	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil))
+	b = append(b, flags(x.DeadLetters != nil, x.NextSeqs, backward, x.Unfinished != nil, x.Records != nil))
+	if x.Records != nil {
+		b = appendRecordQuery(b, x.Records)
+	}
 	if x.Unfinished != nil {
 		b = appendUnfinishedQuery(b, x.Unfinished)
 	}
@@ -124,8 +130,11 @@ func (x *EventRead) Decode(b []byte) error {
 	})
 	x.Status = base.GroupID(d.Uvarint())
 	x.Reset = readSome(&d, func(d *codec.Reader, s *timeline.Start) { *s = timeline.ReadStart(d) })
-	var hasDeadLetters, backward, hasUnfinished bool
-	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished)
+	var hasDeadLetters, backward, hasUnfinished, hasRecords bool
+	readFlags(&d, &hasDeadLetters, &x.NextSeqs, &backward, &hasUnfinished, &hasRecords)
+	if hasRecords {
+		x.Records = readRecordQuery(&d)
+	}
 	if hasUnfinished {
 		x.Unfinished = readUnfinishedQuery(&d)
 	}
@@ -171,7 +180,11 @@ func (x *EventReadReply) Append(b []byte) []byte {
 			e.Again, e.Skipped)
 	})
 	b = codec.AppendList(b, x.Status, appendStatus)
-	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.Unfinished != nil, x.resetsWaitingJobs()))
+	b = append(b, flags(x.DeadLetters != nil, len(x.NextSeqs) > 0, x.Unfinished != nil, x.resetsWaitingJobs(),
+		x.Records != nil))
+	if x.Records != nil {
+		b = codec.AppendList(b, x.Records.Jobs, timeline.AppendJobView)
+	}
 	if x.resetsWaitingJobs() {
 		for _, e := range x.Resets {
 			b = codec.AppendNumbers(b, e.Dropped, e.Woken)
@@ -220,8 +233,11 @@ func (x *EventReadReply) Decode(b []byte) error {
 		e.Partition, e.Cursor, e.Again, e.Skipped = base.Partition(d.Uint32()), d.Position(), d.Uvarint(), d.Uvarint()
 	})
 	x.Status = codec.List(&d, 20, readStatus)
-	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting bool
-	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting)
+	var hasDeadLetters, hasNextSeqs, hasUnfinished, hasWaiting, hasRecords bool
+	readFlags(&d, &hasDeadLetters, &hasNextSeqs, &hasUnfinished, &hasWaiting, &hasRecords)
+	if hasRecords {
+		x.Records = &timeline.RecordPage{Jobs: codec.List(&d, 13, timeline.ReadJobView)}
+	}
 	if hasWaiting {
 		for i := range x.Resets {
 			x.Resets[i].WaitingEffect = timeline.WaitingEffect{Dropped: d.Uvarint(), Woken: d.Uvarint()}

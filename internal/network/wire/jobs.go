@@ -83,3 +83,21 @@ func readUnfinishedPage(d *codec.Reader) *timeline.UnfinishedPage {
 	})
 	return &timeline.UnfinishedPage{Events: events, NowMS: d.Varint(), Next: d.Position()}
 }
+
+func appendRecordQuery(b []byte, q *timeline.RecordQuery) []byte {
+	b = codec.AppendNumbers(b, uint64(q.Group), uint64(q.NowMS))
+	b = append(appendInts(b, q.Bytes), flags(q.Entries, q.OnlyEnded))
+	return codec.AppendList(b, q.Jobs, func(b []byte, j *timeline.JobRef) []byte {
+		return timeline.AppendRef(codec.AppendNumbers(b, uint64(j.Partition)), &j.Ref)
+	})
+}
+
+func readRecordQuery(d *codec.Reader) *timeline.RecordQuery {
+	q := &timeline.RecordQuery{Group: base.GroupID(d.Uvarint()), NowMS: int64(d.Uvarint()), Bytes: int(d.Varint())}
+	readFlags(d, &q.Entries, &q.OnlyEnded)
+	q.Jobs = codec.List(d, 4, func(d *codec.Reader, j *timeline.JobRef) {
+		j.Partition = base.Partition(d.Uint32())
+		timeline.ReadRef(d, &j.Ref)
+	})
+	return q
+}

@@ -121,6 +121,8 @@ const (
 	MethodPermits Method = 56 // body: Permits, sent to the leader; reply: empty
 
 	MethodSnapshotKeepalive Method = 57 // body: SnapshotKeepalive; reply: empty
+
+	MethodAwaitJobs Method = 58 // body: EventRead with Records, sent to the leader; reply: empty
 )
 
 // Name returns the name of a method in spans. Only the methods that serve client requests have one.

@@ -44,6 +44,7 @@ type Gateway struct {
 	peers      *rpc.Peers
 	publishes  coalesce.Queue[base.RangeID, *publishPart]
 	acks       coalesce.Queue[base.RangeID, *ackPart]
+	records    coalesce.Queue[base.RangeID, *recordsPart]
 	choices    choices
 	topics     topicCache
 	background background
@@ -59,6 +60,7 @@ func New(o Options) *Gateway {
 	g := &Gateway{opts: o, router: o.Router, store: o.Store, peers: o.Peers}
 	g.publishes.Weigh, g.publishes.Limit = func(p *publishPart) int { return p.bytes }, commandBytes
 	g.acks.Weigh, g.acks.Limit = (*ackPart).weight, maxAcksPerCommand
+	g.records.Weigh, g.records.Limit = func(p *recordsPart) int { return p.bytes }, commandBytes
 	g.background.ctx, g.background.cancel = context.WithCancel(context.Background())
 	g.choices.topics = make(map[base.TopicID]*choice)
 	g.topics.byName = make(map[string]cachedTopic)

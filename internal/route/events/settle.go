@@ -119,7 +119,7 @@ func (p *ackPart) weight() (n int) {
 // call then receives the outcomes of its own acks.
 func proposeAcks(parts []*ackPart) {
 	body, order := joinAcks(parts)
-	res, err := proposeShared(parts[0].gateway, parts, command.KindSettle, body)
+	res, err := proposeShared(parts[0].gateway, parts, command.Header{Kind: command.KindSettle}, body)
 	if err == nil && len(res.Outcomes) != len(order) {
 		err = fault.New(fault.UnknownOutcome, "sent %d acks, but the response has %d results",
 			len(order), len(res.Outcomes))
@@ -131,7 +131,7 @@ func proposeAcks(parts []*ackPart) {
 		}
 		for _, p := range parts {
 			n := p.weight()
-			p.take(outcomes[:n])
+			p.outcomes = mergeOutcomes(p.outcomes, outcomes[:n])
 			outcomes = outcomes[n:]
 		}
 	}
@@ -144,18 +144,18 @@ func proposeAcks(parts []*ackPart) {
 	}
 }
 
-// take stores the outcomes of one attempt to commit the acks. After a retry, it updates only the
-// acks whose earlier outcome was timeline.Locked.
-func (p *ackPart) take(outcomes []timeline.Outcome) {
-	if p.outcomes == nil {
-		p.outcomes = outcomes
-		return
+// mergeOutcomes adds the outcomes of an attempt to those of the earlier ones, if there were any. A
+// retry updates only those that were timeline.Locked.
+func mergeOutcomes(earlier, latest []timeline.Outcome) []timeline.Outcome {
+	if earlier == nil {
+		return latest
 	}
-	for i := range outcomes {
-		if p.outcomes[i] == timeline.Locked {
-			p.outcomes[i] = outcomes[i]
+	for i := range latest {
+		if earlier[i] == timeline.Locked {
+			earlier[i] = latest[i]
 		}
 	}
+	return earlier
 }
 
 // locked returns a fault.Locked error if any outcome is timeline.Locked. That error makes the

@@ -144,7 +144,7 @@ func sendShared[P sharer](waiting *coalesce.Queue[base.RangeID, P], to base.Rang
 
 // proposeShared proposes one command on behalf of several requests, and waits for the command's
 // result.
-func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any) (res command.Result, err error) {
+func proposeShared[P sharer](g *Gateway, parts []P, h command.Header, body any) (res command.Result, err error) {
 	newest, left := parts[0].request(), time.Duration(0)
 	var traced []*router.Request
 	for _, p := range parts {
@@ -158,7 +158,7 @@ func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any)
 		}
 	}
 	over := make(chan struct{})
-	g.router.OrderShared(newest, traced, left, command.Header{Kind: kind}, body, func(r command.Result, e error) {
+	g.router.OrderShared(newest, traced, left, h, body, func(r command.Result, e error) {
 		res, err = r, router.Verdict(r, e)
 		close(over)
 	})
@@ -170,7 +170,7 @@ func proposeShared[P sharer](g *Gateway, parts []P, kind command.Kind, body any)
 // Each publishPart then receives the results of its own events.
 func (g *Gateway) proposePublishes(parts []*publishPart) {
 	c := compose(parts)
-	res, err := proposeShared(g, parts, command.KindPublish, &c.body)
+	res, err := proposeShared(g, parts, command.Header{Kind: command.KindPublish}, &c.body)
 	if err == nil {
 		err = c.deliver(res.Published)
 	}

@@ -13,7 +13,7 @@ import (
 )
 
 // Op is one operation of a transaction on the events of one topic. Exactly one of Publish, Cancel,
-// Move and Ack is set.
+// Move, Ack, Step and Signal is set.
 type Op struct {
 	Topic        string
 	Publish      []timeline.NewEvent
@@ -27,6 +27,8 @@ type Op struct {
 	GroupID      base.GroupID  // if not 0, the ack fails unless the group still has this ID
 	TopicID      base.TopicID  // if not 0, Ack comes from delivery IDs, which contain this ID and GroupID
 	Ack          []Acked
+	Step         *timeline.RecordWrite // uses Group, GroupID and TopicID like Ack
+	Signal       *Signal
 	// Outcomes is an output: timeline.Item.Outcome for each event in Publish, after the commit.
 	Outcomes []timeline.PublishOutcome
 }
@@ -34,7 +36,7 @@ type Op struct {
 // Len returns the number of events that the operation affects.
 func (a *Op) Len() int {
 	n := len(a.Publish) + len(a.Cancel) + len(a.Ack)
-	if a.Move != nil {
+	if a.Move != nil || a.Step != nil || a.Signal != nil {
 		n++
 	}
 	return n
@@ -155,6 +157,12 @@ func (g *Gateway) items(
 			m := a.To
 			m.Partition, m.Event = in(p), a.Move.Ref
 			items = append(items, timeline.Item{Partition: m.Partition, Move: &m})
+		case a.Step != nil || a.Signal != nil:
+			item, err := g.recordItem(ctx, t, a)
+			if err != nil {
+				return nil, err
+			}
+			items = append(items, item)
 		case len(a.Ack) > 0:
 			group, err := g.ackedGroup(ctx, t, a)
 			if err != nil {
