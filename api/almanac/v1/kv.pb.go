@@ -2285,6 +2285,8 @@ type TxnItem struct {
 	//	*TxnItem_Cancel
 	//	*TxnItem_Reschedule
 	//	*TxnItem_Ack
+	//	*TxnItem_Step
+	//	*TxnItem_Signal
 	Item isTxnItem_Item `protobuf_oneof:"item"`
 	// Applies only to `cancel`. If set, the transaction skips events that are already due, already
 	// cancelled or missing, instead of failing. This field has no effect until all nodes of the
@@ -2388,6 +2390,24 @@ func (x *TxnItem) GetAck() *TxnAck {
 	return nil
 }
 
+func (x *TxnItem) GetStep() *TxnStep {
+	if x != nil {
+		if x, ok := x.Item.(*TxnItem_Step); ok {
+			return x.Step
+		}
+	}
+	return nil
+}
+
+func (x *TxnItem) GetSignal() *RecordsSignalRequest {
+	if x != nil {
+		if x, ok := x.Item.(*TxnItem_Signal); ok {
+			return x.Signal
+		}
+	}
+	return nil
+}
+
 func (x *TxnItem) GetIfPending() bool {
 	if x != nil {
 		return x.IfPending
@@ -2437,6 +2457,16 @@ type TxnItem_Ack struct {
 	Ack *TxnAck `protobuf:"bytes,6,opt,name=ack,proto3,oneof"`
 }
 
+type TxnItem_Step struct {
+	// Stores a step of a job.
+	Step *TxnStep `protobuf:"bytes,9,opt,name=step,proto3,oneof"`
+}
+
+type TxnItem_Signal struct {
+	// Sends a signal. A missing event fails the transaction, but a duplicate or late signal does not.
+	Signal *RecordsSignalRequest `protobuf:"bytes,10,opt,name=signal,proto3,oneof"`
+}
+
 func (*TxnItem_Put) isTxnItem_Item() {}
 
 func (*TxnItem_Delete) isTxnItem_Item() {}
@@ -2448,6 +2478,10 @@ func (*TxnItem_Cancel) isTxnItem_Item() {}
 func (*TxnItem_Reschedule) isTxnItem_Item() {}
 
 func (*TxnItem_Ack) isTxnItem_Item() {}
+
+func (*TxnItem_Step) isTxnItem_Item() {}
+
+func (*TxnItem_Signal) isTxnItem_Item() {}
 
 // TxnAck acknowledges deliveries to one group.
 type TxnAck struct {
@@ -3309,7 +3343,7 @@ var File_almanac_v1_kv_proto protoreflect.FileDescriptor
 const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"\x13almanac/v1/kv.proto\x12\n" +
-	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/request.proto\"\xae\x01\n" +
+	"almanac.v1\x1a\x18almanac/v1/compare.proto\x1a\x16almanac/v1/error.proto\x1a\x17almanac/v1/events.proto\x1a\x16almanac/v1/level.proto\x1a\x18almanac/v1/records.proto\x1a\x18almanac/v1/request.proto\"\xae\x01\n" +
 	"\bKeyValue\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12'\n" +
@@ -3471,7 +3505,7 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"request_id\x18\x01 \x01(\v2\x15.almanac.v1.RequestIdR\trequestId\x12\x1a\n" +
 	"\bsnapshot\x18\x02 \x01(\x04R\bsnapshot\x12.\n" +
 	"\x05reads\x18\x03 \x03(\v2\x18.almanac.v1.RangeRequestR\x05reads\x12)\n" +
-	"\x05items\x18\x04 \x03(\v2\x13.almanac.v1.TxnItemR\x05items\"\xa0\x03\n" +
+	"\x05items\x18\x04 \x03(\v2\x13.almanac.v1.TxnItemR\x05items\"\x97\x04\n" +
 	"\aTxnItem\x12*\n" +
 	"\x03put\x18\x01 \x01(\v2\x16.almanac.v1.PutRequestH\x00R\x03put\x123\n" +
 	"\x06delete\x18\x02 \x01(\v2\x19.almanac.v1.DeleteRequestH\x00R\x06delete\x126\n" +
@@ -3480,7 +3514,10 @@ const file_almanac_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"reschedule\x18\x05 \x01(\v2#.almanac.v1.EventsRescheduleRequestH\x00R\n" +
 	"reschedule\x12&\n" +
-	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ack\x12\x1d\n" +
+	"\x03ack\x18\x06 \x01(\v2\x12.almanac.v1.TxnAckH\x00R\x03ack\x121\n" +
+	"\x04step\x18\t \x01(\v2\x13.almanac.v1.TxnStepB\x06\xc0\xb6\xa8\x9a\x02\x06H\x00R\x04step\x12B\n" +
+	"\x06signal\x18\n" +
+	" \x01(\v2 .almanac.v1.RecordsSignalRequestB\x06\xc0\xb6\xa8\x9a\x02\x06H\x00R\x06signal\x12\x1d\n" +
 	"\n" +
 	"if_pending\x18\a \x01(\bR\tifPending\x12+\n" +
 	"\rif_unfinished\x18\b \x01(\bB\x06\xc0\xb6\xa8\x9a\x02\x06R\fifUnfinishedB\x06\n" +
@@ -3621,10 +3658,12 @@ var file_almanac_v1_kv_proto_goTypes = []any{
 	(*PublishRequest)(nil),          // 38: almanac.v1.PublishRequest
 	(*EventsCancelRequest)(nil),     // 39: almanac.v1.EventsCancelRequest
 	(*EventsRescheduleRequest)(nil), // 40: almanac.v1.EventsRescheduleRequest
-	(*Ack)(nil),                     // 41: almanac.v1.Ack
-	(PublishOutcome)(0),             // 42: almanac.v1.PublishOutcome
-	(*Error)(nil),                   // 43: almanac.v1.Error
-	(*PublishResponse)(nil),         // 44: almanac.v1.PublishResponse
+	(*TxnStep)(nil),                 // 41: almanac.v1.TxnStep
+	(*RecordsSignalRequest)(nil),    // 42: almanac.v1.RecordsSignalRequest
+	(*Ack)(nil),                     // 43: almanac.v1.Ack
+	(PublishOutcome)(0),             // 44: almanac.v1.PublishOutcome
+	(*Error)(nil),                   // 45: almanac.v1.Error
+	(*PublishResponse)(nil),         // 46: almanac.v1.PublishResponse
 }
 var file_almanac_v1_kv_proto_depIdxs = []int32{
 	0,  // 0: almanac.v1.GetRequest.consistency:type_name -> almanac.v1.Consistency
@@ -3667,56 +3706,58 @@ var file_almanac_v1_kv_proto_depIdxs = []int32{
 	39, // 37: almanac.v1.TxnItem.cancel:type_name -> almanac.v1.EventsCancelRequest
 	40, // 38: almanac.v1.TxnItem.reschedule:type_name -> almanac.v1.EventsRescheduleRequest
 	28, // 39: almanac.v1.TxnItem.ack:type_name -> almanac.v1.TxnAck
-	41, // 40: almanac.v1.TxnAck.acks:type_name -> almanac.v1.Ack
-	42, // 41: almanac.v1.CommitResponse.publish_outcomes:type_name -> almanac.v1.PublishOutcome
-	36, // 42: almanac.v1.TurnRequest.request_id:type_name -> almanac.v1.RequestId
-	36, // 43: almanac.v1.TurnRequest.first:type_name -> almanac.v1.RequestId
-	9,  // 44: almanac.v1.TurnRequest.spans:type_name -> almanac.v1.RangeRequest
-	9,  // 45: almanac.v1.TurnRequest.reads:type_name -> almanac.v1.RangeRequest
-	33, // 46: almanac.v1.StreamRequest.calls:type_name -> almanac.v1.StreamCall
-	3,  // 47: almanac.v1.StreamCall.get:type_name -> almanac.v1.GetRequest
-	9,  // 48: almanac.v1.StreamCall.range:type_name -> almanac.v1.RangeRequest
-	16, // 49: almanac.v1.StreamCall.put:type_name -> almanac.v1.PutRequest
-	18, // 50: almanac.v1.StreamCall.delete:type_name -> almanac.v1.DeleteRequest
-	22, // 51: almanac.v1.StreamCall.txn:type_name -> almanac.v1.TxnRequest
-	38, // 52: almanac.v1.StreamCall.publish:type_name -> almanac.v1.PublishRequest
-	24, // 53: almanac.v1.StreamCall.begin:type_name -> almanac.v1.BeginRequest
-	26, // 54: almanac.v1.StreamCall.commit:type_name -> almanac.v1.CommitRequest
-	30, // 55: almanac.v1.StreamCall.turn:type_name -> almanac.v1.TurnRequest
-	35, // 56: almanac.v1.StreamResponse.replies:type_name -> almanac.v1.StreamReply
-	5,  // 57: almanac.v1.StreamReply.get:type_name -> almanac.v1.GetResponse
-	10, // 58: almanac.v1.StreamReply.range:type_name -> almanac.v1.RangeResponse
-	17, // 59: almanac.v1.StreamReply.put:type_name -> almanac.v1.PutResponse
-	19, // 60: almanac.v1.StreamReply.delete:type_name -> almanac.v1.DeleteResponse
-	23, // 61: almanac.v1.StreamReply.txn:type_name -> almanac.v1.TxnResponse
-	43, // 62: almanac.v1.StreamReply.error:type_name -> almanac.v1.Error
-	44, // 63: almanac.v1.StreamReply.publish:type_name -> almanac.v1.PublishResponse
-	25, // 64: almanac.v1.StreamReply.begin:type_name -> almanac.v1.BeginResponse
-	29, // 65: almanac.v1.StreamReply.commit:type_name -> almanac.v1.CommitResponse
-	31, // 66: almanac.v1.StreamReply.turn:type_name -> almanac.v1.TurnResponse
-	3,  // 67: almanac.v1.KV.Get:input_type -> almanac.v1.GetRequest
-	9,  // 68: almanac.v1.KV.Range:input_type -> almanac.v1.RangeRequest
-	16, // 69: almanac.v1.KV.Put:input_type -> almanac.v1.PutRequest
-	18, // 70: almanac.v1.KV.Delete:input_type -> almanac.v1.DeleteRequest
-	22, // 71: almanac.v1.KV.Txn:input_type -> almanac.v1.TxnRequest
-	6,  // 72: almanac.v1.KV.History:input_type -> almanac.v1.HistoryRequest
-	11, // 73: almanac.v1.KV.Scan:input_type -> almanac.v1.ScanRequest
-	13, // 74: almanac.v1.KV.Watch:input_type -> almanac.v1.WatchRequest
-	32, // 75: almanac.v1.KV.Stream:input_type -> almanac.v1.StreamRequest
-	5,  // 76: almanac.v1.KV.Get:output_type -> almanac.v1.GetResponse
-	10, // 77: almanac.v1.KV.Range:output_type -> almanac.v1.RangeResponse
-	17, // 78: almanac.v1.KV.Put:output_type -> almanac.v1.PutResponse
-	19, // 79: almanac.v1.KV.Delete:output_type -> almanac.v1.DeleteResponse
-	23, // 80: almanac.v1.KV.Txn:output_type -> almanac.v1.TxnResponse
-	7,  // 81: almanac.v1.KV.History:output_type -> almanac.v1.HistoryResponse
-	12, // 82: almanac.v1.KV.Scan:output_type -> almanac.v1.ScanResponse
-	14, // 83: almanac.v1.KV.Watch:output_type -> almanac.v1.WatchResponse
-	34, // 84: almanac.v1.KV.Stream:output_type -> almanac.v1.StreamResponse
-	76, // [76:85] is the sub-list for method output_type
-	67, // [67:76] is the sub-list for method input_type
-	67, // [67:67] is the sub-list for extension type_name
-	67, // [67:67] is the sub-list for extension extendee
-	0,  // [0:67] is the sub-list for field type_name
+	41, // 40: almanac.v1.TxnItem.step:type_name -> almanac.v1.TxnStep
+	42, // 41: almanac.v1.TxnItem.signal:type_name -> almanac.v1.RecordsSignalRequest
+	43, // 42: almanac.v1.TxnAck.acks:type_name -> almanac.v1.Ack
+	44, // 43: almanac.v1.CommitResponse.publish_outcomes:type_name -> almanac.v1.PublishOutcome
+	36, // 44: almanac.v1.TurnRequest.request_id:type_name -> almanac.v1.RequestId
+	36, // 45: almanac.v1.TurnRequest.first:type_name -> almanac.v1.RequestId
+	9,  // 46: almanac.v1.TurnRequest.spans:type_name -> almanac.v1.RangeRequest
+	9,  // 47: almanac.v1.TurnRequest.reads:type_name -> almanac.v1.RangeRequest
+	33, // 48: almanac.v1.StreamRequest.calls:type_name -> almanac.v1.StreamCall
+	3,  // 49: almanac.v1.StreamCall.get:type_name -> almanac.v1.GetRequest
+	9,  // 50: almanac.v1.StreamCall.range:type_name -> almanac.v1.RangeRequest
+	16, // 51: almanac.v1.StreamCall.put:type_name -> almanac.v1.PutRequest
+	18, // 52: almanac.v1.StreamCall.delete:type_name -> almanac.v1.DeleteRequest
+	22, // 53: almanac.v1.StreamCall.txn:type_name -> almanac.v1.TxnRequest
+	38, // 54: almanac.v1.StreamCall.publish:type_name -> almanac.v1.PublishRequest
+	24, // 55: almanac.v1.StreamCall.begin:type_name -> almanac.v1.BeginRequest
+	26, // 56: almanac.v1.StreamCall.commit:type_name -> almanac.v1.CommitRequest
+	30, // 57: almanac.v1.StreamCall.turn:type_name -> almanac.v1.TurnRequest
+	35, // 58: almanac.v1.StreamResponse.replies:type_name -> almanac.v1.StreamReply
+	5,  // 59: almanac.v1.StreamReply.get:type_name -> almanac.v1.GetResponse
+	10, // 60: almanac.v1.StreamReply.range:type_name -> almanac.v1.RangeResponse
+	17, // 61: almanac.v1.StreamReply.put:type_name -> almanac.v1.PutResponse
+	19, // 62: almanac.v1.StreamReply.delete:type_name -> almanac.v1.DeleteResponse
+	23, // 63: almanac.v1.StreamReply.txn:type_name -> almanac.v1.TxnResponse
+	45, // 64: almanac.v1.StreamReply.error:type_name -> almanac.v1.Error
+	46, // 65: almanac.v1.StreamReply.publish:type_name -> almanac.v1.PublishResponse
+	25, // 66: almanac.v1.StreamReply.begin:type_name -> almanac.v1.BeginResponse
+	29, // 67: almanac.v1.StreamReply.commit:type_name -> almanac.v1.CommitResponse
+	31, // 68: almanac.v1.StreamReply.turn:type_name -> almanac.v1.TurnResponse
+	3,  // 69: almanac.v1.KV.Get:input_type -> almanac.v1.GetRequest
+	9,  // 70: almanac.v1.KV.Range:input_type -> almanac.v1.RangeRequest
+	16, // 71: almanac.v1.KV.Put:input_type -> almanac.v1.PutRequest
+	18, // 72: almanac.v1.KV.Delete:input_type -> almanac.v1.DeleteRequest
+	22, // 73: almanac.v1.KV.Txn:input_type -> almanac.v1.TxnRequest
+	6,  // 74: almanac.v1.KV.History:input_type -> almanac.v1.HistoryRequest
+	11, // 75: almanac.v1.KV.Scan:input_type -> almanac.v1.ScanRequest
+	13, // 76: almanac.v1.KV.Watch:input_type -> almanac.v1.WatchRequest
+	32, // 77: almanac.v1.KV.Stream:input_type -> almanac.v1.StreamRequest
+	5,  // 78: almanac.v1.KV.Get:output_type -> almanac.v1.GetResponse
+	10, // 79: almanac.v1.KV.Range:output_type -> almanac.v1.RangeResponse
+	17, // 80: almanac.v1.KV.Put:output_type -> almanac.v1.PutResponse
+	19, // 81: almanac.v1.KV.Delete:output_type -> almanac.v1.DeleteResponse
+	23, // 82: almanac.v1.KV.Txn:output_type -> almanac.v1.TxnResponse
+	7,  // 83: almanac.v1.KV.History:output_type -> almanac.v1.HistoryResponse
+	12, // 84: almanac.v1.KV.Scan:output_type -> almanac.v1.ScanResponse
+	14, // 85: almanac.v1.KV.Watch:output_type -> almanac.v1.WatchResponse
+	34, // 86: almanac.v1.KV.Stream:output_type -> almanac.v1.StreamResponse
+	78, // [78:87] is the sub-list for method output_type
+	69, // [69:78] is the sub-list for method input_type
+	69, // [69:69] is the sub-list for extension type_name
+	69, // [69:69] is the sub-list for extension extendee
+	0,  // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_almanac_v1_kv_proto_init() }
@@ -3728,6 +3769,7 @@ func file_almanac_v1_kv_proto_init() {
 	file_almanac_v1_error_proto_init()
 	file_almanac_v1_events_proto_init()
 	file_almanac_v1_level_proto_init()
+	file_almanac_v1_records_proto_init()
 	file_almanac_v1_request_proto_init()
 	file_almanac_v1_kv_proto_msgTypes[18].OneofWrappers = []any{
 		(*Op_Range)(nil),
@@ -3748,6 +3790,8 @@ func file_almanac_v1_kv_proto_init() {
 		(*TxnItem_Cancel)(nil),
 		(*TxnItem_Reschedule)(nil),
 		(*TxnItem_Ack)(nil),
+		(*TxnItem_Step)(nil),
+		(*TxnItem_Signal)(nil),
 	}
 	file_almanac_v1_kv_proto_msgTypes[31].OneofWrappers = []any{
 		(*StreamCall_Get)(nil),

@@ -16,7 +16,10 @@ import (
 const maxSlowLines = 10
 
 // longPolls are the methods that wait by design.
-var longPolls = []string{almanacv1.Events_Receive_FullMethodName, almanacv1.Cluster_Merge_FullMethodName}
+var longPolls = []string{
+	almanacv1.Events_Receive_FullMethodName, almanacv1.Records_Await_FullMethodName,
+	almanacv1.Cluster_Merge_FullMethodName,
+}
 
 // slowLog limits the rate of the slow request log.
 type slowLog struct {

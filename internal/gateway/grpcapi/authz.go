@@ -134,6 +134,10 @@ func commitGrants(r *almanacv1.CommitRequest) (all []rbac.Grant, err error) {
 			grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Cancel.GetTopic())}
 		case *almanacv1.TxnItem_Reschedule:
 			grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Reschedule.GetTopic())}
+		case *almanacv1.TxnItem_Signal:
+			grants = []rbac.Grant{rbac.OnTopic(rbac.Publish, o.Signal.GetTopic())}
+		case *almanacv1.TxnItem_Step:
+			grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Step.GetTopic())}
 		case *almanacv1.TxnItem_Ack:
 			grants = []rbac.Grant{rbac.OnTopic(rbac.Subscribe, o.Ack.GetTopic())}
 		}

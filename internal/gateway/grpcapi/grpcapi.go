@@ -90,6 +90,7 @@ type Options struct {
 	Timeline     Timeline
 	Groups       Groups
 	Jobs         Jobs
+	Records      Records
 	Pusher       Pusher
 	Schedules    Schedules
 	Backups      Backups
@@ -131,6 +132,7 @@ type Server struct {
 	groups       *groupsServer
 	deadLetters  *deadLettersServer
 	jobs         *jobsServer
+	records      *recordsServer
 	schedules    *schedulesServer
 	backups      *backupsServer
 	access       *accessServer
@@ -229,6 +231,7 @@ func New(o Options) *Server {
 		errorEncoder: errs, groups: o.Groups, memory: o.MemoryLimiter, stopping: stopping,
 	}
 	s.jobs = &jobsServer{errorEncoder: errs, jobs: o.Jobs, memory: o.MemoryLimiter}
+	s.records = &recordsServer{errorEncoder: errs, records: o.Records, deliveries: s.events}
 	s.schedules = &schedulesServer{now: o.Now, errorEncoder: errs, schedules: o.Schedules, limits: &o.Limits}
 	s.backups = &backupsServer{
 		errorEncoder: errs, accounts: s.accounts, backups: o.Backups, catalogue: o.Catalogue, cluster: o.Cluster,
@@ -265,6 +268,7 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterGroupsServer(r, s.groups)
 	almanacv1.RegisterDeadLettersServer(r, s.deadLetters)
 	almanacv1.RegisterJobsServer(r, s.jobs)
+	almanacv1.RegisterRecordsServer(r, s.records)
 	almanacv1.RegisterSchedulesServer(r, s.schedules)
 	almanacv1.RegisterBackupsServer(r, s.backups)
 	almanacv1.RegisterAccessServer(r, s.access)

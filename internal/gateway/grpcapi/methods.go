@@ -83,6 +83,12 @@ var Methods = auth.Methods{
 	almanacv1.Jobs_Change_FullMethodName: auth.Metered(auth.Needs(changeJobsGrants)),
 	almanacv1.Jobs_Retry_FullMethodName:  auth.Metered(onTopic(rbac.Subscribe)),
 
+	almanacv1.Records_Write_FullMethodName:    auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Records_Load_FullMethodName:     auth.Metered(onTopic(rbac.Subscribe)),
+	almanacv1.Records_Await_FullMethodName:    auth.Metered(onTopic(rbac.Publish)),
+	almanacv1.Records_Describe_FullMethodName: auth.Metered(auth.Needs(describeRecordGrants)),
+	almanacv1.Records_Signal_FullMethodName:   auth.Metered(onTopic(rbac.Publish)),
+
 	almanacv1.Keyspaces_Create_FullMethodName: auth.Recorded(auth.Needs(createKeyspaceGrants),
 		"name", "replicas", "split_bytes", "ranges", "split_at", "if_not_exists", "in", "leaders_in",
 		"protocol", "history_ms", "quota_bytes"),

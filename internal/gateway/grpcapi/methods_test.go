@@ -46,6 +46,7 @@ func (s idle) Register(r grpc.ServiceRegistrar) {
 	almanacv1.RegisterGroupsServer(r, almanacv1.UnimplementedGroupsServer{})
 	almanacv1.RegisterDeadLettersServer(r, almanacv1.UnimplementedDeadLettersServer{})
 	almanacv1.RegisterJobsServer(r, almanacv1.UnimplementedJobsServer{})
+	almanacv1.RegisterRecordsServer(r, almanacv1.UnimplementedRecordsServer{})
 	almanacv1.RegisterAccessServer(r, almanacv1.UnimplementedAccessServer{})
 	almanacv1.RegisterBackupsServer(r, almanacv1.UnimplementedBackupsServer{})
 }

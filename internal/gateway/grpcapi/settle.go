@@ -112,8 +112,7 @@ func (x *updater) add(ctx context.Context, u *almanacv1.DeliveryUpdate, result *
 		return err
 	}
 	if !x.owns(id) {
-		return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
-			WithRemedy("specify the topic and group from which the event was received")
+		return errForeignDelivery()
 	}
 	failures, claims, err := apimsg.Update(u, id)
 	if err != nil {
@@ -186,4 +185,9 @@ func (x *updater) commit(ctx context.Context, key updateCallKey, c *updateCall) 
 			result.Outcome = apimsg.AckOutcomes[outcomes[i]]
 		}
 	}
+}
+
+func errForeignDelivery() error {
+	return fault.New(fault.Invalid, "the delivery ID belongs to a different topic or group").
+		WithRemedy("specify the topic and group from which the event was received")
 }

@@ -31,7 +31,7 @@ func (s *transactionsServer) eventItemOf(
 	ctx context.Context, number int, item *almanacv1.TxnItem,
 ) (a eventItem, err error) {
 	if cmp.Or(item.GetPublish().GetRequestId(), item.GetCancel().GetRequestId(),
-		item.GetReschedule().GetRequestId()) != nil {
+		item.GetReschedule().GetRequestId(), item.GetSignal().GetRequestId()) != nil {
 		return a, errMisplaced
 	}
 	a.item = number
@@ -52,6 +52,12 @@ func (s *transactionsServer) eventItemOf(
 		if err == nil {
 			err = s.validator.authorizeMove(ctx, almanacv1.Transactions_Commit_FullMethodName, a.Topic, a.Move)
 		}
+	case *almanacv1.TxnItem_Step:
+		a.resultName = recordOutcomeName
+		a.Op, err = stepOp(o.Step)
+	case *almanacv1.TxnItem_Signal:
+		a.Topic, a.resultName = o.Signal.GetTopic(), recordOutcomeName
+		a.Signal, err = signalOf(o.Signal)
 	case *almanacv1.TxnItem_Ack:
 		a.Topic, a.Group, a.GroupID = o.Ack.GetTopic(), o.Ack.GetGroup(), base.GroupID(o.Ack.GetGroupId())
 		a.resultName = func(n uint8) string { return apimsg.AckOutcomes[timeline.Outcome(n)].String() }
@@ -82,6 +88,10 @@ func (a *eventItem) eventName(n int) string {
 		ref = a.Cancel[n].Ref
 	case a.Move != nil:
 		ref = a.Move.Ref
+	case a.Step != nil:
+		ref = a.Step.Event
+	case a.Signal != nil:
+		ref = a.Signal.Event.Ref
 	default:
 		ref.Position = a.Ack[n].Position
 	}

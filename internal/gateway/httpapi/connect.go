@@ -99,7 +99,7 @@ func (x *exchange) connect() error {
 	if x.streamType != "" {
 		return x.serveStream(method, fill, x.encodeStreamMessage)
 	}
-	if method == almanacv1.Events_Receive_FullMethodName {
+	if method == almanacv1.Events_Receive_FullMethodName || method == almanacv1.Records_Await_FullMethodName {
 		release, err := x.acquireStreamSlot(method)
 		if err != nil {
 			return err

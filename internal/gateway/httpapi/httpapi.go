@@ -71,6 +71,7 @@ type Server struct {
 	streams     map[string]stream // streaming methods, by path
 	crossOrigin *http.CrossOriginProtection
 
+	openAwaits  atomic.Int64 // number of polls for results, which have their own limit
 	openStreams atomic.Int64 // number of streams and long polls in progress
 	openWatches atomic.Int64 // number of those that are in watchMethods
 

@@ -98,6 +98,10 @@ var watchMethods = map[string]bool{
 // acquireStreamSlot counts a long-running request against the limit Options.Streams. The caller
 // must call the returned function when the request ends.
 func (x *exchange) acquireStreamSlot(method string) (release func(), err error) {
+	if method == almanacv1.Records_Await_FullMethodName {
+		// Callers must not exclude the workers that they wait for.
+		return x.acquireSlot(&x.openAwaits, x.opts.Streams/2, "for the results of jobs")
+	}
 	// A worker gives up its slot after each poll, and a watch never does. Without a lower limit,
 	// watches would end up with every slot.
 	releaseWatch := func() {}

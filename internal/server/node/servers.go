@@ -76,6 +76,7 @@ func newServers(m *member) *servers {
 		UntilIsolated:   m.events.UntilIsolated,
 		Timeline:        m.events,
 		Groups:          events.Groups{Gateway: m.events},
+		Records:         m.events,
 		Jobs:            events.Groups{Gateway: m.events},
 		Pusher:          m.pusher,
 		Schedules:       events.Schedules{Gateway: m.events},

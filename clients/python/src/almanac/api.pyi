@@ -1885,6 +1885,147 @@ class Keyspaces:
     Delete: _Method[KeyspacesDeleteRequest, KeyspacesDeleteResponse]
     Compact: _Method[KeyspacesCompactRequest, KeyspacesCompactResponse]
 
+# almanac/v1/records.proto
+RECORD_ACTION_UNSPECIFIED: Final = 0
+RECORD_ACTION_STEP: Final = 1
+RECORD_ACTION_SLEEP: Final = 2
+RECORD_ACTION_WAIT: Final = 3
+RECORD_ACTION_SUSPEND: Final = 4
+RECORD_ACTION_PROGRESS: Final = 5
+RECORD_ACTION_FINISH: Final = 6
+RECORD_OUTCOME_UNSPECIFIED: Final = 0
+RECORD_OUTCOME_DONE: Final = 1
+RECORD_OUTCOME_DUPLICATE: Final = 2
+RECORD_OUTCOME_WAITING: Final = 3
+RECORD_OUTCOME_ELAPSED: Final = 4
+RECORD_OUTCOME_SIGNALLED: Final = 5
+RECORD_OUTCOME_LATE: Final = 6
+JOB_STATUS_UNSPECIFIED: Final = 0
+JOB_STATUS_PENDING: Final = 1
+JOB_STATUS_READY: Final = 2
+JOB_STATUS_RUNNING: Final = 3
+JOB_STATUS_BACKOFF: Final = 4
+JOB_STATUS_SNOOZED: Final = 5
+JOB_STATUS_SUCCEEDED: Final = 6
+JOB_STATUS_DEAD: Final = 7
+JOB_STATUS_CANCELLED: Final = 8
+JOB_STATUS_FINISHED: Final = 9
+JOB_STATUS_UNKNOWN: Final = 10
+STEP_STATE_UNSPECIFIED: Final = 0
+STEP_STATE_DONE: Final = 1
+STEP_STATE_SLEEPING: Final = 2
+STEP_STATE_SLEPT: Final = 3
+STEP_STATE_WAITING: Final = 4
+STEP_STATE_SIGNALLED: Final = 5
+STEP_STATE_TIMED_OUT: Final = 6
+
+class RecordWrite(Message):
+    delivery_id: b.str
+    action: b.int
+    name: b.str
+    value: b.bytes
+    duration_ms: b.int
+    awaited: MutableSequence[b.str]
+    def __init__(self, *, delivery_id: b.str | None = ..., action: b.int | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., duration_ms: b.int | None = ..., awaited: Iterable[b.str] | None = ...) -> None: ...
+
+class RecordsWriteRequest(Message):
+    topic: b.str
+    group: b.str
+    writes: MutableSequence[RecordWrite]
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., writes: Iterable[RecordWrite] | None = ...) -> None: ...
+
+class RecordsWriteResponse(Message):
+    results: MutableSequence[RecordWritten]
+    def __init__(self, *, results: Iterable[RecordWritten] | None = ...) -> None: ...
+
+class RecordWritten(Message):
+    outcome: b.int
+    error: Error
+    def __init__(self, *, outcome: b.int | None = ..., error: Error | None = ...) -> None: ...
+
+class TxnStep(Message):
+    topic: b.str
+    group: b.str
+    delivery_id: b.str
+    name: b.str
+    value: b.bytes
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., delivery_id: b.str | None = ..., name: b.str | None = ..., value: b.bytes | None = ...) -> None: ...
+
+class JobRecord(Message):
+    index: b.int
+    status: b.int
+    result: b.bytes
+    progress: b.bytes
+    error: b.str
+    failures: b.int
+    next_ms: b.int
+    ended_ms: b.int
+    now_ms: b.int
+    key: b.str
+    steps: MutableSequence[JobStep]
+    signals: MutableSequence[JobStep]
+    def __init__(self, *, index: b.int | None = ..., status: b.int | None = ..., result: b.bytes | None = ..., progress: b.bytes | None = ..., error: b.str | None = ..., failures: b.int | None = ..., next_ms: b.int | None = ..., ended_ms: b.int | None = ..., now_ms: b.int | None = ..., key: b.str | None = ..., steps: Iterable[JobStep] | None = ..., signals: Iterable[JobStep] | None = ...) -> None: ...
+
+class JobStep(Message):
+    name: b.str
+    state: b.int
+    value: b.bytes
+    at_ms: b.int
+    until_ms: b.int
+    def __init__(self, *, name: b.str | None = ..., state: b.int | None = ..., value: b.bytes | None = ..., at_ms: b.int | None = ..., until_ms: b.int | None = ...) -> None: ...
+
+class RecordsLoadRequest(Message):
+    topic: b.str
+    group: b.str
+    events: MutableSequence[EventRef]
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ...) -> None: ...
+
+class RecordsLoadResponse(Message):
+    records: MutableSequence[JobRecord]
+    def __init__(self, *, records: Iterable[JobRecord] | None = ...) -> None: ...
+
+class RecordsAwaitRequest(Message):
+    topic: b.str
+    group: b.str
+    events: MutableSequence[EventRef]
+    wait_ms: b.int
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., events: Iterable[EventRef] | None = ..., wait_ms: b.int | None = ...) -> None: ...
+
+class RecordsAwaitResponse(Message):
+    records: MutableSequence[JobRecord]
+    incomplete: b.bool
+    def __init__(self, *, records: Iterable[JobRecord] | None = ..., incomplete: b.bool | None = ...) -> None: ...
+
+class RecordsDescribeRequest(Message):
+    topic: b.str
+    group: b.str
+    event: EventRef
+    steps: b.bool
+    def __init__(self, *, topic: b.str | None = ..., group: b.str | None = ..., event: EventRef | None = ..., steps: b.bool | None = ...) -> None: ...
+
+class RecordsDescribeResponse(Message):
+    record: JobRecord
+    def __init__(self, *, record: JobRecord | None = ...) -> None: ...
+
+class RecordsSignalRequest(Message):
+    topic: b.str
+    event: EventRef
+    name: b.str
+    value: b.bytes
+    request_id: RequestId
+    def __init__(self, *, topic: b.str | None = ..., event: EventRef | None = ..., name: b.str | None = ..., value: b.bytes | None = ..., request_id: RequestId | None = ...) -> None: ...
+
+class RecordsSignalResponse(Message):
+    outcome: b.int
+    def __init__(self, *, outcome: b.int | None = ...) -> None: ...
+
+class Records:
+    Write: _Method[RecordsWriteRequest, RecordsWriteResponse]
+    Load: _Method[RecordsLoadRequest, RecordsLoadResponse]
+    Await: _Method[RecordsAwaitRequest, RecordsAwaitResponse]
+    Describe: _Method[RecordsDescribeRequest, RecordsDescribeResponse]
+    Signal: _Method[RecordsSignalRequest, RecordsSignalResponse]
+
 # almanac/v1/kv.proto
 CONSISTENCY_UNSPECIFIED: Final = 0
 CONSISTENCY_LINEARIZABLE: Final = 1
@@ -2097,9 +2238,11 @@ class TxnItem(Message):
     cancel: EventsCancelRequest
     reschedule: EventsRescheduleRequest
     ack: TxnAck
+    step: TxnStep
+    signal: RecordsSignalRequest
     if_pending: b.bool
     if_unfinished: b.bool
-    def __init__(self, *, put: PutRequest | None = ..., delete: DeleteRequest | None = ..., publish: PublishRequest | None = ..., cancel: EventsCancelRequest | None = ..., reschedule: EventsRescheduleRequest | None = ..., ack: TxnAck | None = ..., if_pending: b.bool | None = ..., if_unfinished: b.bool | None = ...) -> None: ...
+    def __init__(self, *, put: PutRequest | None = ..., delete: DeleteRequest | None = ..., publish: PublishRequest | None = ..., cancel: EventsCancelRequest | None = ..., reschedule: EventsRescheduleRequest | None = ..., ack: TxnAck | None = ..., step: TxnStep | None = ..., signal: RecordsSignalRequest | None = ..., if_pending: b.bool | None = ..., if_unfinished: b.bool | None = ...) -> None: ...
 
 class TxnAck(Message):
     topic: b.str

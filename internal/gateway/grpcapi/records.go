@@ -1,0 +1,163 @@
+package grpcapi
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/internal/core/base"
+	"github.com/almanacdb/almanac/internal/core/codec"
+	"github.com/almanacdb/almanac/internal/core/fault"
+	"github.com/almanacdb/almanac/internal/network/admission"
+	"github.com/almanacdb/almanac/internal/route/events"
+	"github.com/almanacdb/almanac/internal/statemachine/catalogue"
+	"github.com/almanacdb/almanac/internal/statemachine/rbac"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+)
+
+// Records is the part of events.Gateway that the Records service uses.
+type Records interface {
+	WriteRecords(ctx context.Context, writes []*events.RecordWrite) error
+	SendSignal(ctx context.Context, id base.RequestID, topic string, s *events.Signal) (timeline.Outcome, error)
+	ReadRecords(ctx context.Context, q *events.RecordQuery) (events.Records, error)
+}
+
+// recordsServer is the Records service.
+type recordsServer struct {
+	almanacv1.UnsafeRecordsServer
+	*errorEncoder
+	records    Records
+	deliveries *eventsServer
+}
+
+const maxJobsPerRequest = 1000
+
+func checkJobCount(n int) error {
+	if n == 0 {
+		return fault.New(fault.Invalid, "the request must name at least one job")
+	}
+	if n > maxJobsPerRequest {
+		return fault.New(fault.TooLarge, "%d jobs in one request exceed the limit of %d", n, maxJobsPerRequest).
+			WithRemedy("use several requests")
+	}
+	return nil
+}
+
+// Load implements almanacv1.RecordsServer.
+func (s *recordsServer) Load(
+	ctx context.Context, r *almanacv1.RecordsLoadRequest,
+) (*almanacv1.RecordsLoadResponse, error) {
+	records, _, err := s.read(ctx, &events.RecordQuery{Topic: r.Topic, Group: r.Group, Entries: true}, r.Events...)
+	return &almanacv1.RecordsLoadResponse{Records: records}, s.status(err)
+}
+
+// Describe implements almanacv1.RecordsServer.
+func (s *recordsServer) Describe(
+	ctx context.Context, r *almanacv1.RecordsDescribeRequest,
+) (*almanacv1.RecordsDescribeResponse, error) {
+	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, Entries: r.Steps, Running: true}
+	records, _, err := s.read(ctx, q, r.Event)
+	if err != nil {
+		return nil, s.status(err)
+	}
+	return &almanacv1.RecordsDescribeResponse{Record: records[0]}, nil
+}
+
+// describeRecordGrants keeps the steps of a job from those who may only start it.
+func describeRecordGrants(r *almanacv1.RecordsDescribeRequest) ([]rbac.Grant, error) {
+	if r.GetSteps() {
+		return []rbac.Grant{rbac.OnTopic(rbac.Subscribe, r.GetTopic())}, nil
+	}
+	return []rbac.Grant{rbac.OnTopic(rbac.Publish, r.GetTopic())}, nil
+}
+
+// Await implements almanacv1.RecordsServer.
+func (s *recordsServer) Await(
+	ctx context.Context, r *almanacv1.RecordsAwaitRequest,
+) (*almanacv1.RecordsAwaitResponse, error) {
+	if ms := r.GetWaitMs(); ms < 0 || ms > maxReceiveWait.Milliseconds() {
+		return nil, s.status(fault.New(fault.Invalid, "the wait time is %d ms, but must be between 0 and %v",
+			ms, maxReceiveWait))
+	}
+	q := &events.RecordQuery{Topic: r.Topic, Group: r.Group, OnlyEnded: true, Wait: defaultReceiveWait}
+	if r.WaitMs != nil {
+		q.Wait = time.Duration(*r.WaitMs) * time.Millisecond
+	}
+	ctx, done := s.deliveries.authorizer.Watch(ctx, almanacv1.Records_Await_FullMethodName,
+		rbac.OnTopic(rbac.Publish, r.Topic))
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.deliveries.stopping, cancel)()
+	records, incomplete, err := s.read(ctx, q, r.Events...)
+	if denied := done(); denied != nil {
+		return nil, s.status(denied)
+	}
+	if len(records) == 0 && s.deliveries.stopping.Err() != nil {
+		err = errStopping()
+	}
+	return &almanacv1.RecordsAwaitResponse{Records: records, Incomplete: incomplete}, s.status(err)
+}
+
+func (s *recordsServer) read(
+	ctx context.Context, q *events.RecordQuery, refs ...*almanacv1.EventRef,
+) (records []*almanacv1.JobRecord, incomplete bool, err error) {
+	err = cmp.Or(catalogue.CheckName("topic", q.Topic), catalogue.CheckName("group", q.Group), checkJobCount(len(refs)))
+	if err != nil {
+		return nil, false, err
+	}
+	q.Events = make([]events.Ref, len(refs))
+	for i, m := range refs {
+		q.Events[i], err = eventRef(m)
+		if err != nil {
+			return nil, false, err
+		}
+	}
+	ctx, cancel := s.deliveries.untilIsolated(ctx)
+	defer cancel()
+	found, err := s.records.ReadRecords(ctx, q)
+	if len(found.List) == 0 {
+		return nil, found.Incomplete, events.IsolationOr(ctx, err)
+	}
+	size := 0
+	for i := range found.List {
+		records = append(records, recordMessage(&found.List[i], q, found.NowMS))
+		size += found.List[i].Weight()
+	}
+	return records, found.Incomplete, admission.Hold(ctx, size)
+}
+
+func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almanacv1.JobRecord {
+	m := &almanacv1.JobRecord{
+		Index: uint32(r.Index), Status: almanacv1.JobStatus(r.Status), Progress: r.Progress,
+		Error: r.Error, Failures: r.Failures, NextMs: r.NextMS, EndedMs: r.EndedMS, NowMs: nowMS,
+		Steps: stepMessages(r.Steps), Signals: stepMessages(r.Signals),
+	}
+	if r.HasResult {
+		m.Result = append([]byte{}, r.Result...)
+	}
+	if !r.Status.Ended() {
+		m.Key = jobKey(r, q)
+	}
+	return m
+}
+
+// jobKey derives the start of a job's idempotency keys. Outside services store them, so this must
+// never change. It uses no IDs, which a restore replaces. The event's revision tells clusters apart.
+func jobKey(r *events.Record, q *events.RecordQuery) string {
+	b := codec.AppendNumbers(nil, uint64(r.Revision), uint64(r.Partition))
+	b = codec.AppendBytes(codec.AppendPosition(b, r.Position), q.Topic)
+	sum := sha256.Sum256(append(b, q.Group...))
+	return hex.EncodeToString(sum[:12])
+}
+
+func stepMessages(entries []timeline.Entry) (list []*almanacv1.JobStep) {
+	for _, e := range entries {
+		list = append(list, &almanacv1.JobStep{
+			Name: e.Name, State: almanacv1.StepState(e.State), Value: e.Value, AtMs: e.AtMS, UntilMs: e.UntilMS,
+		})
+	}
+	return list
+}
