@@ -7,21 +7,24 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import Any, ParamSpec, TypeVar
 
-from almanac import _signals
+from almanac import _records, _signals
+from almanac._answer import HandlerFailure
 from almanac._bridge import Wrapper, blocking, direct, iterating, run, run_with_callback
-from almanac._callbacks import call_blocking, check_handler
+from almanac._callbacks import call_blocking, check_handler, mark_transactional
 from almanac._client import AsyncAlmanac
 from almanac._encoding import Duration
 from almanac._events import NewEvent, Published
 from almanac._http import TLS
-from almanac._job import Job, JobLost, Snooze
+from almanac._job import Job, JobLost, Snooze, Suspended
+from almanac._steps import AsyncJob
 from almanac._threads import ThreadPool
 from almanac._transaction import AsyncTransaction
-from almanac._worker import AsyncWorker, HandlerFailure
+from almanac._worker import AsyncWorker
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class Transaction(Wrapper[AsyncTransaction]):
@@ -37,6 +40,46 @@ class Transaction(Wrapper[AsyncTransaction]):
     publish = direct(AsyncTransaction.publish)
     cancel = direct(AsyncTransaction.cancel)
     reschedule = direct(AsyncTransaction.reschedule)
+    send_signal = direct(AsyncTransaction.send_signal)
+
+
+class BlockingJob(Job, Wrapper[AsyncJob]):
+    """The job that a blocking handler receives, with the methods of `AsyncJob`."""
+
+    __slots__ = ("_async",)
+
+    def __init__(self, job: AsyncJob) -> None:
+        self.__dict__ = job.__dict__  # The worker changes attributes such as `lost`.
+        self._async = job
+        job._on_threads = True
+
+    sleep = blocking(AsyncJob.sleep)
+    wait_for = blocking(AsyncJob.wait_for)
+    progress = blocking(AsyncJob.progress)
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function at least once, and store its value. Later attempts get that value."""
+        bound = partial(function, *args, **kwargs)
+        body = partial(self._call_in_step, name, lambda _: bound())
+        value: T = run_with_callback(partial(self._async._step, name), body)
+        return value
+
+    def transaction(self, name: str, function: Callable[[Transaction], T]) -> T:
+        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        body = partial(self._call_in_step, name, lambda tx: function(Transaction(tx)))
+        value: T = run_with_callback(partial(self._async._transaction, name), body)
+        return value
+
+    def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
+        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
+
+        Return the result of each child in `group`, or a `JobError` in its place.
+        """
+        return run(self._async.run_all(name, topic, group, list(children)))  # A generator runs on this thread.
+
+    def _call_in_step(self, name: str, function: Callable[[Any], object], argument: object) -> bytes:
+        with self._inside_step(self._async._key_of(name)):
+            return _records.encode(f"the value of the step {name!r}", call_blocking(function, argument))
 
 
 class Worker(Wrapper[AsyncWorker]):
@@ -108,6 +151,10 @@ class Almanac(Wrapper[AsyncAlmanac]):
     get_event = blocking(AsyncAlmanac.get_event)
     list_events = iterating(AsyncAlmanac.list_events, step=32)
 
+    result = blocking(AsyncAlmanac.result)
+    get_job = blocking(AsyncAlmanac.get_job)
+    send_signal = blocking(AsyncAlmanac.send_signal)
+
     put_schedule = blocking(AsyncAlmanac.put_schedule)
     get_schedule = blocking(AsyncAlmanac.get_schedule)
     list_schedules = iterating(AsyncAlmanac.list_schedules)
@@ -141,20 +188,23 @@ class Almanac(Wrapper[AsyncAlmanac]):
         def handle(job: Job) -> None:
             run_with_callback(partial(self._async._run_job, job=job), lambda tx: handler(job, Transaction(tx)))
 
-        return handle
+        return mark_transactional(handle)
 
     def work(
         self,
         topic: str,
         group: str,
-        handler: Callable[[Job], object],
+        handler: Callable[[BlockingJob], object],
         *,
         concurrency: int = 1,
         name: str | None = None,
         timeout: Duration | None = None,
+        results: bool = False,
     ) -> None:
         """Run a worker until SIGINT or SIGTERM, which stops all workers gracefully."""
-        worker = self.start_worker(topic, group, handler, concurrency=concurrency, name=name, timeout=timeout)
+        worker = self.start_worker(
+            topic, group, handler, concurrency=concurrency, name=name, timeout=timeout, results=results
+        )
         with worker, _signals.stopping_workers():
             run(self._async._wait_for(worker._async))
 
@@ -162,19 +212,20 @@ class Almanac(Wrapper[AsyncAlmanac]):
         self,
         topic: str,
         group: str,
-        handler: Callable[[Job], object],
+        handler: Callable[[BlockingJob], object],
         *,
         concurrency: int = 1,
         name: str | None = None,
         timeout: Duration | None = None,
+        results: bool = False,
     ) -> Worker:
         """Start a worker in the background, with up to `concurrency` threads for its handler."""
-        check_handler(handler, blocking=True)
+        check_handler(handler, blocking=True, results=results)
 
         async def start() -> AsyncWorker:
-            async def handle(job: Job) -> None:
+            async def handle(job: AsyncJob) -> object:
                 try:
-                    thread = threads.submit(contextvars.copy_context().run, _call_handler, handler, job)
+                    thread = threads.submit(contextvars.copy_context().run, _call_handler, handler, BlockingJob(job))
                 except RuntimeError:  # The interpreter is exiting, which is not the job's failure.
                     worker._request_stop()
                     raise JobLost from None
@@ -182,9 +233,11 @@ class Almanac(Wrapper[AsyncAlmanac]):
                 while not result.done():
                     with suppress(asyncio.CancelledError):  # A thread cannot be interrupted.
                         await asyncio.wait([result])
-                result.result()
+                return result.result()
 
-            worker = self._async.start_worker(topic, group, handle, concurrency=concurrency, name=name, timeout=timeout)
+            worker = self._async.start_worker(
+                topic, group, handle, concurrency=concurrency, name=name, timeout=timeout, results=results
+            )
             # An abandoned handler must not block the exit. `_stop_workers` waits for the others.
             threads = ThreadPool(concurrency, f"almanac-{group}", finish_at_exit=timeout is None)
             worker._task.add_done_callback(lambda _: threads.shutdown(wait=False))
@@ -209,10 +262,10 @@ def _stop_workers() -> None:
         run(stop())
 
 
-def _call_handler(handler: Callable[[Job], object], job: Job) -> None:
+def _call_handler(handler: Callable[[BlockingJob], object], job: BlockingJob) -> object:
     try:
-        call_blocking(handler, job)
-    except (Snooze, JobLost):
+        return call_blocking(handler, job)
+    except (Snooze, JobLost, Suspended):
         raise
     except BaseException as error:  # SystemExit would otherwise end the event loop of all clients.
         raise HandlerFailure(job, error) from None

@@ -7,11 +7,12 @@ from typing import TypeVar
 A = TypeVar("A")
 T = TypeVar("T")
 
+_TRANSACTIONAL = "_almanac_transactional"
 _NEEDS_ASYNC_CLIENT = "an `async def` function needs AsyncAlmanac, not Almanac"
 _IS_GENERATOR = "the function must not use `yield` or return a generator, because its code would not run"
 
 
-def check_handler(handler: object, *, blocking: bool) -> None:
+def check_handler(handler: object, *, blocking: bool, results: bool = False) -> None:
     """Reject an unusable handler before it has failed any job."""
     if not callable(handler):
         raise TypeError(f"the handler must be a function, but is {handler!r}")
@@ -19,6 +20,13 @@ def check_handler(handler: object, *, blocking: bool) -> None:
         raise TypeError(_IS_GENERATOR)
     if blocking and inspect.iscoroutinefunction(handler):
         raise TypeError(_NEEDS_ASYNC_CLIENT)
+    if results and hasattr(handler, _TRANSACTIONAL):
+        raise TypeError("a transactional handler cannot have results; use job.transaction")
+
+
+def mark_transactional(handler: T) -> T:
+    setattr(handler, _TRANSACTIONAL, True)
+    return handler
 
 
 def call_blocking(function: Callable[[A], T], argument: A) -> T:

@@ -11,9 +11,9 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from almanac import _events, _http, _keys, _publish, _signals, _topics, _transaction, api
+from almanac import _events, _http, _keys, _publish, _records, _signals, _topics, _transaction, api
 from almanac._batch import Batcher
-from almanac._callbacks import check_handler
+from almanac._callbacks import check_handler, mark_transactional
 from almanac._encoding import (
     Duration,
     Headers,
@@ -40,8 +40,11 @@ from almanac._events import (
 from almanac._job import Job
 from almanac._keys import Change, Entry
 from almanac._method import Method, Request, Response, StreamMethod
+from almanac._records import JobInfo, SignalOutcome
+from almanac._results import ResultPoller, within
 from almanac._retry import Effect
 from almanac._session import Session, Settings
+from almanac._steps import AsyncJob
 from almanac._transaction import AsyncTransaction
 from almanac._worker import AsyncWorker, in_handler
 
@@ -58,6 +61,7 @@ _EVENT_STATES = {"pending": api.EVENT_STATES_PENDING, "due": api.EVENT_STATES_DU
 class _LoopState:
     session: Session
     publishers: dict[str, Batcher[api.NewEvent, Published]] = field(default_factory=dict)
+    pollers: dict[tuple[str, str], ResultPoller] = field(default_factory=dict)
     workers: set[AsyncWorker] = field(default_factory=set)
     worker_ended: asyncio.Event = field(default_factory=asyncio.Event)
     accepts_workers: bool = True
@@ -124,6 +128,8 @@ class AsyncAlmanac:
                 state.closing = state.closing or Context().run(asyncio.create_task, self.close())
                 return
             await asyncio.gather(*(worker.stop() for worker in state.workers), return_exceptions=True)
+            for poller in state.pollers.values():
+                poller.close()
             await state.session.close()
         self._closed = True
 
@@ -241,7 +247,7 @@ class AsyncAlmanac:
     ) -> Callable[[Job], Coroutine[Any, Any, None]]:
         """Turn `handler(job, tx)` into a handler whose writes commit with the job's ack."""
         check_handler(handler, blocking=False)
-        return lambda job: self._run_job(partial(handler, job), job)
+        return mark_transactional(lambda job: self._run_job(partial(handler, job), job))
 
     # Topics and groups
 
@@ -384,6 +390,51 @@ class AsyncAlmanac:
                     return
                 request.token = chunk.token
 
+    # Results and signals
+
+    async def result(
+        self,
+        topic: str,
+        group: str,
+        ref: EventRef | None = None,
+        *,
+        id: MessageId | None = None,
+        key: Key | None = None,
+        timeout: Duration | None = None,
+    ) -> Any:
+        """Wait until a job has ended, and return its result, or raise `JobError`.
+
+        The call outlasts outages. After `timeout`, it fails with `deadline_exceeded`.
+        """
+        return await within(timeout, lambda: self._result(topic, group, _events.encode_ref(ref, id, key)))
+
+    async def get_job(
+        self,
+        topic: str,
+        group: str,
+        ref: EventRef | None = None,
+        *,
+        id: MessageId | None = None,
+        key: Key | None = None,
+    ) -> JobInfo:
+        """Return a job's status and progress."""
+        request = api.RecordsDescribeRequest(topic=topic, group=group, event=_events.encode_ref(ref, id, key))
+        return _records.decode_info((await self._session.call(api.Records.Describe, request)).record)
+
+    async def send_signal(
+        self,
+        topic: str,
+        name: str,
+        value: object = None,
+        *,
+        ref: EventRef | None = None,
+        id: MessageId | None = None,
+        key: Key | None = None,
+    ) -> SignalOutcome:
+        """Store a value once for an event's jobs, and end their waits for its name."""
+        request = _records.encode_signal(topic, _events.encode_ref(ref, id, key), name, value)
+        return _records.SIGNAL_OUTCOMES[(await self._write(api.Records.Signal, request)).outcome]
+
     # Schedules
 
     async def put_schedule(
@@ -443,15 +494,16 @@ class AsyncAlmanac:
         self,
         topic: str,
         group: str,
-        handler: Callable[[Job], Awaitable[object]],
+        handler: Callable[[AsyncJob], Awaitable[object]],
         *,
         concurrency: int = 1,
         name: str | None = None,
         timeout: Duration | None = None,
+        results: bool = False,
     ) -> None:
         """Run a worker until the task is cancelled, or SIGINT or SIGTERM stops all workers."""
         async with self.start_worker(
-            topic, group, handler, concurrency=concurrency, name=name, timeout=timeout
+            topic, group, handler, concurrency=concurrency, name=name, timeout=timeout, results=results
         ) as worker:
             with _signals.stopping_workers():
                 await self._wait_for(worker)
@@ -460,23 +512,28 @@ class AsyncAlmanac:
         self,
         topic: str,
         group: str,
-        handler: Callable[[Job], Awaitable[object]],
+        handler: Callable[[AsyncJob], Awaitable[object]],
         *,
         concurrency: int = 1,
         name: str | None = None,
         timeout: Duration | None = None,
+        results: bool = False,
     ) -> AsyncWorker:
         """Start a worker in the background. `name` identifies it in lists of running jobs.
 
         A job that runs for longer than `timeout` becomes lost, and fails whatever its handler does.
         A handler that is still running 5 s later is abandoned, but counts against `concurrency`
         until it ends. If no other handler can run, the worker fails with `worker_stuck`.
+
+        With `results`, the handler's value is stored as JSON, for `result`.
         """
-        check_handler(handler, blocking=False)
+        check_handler(handler, blocking=False, results=results)
         state = self._state
         if not state.accepts_workers:
             raise AlmanacError("closed", "the client is closed")
-        worker = AsyncWorker(state.session, topic, group, handler, concurrency, name, timeout)
+        worker = AsyncWorker(
+            state.session, topic, group, handler, concurrency, name, timeout, results=results, keyspace=self._keyspace
+        )
         state.workers.add(worker)
         worker._task.add_done_callback(state.on_worker_end)
         return worker
@@ -521,6 +578,12 @@ class AsyncAlmanac:
 
     async def _write(self, method: Method[Request, Response], request: Request) -> Response:
         return await self._session.call(method, request, Effect.IDEMPOTENT_WRITE)
+
+    async def _result(self, topic: str, group: str, event: api.EventRef) -> Any:
+        state = self._state
+        if (topic, group) not in state.pollers:
+            state.pollers[topic, group] = ResultPoller(state.session, topic, group)
+        return _records.decode_result(await state.pollers[topic, group].wait(event))
 
     async def _wait_for(self, worker: AsyncWorker) -> None:
         """Wait for a worker, and for the others that the same signal has stopped.

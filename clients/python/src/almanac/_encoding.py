@@ -43,6 +43,13 @@ def encode_value(value: object) -> bytes:
     return (value if isinstance(value, str) else _to_json(value)).encode()
 
 
+def encode_json(what: str, value: object) -> bytes:
+    try:
+        return _to_json(value).encode()
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{what} cannot be stored as JSON: {error}") from error
+
+
 def encode_headers(headers: Headers | None) -> list[api.Header]:
     return [api.Header(name=name, value=encode_key(value)) for name, value in (headers or {}).items()]
 
@@ -70,6 +77,14 @@ def delay_ms(delay: Duration) -> int:
 
 def optional_ms(duration: Duration | None) -> int | None:
     return None if duration is None else duration_ms(duration)
+
+
+def time_limit(timeout: Duration | None) -> float | None:
+    """Return an optional timeout in seconds."""
+    timeout_ms = optional_ms(timeout)
+    if timeout_ms == 0:
+        raise ValueError("the timeout must be positive, or None for no limit")
+    return None if timeout_ms is None else timeout_ms / 1000
 
 
 def time_ms(time: datetime | None) -> int:

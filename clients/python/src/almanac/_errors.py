@@ -18,7 +18,7 @@ class Refusal:
     """The event operation that made a transaction fail with the reason `item_refused`."""
 
     index: int
-    """Its position among the transaction's publishes, cancels and reschedules, from 0."""
+    """Its position among the transaction's event operations, from 0."""
     outcome: str
     """The result that it would have had outside a transaction, such as `already_due`."""
     reason: str

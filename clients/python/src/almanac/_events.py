@@ -27,15 +27,15 @@ RescheduleOutcome = Literal["moved", "already_due", "already_cancelled", "not_fo
 EventState = Literal["pending", "due", "cancelled", "skipped"]
 
 
-def _names(prefix: str) -> dict[int, Any]:
+def enum_names(prefix: str) -> dict[int, Any]:
     """Map the values of an enum to their names, in lower case and without the prefix."""
     return {value: name.removeprefix(prefix).lower() for name, value in vars(api).items() if name.startswith(prefix)}
 
 
-PUBLISH_OUTCOMES = _names("PUBLISH_OUTCOME_")
-CHANGE_OUTCOMES = _names("EVENT_ANSWER_")
-_STATES = _names("EVENT_STATE_")
-_STANDINGS = _names("EVENT_STANDING_")
+PUBLISH_OUTCOMES = enum_names("PUBLISH_OUTCOME_")
+CHANGE_OUTCOMES = enum_names("EVENT_ANSWER_")
+_STATES = enum_names("EVENT_STATE_")
+_STANDINGS = enum_names("EVENT_STANDING_")
 
 
 class EventOptions(TypedDict, total=False):

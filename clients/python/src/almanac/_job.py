@@ -1,14 +1,19 @@
 """What a handler receives, and the exceptions with which it decides a job's fate."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Literal
 
 from almanac import _tracing, api
 from almanac._encoding import Duration, decode_headers, decode_time, delay_ms, duration_ms
 from almanac._events import EventRef, HasPayload
 
 _MAX_SNOOZE = timedelta(days=365)
+
+# The delivery's ID and the idempotency key of the step whose function is running.
+_current_step: ContextVar[tuple[str, str]] = ContextVar("almanac_step", default=("", ""))
 
 
 class Snooze(Exception):
@@ -27,6 +32,10 @@ class GiveUp(Exception):
 
 class JobLost(Exception):
     """The worker no longer holds the job, so the handler should end."""
+
+
+class Suspended(BaseException):
+    """The job sleeps or waits, so the handler must end. Catching it changes nothing."""
 
 
 class Job(HasPayload):
@@ -49,6 +58,7 @@ class Job(HasPayload):
         """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
         self._delivery = delivery
         self._acked = False
+        self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit
 
     @property
@@ -68,6 +78,13 @@ class Job(HasPayload):
         """OpenTelemetry links for the handler's span: one to the publisher's, if that is known."""
         return _tracing.links(self.headers.get("traceparent", b"").decode("latin-1"))
 
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the step whose function is running. All attempts get the same."""
+        if key := self._current_step_key():
+            return key
+        raise RuntimeError("step_key exists only in the function of a step")
+
     def raise_if_lost(self) -> None:
         """Raise `JobLost` if the job is lost. Call it between the steps of a long handler."""
         if self.lost:
@@ -76,6 +93,23 @@ class Job(HasPayload):
     def _raise_if_timed_out(self) -> None:
         if self._timeout_error:
             raise JobLost(self._timeout_error)
+
+    def _choose_ack(self, way: Literal["record", "transaction"]) -> None:
+        if self._acked_by not in (None, way):
+            raise TypeError("a transactional handler cannot use steps, progress or results; use job.transaction")
+        self._acked_by = way
+
+    @contextmanager
+    def _inside_step(self, key: str) -> Iterator[None]:
+        token = _current_step.set((self._delivery.id, key))
+        try:
+            yield
+        finally:
+            _current_step.reset(token)
+
+    def _current_step_key(self) -> str:
+        delivery_id, key = _current_step.get()
+        return key if delivery_id == self._delivery.id else ""
 
     def __repr__(self) -> str:
         name = repr(self.id) if self.id else f"{self.ref.partition}/{self.ref.due_ms}-{self.ref.sequence}"

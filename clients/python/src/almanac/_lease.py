@@ -6,10 +6,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from almanac import _errors, api
 from almanac._batch import Batcher
 from almanac._errors import AlmanacError
+from almanac._method import Method
 from almanac._retry import Effect, backoff
 from almanac._session import Session
 
@@ -18,6 +20,8 @@ _MAX_EXTENSION_INTERVAL = 10
 _MAX_STOP_MARGIN = 1
 _UPDATE_TIMEOUT = 5
 _MIN_UPDATE_ATTEMPT_TIMEOUT = 0.5
+
+Update = api.DeliveryUpdate | api.RecordWrite
 
 
 class Updater:
@@ -28,38 +32,40 @@ class Updater:
         # A worker fails over on its own, because a node may have lost only its topic's leaders.
         self.nodes = copy.copy(session.nodes)
         self._elsewhere = copy.copy(session.nodes)
+        self._load_nodes = copy.copy(session.nodes)
         self._session = session
-        self._topic = topic
-        self._group = group
-        self._batchers: dict[tuple[bool, bool], Batcher[api.DeliveryUpdate, int]] = {}
+        self.topic = topic
+        self.group = group
+        self._batchers: dict[tuple[bool, type[Update], bool], Batcher[Update, int]] = {}
+        self.loader = Batcher(self._load, 2 * _UPDATE_TIMEOUT)
 
-    def submit(self, update: api.DeliveryUpdate, *, elsewhere: bool) -> asyncio.Future[int]:
+    def submit(self, update: Update, *, elsewhere: bool) -> asyncio.Future[int]:
         """Send an update. Set `elsewhere` once an update of the same job has failed.
 
         That job's range may be unavailable, so its updates must neither delay those of other jobs,
         nor move the worker's polls. Extensions never wait behind results either.
         """
-        key = elsewhere, update.action == api.DELIVERY_ACTION_EXTEND
+        extends = isinstance(update, api.DeliveryUpdate) and update.action == api.DELIVERY_ACTION_EXTEND
+        key = elsewhere, type(update), extends
         if key not in self._batchers:
             patience = 2 if elsewhere else 1  # A repeat allows for a slow commit.
             send = partial(self._send, elsewhere=elsewhere, patience=patience)
             self._batchers[key] = Batcher(send, patience * _UPDATE_TIMEOUT)
         return self._batchers[key].submit(update)
 
-    async def send_last(self, update: api.DeliveryUpdate) -> None:
+    async def send_last(self, update: Update) -> None:
         """Try briefly to send an update, after the tasks of the batches have been cancelled."""
         with suppress(AlmanacError):
             await self._send([update], _UPDATE_TIMEOUT, elsewhere=False, patience=1)
 
     async def _send(
-        self, updates: Sequence[api.DeliveryUpdate], timeout: float, *, elsewhere: bool, patience: int
+        self, updates: Sequence[Update], timeout: float, *, elsewhere: bool, patience: int
     ) -> list[int | AlmanacError]:
         nodes = self._elsewhere if elsewhere else self.nodes
         node = nodes.current
         try:
             response = await self._session.call(
-                api.Events.UpdateDeliveries,
-                api.UpdateDeliveriesRequest(topic=self._topic, group=self._group, updates=updates),
+                *self._request(updates),
                 Effect.IDEMPOTENT_WRITE,
                 timeout=timeout,
                 # If a node hangs, the update must reach another one well before the job's deadline.
@@ -74,11 +80,26 @@ class Updater:
             self._elsewhere.fail_over(node)
         return [_outcome(result) for result in response.results]
 
+    def _request(self, updates: Sequence[Any]) -> tuple[Method[Any, Any], Any]:
+        """Return the call for a batch, whose updates all have the same type."""
+        if isinstance(updates[0], api.RecordWrite):
+            return api.Records.Write, api.RecordsWriteRequest(topic=self.topic, group=self.group, writes=updates)
+        request = api.UpdateDeliveriesRequest(topic=self.topic, group=self.group, updates=updates)
+        return api.Events.UpdateDeliveries, request
 
-def _outcome(result: api.Settled) -> int | AlmanacError:
+    async def _load(self, events: Sequence[api.EventRef], timeout: float) -> list[api.JobRecord | AlmanacError]:
+        request = api.RecordsLoadRequest(topic=self.topic, group=self.group, events=events)
+        response = await self._session.call(
+            api.Records.Load, request, timeout=timeout, patient=True, nodes=self._load_nodes
+        )
+        records = {record.index: record for record in response.records}
+        return [records.get(i) or AlmanacError("busy", "the response omits the record") for i in range(len(events))]
+
+
+def _outcome(result: api.Settled | api.RecordWritten) -> int | AlmanacError:
     if result.HasField("error"):
         return _errors.from_item(result.error)
-    if result.outcome == api.ACK_OUTCOME_WINDOW_FULL:
+    if isinstance(result, api.Settled) and result.outcome == api.ACK_OUTCOME_WINDOW_FULL:
         return AlmanacError("busy", "the group has too many unfinished events")
     return result.outcome
 
@@ -87,8 +108,8 @@ class Lease:
     """A worker's hold on one delivery, whose ack deadline began at the monotonic time `since`."""
 
     def __init__(self, updater: Updater, delivery: api.Delivery, since: float) -> None:
-        self._updater = updater
-        self._delivery = delivery
+        self.updater = updater
+        self.delivery = delivery
         self._duration = delivery.deadline_ms / 1000
         self._confirmed_at = since
         self._elsewhere = False
@@ -102,12 +123,16 @@ class Lease:
         """Extend the deadline, and report whether the worker still holds the job."""
         return await self._extend() is not False and self._time_left() > 0
 
-    async def send(self, update: api.DeliveryUpdate) -> int | AlmanacError:
+    async def load(self) -> api.JobRecord:
+        event = api.EventRef(partition=self.delivery.partition, handle=self.delivery.position)
+        return await self.updater.loader.submit(event)
+
+    async def send(self, update: Update) -> int:
         try:
-            return await self._updater.submit(update, elsewhere=self._elsewhere)
-        except AlmanacError as error:
+            return await self.updater.submit(update, elsewhere=self._elsewhere)
+        except AlmanacError:
             self._elsewhere = True
-            return error
+            raise
 
     async def keep(self, lose: Callable[[], object]) -> None:
         """Extend the deadline until cancelled. Call `lose` if that is rejected or late."""
@@ -135,10 +160,11 @@ class Lease:
 
     async def _extend(self) -> bool | None:
         """Report whether the cluster has extended the deadline. None means no outcome."""
-        sent, delivery = time.monotonic(), self._delivery
+        sent, delivery = time.monotonic(), self.delivery
         update = api.DeliveryUpdate(id=delivery.id, action=api.DELIVERY_ACTION_EXTEND, duration_ms=delivery.deadline_ms)
-        outcome = await self.send(update)
-        if isinstance(outcome, AlmanacError):
+        try:
+            outcome = await self.send(update)
+        except AlmanacError:
             return None
         if outcome == api.ACK_OUTCOME_EXTENDED:
             self._confirmed_at = sent

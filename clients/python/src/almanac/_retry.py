@@ -5,12 +5,13 @@ import enum
 import random
 import time
 
-from almanac._errors import AlmanacError, NotSentError, UnknownOutcomeError, unknown_outcome
+from almanac._errors import AlmanacError, NotSentError, ProxyError, UnknownOutcomeError, unknown_outcome
 
 _ALWAYS = {"not_leader", "busy", "uninitialized"}
 _IF_REPEATABLE = {"unavailable", "stopped", "unknown_outcome", "range_not_found", "wrong_range", "restamp", "locked"}
 FAIL_OVER = {"uninitialized", "unavailable", "stopped", "unknown_outcome", "range_not_found"}
 TRANSIENT = _ALWAYS | _IF_REPEATABLE | {"deadline_exceeded"}
+_OUTAGE = TRANSIENT | {"disk_full", "quota_exceeded", "rate_limited", "window_full"}
 # These reasons prove that no earlier attempt of a write took effect either.
 CONCLUSIVE = {"invalid_argument", "compare_failed", "conflict", "item_refused", "compacted", "future_revision"}
 
@@ -27,6 +28,12 @@ class Effect(enum.Enum):
 def backoff(failures: int) -> float:
     """Return a delay in seconds that doubles from 10 ms to 1 s, with jitter."""
     return min(0.01 * 2.0 ** min(failures, 7), 1.0) * random.uniform(0.5, 1.0)
+
+
+def is_outage(error: AlmanacError) -> bool:
+    """Report whether waiting may cure an error, which then is not the failure of a job."""
+    reason = error.refused.reason or error.refused.outcome if error.refused else error.reason
+    return reason in _OUTAGE or isinstance(error, ProxyError)
 
 
 class Retry:

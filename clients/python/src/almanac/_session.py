@@ -31,7 +31,13 @@ _BATCH_PATH, _BATCH_TYPE = "/almanac.v1.KV/Stream", "application/x-protobuf-fram
 # slot after a while, because it may be waiting for one of the calls behind it.
 _SLOTS, _MAX_SLOT_TIME = 128, 0.25
 # These calls wait for long, or must not wait behind others, so they need no slot.
-_UNLIMITED = {api.Events.Receive.path, api.Events.UpdateDeliveries.path, api.Transactions.Turn.path}
+_UNLIMITED = {
+    api.Events.Receive.path,
+    api.Events.UpdateDeliveries.path,
+    api.Transactions.Turn.path,
+    api.Records.Write.path,
+    api.Records.Await.path,
+}
 _MIN_ATTEMPT_TIMEOUT = 1.0
 # A node rejects a Connect-Timeout-Ms of more than ten digits.
 _MAX_ATTEMPT_TIMEOUT = 3600.0
@@ -99,7 +105,7 @@ class Session:
         self._preparing = asyncio.Lock()
         self._multiplexer = Multiplexer(self._send_batch)
         self._level = 0
-        self._reached = self._closed = False
+        self.reached = self._closed = False
         self._token = settings.token
         self._renew_at = -math.inf if settings.user else math.inf
         self._rejected_login: tuple[float, AlmanacError] | None = None
@@ -210,7 +216,7 @@ class Session:
         login_expired = error.reason == "unauthenticated" and self._settings.user and not self._rejected_login
         if login_expired and not retry.logged_in_again:
             retry.logged_in_again = True
-        elif not self._reached and retry.failures >= _MAX_INITIAL_FAILURES + len(self._settings.endpoints):
+        elif not self.reached and retry.failures >= _MAX_INITIAL_FAILURES + len(self._settings.endpoints):
             raise error
         else:
             await retry.after(error)
@@ -314,7 +320,7 @@ class Session:
             headers["traceparent"] = traceparent
         try:
             async with self._connections.post(node, path, headers, request.SerializeToString(), timeout) as response:
-                self._reached = True
+                self.reached = True
                 if cluster_ms := response.headers.get("Almanac-Time"):
                     self._ids.observe(int(cluster_ms))
                 if response.status_code != httpx.codes.OK:

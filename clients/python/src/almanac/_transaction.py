@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
-from almanac import _keys, api
+from almanac import _keys, _records, api
 from almanac._callbacks import call_async
 from almanac._encoding import Duration, Key, MessageId, encode_key, encode_value
-from almanac._errors import AlmanacError, ProxyError
+from almanac._errors import AlmanacError
 from almanac._events import (
     PUBLISH_OUTCOMES,
     EventOptions,
@@ -26,7 +26,7 @@ from almanac._events import (
 )
 from almanac._job import Job, JobLost, Snooze
 from almanac._keys import Entry
-from almanac._retry import TRANSIENT, Effect, backoff
+from almanac._retry import Effect, backoff, is_outage
 from almanac._session import Session
 
 if TYPE_CHECKING:
@@ -37,7 +37,6 @@ T = TypeVar("T")
 logger = logging.getLogger("almanac")
 
 _OUTDATED = {"conflict", "compacted"}
-_OUTAGE = TRANSIENT | {"disk_full", "quota_exceeded", "rate_limited", "window_full"}
 _CONFLICTS_BEFORE_RESERVING = 2
 
 
@@ -125,10 +124,7 @@ class AsyncTransaction:
 
     def publish(self, topic: str, payload: object = b"", **options: "Unpack[EventOptions]") -> PendingPublish:
         """Publish an event. A duplicate ID does not fail the transaction."""
-        event = encode_event(NewEvent(payload, **options), self._keyspace)
-        self._add(api.TxnItem(publish=api.PublishRequest(topic=topic, events=[event])))
-        self._publishes.append(PendingPublish())
-        return self._publishes[-1]
+        return self._publish(topic, NewEvent(payload, **options))
 
     def cancel(
         self,
@@ -161,6 +157,24 @@ class AsyncTransaction:
     ) -> None:
         """Change an event's due time. The commit fails if the event is not pending."""
         self._add(api.TxnItem(reschedule=encode_reschedule(topic, encode_ref(ref, id, key), at, delay, payload)))
+
+    def send_signal(
+        self,
+        topic: str,
+        name: str,
+        value: object = None,
+        *,
+        ref: EventRef | None = None,
+        id: MessageId | None = None,
+        key: Key | None = None,
+    ) -> None:
+        """Send a signal to an event's jobs. The commit fails if the event does not exist."""
+        self._add(api.TxnItem(signal=_records.encode_signal(topic, encode_ref(ref, id, key), name, value)))
+
+    def _publish(self, topic: str, event: NewEvent) -> PendingPublish:
+        self._add(api.TxnItem(publish=api.PublishRequest(topic=topic, events=[encode_event(event, self._keyspace)])))
+        self._publishes.append(PendingPublish())
+        return self._publishes[-1]
 
     def _add(self, item: api.TxnItem) -> None:
         self._check_open()
@@ -296,11 +310,11 @@ async def run_job(
         await call_async(function, transaction)
         job._raise_if_timed_out()  # The cluster would accept the late ack.
 
+    job._choose_ack("transaction")
     try:
         await run(session, keyspace, run_in_time, job)
     except AlmanacError as error:
-        reason = error.refused.reason or error.refused.outcome if error.refused else error.reason
-        if reason not in _OUTAGE and not isinstance(error, ProxyError):
+        if not is_outage(error):
             raise
         logger.warning("%r cannot commit now, and will run again: %s", job, error)
         raise Snooze(1) from error

@@ -5,19 +5,20 @@ import logging
 import os
 import socket
 import time
-import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from functools import partial
 
-from almanac import _signals, _suspects, _tracing, api
+from almanac import _records, _signals, _suspects, _tracing, api
+from almanac._answer import HandlerFailure, answer, answer_error
 from almanac._callbacks import call_async
-from almanac._encoding import Duration, optional_ms
+from almanac._encoding import Duration, optional_ms, time_limit
 from almanac._errors import AlmanacError, EndpointError, ProxyError
-from almanac._job import GiveUp, Job, JobLost, Snooze
+from almanac._job import JobLost
 from almanac._lease import Lease, Updater
-from almanac._retry import backoff
+from almanac._retry import backoff, is_outage
 from almanac._session import Session
+from almanac._steps import AsyncJob
 
 logger = logging.getLogger("almanac")
 
@@ -28,14 +29,13 @@ _POLL_WAIT = 1
 _POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
 # A worker pauses while this many times its concurrency in jobs are running or await their ack.
 _MAX_HELD_FACTOR = 4
-_MAX_ERROR_BYTES = 1024
 _ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
 # Polling again cannot succeed until the application or an operator has changed something.
 _FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
 
-_Handler = Callable[[Job], Awaitable[object]]
+_Handler = Callable[[AsyncJob], Awaitable[object]]
 
-_current_handler: ContextVar[asyncio.Task[object] | None] = ContextVar("almanac_handler", default=None)
+_current_handler: ContextVar[asyncio.Task[bytes | None] | None] = ContextVar("almanac_handler", default=None)
 
 
 def in_handler() -> bool:
@@ -52,17 +52,19 @@ class AsyncWorker:
         session: Session,
         topic: str,
         group: str,
-        handler: Callable[[Job], Awaitable[object]],
+        handler: Callable[[AsyncJob], Awaitable[object]],
         concurrency: int,
         name: str | None,
         timeout: Duration | None = None,
+        *,
+        results: bool = False,
+        keyspace: str = "default",
     ) -> None:
         if not isinstance(concurrency, int) or concurrency < 1:
             raise ValueError(f"the concurrency must be an integer of at least 1, but is {concurrency!r}")
-        timeout_ms = optional_ms(timeout)
-        if timeout_ms == 0:
-            raise ValueError("the timeout must be positive, or None to run jobs without a limit")
-        self._timeout = None if timeout_ms is None else timeout_ms / 1000
+        self._timeout = time_limit(timeout)
+        self._results = results
+        self._keyspace = keyspace
         self._session = session
         self._topic = topic
         self._group = group
@@ -70,9 +72,9 @@ class AsyncWorker:
         self._concurrency = concurrency
         self._pid = os.getpid()
         self._name = name or f"{socket.gethostname()[:100]}:{self._pid}"
-        self._running: dict[Job, asyncio.Task[object]] = {}
-        self._held: dict[Job, asyncio.Task[None]] = {}
-        self._abandoned: set[asyncio.Task[object]] = set()
+        self._running: dict[AsyncJob, asyncio.Task[bytes | None]] = {}
+        self._held: dict[AsyncJob, asyncio.Task[None]] = {}
+        self._abandoned: set[asyncio.Task[bytes | None]] = set()
         self._suspects = _suspects.of_process()
         self._polled = False
         self._observers = 0  # the calls of `wait` that report the worker's error, now or later
@@ -198,33 +200,37 @@ class AsyncWorker:
         deliveries = await self._poll(count)
         # The deadlines also run while a slow link or a busy event loop delays the response.
         since = min(time.monotonic(), wait_ends)
-        chosen: Job | None = None
+        chosen: AsyncJob | None = None
         for delivery in deliveries:
             self._updater.ack_deadline = delivery.deadline_ms / 1000
-            job = Job(self._topic, self._group, delivery)
+            job = AsyncJob(self._session, self._keyspace, Lease(self._updater, delivery, since), self._lose)
             if not _suspects.is_suspect(job):
-                self._start(job, since, self._handler)
+                self._start(job, self._handler)
             elif chosen is None and self._suspects.slot.acquire(blocking=False):
                 chosen = job
             else:
-                self._start(job, since, _suspects.snooze)
+                self._start(job, _suspects.snooze)
                 self._suspects.track_snooze(self._held[job])
         if chosen:
             may_start = asyncio.create_task(self._suspects.wait_for_snoozes())
-            self._start(chosen, since, self._handler, may_start)
+            self._start(chosen, self._handler, may_start)
             self._held[chosen].add_done_callback(lambda _: self._suspects.slot.release())
             # Another poll could fetch further suspects just as this one starts and crashes.
             await asyncio.wait([may_start])
 
-    def _start(self, job: Job, since: float, handler: _Handler, may_start: asyncio.Task[None] | None = None) -> None:
-        lease = Lease(self._updater, job._delivery, since)
+    def _start(self, job: AsyncJob, handler: _Handler, may_start: asyncio.Task[None] | None = None) -> None:
+        lease = job._lease
         confirmation = asyncio.create_task(lease.confirm()) if lease.stale else None
         self._running[job] = asyncio.create_task(self._handle(job, handler, confirmation, may_start))
         self._held[job] = asyncio.create_task(self._supervise(job, lease, confirmation, may_start))
 
     async def _handle(
-        self, job: Job, handler: _Handler, confirmation: asyncio.Task[bool] | None, may_start: asyncio.Task[None] | None
-    ) -> None:
+        self,
+        job: AsyncJob,
+        handler: _Handler,
+        confirmation: asyncio.Task[bool] | None,
+        may_start: asyncio.Task[None] | None,
+    ) -> bytes | None:
         if confirmation and not await confirmation:
             logger.warning("%r was lost before it could start; the group's ack deadline may be too short", job)
             raise JobLost
@@ -233,23 +239,28 @@ class AsyncWorker:
         if self._stopping.done():
             raise JobLost
         _current_handler.set(asyncio.current_task())
+        if self._results:
+            job._choose_ack("record")
         try:
-            await call_async(handler, job)
+            value = await call_async(handler, job)
+            return _records.encode("the job's result", value) if self._results else None
         except SystemExit as error:  # It would otherwise end the application's event loop.
             raise HandlerFailure(job, error) from None
+        finally:
+            await job._close()
 
     def _lose_all(self) -> None:
         for job in self._running:
             self._lose(job)
 
-    def _lose(self, job: Job) -> None:
+    def _lose(self, job: AsyncJob) -> None:
         if not job.lost and not job._acked:
             job.lost = True
             if handler := self._running.get(job):
                 handler.cancel()
 
     async def _supervise(
-        self, job: Job, lease: Lease, confirmation: asyncio.Task[bool] | None, may_start: asyncio.Task[None] | None
+        self, job: AsyncJob, lease: Lease, confirmation: asyncio.Task[bool] | None, may_start: asyncio.Task[None] | None
     ) -> None:
         """Hold the job while its handler runs, and until the cluster has recorded the result."""
         keeper = None  # It starts only when it is needed, because it costs more than a short job.
@@ -264,12 +275,19 @@ class AsyncWorker:
                 await self._wait_for_handler(job, handler)
             del self._running[job]
             self._has_room.set()
-            update = _result(job, handler)
+            update = answer(job, handler)
             deadline, failures = time.monotonic() + self._session.timeout, 0
-            while not job._acked and isinstance(error := await lease.send(update), AlmanacError):
-                if self._is_fatal(error) or (time.monotonic() > deadline and (job.lost or self._stopping.done())):
-                    logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
+            while not job._acked:
+                try:
+                    await lease.send(update)
                     break
+                except AlmanacError as error:
+                    out_of_time = time.monotonic() > deadline and (job.lost or self._stopping.done())
+                    if isinstance(update, api.RecordWrite) and not is_outage(error):
+                        update = answer_error(job, error)
+                    elif self._is_fatal(error) or out_of_time:
+                        logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
+                        break
                 keeper = keeper or asyncio.create_task(lease.keep(lose))
                 await asyncio.sleep(backoff(failures))
                 failures += 1
@@ -278,7 +296,7 @@ class AsyncWorker:
             if handler not in self._abandoned:
                 await self._wait_for_handler(job, handler)
             if not job._acked:
-                await self._updater.send_last(_result(job, handler))
+                await self._updater.send_last(answer(job, handler))
             raise
         finally:
             del self._held[job]
@@ -286,7 +304,7 @@ class AsyncWorker:
             if keeper:
                 keeper.cancel()
 
-    async def _wait_for_handler(self, job: Job, handler: asyncio.Task[object]) -> None:
+    async def _wait_for_handler(self, job: AsyncJob, handler: asyncio.Task[bytes | None]) -> None:
         """Wait until the handler has ended, or has been abandoned after its time limit."""
         if not job._timeout_error:  # The end of `asyncio.run` can repeat this call after the limit.
             await asyncio.wait([handler], timeout=self._timeout)
@@ -304,40 +322,8 @@ class AsyncWorker:
             self._abandoned.add(handler)
             asyncio._unregister_task(handler)  # `asyncio.run` would wait for it forever.
 
-    def _on_late_end(self, handler: asyncio.Task[object]) -> None:
+    def _on_late_end(self, handler: asyncio.Task[bytes | None]) -> None:
         if not handler.cancelled():
             handler.exception()  # Otherwise asyncio logs that it was never retrieved.
         self._abandoned.discard(handler)
         self._has_room.set()
-
-
-def _result(job: Job, handler: asyncio.Task[object]) -> api.DeliveryUpdate:
-    """Turn the way in which a handler has ended into an update, and log any failure."""
-    update = partial(api.DeliveryUpdate, id=job._delivery.id)
-    if job._timeout_error:
-        return update(action=api.DELIVERY_ACTION_NACK, error=job._timeout_error)
-    error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
-    if error is None:
-        return update(action=api.DELIVERY_ACTION_ACK)
-    if isinstance(error, Snooze):
-        return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
-    if isinstance(error, JobLost) or (job.lost and handler.cancelled()):
-        if job.lost and not job._acked:
-            logger.warning("%r was lost before its handler finished", job)
-        return update(action=api.DELIVERY_ACTION_RELEASE)
-    failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
-    if job.lost and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
-        return update(action=api.DELIVERY_ACTION_RELEASE)
-    return update(action=failure.action, error=failure.summary)
-
-
-class HandlerFailure(Exception):
-    """Logs and describes a handler's error. That runs application code on the calling thread."""
-
-    def __init__(self, job: Job, error: BaseException) -> None:
-        logger.error("%r failed", job, exc_info=error)
-        self.action, summary = api.DELIVERY_ACTION_NACK, "".join(traceback.format_exception_only(error)).strip()
-        if isinstance(error, GiveUp):
-            self.action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
-        # The text may contain lone surrogates, which protobuf rejects.
-        self.summary = summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")

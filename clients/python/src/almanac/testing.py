@@ -5,15 +5,17 @@ import re
 import shutil
 import subprocess
 import threading
+import time
 from concurrent.futures import Future
 from datetime import datetime
 
-from almanac import Almanac, api
-from almanac._encoding import Duration, decode_time, duration_ms, time_ms
+from almanac import Almanac, AlmanacError, EventRef, JobInfo, api
+from almanac._encoding import Duration, Key, MessageId, decode_time, duration_ms, time_ms
 
 __all__ = ["DevNode"]
 
 _START_TIMEOUT = 60
+_POLL_INTERVAL = 0.005
 
 
 def _program() -> str:
@@ -64,6 +66,43 @@ class DevNode:
     def advance_to_next(self) -> datetime:
         """Move the cluster's time forward to the due time of the next pending event."""
         return self._advance(api.DevAdvanceRequest(next=True))
+
+    def advance_job(
+        self,
+        topic: str,
+        group: str,
+        ref: EventRef | None = None,
+        *,
+        id: MessageId | None = None,
+        key: Key | None = None,
+        timeout: Duration = 60,
+    ) -> JobInfo:
+        """Wait until a job rests, move the time to its wake-up, and wait until it rests again.
+
+        A job rests if it is pending, snoozed or in backoff, or has ended.
+        """
+        deadline = time.monotonic() + duration_ms(timeout) / 1000
+
+        def wait_for_rest(after: datetime | None) -> JobInfo:
+            while time.monotonic() < deadline:
+                try:
+                    job = self.client.get_job(topic, group, ref, id=id, key=key)
+                    if job.status not in ("ready", "running") and (not after or job.next_run != after):
+                        return job
+                except AlmanacError as error:
+                    if error.reason != "not_found":  # A worker's first poll creates its group.
+                        raise
+                time.sleep(_POLL_INTERVAL)
+            raise TimeoutError(f"the job has not come to rest; check that {topic}/{group} has a worker")
+
+        job = wait_for_rest(None)
+        if not job.next_run:
+            return job
+        # The node's time also passes by itself, so `advance_to` could be a move backwards.
+        remaining = job.next_run - self.now()
+        if remaining.total_seconds() > 0:
+            self.advance(remaining)
+        return wait_for_rest(job.next_run)
 
     def stop(self) -> None:
         """Stop the workers of `client`, and then the node."""

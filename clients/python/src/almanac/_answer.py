@@ -1,0 +1,55 @@
+"""Turns the way in which a handler has ended into the worker's answer."""
+
+import asyncio
+import logging
+import traceback
+from functools import partial
+
+from almanac import api
+from almanac._job import GiveUp, Job, JobLost, Snooze
+from almanac._lease import Update
+from almanac._steps import AsyncJob
+
+logger = logging.getLogger("almanac")
+
+_MAX_ERROR_BYTES = 1024
+
+
+def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
+    """Return the update that ends a delivery, and log any failure."""
+    if job._timeout_error:
+        return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=job._timeout_error)
+    error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
+    if job._attempt and job._attempt.suspension:
+        return job._attempt.suspension
+    if error is not None:
+        return answer_error(job, error)
+    if job._acked_by == "record":
+        return api.RecordWrite(delivery_id=job._delivery.id, action=api.RECORD_ACTION_FINISH, value=handler.result())
+    return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_ACK)
+
+
+def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
+    update = partial(api.DeliveryUpdate, id=job._delivery.id)
+    if isinstance(error, Snooze):
+        return update(action=api.DELIVERY_ACTION_SNOOZE, duration_ms=error.delay_ms)
+    if isinstance(error, JobLost) or (job.lost and isinstance(error, asyncio.CancelledError)):
+        if job.lost and not job._acked:
+            logger.warning("%r was lost before its handler finished", job)
+        return update(action=api.DELIVERY_ACTION_RELEASE)
+    failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
+    if job.lost and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
+        return update(action=api.DELIVERY_ACTION_RELEASE)
+    return update(action=failure.action, error=failure.summary)
+
+
+class HandlerFailure(Exception):
+    """Logs and describes a handler's error. That runs application code on the calling thread."""
+
+    def __init__(self, job: Job, error: BaseException) -> None:
+        logger.error("%r failed", job, exc_info=error)
+        self.action, summary = api.DELIVERY_ACTION_NACK, "".join(traceback.format_exception_only(error)).strip()
+        if isinstance(error, GiveUp):
+            self.action, summary = api.DELIVERY_ACTION_GIVE_UP, str(error) or summary
+        # The text may contain lone surrogates, which protobuf rejects.
+        self.summary = summary.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore")

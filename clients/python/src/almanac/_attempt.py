@@ -1,0 +1,180 @@
+"""One attempt's use of its job's record: what it has loaded, has in flight, and waits for."""
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any, NoReturn, TypeVar
+
+from almanac import _records, api
+from almanac._errors import AlmanacError
+from almanac._job import Job, JobLost, Suspended
+from almanac._lease import Lease
+from almanac._retry import backoff, is_outage
+
+T = TypeVar("T")
+
+_KINDS = {
+    api.STEP_STATE_DONE: "step",
+    api.STEP_STATE_SLEEPING: "sleep",
+    api.STEP_STATE_SLEPT: "sleep",
+    api.STEP_STATE_WAITING: "wait",
+    api.STEP_STATE_SIGNALLED: "wait",
+    api.STEP_STATE_TIMED_OUT: "wait",
+}
+_PROGRESS_INTERVAL = 0.25
+# A step's value needs two turns of the event loop for each `gather` or task on its way to the code
+# that makes the next call.
+_IDLE_TURNS = 16
+
+
+class Attempt:
+    """It exists only for jobs that use their record, and only the worker's event loop uses it."""
+
+    def __init__(self, job: Job, lease: Lease, lose: Callable[[], object]) -> None:
+        self.steps: dict[str, api.JobStep] = {}
+        self.signals: dict[str, bytes] = {}
+        self.loaded_ms = 0
+        self.suspension: api.RecordWrite | None = None
+        """Once it is set, it is the worker's answer, whatever the handler does."""
+        self._job = job
+        self._lease = lease
+        self._lose = lose
+        self._key = ""
+        self._loading = asyncio.Lock()
+        self._names: set[str] = set()
+        self._in_flight = 0
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._waiting: dict[str, int | None] = {}  # with the duration, unless the server knows it
+        self._progress: bytes | None = None  # not yet written
+        self._progress_writer: asyncio.Task[None] | None = None
+        self._closed = asyncio.get_running_loop().create_future()
+
+    @asynccontextmanager
+    async def call(self, name: str, kind: str) -> AsyncIterator[api.JobStep | None]:
+        """Claim a name, and yield what is stored under it. The block counts as in flight."""
+        if self.suspension:
+            raise Suspended
+        self._job.raise_if_lost()
+        _records.check_name(name)
+        if name in self._names:
+            raise ValueError(f"the name {name!r} is used twice in one attempt; in a loop, add the index to it")
+        self._names.add(name)
+        self._in_flight += 1
+        self._idle.clear()
+        try:
+            async with self._loading:
+                if not self._key:
+                    await self.load()
+            yield self.stored(name, kind)
+        finally:
+            self._in_flight -= 1
+            if not self._in_flight:
+                self._idle.set()
+
+    def stored(self, name: str, kind: str) -> api.JobStep | None:
+        step = self.steps.get(name)
+        if step and _KINDS[step.state] != kind:
+            raise ValueError(f"the job has stored {name!r} as a {_KINDS[step.state]}; give this {kind} another name")
+        return step
+
+    def idempotency_key(self, name: str) -> str:
+        return f"{self._key}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+
+    async def load(self) -> None:
+        record = await self.persist(self._lease.load)
+        if record.status >= api.JOB_STATUS_SUCCEEDED:
+            self.lose()
+        self._key = record.key
+        self.loaded_ms = record.now_ms
+        self.steps.update((step.name, step) for step in record.steps)
+        self.signals.update((signal.name, signal.value) for signal in record.signals)
+
+    async def write(self, action: int, **fields: Any) -> int:
+        write = api.RecordWrite(delivery_id=self._job._delivery.id, action=action, **fields)
+        outcome = await self.persist(lambda: self._lease.send(write))
+        if outcome == api.RECORD_OUTCOME_LATE:
+            self.lose()
+        return outcome
+
+    async def store(self, name: str, value: bytes) -> bytes:
+        """Write a step, and return the value that has won."""
+        if await self.write(api.RECORD_ACTION_STEP, name=name, value=value) == api.RECORD_OUTCOME_DONE:
+            return value
+        await self.load()
+        step = self.stored(name, "step")
+        if not step:  # A reset of the group has cleared the record.
+            self.lose()
+        return step.value
+
+    async def persist(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an idempotent call through outages, for as long as the worker holds the job."""
+        failures = 0
+        while True:
+            self._job.raise_if_lost()
+            try:
+                return await call()
+            except AlmanacError as error:
+                if not is_outage(error):
+                    raise
+            await asyncio.sleep(backoff(failures))
+            failures += 1
+
+    def lose(self) -> NoReturn:
+        self._lose()
+        raise JobLost(f"{self._job!r} is lost")
+
+    async def suspend(self, name: str, duration_ms: int | None, *, at_once: bool) -> Suspended:
+        """Suspend the job once its other calls have ended, or are waiting too."""
+        self._waiting[name] = duration_ms
+        if not at_once:
+            try:
+                await self._wait_until_idle()
+            except asyncio.CancelledError:  # For example, the sleep has lost a race with a signal.
+                del self._waiting[name]
+                raise
+        if self._closed.done() and not self.suspension:
+            raise asyncio.CancelledError  # The handler has ended without waiting for this call.
+        self.suspension = api.RecordWrite(
+            delivery_id=self._job._delivery.id,
+            action=api.RECORD_ACTION_SUSPEND,
+            awaited=[name for name, duration in self._waiting.items() if duration is None],
+            duration_ms=min(filter(None, self._waiting.values()), default=None),
+        )
+        return Suspended()
+
+    def set_progress(self, value: bytes) -> None:
+        self._progress = value
+        if self._progress_writer and self._progress_writer.done():
+            self._progress_writer.result()
+            self._progress_writer = None
+        if not self._progress_writer:
+            self._progress_writer = asyncio.create_task(self._write_progress())
+
+    async def close(self) -> None:
+        """Wait until the steps in flight and the last progress are stored."""
+        self._closed.set_result(None)
+        if self._job.lost:
+            return
+        await self._idle.wait()
+        if self._progress_writer:
+            await self._progress_writer
+
+    async def _wait_until_idle(self) -> None:
+        calls = 0
+        while self._in_flight or calls != len(self._names):
+            await self._idle.wait()
+            calls = len(self._names)
+            for _ in range(_IDLE_TURNS):
+                await asyncio.sleep(0)
+
+    async def _write_progress(self) -> None:
+        while self._progress is not None:
+            value = self._progress
+            self._progress = None
+            try:
+                await self.write(api.RECORD_ACTION_PROGRESS, value=value)
+            except JobLost:
+                return
+            await asyncio.wait([self._closed], timeout=_PROGRESS_INTERVAL)

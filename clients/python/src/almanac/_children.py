@@ -1,0 +1,114 @@
+"""Publishes the children of `run_all`, and collects their outcomes."""
+
+import dataclasses
+import secrets
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, TypedDict
+
+from almanac import _records, api
+from almanac._attempt import Attempt
+from almanac._encoding import encode_json, encode_key
+from almanac._events import NewEvent
+from almanac._records import JobError
+from almanac._session import Session
+from almanac._transaction import AsyncTransaction
+
+_MAX_CHILDREN = 1000
+_MIN_PAUSE_MS = 100
+_MAX_PAUSE_MS = 60_000
+
+
+class Children(TypedDict):
+    """The value of the step that publishes them. A later deploy may pass other arguments."""
+
+    topic: str
+    group: str
+    prefix: str
+    keys: list[str]  # as Latin-1, which can represent all bytes
+
+
+def check(name: str, events: Sequence[NewEvent]) -> None:
+    _records.check_name(_chunk_name(name, _MAX_CHILDREN))
+    if len(events) > _MAX_CHILDREN:
+        raise ValueError(f"run_all takes at most {_MAX_CHILDREN} children, but got {len(events)}")
+    for event in events:
+        if not isinstance(event, NewEvent):
+            raise TypeError(f"a child must be a NewEvent, but is {event!r}")
+        if event.id is not None or event.replace:
+            raise ValueError("a child must not have `id` or `replace`, because run_all chooses its ID")
+
+
+async def publish(topic: str, group: str, events: Sequence[NewEvent], tx: AsyncTransaction) -> bytes:
+    prefix = secrets.token_hex(16)
+    for index, event in enumerate(events):
+        tx._publish(topic, dataclasses.replace(event, id=f"{prefix}-{index}"))
+    keys = [encode_key(event.key or b"").decode("latin-1") for event in events]
+    return _records.encode("the list of children", Children(topic=topic, group=group, prefix=prefix, keys=keys))
+
+
+async def collect(session: Session, attempt: Attempt, name: str, children: Children) -> list[Any] | None:
+    """Return a result or an error for each child, or None if some have not ended.
+
+    Children expire, so their outcomes are copied into steps. Each continues the previous one.
+    """
+    count = len(children["keys"])
+    outcomes: list[dict[str, Any]] = []
+    ended: dict[int, bytes] = {}
+    chunks = 0
+    while len(outcomes) < count:
+        chunk_name = _chunk_name(name, chunks)
+        if stored := attempt.stored(chunk_name, "step"):
+            chunk = stored.value
+        else:
+            remaining = range(len(outcomes), count)
+            ended = ended or await attempt.persist(partial(_read_ended, session, children, remaining))
+            if len(ended) < len(remaining):
+                return None
+            chunk = await attempt.store(chunk_name, _first_chunk([ended[index] for index in remaining]))
+        outcomes += _records.decode(chunk)
+        chunks += 1
+    return [outcome["result"] if "result" in outcome else JobError(**outcome) for outcome in outcomes]
+
+
+def pause_ms(elapsed_ms: int) -> int:
+    """Return the time until the next check of children that were published `elapsed_ms` ago."""
+    return min(max(elapsed_ms // 2, _MIN_PAUSE_MS), _MAX_PAUSE_MS)
+
+
+def _chunk_name(name: str, number: int) -> str:
+    return f"{name}/outcomes/{number}"
+
+
+async def _read_ended(session: Session, children: Children, indexes: Sequence[int]) -> dict[int, bytes]:
+    ended: dict[int, bytes] = {}
+    while indexes:
+        events = [
+            api.EventRef(message_id=f"{children['prefix']}-{i}", ordering_key=children["keys"][i].encode("latin-1"))
+            for i in indexes
+        ]
+        request = api.RecordsAwaitRequest(topic=children["topic"], group=children["group"], events=events, wait_ms=0)
+        response = await session.call(api.Records.Await, request, patient=True)
+        ended.update((indexes[record.index], _encode_outcome(record)) for record in response.records)
+        if not (response.incomplete and response.records):  # A slow range can wait for the next check.
+            break
+        indexes = [index for index in indexes if index not in ended]
+    return ended
+
+
+def _encode_outcome(record: api.JobRecord) -> bytes:
+    try:
+        outcome = {"result": _records.decode_result(record)}
+    except JobError as error:
+        outcome = {"status": error.status, "error": error.error}
+    return encode_json("a child's outcome", outcome)
+
+
+def _first_chunk(outcomes: Sequence[bytes]) -> bytes:
+    """Return a JSON array of as many outcomes as fit into a step, and at least one."""
+    chunk = bytearray(b"[" + outcomes[0])
+    for outcome in outcomes[1:]:
+        if len(chunk) + len(outcome) + len(b",]") > _records.MAX_VALUE_BYTES:
+            break
+        chunk += b"," + outcome
+    return bytes(chunk + b"]")

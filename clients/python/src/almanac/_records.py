@@ -1,0 +1,100 @@
+"""The values and the status that a job's record holds, and their conversion."""
+
+import json
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal
+
+from almanac import api
+from almanac._encoding import decode_time, encode_json
+from almanac._errors import AlmanacError
+from almanac._events import enum_names
+
+JobStatus = Literal[
+    "pending", "ready", "running", "backoff", "snoozed", "succeeded", "dead", "cancelled", "finished", "unknown"
+]
+SignalOutcome = Literal["sent", "duplicate", "late"]
+
+MAX_VALUE_BYTES = 256 * 1024
+_MAX_NAME_BYTES = 256
+
+STATUSES: dict[int, JobStatus] = enum_names("JOB_STATUS_")
+SIGNAL_OUTCOMES: dict[int, SignalOutcome] = {
+    api.RECORD_OUTCOME_DONE: "sent",
+    api.RECORD_OUTCOME_DUPLICATE: "duplicate",
+    api.RECORD_OUTCOME_LATE: "late",
+}
+_EXPLANATIONS = {
+    "dead": "the job is dead",
+    "cancelled": "the job was cancelled",
+    "finished": "the job has no stored outcome: its worker lacks results=True, or it was skipped or purged",
+    "unknown": "the job has not been published, or has expired",
+}
+
+
+class JobError(AlmanacError):
+    """A job has ended without a result. The reason is `no_result`."""
+
+    def __init__(self, status: JobStatus, error: str = "") -> None:
+        super().__init__("no_result", _EXPLANATIONS.get(status, status) + (f": {error}" if error else ""))
+        self.args = status, error  # Copying and pickling pass them to the constructor.
+        self.status = status
+        """One of `dead`, `cancelled`, `finished` and `unknown`."""
+        self.error = error
+        """The last error of a dead job."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """The current state of a job."""
+
+    status: JobStatus
+    progress: Any
+    result: Any
+    error: str
+    """The last error of a job that is dead or unfinished."""
+    failures: int
+    """The number of failures since the last new step."""
+    next_run: datetime | None
+    """When a job that is pending, in backoff or snoozed becomes ready."""
+    ended: datetime | None
+
+
+def check_name(name: str) -> None:
+    if not isinstance(name, str) or not 0 < len(name.encode()) <= _MAX_NAME_BYTES:
+        raise ValueError(f"a name must be text of 1 to {_MAX_NAME_BYTES} bytes, but is {name!r}")
+
+
+def encode(what: str, value: object, limit: int = MAX_VALUE_BYTES) -> bytes:
+    encoded = encode_json(what, value)
+    if len(encoded) > limit:
+        raise ValueError(f"{what} has {len(encoded)} bytes, but the limit is {limit}")
+    return encoded
+
+
+def decode(value: bytes) -> Any:
+    return json.loads(value) if value else None
+
+
+def encode_signal(topic: str, event: api.EventRef, name: str, value: object) -> api.RecordsSignalRequest:
+    check_name(name)
+    return api.RecordsSignalRequest(topic=topic, event=event, name=name, value=encode(f"the signal {name!r}", value))
+
+
+def decode_result(record: api.JobRecord) -> Any:
+    """Return the result of a job that has ended, or raise `JobError`."""
+    if record.status != api.JOB_STATUS_SUCCEEDED:
+        raise JobError(STATUSES[record.status], record.error)
+    return decode(record.result)
+
+
+def decode_info(record: api.JobRecord) -> JobInfo:
+    return JobInfo(
+        status=STATUSES[record.status],
+        progress=decode(record.progress),
+        result=decode(record.result),
+        error=record.error,
+        failures=record.failures,
+        next_run=decode_time(record.next_ms) if record.next_ms else None,
+        ended=decode_time(record.ended_ms) if record.ended_ms else None,
+    )

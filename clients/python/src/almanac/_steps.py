@@ -1,0 +1,170 @@
+"""The job that an asyncio handler receives, with its steps, sleeps and waits."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, ParamSpec, TypeVar, overload
+
+from almanac import _children, _records, _transaction, api
+from almanac._attempt import Attempt
+from almanac._callbacks import call_async
+from almanac._encoding import Duration, delay_ms
+from almanac._errors import AlmanacError
+from almanac._events import NewEvent
+from almanac._job import Job, JobLost
+from almanac._lease import Lease
+from almanac._session import Session
+from almanac._transaction import AsyncTransaction
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+_MAX_PROGRESS_BYTES = 4096
+
+_TransactionBody = Callable[[AsyncTransaction], Awaitable[bytes]]
+
+
+class AsyncJob(Job):
+    """A job with durable steps. After a failure or a sleep, its handler runs again from the top.
+
+    Each step, sleep and wait needs a name that is unique in the job. All values are JSON.
+    """
+
+    def __init__(self, session: Session, keyspace: str, lease: Lease, lose: Callable[["AsyncJob"], object]) -> None:
+        super().__init__(lease.updater.topic, lease.updater.group, lease.delivery)
+        self._session = session
+        self._keyspace = keyspace
+        self._lease = lease
+        self._lose = lose
+        self._attempt: Attempt | None = None
+        self._closed = False
+        # A thread that a step has started is not known to be inside it, so its sleep would wait for
+        # that step forever. Jobs on threads therefore suspend without waiting for other calls.
+        self._on_threads = False
+
+    @overload
+    async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function at least once, and store its value. Later attempts get that value."""
+        bound = partial(function, *args, **kwargs)
+        return await self._step(name, partial(self._call_in_step, name, lambda _: bound()))
+
+    async def transaction(self, name: str, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
+        """Run a transaction as a step. Its writes and its value commit together, exactly once."""
+        value: T = await self._transaction(name, partial(self._call_in_step, name, function))
+        return value
+
+    async def sleep(self, name: str, duration: Duration) -> None:
+        """Suspend the job until `duration` after its first call with this name."""
+        duration_ms = delay_ms(duration)
+        attempt = self._outside_steps()
+        async with attempt.call(name, "sleep") as stored:
+            if stored and stored.state == api.STEP_STATE_SLEPT:
+                return
+            outcome = await attempt.write(api.RECORD_ACTION_SLEEP, name=name, duration_ms=duration_ms)
+            if outcome == api.RECORD_OUTCOME_ELAPSED:
+                return
+        raise await attempt.suspend(name, None, at_once=self._on_threads)
+
+    async def wait_for(self, name: str, *, timeout: Duration | None = None, default: object = None) -> Any:
+        """Suspend the job until it has a signal. Return its value, or `default` after `timeout`."""
+        timeout_ms = None if timeout is None else delay_ms(timeout)
+        attempt = self._outside_steps()
+        async with attempt.call(name, "wait") as stored:
+            if stored and stored.state == api.STEP_STATE_TIMED_OUT:
+                return default
+            if stored and stored.state == api.STEP_STATE_SIGNALLED:
+                return _records.decode(attempt.signals[name])
+            outcome = await attempt.write(api.RECORD_ACTION_WAIT, name=name, duration_ms=timeout_ms)
+            if outcome == api.RECORD_OUTCOME_ELAPSED:
+                return default
+            if outcome == api.RECORD_OUTCOME_SIGNALLED:
+                if name not in attempt.signals:
+                    await attempt.load()
+                return _records.decode(attempt.signals[name])
+        raise await attempt.suspend(name, None, at_once=self._on_threads)
+
+    async def run_all(self, name: str, topic: str, group: str, children: Iterable[NewEvent]) -> list[Any]:
+        """Publish up to 1,000 jobs exactly once, and suspend this one until they have ended.
+
+        Return the result of each child in `group`, or a `JobError` in its place.
+        """
+        events = list(children)
+        _children.check(name, events)
+        attempt = self._outside_steps()
+        async with attempt.call(name, "step") as stored:
+            publish = partial(_children.publish, topic, group, events)
+            published = stored.value if stored else await self._commit(attempt, name, publish)
+            outcomes = await _children.collect(self._session, attempt, name, _records.decode(published))
+            if outcomes is not None:
+                return outcomes
+        elapsed_ms = attempt.loaded_ms - stored.at_ms if stored else 0
+        raise await attempt.suspend(name, _children.pause_ms(elapsed_ms), at_once=self._on_threads)
+
+    async def progress(self, value: object) -> None:
+        """Report progress of up to 4 KiB. The latest value is written in the background."""
+        self._open().set_progress(_records.encode("the progress", value, _MAX_PROGRESS_BYTES))
+        await asyncio.sleep(0)  # A loop that awaits nothing else would keep it from being written.
+
+    async def _step(self, name: str, body: Callable[[None], Awaitable[bytes]]) -> Any:
+        attempt = self._outside_steps()
+        async with attempt.call(name, "step") as stored:
+            return _records.decode(stored.value if stored else await attempt.store(name, await body(None)))
+
+    async def _transaction(self, name: str, body: _TransactionBody) -> Any:
+        attempt = self._outside_steps()
+        async with attempt.call(name, "step") as stored:
+            return _records.decode(stored.value if stored else await self._commit(attempt, name, body))
+
+    async def _commit(self, attempt: Attempt, name: str, body: _TransactionBody) -> bytes:
+        async def with_step(tx: AsyncTransaction) -> bytes:
+            value = await body(tx)
+            self.raise_if_lost()
+            step = api.TxnStep(
+                topic=self.topic, group=self.group, delivery_id=self._delivery.id, name=name, value=value
+            )
+            tx._add(api.TxnItem(step=step))
+            return value
+
+        async def commit() -> bytes:
+            try:
+                return await _transaction.run(self._session, self._keyspace, with_step)
+            except Exception as error:
+                if isinstance(error, AlmanacError) and error.refused and error.refused.outcome == "late":
+                    attempt.lose()
+                # Any error can be the effect of an earlier commit of this step, whose writes the
+                # function has then read.
+                await attempt.load()
+                if stored := attempt.stored(name, "step"):
+                    return stored.value
+                raise
+
+        return await attempt.persist(commit)
+
+    async def _call_in_step(self, name: str, function: Callable[[T], Awaitable[object]], argument: T) -> bytes:
+        with self._inside_step(self._key_of(name)):
+            return _records.encode(f"the value of the step {name!r}", await call_async(function, argument))
+
+    def _key_of(self, name: str) -> str:
+        assert self._attempt
+        return self._attempt.idempotency_key(name)
+
+    def _outside_steps(self) -> Attempt:
+        if self._current_step_key():
+            raise RuntimeError("a step's function must not use steps, sleeps or waits, because later attempts skip it")
+        return self._open()
+
+    def _open(self) -> Attempt:
+        if self._closed:
+            raise JobLost(f"the handler of {self!r} has ended")
+        self._choose_ack("record")
+        if not self._attempt:
+            self._attempt = Attempt(self, self._lease, partial(self._lose, self))
+        return self._attempt
+
+    async def _close(self) -> None:
+        self._closed = True
+        if self._attempt:
+            await self._attempt.close()

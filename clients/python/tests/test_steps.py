@@ -1,0 +1,281 @@
+import asyncio
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from almanac import AlmanacError, AsyncAlmanac, EventRef, GiveUp, JobError, NewEvent, api
+
+TIMEOUT = 60
+
+
+@pytest.fixture
+def run(proxy, proxied, topic):
+    """Run one job with the ID `j`, on the client that suits its handler, and return the result."""
+
+    async def run_async(handler):
+        async with AsyncAlmanac(proxy.endpoint) as client:
+
+            async def handle(job):
+                return await handler(job, client)
+
+            client.start_worker(topic, "g", handle, results=True)
+            return await client.result(topic, "g", id="j", timeout=TIMEOUT)
+
+    def run(handler, attempts=1):
+        proxied.create_group(topic, "g", max_attempts=attempts, backoff=0.001)
+        proxied.publish(topic, id="j")
+        if asyncio.iscoroutinefunction(handler):
+            return asyncio.run(run_async(handler))
+        proxied.start_worker(topic, "g", handler, results=True)
+        return proxied.result(topic, "g", id="j", timeout=TIMEOUT)
+
+    return run
+
+
+def writes(proxy, action):
+    requests = map(api.RecordsWriteRequest.FromString, proxy.bodies("Write"))
+    return [write for request in requests for write in request.writes if write.action == action]
+
+
+def lose_response(_, forward):
+    forward()
+
+
+def test_workflow_of_ten_days_runs_with_and_without_its_signal(almanac_node):
+    almanac, created = almanac_node.client, []
+
+    def onboard(job):
+        job.step("create", created.append, job.id)
+        job.sleep("settle in", timedelta(days=3))
+        reply = job.wait_for("confirmed", timeout=timedelta(days=7), default="expired")
+        job.transaction("activate", lambda tx: tx.put(job.id, reply))
+        return reply
+
+    almanac.create_topic("t")
+    almanac.start_worker("t", "g", onboard, results=True)
+    almanac.publish("t", id="a")
+    assert almanac_node.advance_job("t", "g", id="a").status == "snoozed"
+    assert almanac_node.advance_job("t", "g", id="a").result == "expired"
+    assert almanac.send_signal("t", "confirmed", id="a") == "late"
+    almanac.publish("t", id="b")
+    almanac_node.advance_job("t", "g", id="b")
+    assert [almanac.send_signal("t", "other", id="b") for _ in "12"] == ["sent", "duplicate"]
+    almanac.transaction(lambda tx: tx.send_signal("t", "confirmed", "pro", id="b"))
+    assert almanac.result("t", "g", id="b", timeout=TIMEOUT) == almanac.get("b").text() == "pro"
+    assert created == ["a", "b"]
+
+
+def test_step_keeps_its_key_and_its_decoded_value(run):
+    keys, values = [], []
+
+    def handle(job):
+        values.append(job.step("pair", lambda: (job.attempt, None)))
+        job.step("fails once", lambda: keys.append(job.step_key) or 1 / (job.attempt - 1))
+        return job.step("other", lambda: job.step_key)
+
+    assert run(handle, attempts=2) != keys[0] == keys[1]
+    assert values == [[1, None]] * 2
+
+
+def test_misuse_gets_clear_errors(run, almanac, topic):
+    def handle(job):
+        if job.attempt == 1:
+            job.sleep("slept", 0)
+            raise RuntimeError
+        job.step("once", int)
+        for message, call in {
+            "used twice": lambda: job.step("once", int),
+            "as a sleep": lambda: job.step("slept", int),
+            "as JSON": lambda: job.step("set", set),
+            "the limit is 262144": lambda: job.step("large", lambda: "x" * 300_000),
+            "the limit is 4096": lambda: job.progress("x" * 5000),
+            "must not use steps": lambda: job.step("outer", job.sleep, "inner", 1),
+            "1 to 256": lambda: job.wait_for(""),
+            "invalid_argument": lambda: job.sleep("long", timedelta(days=400)),
+            "chooses its ID": lambda: job.run_all("all", topic, "g", [NewEvent(id=1)]),
+            "transactional handler": lambda: almanac.transactional(print)(job),
+            "too_large": lambda: [job.step(f"fill {n}", lambda: "x" * 250_000) for n in range(20)],
+        }.items():
+            with pytest.raises(Exception, match=message):
+                call()
+        raise GiveUp("checked")
+
+    with pytest.raises(JobError, match="checked"):
+        run(handle, attempts=2)
+    with pytest.raises(TypeError, match="transactional"):
+        almanac.start_worker(topic, "g", almanac.transactional(print), results=True)
+
+
+def test_swallowed_wait_neither_runs_steps_nor_acks(run, almanac, topic):
+    def handle(job):
+        with suppress(BaseException):
+            job.wait_for("go")
+        almanac.send_signal(topic, "go", id="j")
+        with suppress(BaseException):
+            return job.step("after", lambda: job.attempt)
+
+    assert run(handle) == 2
+
+
+def test_sleep_in_a_thread_of_a_step_does_not_hang(run):
+    with ThreadPoolExecutor() as pool:
+        assert run(lambda job: job.step("outer", lambda: pool.submit(job.sleep, "inner", 0.05).result())) is None
+
+
+def test_job_suspends_once_all_branches_wait(run, proxy, topic):
+    async def handle(job, client):
+        async def chain():
+            await asyncio.gather(job.step("first", asyncio.sleep, 0.05))
+            attempt = await job.step("second", lambda: job.attempt)
+            return attempt, await job.wait_for("b")
+
+        try:
+            return await asyncio.gather(job.wait_for("a"), chain())
+        finally:
+            for name in "ab":
+                await client.send_signal(topic, name, name, id="j")
+
+    assert run(handle) == ["a", [1, "b"]]
+    assert [sorted(write.awaited) for write in writes(proxy, api.RECORD_ACTION_SUSPEND)] == [["a", "b"]]
+
+
+def test_signal_after_the_load_wins_a_race_with_a_sleep(run, topic):
+    async def handle(job, client):
+        await job.step("send", client.send_signal, topic, "go", 7, id="j")
+        return await next(asyncio.as_completed([job.sleep("long", 3600), job.wait_for("go")]))
+
+    assert run(handle) == 7
+
+
+def test_failure_is_reported_after_the_steps_in_flight_are_stored(run):
+    async def handle(job, _):
+        slow = job.step("slow", asyncio.sleep, 0.3 if job.attempt == 1 else 0, job.attempt)
+        return await asyncio.gather(slow, job.step("fails once", lambda: 1 // (job.attempt - 1)))
+
+    assert run(handle, attempts=2) == [1, 1]
+
+
+def test_outages_and_lost_responses_do_not_fail_a_job(run, proxy, almanac, topic):
+    failed = api.RecordsWriteResponse(results=[{"error": {"detail": {"reason": "unavailable"}}}]).SerializeToString()
+    proxy.script("Load", lambda *_: (200, b""))
+    proxy.script("Write", lambda *_: (200, failed), lose_response)
+    proxy.script("Commit", lose_response, lambda *_: (507, json.dumps({"reason": "disk_full", "error": ""}).encode()))
+    proxy.script("Await", lose_response)
+
+    async def create(tx):
+        assert not await tx.get(topic)
+        tx.put(topic, "created")
+        return 2
+
+    async def handle(job, _):
+        return await job.step("a", lambda: 1), await job.transaction("b", create), job.attempt
+
+    assert run(handle) == [1, 2, 1]
+
+
+def test_transaction_yields_to_the_step_of_another_attempt(run, almanac, topic):
+    def handle(job):
+        def write(tx):
+            rival = api.RecordWrite(delivery_id=job._delivery.id, action=api.RECORD_ACTION_STEP, name="a", value=b"7")
+            almanac.call(api.Records.Write, api.RecordsWriteRequest(topic=topic, group="g", writes=[rival]))
+            tx.put(topic, "twice")
+
+        return job.transaction("a", write)
+
+    assert run(handle) == 7
+    assert almanac.get(topic) is None
+
+
+def test_cancelled_job_is_lost_at_its_step(run, almanac, topic, until):
+    jobs = []
+    with pytest.raises(JobError) as raised:
+        run(lambda job: (jobs.append(job), job.step("a", almanac.cancel, topic, id="j")))
+    assert raised.value.status == "cancelled"
+    until(lambda: jobs[0].lost)
+
+
+def test_progress_is_throttled_and_the_last_is_kept(run, proxy, almanac, topic, until):
+    def handle(job):
+        job.progress("started")
+        until(lambda: almanac.get_job(topic, "g", id="j").progress == "started")
+        for done in range(200):
+            job.progress(done)
+
+    run(handle)
+    assert almanac.get_job(topic, "g", id="j").progress == 199
+    assert len(writes(proxy, api.RECORD_ACTION_PROGRESS)) < 100
+
+
+def test_children_run_once_and_their_outcomes_outlast_them(run, almanac, topic):
+    children, started = f"{topic}-children", []
+    almanac.create_topic(children, partitions=4)
+    almanac.create_group(children, "g", max_attempts=1)
+
+    def child(job):
+        started.append(job.json())
+        return "x" * (200_000 // job.json())
+
+    def parent(job):
+        assert job.run_all("none", children, "g", []) == []
+        dead, *results = job.run_all("all", children, "g", (NewEvent(n, key=bytes([200 + n])) for n in range(4)))
+        if job.step("attempt", lambda: job.attempt) == job.attempt:
+            almanac.call(api.Events.DeleteTopic, api.DeleteTopicRequest(name=children))
+            raise RuntimeError
+        return dead.status, dead.error.partition(":")[0], *map(len, results)
+
+    almanac.start_worker(children, "g", child, results=True)
+    assert run(parent, attempts=2) == ["dead", "ZeroDivisionError", 200_000, 100_000, 66_666]
+    assert sorted(started) == [0, 1, 2, 3]
+
+
+def test_plain_handler_stores_nothing(proxy, proxied, topic):
+    proxied.publish(topic, id="finished")
+    proxied.start_worker(topic, "g", lambda _: object())
+    for status in "finished", "unknown":
+        with pytest.raises(JobError) as raised:
+            proxied.result(topic, "g", id=status, timeout=TIMEOUT)
+        assert raised.value.status == status
+    assert not proxy.bodies("Load") + proxy.bodies("Write")
+
+
+def test_concurrent_jobs_and_callers_share_requests(proxy, topic):
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint) as client:
+            await client.publish_many(topic, [NewEvent(n, id=n) for n in range(1200)])
+            client.start_worker(topic, "g", lambda job: job.step("a", job.json), concurrency=300, results=True)
+            return await asyncio.gather(*(client.result(topic, "g", id=n, timeout=TIMEOUT) for n in range(1200)))
+
+    assert asyncio.run(main()) == list(range(1200))
+    assert len(proxy.requests) < 600
+
+
+def test_new_waiter_passes_open_polls_and_closing_ends_them(proxy, almanac, topic, until):
+    almanac.create_group(topic, "g")
+    almanac.publish(topic, id="held", delay=3600)
+    release = threading.Event()
+    proxy.script("Await", *[lambda *_: release.wait(TIMEOUT) and None] * 8)
+
+    async def main():
+        waiters = []
+        async with AsyncAlmanac(proxy.endpoint) as client:
+            for _ in range(8):
+                waiters.append(asyncio.create_task(client.result(topic, "g", id="held")))
+                await asyncio.to_thread(until, lambda: len(proxy.bodies("Await")) >= len(waiters))
+            assert len(client._state.pollers[topic, "g"]._polls) == 4
+            errors = await asyncio.gather(
+                client.result(topic, "g", id="missing"),
+                client.result(topic, "g", EventRef(99, 1, 1)),
+                client.result(topic, "g", id="held", timeout=0.01),
+                return_exceptions=True,
+            )
+            assert [error.reason for error in errors] == ["no_result", "invalid_argument", "deadline_exceeded"]
+        for waiter in waiters:
+            with pytest.raises(AlmanacError, match=r"^closed"):
+                await waiter
+
+    asyncio.run(main())
+    release.set()
