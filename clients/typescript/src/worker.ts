@@ -10,7 +10,7 @@ import { Lease } from "./lease.js";
 import { checkOptions } from "./options.js";
 import { backoff, isTransient } from "./retry.js";
 import type { Run, Runner } from "./runners.js";
-import { admit } from "./suspects.js";
+import { admit, expectsSuspects, pollPause } from "./suspects.js";
 import { withTraceparent } from "./trace.js";
 import type { Update, Updater } from "./updater.js";
 import { type Duration, millis, type Optional } from "./values.js";
@@ -129,6 +129,10 @@ export class PollingWorker<T> implements Worker {
     let polled = false;
     let failures = 0;
     while (!stopping.aborted) {
+      if (pollPause()) {
+        await Promise.race([pollPause(), this.#change()]);
+        continue;
+      }
       const slots = this.#concurrency - this.#abandoned;
       if (slots === 0) {
         const remedy = "restart the process, and make the handler end when job.signal aborts";
@@ -156,22 +160,25 @@ export class PollingWorker<T> implements Worker {
   /** Polls once, and starts the jobs. Only the first poll may create the group. */
   async #receive(max: number, mustExist: boolean): Promise<void> {
     const { connection, topic, group, nodes } = this.#updater;
-    const request = { topic, group, max, waitMs: BigInt(pollWait), member: this.#member, mustExist };
+    const wait = expectsSuspects() ? 0 : pollWait;
+    const request = { topic, group, max, waitMs: BigInt(wait), member: this.#member, mustExist };
     const stopping = this.#stopping.signal;
     const policy = {
       kind: "read",
       patient: true,
       timeout: pollTimeout,
-      wait: pollWait,
+      wait,
       stopping,
       nodes,
       awaitsResponse: true,
     } as const;
-    const waitEnds = now() + pollWait;
-    const { events } = await connection.call(Events.method.receive, request, policy);
     // The deadlines have been running while a slow link or a busy event loop delayed the response.
-    const deliveredAt = Math.min(now(), waitEnds);
-    await admit(events, {
+    let deliveredAt = now() + wait;
+    const poll = connection.call(Events.method.receive, request, policy).then(({ events }) => {
+      deliveredAt = Math.min(now(), deliveredAt);
+      return events;
+    });
+    await admit(poll, {
       run: (delivery, mayStart) =>
         this.#process(delivery, deliveredAt, (job, lease) => this.#handle(job, delivery, lease, mayStart)),
       skip: (delivery, update) => this.#process(delivery, deliveredAt, async () => update),

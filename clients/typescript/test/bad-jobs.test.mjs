@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { DeadLetters } from "@almanacdb/client/api/deadletters";
 import { DeliveryAction, Events } from "@almanacdb/client/api/events";
 import { aborted, clientThrough, collect, deferred, sharedNode, until } from "./support.mjs";
@@ -71,6 +72,29 @@ test("the workers of a process run one suspect at a time, beside any other jobs"
     [2, 1, 1, 2, 2],
   );
   await client.close();
+});
+
+test("a suspect that blocks the event loop leaves no poll open for other suspects", async (t) => {
+  await prepareUnanswered("blocking", ["a", "b", "c"], 2);
+  await prepare("idle", [], 5);
+  let open = 0;
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    if (method !== "Receive") return forward();
+    open++;
+    return forward().finally(() => open--);
+  });
+  client.work("idle", "g", () => {});
+  await until(() => open > 0);
+  const seen = [];
+  const handler = async () => {
+    const atStart = open;
+    await sleep(50); // This timer fires before the one that ends the pause.
+    seen.push(atStart + open);
+  };
+  client.work("blocking", "g", handler, { concurrency: 5 });
+  await until(() => seen.length === 3);
+  await client.close();
+  assert.deepEqual(seen, [0, 0, 0]);
 });
 
 test("a job fails at its time limit, and its transaction does not commit", async () => {
