@@ -25,12 +25,16 @@ import type {
 import * as events from "./events.js";
 import { EventAnswer, EventStanding, Events, EventsListRequestSchema } from "./gen/almanac/v1/events_pb.js";
 import { KV, OpSchema, ScanRequestSchema, WatchRequestSchema } from "./gen/almanac/v1/kv_pb.js";
+import { Records } from "./gen/almanac/v1/records_pb.js";
 import { Schedules } from "./gen/almanac/v1/schedules_pb.js";
 import type { Job } from "./job.js";
 import type { Change, Entry, InKeyspace, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
 import * as keys from "./keys.js";
-import { checkOptions } from "./options.js";
+import { checkOptions, rejectUnknown } from "./options.js";
 import { Publisher } from "./publisher.js";
+import type { JobState, SignalOutcome } from "./records.js";
+import * as records from "./records.js";
+import { ResultPoller } from "./results.js";
 import { ackInTransaction, ackOnReturn, type Runner } from "./runners.js";
 import { decodeSchedule, encodeDefinition, type Schedule, type ScheduleDefinition } from "./schedules.js";
 import type { Credentials } from "./session.js";
@@ -76,6 +80,7 @@ export class Almanac implements AsyncDisposable {
   readonly #publisher: Publisher;
   readonly #keyspace: string;
   readonly #workers = new Set<Worker>();
+  readonly #resultPollers = new Map<string, ResultPoller>();
   #closing = false;
 
   constructor(options: AlmanacOptions = {}) {
@@ -271,7 +276,7 @@ export class Almanac implements AsyncDisposable {
     handler: (job: Job<T>) => unknown,
     options?: WorkerOptions<T>,
   ): Worker {
-    return this.#startWorker(topic, group, ackOnReturn(handler), options);
+    return this.#startWorker(topic, group, ackOnReturn(this.#keyspace, handler, options?.results ?? false), options);
   }
 
   /** Like `work`, but the changes through `tx` commit with the ack, so they happen exactly once. */
@@ -281,8 +286,52 @@ export class Almanac implements AsyncDisposable {
     handler: (job: Job<T>, tx: Transaction) => unknown,
     options?: WorkerOptions<T>,
   ): Worker {
+    if (options?.results) throw invalid("workInTransaction stores no results", "use work, and call job.transaction");
     const runner = ackInTransaction(this.#connection, this.#keyspace, handler);
     return this.#startWorker(topic, group, runner, options);
+  }
+
+  // Results and signals
+
+  /**
+   * Waits until a job has ended, and returns the value of its handler, whose worker needs the
+   * option `results`. It throws a JobError if the job has not succeeded.
+   */
+  async result<T = unknown>(topic: string, group: string, event: EventRef, options: CallOptions = {}): Promise<T> {
+    rejectUnknown("result", options);
+    const name = JSON.stringify([topic, group]);
+    const poller = this.#resultPollers.get(name) ?? new ResultPoller(this.#connection, topic, group);
+    this.#resultPollers.set(name, poller);
+    return records.decodeResult(await poller.wait(event, options));
+  }
+
+  /** Returns the current status and progress of a job. */
+  async getJob<T = unknown>(
+    topic: string,
+    group: string,
+    event: EventRef,
+    options: CallOptions = {},
+  ): Promise<JobState<T>> {
+    rejectUnknown("getJob", options);
+    const request = { topic, group, event: events.encodeRef(event) };
+    return records.decodeState((await this.#connection.call(Records.method.describe, request, read(options))).record);
+  }
+
+  /**
+   * Stores a value once for `job.waitFor` in all groups, whether or not they are waiting yet. It
+   * fails with "not_found" if the event does not exist.
+   */
+  async sendSignal(
+    topic: string,
+    event: EventRef,
+    name: string,
+    value?: unknown,
+    options: CallOptions = {},
+  ): Promise<SignalOutcome> {
+    rejectUnknown("sendSignal", options);
+    const request = records.encodeSignal(topic, event, name, value);
+    const { outcome } = await this.#connection.call(Records.method.signal, request, write(options));
+    return records.decodeSignalOutcome(outcome);
   }
 
   // Schedules

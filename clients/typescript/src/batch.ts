@@ -1,3 +1,4 @@
+import { nextTurn } from "./clock.js";
 import { hasReason } from "./errors.js";
 
 const maxItems = 1000;
@@ -17,4 +18,46 @@ export function splitRejected<T>(batch: T[], error: unknown): T[][] | undefined 
   if (batch.length < 2 || !hasReason(error, "invalid_argument", "too_large", "permission_denied", "not_found")) return;
   const half = batch.length >> 1;
   return [batch.slice(0, half), batch.slice(half)];
+}
+
+/** Sends the items of one turn of the event loop together. No batch waits for an earlier one. */
+export class Batcher<Item, Result> {
+  readonly #send: (items: Item[]) => Promise<(Result | undefined)[]>;
+  #next: { entries: Entry<Item, Result>[]; bytes: number } | undefined;
+
+  /** `send` returns the results in the order of the items. */
+  constructor(send: (items: Item[]) => Promise<(Result | undefined)[]>) {
+    this.#send = send;
+  }
+
+  add(item: Item, bytes: number): Promise<Result | undefined> {
+    if (!this.#next || !fitsBatch(this.#next.entries.length + 1, this.#next.bytes + bytes)) {
+      const batch = { entries: [], bytes: 0 };
+      this.#next = batch;
+      void nextTurn().then(() => {
+        if (this.#next === batch) this.#next = undefined;
+        return this.#flush(batch.entries);
+      });
+    }
+    this.#next.bytes += bytes;
+    const { entries } = this.#next;
+    return new Promise((resolve, reject) => entries.push({ item, resolve, reject }));
+  }
+
+  async #flush(entries: Entry<Item, Result>[]): Promise<void> {
+    try {
+      const results = await this.#send(entries.map(({ item }) => item));
+      for (const [i, { resolve }] of entries.entries()) resolve(results[i]);
+    } catch (error) {
+      const halves = splitRejected(entries, error);
+      if (halves) for (const half of halves) void this.#flush(half);
+      else for (const { reject } of entries) reject(error);
+    }
+  }
+}
+
+interface Entry<Item, Result> {
+  readonly item: Item;
+  resolve(result: Result | undefined): void;
+  reject(error: unknown): void;
 }

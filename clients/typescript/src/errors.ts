@@ -13,6 +13,7 @@ export type Reason =
   | "disk_full"
   | "invalid_argument"
   | "item_refused"
+  | "job_failed"
   | "job_lost"
   | "job_timeout"
   | "not_found"
@@ -30,7 +31,8 @@ export type Reason =
 /** The event operation for which the cluster rejected a transaction. */
 export interface Refusal {
   /**
-   * The index of the operation among the transaction's event operations. A job's ack comes first.
+   * The index of the operation among the transaction's event operations. A job's ack or step comes
+   * first.
    */
   readonly index: number;
   /** The result that the operation would have had on its own, such as "already_due". */
@@ -119,7 +121,7 @@ export function refusal({
 }): Refusal {
   return {
     index: item,
-    answer: answer.replace(/^(PUBLISH_OUTCOME|EVENT_ANSWER|ACK_OUTCOME)_/, "").toLowerCase(),
+    answer: answer.replace(/^(PUBLISH_OUTCOME|EVENT_ANSWER|ACK_OUTCOME|RECORD_OUTCOME)_/, "").toLowerCase(),
     reason,
   };
 }

@@ -1,5 +1,6 @@
 export { Almanac, type AlmanacOptions, PublishManyError } from "./almanac.js";
 export type { CallOptions } from "./call.js";
+export type { Child } from "./children.js";
 export { AlmanacError, type Reason, type Refusal, UnknownOutcomeError } from "./errors.js";
 export type {
   CancelOutcome,
@@ -19,7 +20,10 @@ export type {
 export type { TlsOptions } from "./http.js";
 export { GiveUp, type Job, Snooze } from "./job.js";
 export type { Change, Entry, ReadOptions, ScanOrder, Span, WatchOptions, WriteOptions } from "./keys.js";
+export { type FailedStatus, JobError, type JobState, type JobStatus, type SignalOutcome } from "./records.js";
 export type { Schedule, ScheduleDefinition } from "./schedules.js";
+export { Suspension } from "./steps.js";
+export type { Stored } from "./stored.js";
 export type { GroupOptions, TopicOptions } from "./topics.js";
 export type { PendingPublish, Transaction } from "./transaction.js";
 export type { Duration, Key, Value } from "./values.js";

@@ -1,8 +1,13 @@
+import type { Child } from "./children.js";
 import { invalid } from "./errors.js";
 import { EventData, formatHandle, type Handle } from "./events.js";
 import type { Delivery } from "./gen/almanac/v1/events_pb.js";
+import { rejectUnknown } from "./options.js";
+import type { Steps } from "./steps.js";
+import type { Stored } from "./stored.js";
 import { parseTraceparent, type SpanContext } from "./trace.js";
-import { type Duration, delayMillis, millis } from "./values.js";
+import type { Transaction } from "./transaction.js";
+import { type Duration, delayMillis, millis, type Optional } from "./values.js";
 
 /** An event that a worker has received. `T` is the type of `json()`, which is not checked. */
 export class Job<T = unknown> extends EventData<T> implements Handle {
@@ -19,6 +24,7 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   /** The number of earlier deliveries whose worker went away or missed the deadline. */
   readonly unanswered: number;
   readonly #abort: AbortController;
+  #steps: Steps | undefined;
 
   /** @internal */
   constructor(delivery: Delivery, abort: AbortController) {
@@ -43,6 +49,63 @@ export class Job<T = unknown> extends EventData<T> implements Handle {
   /** The span that published the job, if the event records one. Link the handler's span to it. */
   get spanContext(): SpanContext | undefined {
     return parseTraceparent(Buffer.from(this.headers.traceparent ?? []).toString());
+  }
+
+  /**
+   * Runs a function at least once, and stores its value as JSON. A later attempt gets that value
+   * instead. The idempotency key is the same in every attempt.
+   */
+  step<Value>(name: string, run: (idempotencyKey: string) => Value): Promise<Stored<Awaited<Value>>> {
+    return this.#requireSteps().step(name, run);
+  }
+
+  /** A step whose changes through `tx` commit with its value, so they happen exactly once. */
+  transaction<Value>(name: string, run: (tx: Transaction) => Value): Promise<Stored<Awaited<Value>>> {
+    return this.#requireSteps().transaction(name, run);
+  }
+
+  /** Suspends the job for up to 365 days. Afterwards, the handler runs again from the top. */
+  sleep(name: string, duration: Duration): Promise<void> {
+    return this.#requireSteps().sleep(name, duration);
+  }
+
+  /**
+   * Suspends the job until it has the signal with this name. It returns the signal's value, null if
+   * the signal has none, or undefined after the timeout.
+   */
+  waitFor<Value = unknown>(name: string): Promise<Value>;
+  waitFor<Value = unknown>(name: string, options: Optional<{ timeout: Duration }>): Promise<Value | undefined>;
+  waitFor(name: string, options: Optional<{ timeout: Duration }> = {}): Promise<unknown> {
+    rejectUnknown("waitFor", options);
+    return this.#requireSteps().waitFor(name, options.timeout);
+  }
+
+  /**
+   * Publishes up to 1,000 jobs exactly once, and suspends this job until the group has ended them
+   * all. It returns the result or the JobError of each, like Promise.allSettled.
+   */
+  runAll<Result = unknown>(
+    name: string,
+    topic: string,
+    group: string,
+    children: Iterable<Child>,
+  ): Promise<PromiseSettledResult<Result>[]> {
+    return this.#requireSteps().runAll(name, { topic, group, events: children });
+  }
+
+  /** Sets a value of up to 4 KiB for `getJob`. The worker writes the latest four times a second. */
+  progress(value: unknown): void {
+    this.#requireSteps().progress(value);
+  }
+
+  /** @internal */
+  enableSteps(steps: Steps): void {
+    this.#steps = steps;
+  }
+
+  #requireSteps(): Steps {
+    if (this.#steps) return this.#steps;
+    throw invalid("workInTransaction supports neither steps nor progress", "use work, and call job.transaction");
   }
 }
 

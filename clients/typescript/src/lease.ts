@@ -2,8 +2,9 @@ import { sleep } from "./abort.js";
 import { now, startTimer, stopTimer } from "./clock.js";
 import { AlmanacError } from "./errors.js";
 import { AckOutcome, type Delivery, DeliveryAction } from "./gen/almanac/v1/events_pb.js";
+import { type JobRecord, JobStatus, RecordOutcome } from "./gen/almanac/v1/records_pb.js";
 import { backoff, isOutage } from "./retry.js";
-import { maxCallTimeout, type Update, type Updater } from "./updater.js";
+import { type Answer, maxCallTimeout, type RecordChange, type Updater } from "./updater.js";
 import { enumName } from "./values.js";
 
 const maxExtensionInterval = 10_000;
@@ -32,6 +33,11 @@ export class Lease {
     this.#confirmedAt = deliveredAt;
   }
 
+  /** Identifies the delivery in a transaction. */
+  get receipt(): { topic: string; group: string; deliveryId: string } {
+    return { topic: this.#updater.topic, group: this.#updater.group, deliveryId: this.#delivery.id };
+  }
+
   /** Whether the job was in transit for so long that it needs `confirm` before it starts. */
   get stale(): boolean {
     return now() - this.#confirmedAt > this.#duration / 3;
@@ -49,13 +55,44 @@ export class Lease {
     this.#restartExpiry();
   }
 
+  /** Reads the job's record. Like `write`, it throws if the job is lost. */
+  async load(): Promise<JobRecord> {
+    for (;;) {
+      const record = await this.whileHeld((updater) => updater.load(this.#delivery));
+      if (this.abort.signal.aborted) throw this.abort.signal.reason;
+      if (!record) continue;
+      if (record.status < JobStatus.SUCCEEDED) return record;
+      throw this.lose(`it has ended (${enumName(JobStatus, record.status)})`);
+    }
+  }
+
+  async write(change: RecordChange): Promise<RecordOutcome> {
+    const outcome = await this.whileHeld((updater) => updater.write(this.#delivery, change));
+    if (outcome === RecordOutcome.LATE) throw this.lose("its delivery has ended");
+    return outcome;
+  }
+
+  /** Repeats a call through an outage, until the job's signal aborts. */
+  whileHeld<T>(call: (updater: Updater) => Promise<T>): Promise<T> {
+    return this.#deliver(call, () => (this.abort.signal.aborted ? 0 : Infinity));
+  }
+
+  /** Signals the handler, and returns the reason. */
+  lose(why: string): AlmanacError {
+    const error = new AlmanacError("job_lost", `the job was lost: ${why}`);
+    if (this.#state !== "reporting") this.abort.abort(error);
+    return error;
+  }
+
   /**
    * Reports the result. It retries while the worker may still hold the job, or until it must stop.
    */
-  async report(update: Update, stopping: AbortSignal): Promise<void> {
+  async report(answer: Answer, stopping: AbortSignal): Promise<void> {
     this.#state = "reporting";
     const stopLimit = now() + maxCallTimeout;
-    await this.#deliver(update, () =>
+    const send = (updater: Updater): Promise<unknown> =>
+      "record" in answer ? updater.write(this.#delivery, answer.record) : updater.send(this.#delivery, answer);
+    await this.#deliver(send, () =>
       Math.min(this.#confirmedAt + this.#duration, stopping.aborted ? stopLimit : Infinity),
     );
   }
@@ -72,11 +109,12 @@ export class Lease {
   async #extend(): Promise<void> {
     const sentAt = now();
     const update = { action: DeliveryAction.EXTEND, durationMs: this.#delivery.deadlineMs };
+    const send = (updater: Updater): Promise<AckOutcome> => updater.send(this.#delivery, update);
     // After a failure, this extension retries only until the next one begins.
-    const outcome = await this.#deliver(update, () => sentAt + this.#interval).catch(() => undefined);
+    const outcome = await this.#deliver(send, () => sentAt + this.#interval).catch(() => undefined);
     if (outcome === undefined || this.#state === "ended") return;
     if (outcome !== AckOutcome.EXTENDED) {
-      this.#lose(`the cluster did not extend its deadline (${enumName(AckOutcome, outcome)})`);
+      this.lose(`the cluster did not extend its deadline (${enumName(AckOutcome, outcome)})`);
     } else if (sentAt > this.#confirmedAt) {
       this.#confirmedAt = sentAt;
       this.#restartExpiry();
@@ -86,10 +124,10 @@ export class Lease {
   /**
    * Retries an update that has failed on its own, which the retries of its request do not cover.
    */
-  async #deliver(update: Update, retryUntil: () => number): Promise<AckOutcome> {
+  async #deliver<T>(send: (updater: Updater) => Promise<T>, retryUntil: () => number): Promise<T> {
     for (let retries = 0; ; retries++) {
       try {
-        return await this.#updater.send(this.#delivery.id, update, this.#duration);
+        return await send(this.#updater);
       } catch (error) {
         this.#updater = this.#updater.elsewhere;
         if (!isOutage(error) || this.#state === "ended" || now() > retryUntil()) throw error;
@@ -112,11 +150,7 @@ export class Lease {
   #restartExpiry(): void {
     stopTimer(this.#expiry);
     this.#expiry = startTimer(this.#timeLeft(), () =>
-      this.#lose("the cluster confirmed no extension before its deadline"),
+      this.lose("the cluster confirmed no extension before its deadline"),
     );
-  }
-
-  #lose(why: string): void {
-    if (this.#state !== "reporting") this.abort.abort(new AlmanacError("job_lost", `the job was lost: ${why}`));
   }
 }

@@ -1,3 +1,4 @@
+import { invalid } from "./errors.js";
 import { warnOnce } from "./warnings.js";
 
 // Plain JavaScript has no compiler that would reject a misspelled or misplaced option.
@@ -25,7 +26,11 @@ const optionNames = {
   reschedule: `delay at payload ${call}`,
   listEvents: `state from to idPrefix key headers ${call}`,
   putSchedule: `cron timeZone every catchUp payload headers ${call}`,
-  work: "concurrency timeout name onError",
+  work: "concurrency timeout name onError results",
+  waitFor: "timeout",
+  result: call,
+  getJob: call,
+  sendSignal: call,
   stop: "timeout",
   call: `idempotent ${call}`,
   cancel: call,
@@ -58,6 +63,18 @@ export function checkOptions(place: keyof typeof optionNames, options: unknown):
   for (const [name, value] of Object.entries(options)) {
     if (value === undefined || names.includes(name)) continue;
     warnOnce(`${place} ignores the option "${name}"; ${advice(synonyms.get(name) ?? name, names)}`);
+  }
+}
+
+/** Like checkOptions, but it throws. It is for calls that no release has accepted with mistakes. */
+export function rejectUnknown(place: keyof typeof optionNames, options: unknown): void {
+  const names = known.get(place) ?? [];
+  if (typeof options !== "object" || options === null || "getTime" in options) {
+    throw invalid(`the options of ${place} must be an object with some of: ${names.join(", ")}`);
+  }
+  for (const [name, value] of Object.entries(options)) {
+    if (value === undefined || names.includes(name)) continue;
+    throw invalid(`${place} has no option "${name}"; it takes ${names.join(", ")}`);
   }
 }
 

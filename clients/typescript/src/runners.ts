@@ -2,33 +2,48 @@ import { checkHandler, checkResult } from "./callbacks.js";
 import type { Connection } from "./connection.js";
 import { AlmanacError } from "./errors.js";
 import { DeliveryAction } from "./gen/almanac/v1/events_pb.js";
+import { RecordAction } from "./gen/almanac/v1/records_pb.js";
 import { type Job, Snooze } from "./job.js";
+import type { Lease } from "./lease.js";
 import { isOutage } from "./retry.js";
+import { Steps } from "./steps.js";
+import { encodeStored } from "./stored.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
-import type { Update } from "./updater.js";
-
-/** Identifies a delivery in a transaction's ack. */
-export interface Receipt {
-  readonly topic: string;
-  readonly group: string;
-  readonly id: string;
-}
+import type { Answer } from "./updater.js";
 
 /** The state of one call of a runner. */
 export interface Run {
+  readonly lease: Lease;
+  /** Reports an error that does not fail the job. */
+  readonly onError: (error: unknown) => void;
   running: boolean;
   /** Set once the job has exceeded its time limit. */
   timeoutError?: AlmanacError;
 }
 
-/** Runs a job's handler, and returns the update to report, or undefined if there is none. */
-export type Runner<T> = (job: Job<T>, receipt: Receipt, run: Run) => Promise<Update | undefined>;
+/** Runs a job's handler, and returns the answer to report, or undefined if there is none. */
+export type Runner<T> = (job: Job<T>, run: Run) => Promise<Answer | undefined>;
 
-export function ackOnReturn<T>(handler: (job: Job<T>) => unknown): Runner<T> {
+export function ackOnReturn<T>(keyspace: string, handler: (job: Job<T>) => unknown, results: boolean): Runner<T> {
   checkHandler(handler);
-  return async (job) => {
-    checkResult(await handler(job));
-    return { action: DeliveryAction.ACK };
+  return async (job, { lease, onError }) => {
+    const steps = new Steps(lease, keyspace, onError);
+    job.enableSteps(steps);
+    let result: unknown;
+    let failure: { error: unknown } | undefined;
+    try {
+      result = checkResult(await handler(job));
+    } catch (error) {
+      failure = { error };
+    }
+    const suspend = await steps.end();
+    if (suspend) return { record: suspend };
+    if (failure) throw failure.error;
+    if (!results && !steps.usesRecord) return { action: DeliveryAction.ACK };
+    // The handler may have caught the error of a step that the signal has prevented.
+    if (steps.interrupted) throw job.signal.reason;
+    const value = results && result !== undefined ? encodeStored("the job's result", result) : undefined;
+    return { record: { action: RecordAction.FINISH, value } };
   };
 }
 
@@ -38,12 +53,13 @@ export function ackInTransaction<T>(
   handler: (job: Job<T>, tx: Transaction) => unknown,
 ): Runner<T> {
   checkHandler(handler);
-  return async (job, { topic, group, id }, run) => {
+  return async (job, run) => {
+    const { topic, group, deliveryId } = run.lease.receipt;
     let returned = false;
     const body = async (tx: TransactionRun): Promise<void> => {
       returned = false;
       if (run.timeoutError) throw run.timeoutError;
-      tx.ack(topic, group, id);
+      tx.ack(topic, group, deliveryId);
       checkResult(await handler(job, tx));
       if (run.timeoutError) throw run.timeoutError; // The cluster would accept the late ack.
       returned = true;

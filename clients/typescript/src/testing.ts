@@ -1,9 +1,13 @@
 import { spawn } from "node:child_process";
 import type { Socket } from "node:net";
+import { sleep } from "./abort.js";
 import { Almanac } from "./almanac.js";
-import { startTimer, stopTimer } from "./clock.js";
+import { now, startTimer, stopTimer } from "./clock.js";
+import { AlmanacError, hasReason } from "./errors.js";
+import type { EventRef } from "./events.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";
 import { checkOptions } from "./options.js";
+import type { JobState } from "./records.js";
 import { type Duration, millis, type Optional, timeField, toDate } from "./values.js";
 
 export type DevNodeOptions = Optional<{
@@ -26,11 +30,18 @@ export interface DevNode extends AsyncDisposable {
   advance(target: Duration | Date): Promise<Date>;
   /** Advances to the due time of the next pending event. */
   next(): Promise<Date>;
+  /**
+   * Waits until a job is pending, snoozed or in backoff, and advances to its next attempt. It returns
+   * once the job rests again or has ended. A worker must be running.
+   */
+  advanceJob(topic: string, group: string, event: EventRef): Promise<JobState>;
   /** Closes the client, which stops its workers, and then stops the node. */
   stop(): Promise<void>;
 }
 
 const startTimeout = 60_000;
+const restTimeout = 60_000;
+const restInterval = 5;
 
 /** Runs a program until its standard input closes, so that it ends even if the test is killed. */
 const endWithStdin = 'exec 3<&0; (read -r _ <&3; kill $$) 2>/dev/null & exec "$@"';
@@ -72,7 +83,7 @@ export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNod
     kill();
     await closed;
   };
-  return {
+  const node: DevNode = {
     client,
     endpoint,
     now: async () => toDate((await client.call(Dev.method.now, {}, { idempotent: true })).nowMs),
@@ -81,7 +92,37 @@ export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNod
         ? advance({ case: "toMs", value: timeField(target) })
         : advance({ case: "byMs", value: BigInt(millis(target)) }),
     next: () => advance({ case: "next", value: true }),
+    advanceJob: (topic, group, event) => advanceJob(node, () => client.getJob(topic, group, event)),
     stop,
     [Symbol.asyncDispose]: stop,
   };
+  return node;
+}
+
+async function advanceJob(node: DevNode, getJob: () => Promise<JobState>): Promise<JobState> {
+  const state = await awaitRest(getJob, new Date(0));
+  if (!state.next) return state;
+  // The time may have passed meanwhile, and the node rejects a target in the past.
+  const remaining = state.next.getTime() - (await node.now()).getTime();
+  if (remaining > 0) await node.advance(remaining);
+  return awaitRest(getJob, state.next);
+}
+
+/** Waits until a job has ended, or rests beyond a time. */
+async function awaitRest(getJob: () => Promise<JobState>, beyond: Date): Promise<JobState> {
+  const deadline = now() + restTimeout;
+  let cause: unknown;
+  while (now() < deadline) {
+    try {
+      const state = await getJob();
+      const active = state.status === "ready" || state.status === "running";
+      if (!active && (!state.next || state.next > beyond)) return state;
+    } catch (error) {
+      if (!hasReason(error, "not_found")) throw error; // A new worker has yet to create its group.
+      cause = error;
+    }
+    await sleep(restInterval);
+  }
+  const remedy = "start a worker for the job's group";
+  throw new AlmanacError("deadline_exceeded", "the job neither rests nor ends", { remedy, cause });
 }

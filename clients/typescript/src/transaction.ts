@@ -8,10 +8,12 @@ import type { PublishOutcome, RescheduleOptions } from "./events.js";
 import { type EventOptions, type EventRef, encodeEvent, encodeRef, encodeReschedule } from "./events.js";
 import { PublishOutcome as Outcomes } from "./gen/almanac/v1/events_pb.js";
 import { KV, type ScanRequest, ScanRequestSchema, type TxnItemSchema } from "./gen/almanac/v1/kv_pb.js";
+import type { TxnStepSchema } from "./gen/almanac/v1/records_pb.js";
 import type { RequestId } from "./gen/almanac/v1/request_pb.js";
 import { Transactions } from "./gen/almanac/v1/transactions_pb.js";
 import { bounds, Entry, type InKeyspace, isConditional, type ScanOrder, type Span, scan, successor } from "./keys.js";
 import { checkOptions } from "./options.js";
+import { encodeSignal } from "./records.js";
 import { backoff } from "./retry.js";
 import { encodeKey, encodeValue, enumName, type Key, millis, type Optional, type Value } from "./values.js";
 
@@ -36,6 +38,8 @@ export interface Transaction {
   cancel(topic: string, event: EventRef, options?: Optional<{ ifPending: boolean; ifUnfinished: boolean }>): void;
   /** The commit fails with "item_refused" if the event is not pending. */
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void;
+  /** The commit fails if the event does not exist, but not if the signal is a duplicate or late. */
+  sendSignal(topic: string, event: EventRef, name: string, value?: unknown): void;
 }
 
 type Item = MessageInitShape<typeof TxnItemSchema>;
@@ -184,6 +188,15 @@ export class TransactionRun implements Transaction {
   reschedule(topic: string, event: EventRef, to: RescheduleOptions): void {
     checkOptions("tx.reschedule", to);
     this.#add({ item: { case: "reschedule", value: encodeReschedule(topic, event, to) } });
+  }
+
+  sendSignal(topic: string, event: EventRef, name: string, value?: unknown): void {
+    this.#add({ item: { case: "signal", value: encodeSignal(topic, event, name, value) } });
+  }
+
+  /** The step becomes the first item, so that its refusal has a known index. */
+  step(value: MessageInitShape<typeof TxnStepSchema>): void {
+    this.#eventItems.unshift({ item: { case: "step", value } });
   }
 
   ack(topic: string, group: string, deliveryId: string): void {

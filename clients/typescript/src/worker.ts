@@ -12,7 +12,7 @@ import { backoff, isTransient } from "./retry.js";
 import type { Run, Runner } from "./runners.js";
 import { admit, expectsSuspects, pollPause } from "./suspects.js";
 import { withTraceparent } from "./trace.js";
-import type { Update, Updater } from "./updater.js";
+import type { Answer, Update, Updater } from "./updater.js";
 import { type Duration, millis, type Optional } from "./values.js";
 
 export type WorkerOptions<T = unknown> = Optional<{
@@ -28,6 +28,8 @@ export type WorkerOptions<T = unknown> = Optional<{
    * The worker's name in lists of running jobs. The default is the host name and the process ID.
    */
   name: string;
+  /** Stores the value that the handler returns, for `result`. Only `work` supports this. */
+  results: boolean;
   /** Receives the errors of handlers, and those that the worker survives. The default logs them. */
   onError: (error: unknown, job?: Job<T>) => unknown;
 }>;
@@ -180,7 +182,7 @@ export class PollingWorker<T> implements Worker {
     });
     await admit(poll, {
       run: (delivery, mayStart) =>
-        this.#process(delivery, deliveredAt, (job, lease) => this.#handle(job, delivery, lease, mayStart)),
+        this.#process(delivery, deliveredAt, (job, lease) => this.#handle(job, lease, mayStart)),
       skip: (delivery, update) => this.#process(delivery, deliveredAt, async () => update),
     });
   }
@@ -189,21 +191,21 @@ export class PollingWorker<T> implements Worker {
   async #process(
     delivery: Delivery,
     deliveredAt: number,
-    decide: (job: Job<T>, lease: Lease) => Promise<Update | undefined>,
+    decide: (job: Job<T>, lease: Lease) => Promise<Answer | undefined>,
   ): Promise<void> {
     const lease = new Lease(this.#updater, delivery, deliveredAt);
     const job = new Job<T>(delivery, lease.abort);
     this.#held++;
     const stopping = this.#stopping.signal;
-    const update = stopping.aborted ? release : await decide(job, lease);
-    if (update) await lease.report(update, stopping).catch((error) => this.#reportError(error, job));
+    const answer = stopping.aborted ? release : await decide(job, lease);
+    if (answer) await lease.report(answer, stopping).catch((error) => this.#reportError(error, job));
     lease.end();
     this.#held--;
     this.#wake();
   }
 
-  async #handle(job: Job<T>, { id }: Delivery, lease: Lease, mayStart?: Promise<unknown>): Promise<Update | undefined> {
-    const run: Run = { running: true };
+  async #handle(job: Job<T>, lease: Lease, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
+    const run: Run = { lease, onError: (error) => this.#reportError(error, job), running: true };
     this.#running.add(lease);
     try {
       if (lease.stale && !(await lease.confirm())) {
@@ -216,8 +218,7 @@ export class PollingWorker<T> implements Worker {
         await mayStart;
         if (job.signal.aborted || this.#stopping.signal.aborted) return release;
       }
-      const { topic, group } = this.#updater;
-      const result = currentHandler.run(run, this.#runner, job, { topic, group, id }, run);
+      const result = currentHandler.run(run, this.#runner, job, run);
       if (this.#timeout === undefined || (await settlesWithin(result, this.#timeout))) return await result;
       run.timeoutError = new AlmanacError("job_timeout", `the job exceeded its time limit of ${this.#timeout} ms`);
       lease.abort.abort(run.timeoutError);

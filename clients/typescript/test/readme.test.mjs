@@ -13,6 +13,7 @@ test("the README's examples run, and the program ends by itself", async (t) => {
     /^published /m,
     /^digest /m,
     /^carts\/7 deleted$/m,
+    /^account 17$/m,
     /^open$/m,
     /^compare_failed /m,
     /^expired 2030-01-15/m,

@@ -1,0 +1,108 @@
+import { randomBytes } from "node:crypto";
+import { invalid } from "./errors.js";
+import type { NewEvent } from "./events.js";
+import { Records } from "./gen/almanac/v1/records_pb.js";
+import { type HeldRecord, Waiting } from "./held-record.js";
+import type { Lease } from "./lease.js";
+import { decodeState, type FailedStatus, JobError } from "./records.js";
+import { decodeStored, maxValueBytes } from "./stored.js";
+import type { Transaction } from "./transaction.js";
+import { encodeKey } from "./values.js";
+
+/** A job that `runAll` publishes. It gets a generated ID. */
+export type Child = Omit<NewEvent, "id" | "replace">;
+
+export interface Children {
+  readonly topic: string;
+  readonly group: string;
+  readonly events: Iterable<Child>;
+}
+
+/** What a later attempt needs to find the children, even if a deploy has changed the call. */
+interface Manifest {
+  readonly topic: string;
+  readonly group: string;
+  readonly idPrefix: string;
+  /** The ordering key of each child, in base64. */
+  readonly keys: string[];
+}
+
+type Outcome = { status: "succeeded"; result: unknown } | { status: FailedStatus; error: string };
+
+const maxChildren = 1000;
+const minDelay = 100;
+const maxDelay = 60_000;
+
+export async function runAll<T>(
+  lease: Lease,
+  record: HeldRecord,
+  name: string,
+  children: Children,
+): Promise<PromiseSettledResult<T>[] | Waiting> {
+  const events = [...children.events]; // The transaction may run again.
+  const manifest = decodeStored<Manifest>(await record.transaction(name, (tx) => publish(tx, children, events)));
+  // The outcomes are copied into steps, because the children may expire before the parent ends.
+  const outcomes: Outcome[] = [];
+  let current: Outcome[] | undefined;
+  for (let n = 0; outcomes.length < manifest.keys.length; n++) {
+    const chunkName = `${name}/outcomes/${n}`;
+    let chunk = record.stored(chunkName);
+    if (!chunk) {
+      current ??= await readOutcomes(lease, manifest);
+      if (!current) return new Waiting(Math.min(Math.max(Math.round(record.age(name) / 2), minDelay), maxDelay));
+      const rest = current.slice(outcomes.length);
+      chunk = await record.step(chunkName, () => firstChunk(rest));
+    }
+    outcomes.push(...decodeStored<Outcome[]>(chunk));
+  }
+  return outcomes.map((outcome) =>
+    outcome.status === "succeeded"
+      ? { status: "fulfilled", value: outcome.result as T }
+      : { status: "rejected", reason: new JobError(outcome.status, outcome.error) },
+  );
+}
+
+function publish(tx: Transaction, { topic, group }: Children, events: NewEvent[]): Manifest {
+  if (events.length > maxChildren) throw invalid(`runAll takes ${maxChildren} children, but got ${events.length}`);
+  const idPrefix = randomBytes(16).toString("hex");
+  for (const [i, { payload, ...options }] of events.entries()) {
+    if (payload === undefined) throw invalid("each child of runAll needs a payload", "pass [{ payload }, …]");
+    if (options.id !== undefined) throw invalid("a child of runAll must have no id, because runAll generates one");
+    tx.publish(topic, payload, { ...options, id: `${idPrefix}-${i}` });
+  }
+  return { topic, group, idPrefix, keys: events.map(({ key = "" }) => Buffer.from(encodeKey(key)).toString("base64")) };
+}
+
+/** Returns undefined if a child has not ended. */
+async function readOutcomes(lease: Lease, { topic, group, idPrefix, keys }: Manifest): Promise<Outcome[] | undefined> {
+  const outcomes: Outcome[] = [];
+  const policy = { kind: "read", patient: true, signal: lease.abort.signal } as const;
+  let unread = [...keys.entries()];
+  for (;;) {
+    const events = unread.map(([i, key]) => ({
+      messageId: `${idPrefix}-${i}`,
+      orderingKey: Buffer.from(key, "base64"),
+    }));
+    const { records, incomplete } = await lease.whileHeld(({ connection }) =>
+      connection.call(Records.method.await, { topic, group, events, waitMs: 0n }, policy),
+    );
+    for (const record of records) {
+      const [i] = unread[record.index] as [number, string];
+      const { status, result, error } = decodeState(record);
+      outcomes[i] = status === "succeeded" ? { status, result } : { status: status as FailedStatus, error };
+    }
+    unread = unread.filter(([i]) => !outcomes[i]);
+    if (unread.length === 0) return outcomes;
+    if (!incomplete) return undefined;
+  }
+}
+
+/** Returns as many outcomes as fit into one step, and at least one. */
+function firstChunk(outcomes: Outcome[]): Outcome[] {
+  let bytes = 1;
+  for (const [i, outcome] of outcomes.entries()) {
+    bytes += Buffer.byteLength(JSON.stringify(outcome)) + 1;
+    if (i > 0 && bytes > maxValueBytes) return outcomes.slice(0, i);
+  }
+  return outcomes;
+}

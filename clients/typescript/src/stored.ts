@@ -1,0 +1,50 @@
+import { inspect, types } from "node:util";
+import { AlmanacError, invalid } from "./errors.js";
+import { toJson } from "./json.js";
+import { checkText, decodeText, noBytes } from "./values.js";
+
+// The names and values in a job's record. Unlike a payload, such a value is always JSON.
+
+/** The type of a value after it has been stored as JSON. For example, a Date becomes a string. */
+export type Stored<T> = T extends JsonValue
+  ? T
+  : T extends { toJSON(): infer Json }
+    ? Json
+    : T extends ReadonlyMap<unknown, infer Item>
+      ? Record<string, Stored<Item>>
+      : T extends ReadonlySet<infer Item>
+        ? Stored<Item>[]
+        : T extends object
+          ? { [Name in keyof T]: Stored<T[Name]> }
+          : T;
+
+type JsonValue = string | number | boolean | null | JsonValue[] | { [name: string]: JsonValue };
+
+export const maxValueBytes = 256 * 1024;
+const maxNameBytes = 256;
+
+export function checkName(name: string): string {
+  const bytes = Buffer.byteLength(checkText("a name", name));
+  if (bytes > 0 && bytes <= maxNameBytes) return name;
+  throw invalid(`a name must have 1 to ${maxNameBytes} bytes, but has ${bytes}`);
+}
+
+/** Encodes undefined as no bytes. `what` names the value in errors. */
+export function encodeStored(what: string, value: unknown, maxBytes = maxValueBytes): Uint8Array {
+  if (value === undefined) return noBytes;
+  let json: string | undefined;
+  try {
+    json = types.isPromise(value) ? undefined : toJson(value);
+  } catch (cause) {
+    throw new AlmanacError("invalid_argument", `${what} cannot be stored as JSON: ${cause}`, { cause });
+  }
+  if (json === undefined) throw invalid(`${what} cannot be stored as JSON: it is ${inspect(value, { depth: -1 })}`);
+  const bytes = Buffer.from(json);
+  if (bytes.length <= maxBytes) return bytes;
+  const remedy = "store the data elsewhere, and use a reference to it";
+  throw new AlmanacError("too_large", `${what} has ${bytes.length} bytes, but the limit is ${maxBytes}`, { remedy });
+}
+
+export function decodeStored<T>(bytes: Uint8Array | undefined): T {
+  return bytes?.length ? JSON.parse(decodeText(bytes)) : (undefined as T);
+}

@@ -1,0 +1,236 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Almanac, GiveUp, Suspension } from "@almanacdb/client";
+import { Events } from "@almanacdb/client/api/events";
+import { clientThrough, collect, deferred, proxy, rejection, sharedNode, until } from "./support.mjs";
+
+const node = sharedNode();
+const ref = { id: "j" };
+const result = (topic) => node.client.result(topic, "g", ref);
+const advance = (topic) => node.advanceJob(topic, "g", ref);
+const awaitStatus = (topic, want) => until(async () => (await node.client.getJob(topic, "g", ref)).status === want);
+
+async function prepare(topic) {
+  await node.client.createTopic(topic, { partitions: 2 });
+  await node.client.createGroup(topic, "g", { backoff: 1, maxAttempts: 2 });
+  await node.client.publish(topic, "", ref);
+}
+
+/** Publishes one job, and starts its worker. */
+async function start(topic, handler, { client = node.client, ...options } = {}) {
+  await prepare(topic);
+  return client.work(topic, "g", handler, { results: true, onError() {}, ...options });
+}
+
+test("a retry skips stored steps, and repeats a failed one with the same key", async () => {
+  const dates = [];
+  const keys = [];
+  await start("retry", async (job) => {
+    dates.push(await job.step("date", () => new Date(job.attempt)));
+    return job.step("flaky", (key) => {
+      keys.push(key);
+      if (job.attempt === 1) throw new Error("again");
+    });
+  });
+  assert.equal(await result("retry"), undefined);
+  assert.deepEqual(dates, Array(2).fill("1970-01-01T00:00:00.001Z"));
+  assert.match(keys.join(), /^(.+-[\da-f]{16}),\1$/);
+});
+
+test("a swallowed sleep neither runs further steps nor ends the job", async () => {
+  const log = [];
+  await start("swallow", async (job) => {
+    await job.sleep("nap", "1d").catch((error) => log.push(error instanceof Suspension));
+    await job.step("after", () => log.push("ran")).catch((error) => log.push(error instanceof Suspension));
+    return job.attempt;
+  });
+  assert.equal((await advance("swallow")).result, 2);
+  assert.deepEqual(log, [true, true, "ran"]);
+});
+
+test("concurrent steps are stored before a suspension or a failure", async () => {
+  const runs = [];
+  await start("concurrent", async (job) => {
+    const step = (name) => job.step(name, () => node.now().then(() => runs.push(`${name}${job.attempt}`)));
+    const unawaited = job.sleep("long", "2d");
+    await Promise.all([job.sleep("short", "1d"), step("a").then(() => step("b"))]);
+    await unawaited;
+    await Promise.all([step("c"), job.attempt === 3 && Promise.reject(new Error("again"))]);
+  });
+  assert.equal((await advance("concurrent")).status, "snoozed");
+  await advance("concurrent");
+  await result("concurrent");
+  assert.deepEqual(runs, ["a1", "b1", "c3"]);
+});
+
+test("signals arrive before, during and after an attempt, and a wait times out", async () => {
+  const send = (name, value) => node.client.sendSignal("signals", ref, name, value);
+  await prepare("signals");
+  assert.deepEqual([await send("before", 1), await send("before", 2)], ["sent", "duplicate"]);
+  const handler = async (job) => {
+    const before = await job.waitFor("before");
+    await job.step("send", () => send("during"));
+    const rest = [await job.waitFor("during"), await job.waitFor("after"), await job.waitFor("never", { timeout: 1 })];
+    return [before, ...rest].map(String);
+  };
+  node.client.work("signals", "g", handler, { results: true });
+  await awaitStatus("signals", "snoozed");
+  await node.client.transaction((tx) => tx.sendSignal("signals", ref, "after", "x"));
+  assert.deepEqual(await result("signals"), ["1", "null", "x", "undefined"]);
+  assert.equal(await send("never"), "late");
+  await assert.rejects(node.client.sendSignal("signals", { id: "other" }, "x"), { reason: "not_found" });
+});
+
+test("lost responses repeat neither a step nor a transaction, and fail no job", async (t) => {
+  const seen = new Set();
+  const client = await clientThrough(t, node, async ({ method, forward }) => {
+    const response = await forward();
+    if (seen.has(method) || !["Load", "Write", "Commit", "Await"].includes(method)) return response;
+    seen.add(method);
+    return method === "Commit" ? rejection("disk_full") : undefined;
+  });
+  let runs = 0;
+  const increment = async (tx) => {
+    const count = ((await tx.get("count"))?.json() ?? 0) + 1;
+    tx.put("count", count);
+    return count;
+  };
+  const handler = async (job) => [
+    await job.step("a", () => ++runs),
+    await job.transaction("b", increment),
+    job.attempt,
+  ];
+  await start("lossy", handler, { client });
+  assert.deepEqual(await client.result("lossy", "g", ref), [1, 1, 1]);
+  assert.equal((await client.get("count")).json(), 1);
+  await client.close();
+});
+
+for (const call of ["step", "transaction"]) {
+  test(`a ${call} of a cancelled job loses the job`, async () => {
+    const failure = deferred();
+    await start(call, (job) =>
+      job[call]("a", () => node.client.cancel(call, ref)).then(failure.resolve, failure.resolve),
+    );
+    assert.equal((await failure.promise).reason, "job_lost");
+    await assert.rejects(result(call), { name: "JobError", status: "cancelled" });
+  });
+}
+
+test("mistakes in steps get clear errors", async () => {
+  const nothing = () => {};
+  await start("mistakes", async (job) => {
+    if (job.attempt === 1) await job.sleep("kind", "1d");
+    await assert.rejects(job.step("kind", nothing), /not as a step/);
+    await assert.rejects(job.step("kind", nothing), /used twice/);
+    await assert.rejects(job.step("", nothing), /1 to 256 bytes/);
+    await assert.rejects(job.sleep("long", "366d"), /365 days/);
+    await assert.rejects(job.runAll("many", "t", "g", Array(1001).fill({ payload: 1 })), /1000 children/);
+    assert.throws(() => job.waitFor("w", "1d"), /must be an object/);
+    for (const [run, message] of [
+      [() => 1n, /cannot be stored/],
+      [() => "x".repeat(300_000), /the limit is 262144/],
+      [() => job.sleep("inner", "1d"), /inside the step/],
+      [Promise.resolve(), /needs a function/],
+    ]) {
+      await assert.rejects(job.step(message.source, run), message);
+    }
+    const large = Array.from({ length: 18 }, (_, i) => job.step(`large ${i}`, () => "x".repeat(250_000)));
+    await assert.rejects(Promise.all(large), { reason: "too_large" });
+  });
+  await advance("mistakes");
+  await result("mistakes");
+
+  await prepare("tx");
+  assert.throws(() => node.client.workInTransaction("tx", "g", nothing, { results: true }), /no results/);
+  node.client.workInTransaction("tx", "g", (job) => job.step("a", nothing), { onError() {} });
+  await assert.rejects(result("tx"), { status: "dead", error: /neither steps/ });
+});
+
+test("progress is throttled, and its last value is stored", async (t) => {
+  let writes = 0;
+  const client = await clientThrough(t, node, ({ method, forward }) => {
+    if (method === "Write") writes++;
+    return forward();
+  });
+  const handler = (job) => {
+    for (let done = 1; done <= 100; done++) job.progress({ done });
+    return "not stored";
+  };
+  await start("progress", handler, { client, results: false });
+  assert.equal(await result("progress"), undefined);
+  assert.deepEqual((await client.getJob("progress", "g", ref)).progress, { done: 100 });
+  assert.equal(writes, 3);
+  await client.close();
+});
+
+test("result ends without an outcome, at a timeout, at an abort and at a close", async (t) => {
+  await start("plain", () => "not stored", { results: false });
+  await assert.rejects(result("plain"), { reason: "job_failed", status: "finished" });
+  await assert.rejects(node.client.result("plain", "g", { id: "other" }), { status: "unknown" });
+  await prepare("idle");
+  const client = await clientThrough(t, node, ({ forward }) => forward());
+  const closed = assert.rejects(client.result("idle", "g", ref), { reason: "closed" });
+  await assert.rejects(client.result("idle", "g", { partition: 99, handle: "1-1" }), { reason: "invalid_argument" });
+  await assert.rejects(client.result("idle", "g", ref, { timeout: 20 }), { reason: "deadline_exceeded" });
+  await assert.rejects(client.result("idle", "g", ref, { signal: AbortSignal.timeout(20) }), { reason: "cancelled" });
+  await client.close();
+  await closed;
+});
+
+test("many callers and jobs share their requests", async (t) => {
+  let requests = 0;
+  const client = await clientThrough(t, node, ({ forward }) => {
+    requests++;
+    return forward();
+  });
+  await prepare("many");
+  const numbers = Array.from({ length: 1200 }, (_, i) => i);
+  const events = await client.publishMany(
+    "many",
+    numbers.map((payload) => ({ payload })),
+  );
+  const results = [];
+  for (const event of events) {
+    results.push(client.result("many", "g", event));
+    if (results.length < 20) await node.now(); // These start polls of their own, which are merged.
+  }
+  client.work("many", "g", (job) => job.step("a", () => Number(job.text())), { results: true, concurrency: 500 });
+  assert.deepEqual(await Promise.all(results), numbers);
+  assert.ok(requests < 600, `${requests} requests`);
+  await client.close();
+});
+
+test("runAll publishes its children once, and keeps their outcomes", async () => {
+  await node.client.createTopic("children");
+  await node.client.createGroup("children", "g");
+  const children = [200_000, -1, 100_000].map((payload) => ({ payload, key: `k${payload}` }));
+  const collected = deferred();
+  await start("parent", async (job) => {
+    const outcomes = await job.runAll("all", "children", "g", children);
+    collected.resolve();
+    await job.waitFor("continue");
+    return outcomes.map(({ value, reason }) => value?.length ?? reason.status);
+  });
+  await awaitStatus("parent", "snoozed");
+  const child = (job) => (job.json() < 0 ? Promise.reject(new GiveUp("negative")) : "x".repeat(job.json()));
+  const worker = node.client.work("children", "g", child, { results: true, onError() {} });
+  await collected.promise;
+  await worker.stop();
+  assert.equal((await collect(node.client.listEvents("children", { state: "all" }))).length, 3);
+  await node.client.call(Events.method.deleteTopic, { name: "children" });
+  await node.client.sendSignal("parent", ref, "continue");
+  assert.deepEqual(await result("parent"), [200_000, "dead", 100_000]);
+});
+
+test("result moves on from a node that hangs", async (t) => {
+  await start("hang", () => "done");
+  let hung;
+  const intercept = ({ method, headers, forward }) => {
+    if (method === "Await") hung ??= headers.host;
+    return headers.host === hung ? new Promise(() => {}) : forward();
+  };
+  const client = new Almanac({ endpoints: [await proxy(t, node, intercept), await proxy(t, node, intercept)] });
+  t.after(() => client.close());
+  assert.equal(await client.result("hang", "g", ref, { timeout: "2m" }), "done");
+});
