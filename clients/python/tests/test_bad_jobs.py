@@ -1,12 +1,19 @@
+import asyncio
 import subprocess
 import sys
 import threading
 
 import pytest
 
-from almanac import NewEvent, api
+from almanac import AsyncAlmanac, NewEvent, _suspects, api
 
 TIMEOUT = 60
+
+
+@pytest.fixture(autouse=True)
+def forget_suspects(monkeypatch):
+    """A process that has seen a suspect uses short polls, which would change other tests."""
+    monkeypatch.setattr(_suspects, "_by_process", {})
 
 
 def update_all(almanac, topic, count, **update):
@@ -63,6 +70,37 @@ def test_process_runs_one_suspect_at_a_time_beside_other_jobs(almanac, proxy, pr
     finish.set()
     until(lambda: len(started) == 5)
     assert [job.failures for job in started] == [2, 1, 1, 2, 2]
+
+
+def test_suspect_that_blocks_the_event_loop_has_no_open_poll(almanac, proxy, topic, monkeypatch):
+    monkeypatch.setattr(_suspects, "_CONFIRMATION_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(_suspects, "_MAX_PAUSE", TIMEOUT)
+    suspects = prepare(almanac, f"{topic}-suspects", 1, unanswered=2)
+    returned, open_polls = [], []
+
+    def record(_, forward):
+        response = forward()
+        returned.append(response)
+        return response
+
+    async def block(_):
+        await asyncio.sleep(0.1)
+        open_polls.append(len(proxy.bodies("Receive")) - len(returned))
+        almanac.publish(topic, id="healthy")
+        return almanac.get_job(topic, "g", id="healthy").status
+
+    async def main():
+        async with AsyncAlmanac(proxy.endpoint) as client:
+            client.start_worker(topic, "g", lambda _: None, results=True)
+            client.start_worker(suspects, "g", block, concurrency=2, results=True)
+            ref = next(almanac.list_events(suspects, state="due")).ref
+            assert await client.result(suspects, "g", ref, timeout=TIMEOUT) == "ready"
+            await client.result(topic, "g", id="healthy", timeout=TIMEOUT)
+
+    proxy.faults["Receive"] = record
+    asyncio.run(main())
+    assert open_polls == [0]
+    assert api.ReceiveRequest.FromString(proxy.bodies("Receive")[-1]).wait_ms == 0
 
 
 def test_job_fails_at_its_time_limit_without_committing(almanac, topic, until):

@@ -60,12 +60,12 @@ def test_workflow_of_ten_days_runs_with_and_without_its_signal(almanac_node):
     almanac.publish("t", id="a")
     assert almanac_node.advance_job("t", "g", id="a").status == "snoozed"
     assert almanac_node.advance_job("t", "g", id="a").result == "expired"
-    assert almanac.send_signal("t", "confirmed", id="a") == "late"
     almanac.publish("t", id="b")
     almanac_node.advance_job("t", "g", id="b")
     assert [almanac.send_signal("t", "other", id="b") for _ in "12"] == ["sent", "duplicate"]
     almanac.transaction(lambda tx: tx.send_signal("t", "confirmed", "pro", id="b"))
     assert almanac.result("t", "g", id="b", timeout=TIMEOUT) == almanac.get("b").text() == "pro"
+    assert almanac.send_signal("t", "more", id="b") == "late"
     assert created == ["a", "b"]
 
 
@@ -279,3 +279,13 @@ def test_new_waiter_passes_open_polls_and_closing_ends_them(proxy, almanac, topi
 
     asyncio.run(main())
     release.set()
+
+
+def test_wait_without_a_timeout_goes_on_after_a_wake_up(almanac_node):
+    almanac = almanac_node.client
+    almanac.create_topic("t")
+    almanac.publish("t", id="j")
+    almanac.start_worker("t", "g", lambda job: job.wait_for("go"))
+    assert almanac_node.advance_job("t", "g", id="j").status == "snoozed"
+    almanac.send_signal("t", "go", "not stored without results", id="j")
+    assert almanac.result("t", "g", id="j", timeout=TIMEOUT) is None

@@ -9,7 +9,11 @@ import griffe
 
 
 def is_internal(breakage: griffe.Breakage) -> bool:
-    """Griffe compares the source of assignments in `__init__`, which is not part of the API."""
+    """Report whether a change concerns something that no program can rely on."""
+    # This constructor takes the private Session, so only `start_worker` can call it.
+    if breakage.obj.path.endswith(".AsyncWorker.__init__"):
+        return True
+    # Griffe compares the source of assignments in `__init__`.
     changed_value = breakage.kind == griffe.BreakageKind.ATTRIBUTE_CHANGED_VALUE
     return changed_value and breakage.obj.labels == {"instance-attribute"}
 

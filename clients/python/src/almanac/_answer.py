@@ -18,7 +18,7 @@ _MAX_ERROR_BYTES = 1024
 def answer(job: AsyncJob, handler: asyncio.Task[bytes | None]) -> Update:
     """Return the update that ends a delivery, and log any failure."""
     if job._timeout_error:
-        return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_NACK, error=job._timeout_error)
+        return _failure(job, api.DELIVERY_ACTION_NACK, job._timeout_error)
     error = asyncio.CancelledError() if handler.cancelled() else handler.exception()
     if job._attempt and job._attempt.suspension:
         return job._attempt.suspension
@@ -40,7 +40,16 @@ def answer_error(job: Job, error: BaseException) -> api.DeliveryUpdate:
     failure = error if isinstance(error, HandlerFailure) else HandlerFailure(job, error)
     if job.lost and failure.action != api.DELIVERY_ACTION_GIVE_UP:  # The job itself has not failed.
         return update(action=api.DELIVERY_ACTION_RELEASE)
-    return update(action=failure.action, error=failure.summary)
+    return _failure(job, failure.action, failure.summary)
+
+
+def _failure(job: Job, action: int, error: str) -> api.DeliveryUpdate:
+    failures = job._failures + 1
+    if action == api.DELIVERY_ACTION_GIVE_UP or job._limits.exhausted(failures):
+        return api.DeliveryUpdate(id=job._delivery.id, action=api.DELIVERY_ACTION_GIVE_UP, error=error)
+    return api.DeliveryUpdate(
+        id=job._delivery.id, action=action, error=error, duration_ms=job._limits.delay_ms(failures)
+    )
 
 
 class HandlerFailure(Exception):

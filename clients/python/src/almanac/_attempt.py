@@ -67,7 +67,10 @@ class Attempt:
             async with self._loading:
                 if not self._key:
                     await self.load()
-            yield self.stored(name, kind)
+            stored = self.stored(name, kind)
+            yield stored
+            if not stored:
+                self._job._failures = 0
         finally:
             self._in_flight -= 1
             if not self._in_flight:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from almanac import _events, _http, _keys, _publish, _records, _signals, _topics, _transaction, api
 from almanac._batch import Batcher
 from almanac._callbacks import check_handler, mark_transactional
+from almanac._consumer import Source
 from almanac._encoding import (
     Duration,
     Headers,
@@ -24,6 +25,7 @@ from almanac._encoding import (
     encode_key,
     encode_value,
     optional_ms,
+    time_limit,
     time_ms,
 )
 from almanac._errors import AlmanacError, UnknownOutcomeError
@@ -39,6 +41,7 @@ from almanac._events import (
 )
 from almanac._job import Job
 from almanac._keys import Change, Entry
+from almanac._limits import Limits
 from almanac._method import Method, Request, Response, StreamMethod
 from almanac._records import JobInfo, SignalOutcome
 from almanac._results import ResultPoller, within
@@ -528,15 +531,8 @@ class AsyncAlmanac:
         With `results`, the handler's value is stored as JSON, for `result`.
         """
         check_handler(handler, blocking=False, results=results)
-        state = self._state
-        if not state.accepts_workers:
-            raise AlmanacError("closed", "the client is closed")
-        worker = AsyncWorker(
-            state.session, topic, group, handler, concurrency, name, timeout, results=results, keyspace=self._keyspace
-        )
-        state.workers.add(worker)
-        worker._task.add_done_callback(state.on_worker_end)
-        return worker
+        limits = Limits(timeout=time_limit(timeout))
+        return self._start_worker([Source(topic, group, handler, lambda _: limits, results)], concurrency, name)
 
     # Any other method of the API
 
@@ -585,6 +581,15 @@ class AsyncAlmanac:
             state.pollers[topic, group] = ResultPoller(state.session, topic, group)
         return _records.decode_result(await state.pollers[topic, group].wait(event))
 
+    def _start_worker(self, sources: Sequence[Source], concurrency: int, name: str | None) -> AsyncWorker:
+        state = self._state
+        if not state.accepts_workers:
+            raise AlmanacError("closed", "the client is closed")
+        worker = AsyncWorker(state.session, self._keyspace, sources, concurrency, name)
+        state.workers.add(worker)
+        worker._task.add_done_callback(state.on_worker_end)
+        return worker
+
     async def _wait_for(self, worker: AsyncWorker) -> None:
         """Wait for a worker, and for the others that the same signal has stopped.
 
@@ -598,7 +603,7 @@ class AsyncAlmanac:
             state.worker_ended.clear()
             await state.worker_ended.wait()
         await worker.wait()
-        stopping = [other for other in state.workers if other._stopping.done()]
+        stopping = [other for other in state.workers if other._pool.stopping.done()]
         await asyncio.gather(*(other.wait() for other in stopping), return_exceptions=True)
 
     async def _run_job(self, function: Callable[[AsyncTransaction], Awaitable[object]], job: Job) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from almanac import _tracing, api
 from almanac._encoding import Duration, decode_headers, decode_time, delay_ms, duration_ms
 from almanac._events import EventRef, HasPayload
+from almanac._limits import NO_LIMITS
 
 _MAX_SNOOZE = timedelta(days=365)
 
@@ -57,6 +58,8 @@ class Job(HasPayload):
         self.lost = False
         """Whether the job was cancelled, has exceeded its time limit, or may run elsewhere."""
         self._delivery = delivery
+        self._limits = NO_LIMITS
+        self._failures = delivery.failures  # A new step resets it.
         self._acked = False
         self._acked_by: Literal["record", "transaction"] | None = None  # None for a plain ack
         self._timeout_error = ""  # set once the job has exceeded its time limit

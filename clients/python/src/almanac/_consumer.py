@@ -1,0 +1,309 @@
+"""Receives one group's jobs, runs their handlers, and reports the results."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from almanac import _records, _suspects, api
+from almanac._answer import HandlerFailure, answer, answer_error
+from almanac._callbacks import call_async
+from almanac._errors import AlmanacError, EndpointError, ProxyError
+from almanac._job import Job, JobLost
+from almanac._lease import Lease, Updater
+from almanac._limits import Limits
+from almanac._pool import Pool, Slot
+from almanac._retry import backoff, is_outage
+from almanac._session import Session
+from almanac._steps import AsyncJob
+
+logger = logging.getLogger("almanac")
+
+_MAX_RECEIVE = 1000
+# Abandoning a poll would strand the events of a response that is in transit, until their deadline.
+# Polls are therefore short enough for a stop to wait for them.
+_POLL_WAIT = 1
+_POLL_TIMEOUT = 15  # in addition to the wait; each attempt gets a third
+# A worker pauses while this many times its concurrency in jobs are running or await their ack.
+_MAX_HELD_FACTOR = 4
+_PAUSE_CHECK_INTERVAL = 0.01  # The suspect that pauses the polls may run on another event loop.
+_ABANDON_DELAY = 5  # how long a handler may take to end after its time limit
+# Polling again cannot succeed until the application or an operator has changed something.
+_FATAL = {"invalid_argument", "not_found", "unauthenticated", "permission_denied", "misconfigured", "closed"}
+
+_Handler = Callable[[AsyncJob], Awaitable[object]]
+_Gate = asyncio.Future[Any] | None
+
+current_handler: ContextVar[asyncio.Task[bytes | None] | None] = ContextVar("almanac_handler", default=None)
+
+
+@dataclass(frozen=True)
+class Source:
+    """A group, and how a worker runs its jobs."""
+
+    topic: str
+    group: str
+    handler: _Handler
+    limits: Callable[[Job], Limits]
+    results: bool
+    prepare: Callable[[], Awaitable[None]] | None = None
+    """It must succeed before the first poll."""
+
+
+class Consumer:
+    """The part of a worker that serves one group."""
+
+    def __init__(self, session: Session, keyspace: str, source: Source, pool: Pool, rank: int, name: str) -> None:
+        self.running: dict[AsyncJob, asyncio.Task[bytes | None]] = {}
+        self._session = session
+        self._keyspace = keyspace
+        self._source = source
+        self._pool = pool
+        self._rank = rank
+        self._name = name
+        self._stopping = pool.stopping
+        self._held: dict[AsyncJob, asyncio.Task[None]] = {}
+        self._suspects = _suspects.of_process()
+        self._polled = False
+        self._updater = Updater(session, source.topic, source.group)
+
+    async def run(self) -> None:
+        """Run jobs until the pool stops. An error stops the pool."""
+        pool = self._pool
+        try:
+            await self._prepare()
+            while not self._stopping.done():
+                if len(pool.abandoned) == pool.size:
+                    raise AlmanacError(
+                        "worker_stuck",
+                        "all handlers of the worker have ignored their time limit",
+                        "restart the process, and give the handler's own calls timeouts",
+                    )
+                if room := min(pool.room(self._rank), _MAX_HELD_FACTOR * pool.size - len(self._held), _MAX_RECEIVE):
+                    await self._receive(room)
+                else:
+                    pool.changed.clear()
+                    await pool.changed.wait()
+        except AlmanacError as error:
+            logger.error("The worker of %s/%s stops: %s", self._source.topic, self._source.group, error)
+            raise
+        finally:
+            pool.stop()
+            if self._held:
+                await asyncio.wait(self._held.values())
+
+    async def _prepare(self) -> None:
+        while self._source.prepare and not self._stopping.done():
+            prepared = asyncio.ensure_future(self._source.prepare())
+            await asyncio.wait([prepared, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+            if not prepared.done():
+                prepared.cancel()
+                return
+            try:
+                prepared.result()
+                return
+            except AlmanacError as error:
+                await self._recover("setup", error)
+
+    async def _recover(self, action: str, error: AlmanacError) -> None:
+        if self._is_fatal(error):
+            raise error
+        if not self._stopping.done():
+            logger.warning(
+                "The worker of %s/%s retries a failed %s: %s", self._source.topic, self._source.group, action, error
+            )
+            await asyncio.wait([self._stopping], timeout=1)
+
+    async def _poll(self, count: int, wait: int) -> Sequence[api.Delivery]:
+        def end_if_stopping(error: AlmanacError) -> None:
+            if self._stopping.done():
+                raise error
+
+        request = api.ReceiveRequest(
+            topic=self._source.topic,
+            group=self._source.group,
+            max=count,
+            wait_ms=wait * 1000,
+            member=self._name,
+            must_exist=self._polled,
+        )
+        try:
+            response = await self._session.call(
+                api.Events.Receive,
+                request,
+                timeout=_POLL_TIMEOUT,
+                wait=wait,
+                patient=True,
+                nodes=self._updater.nodes,
+                on_failure=end_if_stopping,
+            )
+        except AlmanacError as error:
+            await self._recover("poll", error)
+            return ()
+        self._polled = True
+        return response.events
+
+    def _is_fatal(self, error: AlmanacError) -> bool:
+        if self._polled:
+            return error.reason in _FATAL and not isinstance(error, ProxyError)
+        # Until a poll has succeeded, an error of TLS, of a proxy or of an earlier release suggests
+        # a wrong configuration.
+        return error.reason in _FATAL or error.reason == "unimplemented" or isinstance(error, EndpointError)
+
+    async def _receive(self, count: int) -> None:
+        """Poll once, and start the jobs."""
+        poll = self._suspects.open_poll()
+        if not poll:
+            await asyncio.sleep(_PAUSE_CHECK_INTERVAL)
+            return
+        snoozes = []
+        try:
+            wait = 0 if self._suspects.expected or self._pool.has_backlog(self._rank) else _POLL_WAIT
+            wait_ends = time.monotonic() + wait
+            deliveries = await self._poll(count, wait)
+            # The deadlines also run while a slow link or a busy event loop delays the response.
+            since = min(time.monotonic(), wait_ends)
+            for delivery in deliveries:
+                self._updater.ack_deadline = delivery.deadline_ms / 1000
+                job = AsyncJob(self._session, self._keyspace, Lease(self._updater, delivery, since), self._lose)
+                if not _suspects.is_suspect(job):
+                    slot = self._pool.claim(self._rank)
+                    self._start(job, self._source.handler, slot, may_start=None if slot.done() else slot)
+                elif self._suspects.admit():
+                    self._start_suspect(job)
+                else:
+                    self._start(job, _suspects.snooze, slot=None, may_start=None)
+                    snoozes.append(self._held[job])
+            self._pool.set_backlog(self._rank, len(deliveries) == count)
+        finally:
+            asyncio.gather(*snoozes, return_exceptions=True).add_done_callback(lambda _: poll.set_result(None))
+
+    def _start_suspect(self, job: AsyncJob) -> None:
+        slot = self._pool.claim(self._rank)
+        may_start = asyncio.create_task(self._suspects.wait_for_start(slot))
+        self._start(job, self._source.handler, slot, may_start)
+        self._held[job].add_done_callback(lambda _: self._suspects.release())
+
+    def _start(self, job: AsyncJob, handler: _Handler, slot: Slot | None, may_start: _Gate) -> None:
+        job._limits = self._source.limits(job)
+        confirmation = asyncio.create_task(job._lease.confirm()) if job._lease.stale else None
+        self.running[job] = asyncio.create_task(self._handle(job, handler, slot, confirmation, may_start))
+        self._held[job] = asyncio.create_task(self._supervise(job, slot, confirmation, may_start))
+
+    async def _handle(
+        self,
+        job: AsyncJob,
+        handler: _Handler,
+        slot: Slot | None,
+        confirmation: asyncio.Task[bool] | None,
+        may_start: _Gate,
+    ) -> bytes | None:
+        if confirmation and not await confirmation:
+            logger.warning("%r was lost before it could start; the group's ack deadline may be too short", job)
+            raise JobLost
+        if may_start:
+            await asyncio.wait([may_start])
+        if self._stopping.done() or (slot and not slot.result()):
+            raise JobLost
+        current_handler.set(asyncio.current_task())
+        if self._source.results:
+            job._choose_ack("record")
+        try:
+            value = await call_async(handler, job)
+            return _records.encode("the job's result", value) if self._source.results else None
+        except SystemExit as error:  # It would otherwise end the application's event loop.
+            raise HandlerFailure(job, error) from None
+        finally:
+            await job._close()
+
+    def lose_all(self) -> None:
+        for job in self.running:
+            self._lose(job)
+
+    def _lose(self, job: AsyncJob) -> None:
+        if not job.lost and not job._acked:
+            job.lost = True
+            if handler := self.running.get(job):
+                handler.cancel()
+
+    async def _supervise(
+        self, job: AsyncJob, slot: Slot | None, confirmation: asyncio.Task[bool] | None, may_start: _Gate
+    ) -> None:
+        """Hold the job while its handler runs, and until the cluster has recorded the result."""
+        keeper = None  # It starts only when it is needed, because it costs more than a short job.
+        lease = job._lease
+        handler, lose = self.running[job], partial(self._lose, job)
+        try:
+            if confirmation:
+                await asyncio.wait([confirmation])
+            if not handler.done():
+                keeper = asyncio.create_task(lease.keep(lose))
+                if may_start:
+                    await asyncio.wait([may_start])
+                await self._wait_for_handler(job, handler)
+            del self.running[job]
+            if slot:
+                self._release(slot, handler)
+            update = answer(job, handler)
+            deadline, failures = time.monotonic() + self._session.timeout, 0
+            while not job._acked:
+                try:
+                    await lease.send(update)
+                    break
+                except AlmanacError as error:
+                    out_of_time = time.monotonic() > deadline and (job.lost or self._stopping.done())
+                    if isinstance(update, api.RecordWrite) and not is_outage(error):
+                        update = answer_error(job, error)
+                    elif self._is_fatal(error) or out_of_time:
+                        logger.warning("The result of %r was not recorded, so it may run again: %s", job, error)
+                        break
+                keeper = keeper or asyncio.create_task(lease.keep(lose))
+                await asyncio.sleep(backoff(failures))
+                failures += 1
+        except asyncio.CancelledError:  # `asyncio.run` is ending, and has also cancelled the handler.
+            job.lost |= not handler.done() or handler.cancelled()
+            if handler not in self._pool.abandoned:
+                await self._wait_for_handler(job, handler)
+            if not job._acked:
+                await self._updater.send_last(answer(job, handler))
+            raise
+        finally:
+            del self._held[job]
+            self._pool.changed.set()
+            if keeper:
+                keeper.cancel()
+
+    def _release(self, slot: Slot, handler: asyncio.Task[object]) -> None:
+        if handler.done():
+            self._pool.release(self._rank, slot)
+        else:
+            handler.add_done_callback(lambda _: self._pool.release(self._rank, slot))
+
+    async def _wait_for_handler(self, job: AsyncJob, handler: asyncio.Task[bytes | None]) -> None:
+        """Wait until the handler has ended, or has been abandoned after its time limit."""
+        if not job._timeout_error:  # The end of `asyncio.run` can repeat this call after the limit.
+            await asyncio.wait([handler], timeout=job._limits.timeout)
+        if handler.done():
+            return
+        job._timeout_error = f"the job exceeded its time limit of {job._limits.timeout:g} s"
+        job.lost = True
+        logger.error("%r failed: %s", job, job._timeout_error)
+        handler.cancel()
+        handler.add_done_callback(self._on_late_end)
+        # The job's retry should not overlap with the handler's cleanup.
+        await asyncio.wait([handler], timeout=_ABANDON_DELAY)
+        if not handler.done():
+            logger.error("The handler of %r has ignored its time limit, and is abandoned", job)
+            self._pool.abandoned.add(handler)
+            self._pool.changed.set()
+            asyncio._unregister_task(handler)  # `asyncio.run` would wait for it forever.
+
+    def _on_late_end(self, handler: asyncio.Task[bytes | None]) -> None:
+        if not handler.cancelled():
+            handler.exception()  # Otherwise asyncio logs that it was never retrieved.
+        self._pool.abandoned.discard(handler)
+        self._pool.changed.set()

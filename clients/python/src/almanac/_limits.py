@@ -1,0 +1,20 @@
+"""The limits of a job that its worker enforces, because they can differ within a group."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    timeout: float | None = None
+    attempts: int | None = None
+    backoff_ms: int = 0  # 0 leaves the delay to the group
+    max_backoff_ms: int = 0
+
+    def exhausted(self, failures: int) -> bool:
+        return self.attempts is not None and failures >= self.attempts
+
+    def delay_ms(self, failures: int) -> int:
+        return min(self.backoff_ms << min(failures - 1, 64), self.max_backoff_ms)
+
+
+NO_LIMITS = Limits()
