@@ -38,11 +38,15 @@ import { ResultPoller } from "./results.js";
 import { ackInTransaction, ackOnReturn, type Runner } from "./runners.js";
 import { decodeSchedule, encodeDefinition, type Schedule, type ScheduleDefinition } from "./schedules.js";
 import type { Credentials } from "./session.js";
+import { parseHandle, type TaskHandle } from "./tasks/handle.js";
+import { Queue } from "./tasks/queue.js";
+import { type ServeOptions, taskSources } from "./tasks/serve.js";
+import type { QueueOptions } from "./tasks/settings.js";
 import { createGroup, createTopic, type GroupOptions, type TopicOptions } from "./topics.js";
 import { currentRevision, type Transaction, transact } from "./transaction.js";
 import { Updater } from "./updater.js";
 import { type Duration, encodeKey, encodeValue, enumName, type Key, type Optional, type Value } from "./values.js";
-import { inHandler, PollingWorker, type Worker, type WorkerOptions } from "./worker.js";
+import { inHandler, PollingWorker, type Source, type Worker, type WorkerOptions } from "./worker.js";
 
 export type AlmanacOptions = Credentials &
   Optional<{
@@ -113,6 +117,31 @@ export class Almanac implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
+  }
+
+  /** @internal */
+  get connection(): Connection {
+    return this.#connection;
+  }
+
+  // Tasks
+
+  /** Declares a queue. This makes no call: the queue's first use creates it. */
+  queue(name: string, options: QueueOptions = {}): Queue {
+    return new Queue(this, name, options);
+  }
+
+  /**
+   * Starts a worker, which first applies the settings and cron rules of the queues. A free slot
+   * takes a job of the first queue that has one ready.
+   */
+  serve(queues: readonly Queue[], options: ServeOptions = {}): Worker {
+    return this.#startWorker(taskSources(this, this.#keyspace, queues, options), options);
+  }
+
+  /** Rebuilds a handle from its string. */
+  taskHandle<Result = unknown>(text: string): TaskHandle<Result> {
+    return parseHandle(this, text);
   }
 
   // Keys
@@ -276,7 +305,7 @@ export class Almanac implements AsyncDisposable {
     handler: (job: Job<T>) => unknown,
     options?: WorkerOptions<T>,
   ): Worker {
-    return this.#startWorker(topic, group, ackOnReturn(this.#keyspace, handler, options?.results ?? false), options);
+    return this.#work(topic, group, ackOnReturn(this.#keyspace, handler, options?.results ?? false), options);
   }
 
   /** Like `work`, but the changes through `tx` commit with the ack, so they happen exactly once. */
@@ -288,7 +317,7 @@ export class Almanac implements AsyncDisposable {
   ): Worker {
     if (options?.results) throw invalid("workInTransaction stores no results", "use work, and call job.transaction");
     const runner = ackInTransaction(this.#connection, this.#keyspace, handler);
-    return this.#startWorker(topic, group, runner, options);
+    return this.#work(topic, group, runner, options);
   }
 
   // Results and signals
@@ -404,11 +433,14 @@ export class Almanac implements AsyncDisposable {
     return this.#connection.stream(method, create(method.input, request), write(options));
   }
 
-  #startWorker<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
-    if (this.#closing) throw closedError();
+  #work<T>(topic: string, group: string, runner: Runner<T>, options: WorkerOptions<T> = {}): Worker {
     checkOptions("work", options);
-    const updater = new Updater(this.#connection, topic, group);
-    const worker: Worker = new PollingWorker(updater, runner, options, () => this.#workers.delete(worker));
+    return this.#startWorker([{ updater: new Updater(this.#connection, topic, group), runner }], options);
+  }
+
+  #startWorker<T>(sources: Source<T>[], options: WorkerOptions<T>): Worker {
+    if (this.#closing) throw closedError();
+    const worker: Worker = new PollingWorker(sources, options, () => this.#workers.delete(worker));
     this.#workers.add(worker);
     return worker;
   }

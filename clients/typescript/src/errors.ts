@@ -25,6 +25,7 @@ export type Reason =
   | "unavailable"
   | "unimplemented"
   | "unknown_outcome"
+  | "unknown_task"
   | "worker_stuck"
   | (string & {});
 

@@ -170,7 +170,7 @@ export function encodeHeaders(headers: EventHeaders = {}): { name: string; value
   return entries.map(([name, value]) => ({ name, value: encodeValue(value) }));
 }
 
-export function decodeHeaders(headers: readonly api.Header[]): Record<string, Uint8Array> {
+export function decodeHeaders(headers: readonly { name: string; value: Uint8Array }[]): Record<string, Uint8Array> {
   return Object.fromEntries(headers.map(({ name, value }) => [name, value]));
 }
 

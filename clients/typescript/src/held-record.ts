@@ -5,6 +5,7 @@ import { type JobRecord, type JobStep, RecordAction, RecordOutcome, StepState } 
 import type { Lease } from "./lease.js";
 import { encodeStored } from "./stored.js";
 import { type Transaction, type TransactionRun, transact } from "./transaction.js";
+import type { RecordChange } from "./updater.js";
 import { noBytes } from "./values.js";
 
 /** What a call waits for: the stored sleep or wait with a name, or a number of milliseconds. */
@@ -55,19 +56,23 @@ export class HeldRecord {
     if (stored) return stored;
     const key = `${this.#key}-${createHash("sha256").update(name).digest("hex").slice(0, 16)}`;
     const value = encodeStored(`the value of step "${name}"`, await run(key));
-    const outcome = await this.#lease.write({ action: RecordAction.STEP, name, value });
+    const outcome = await this.#write({ action: RecordAction.STEP, name, value });
     if (outcome === RecordOutcome.DONE) return value;
     await this.#reload();
     return this.stored(name) ?? missing(name);
   }
 
   async transaction(name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {
-    return this.stored(name) ?? this.#lease.whileHeld(({ connection }) => this.#commit(connection, name, run));
+    const stored = this.stored(name);
+    if (stored) return stored;
+    const value = await this.#lease.whileHeld(({ connection }) => this.#commit(connection, name, run));
+    this.#lease.failures = 0;
+    return value;
   }
 
   async sleep(name: string, durationMs: bigint): Promise<Uint8Array | Waiting> {
     if (this.#find(name, "sleep")?.state === StepState.SLEPT) return noBytes;
-    const outcome = await this.#lease.write({ action: RecordAction.SLEEP, name, durationMs });
+    const outcome = await this.#write({ action: RecordAction.SLEEP, name, durationMs });
     if (outcome === RecordOutcome.WAITING) return new Waiting(name);
     if (outcome === RecordOutcome.ELAPSED) return noBytes;
     throw otherKind(name, "sleep");
@@ -77,7 +82,7 @@ export class HeldRecord {
     const state = this.#find(name, "wait")?.state;
     if (state === StepState.TIMED_OUT) return noBytes;
     if (state !== StepState.SIGNALLED) {
-      const outcome = await this.#lease.write({ action: RecordAction.WAIT, name, durationMs });
+      const outcome = await this.#write({ action: RecordAction.WAIT, name, durationMs });
       if (outcome === RecordOutcome.WAITING) return new Waiting(name);
       if (outcome === RecordOutcome.ELAPSED) return noBytes;
       if (outcome !== RecordOutcome.SIGNALLED) throw otherKind(name, "wait");
@@ -85,6 +90,13 @@ export class HeldRecord {
     if (!this.#signals.has(name)) await this.#reload();
     const value = this.#signals.get(name) ?? missing(name);
     return value.length > 0 ? value : Buffer.from("null"); // Only a timeout may yield undefined.
+  }
+
+  async #write(change: RecordChange & { name: string }): Promise<RecordOutcome> {
+    const isNew = !this.#steps.has(change.name);
+    const outcome = await this.#lease.write(change);
+    if (isNew) this.#lease.failures = 0;
+    return outcome;
   }
 
   async #commit(connection: Connection, name: string, run: (tx: Transaction) => unknown): Promise<Uint8Array> {

@@ -24,6 +24,12 @@ export { type FailedStatus, JobError, type JobState, type JobStatus, type Signal
 export type { Schedule, ScheduleDefinition } from "./schedules.js";
 export { Suspension } from "./steps.js";
 export type { Stored } from "./stored.js";
+export type { TaskHandle } from "./tasks/handle.js";
+export type { Database } from "./tasks/outbox.js";
+export type { Queue } from "./tasks/queue.js";
+export type { Middleware, ServeOptions, TaskCall } from "./tasks/serve.js";
+export type { QueueOptions, TaskHandler, TaskOptions } from "./tasks/settings.js";
+export type { EnqueueOptions, Task } from "./tasks/task.js";
 export type { GroupOptions, TopicOptions } from "./topics.js";
 export type { PendingPublish, Transaction } from "./transaction.js";
 export type { Duration, Key, Value } from "./values.js";

@@ -15,6 +15,8 @@ const maxStopMargin = 1000;
 export class Lease {
   /** Aborts when the job is lost. */
   readonly abort = new AbortController();
+  /** The job's failures as the cluster counts them. A new name in its record resets them. */
+  failures: number;
   #updater: Updater;
   readonly #delivery: Delivery;
   readonly #duration: number;
@@ -28,6 +30,7 @@ export class Lease {
   constructor(updater: Updater, delivery: Delivery, deliveredAt: number) {
     this.#updater = updater;
     this.#delivery = delivery;
+    this.failures = delivery.failures;
     this.#duration = Number(delivery.deadlineMs);
     this.#interval = Math.min(this.#duration / 3, maxExtensionInterval);
     this.#confirmedAt = deliveredAt;

@@ -6,8 +6,9 @@ import { warnOnce } from "./warnings.js";
 const call = "signal timeout";
 const event = "delay at key headers replace onlyIf keyspace";
 const write = `ifAbsent ifRevision onlyIf keyspace ${call}`;
-const group =
-  "ordered ackDeadline maxAttempts maxDeliveries backoff maxBackoff maxInFlight rateEvents keyInFlight start";
+const limits = "maxInFlight rateEvents keyInFlight";
+const group = `ordered ackDeadline maxAttempts maxDeliveries backoff maxBackoff ${limits} start deadRetention`;
+const retries = "attempts backoff maxBackoff";
 
 const optionNames = {
   Almanac: "endpoints keyspace timeout token user password tls insecure",
@@ -45,6 +46,12 @@ const optionNames = {
   "tx.publish": `id ${event}`,
   "tx.cancel": "ifPending ifUnfinished",
   "tx.reschedule": "delay at payload",
+  queue: `${retries} ${limits} ordered ackDeadline retention deadRetention dedupWindow partitions`,
+  task: `${retries} timeout parse cron timeZone every catchUp`,
+  using: `id ${event} tx database`,
+  serve: "concurrency timeout name onError middleware",
+  sync: "prune",
+  "a cancel in a transaction": "tx database",
   startDevNode: "at binary",
 };
 const known = new Map(Object.entries(optionNames).map(([place, names]) => [place, names.split(" ")]));

@@ -42,14 +42,18 @@ export function expectsSuspects(): boolean {
   return slotTaken || now() - lastSeen < returnTime;
 }
 
-/** Runs the jobs of a poll that has just started, except for the suspects that must wait. */
-export async function admit(poll: Promise<Delivery[]>, actions: Actions): Promise<void> {
+/**
+ * Runs the jobs of a poll that has just started, except for the suspects that must wait. It returns
+ * the number of deliveries.
+ */
+export async function admit(poll: Promise<Delivery[]>, actions: Actions): Promise<number> {
   const dispatched = poll.then((deliveries) => dispatch(deliveries, actions));
   const confirmed = dispatched.then((snoozes) => Promise.all(snoozes));
   const close = (): boolean => openPolls.delete(confirmed);
   openPolls.add(confirmed);
   confirmed.then(close, close);
   await dispatched;
+  return (await poll).length;
 }
 
 /** Returns the snoozes that it has started. */

@@ -8,6 +8,8 @@ import type { EventRef } from "./events.js";
 import { Dev, type DevAdvanceRequest } from "./gen/almanac/v1/dev_pb.js";
 import { checkOptions } from "./options.js";
 import type { JobState } from "./records.js";
+import { group as taskGroup } from "./tasks/format.js";
+import type { TaskHandle } from "./tasks/handle.js";
 import { type Duration, millis, type Optional, timeField, toDate } from "./values.js";
 
 export type DevNodeOptions = Optional<{
@@ -35,6 +37,7 @@ export interface DevNode extends AsyncDisposable {
    * once the job rests again or has ended. A worker must be running.
    */
   advanceJob(topic: string, group: string, event: EventRef): Promise<JobState>;
+  advanceJob(handle: TaskHandle): Promise<JobState>;
   /** Closes the client, which stops its workers, and then stops the node. */
   stop(): Promise<void>;
 }
@@ -92,7 +95,10 @@ export async function startDevNode(options: DevNodeOptions = {}): Promise<DevNod
         ? advance({ case: "toMs", value: timeField(target) })
         : advance({ case: "byMs", value: BigInt(millis(target)) }),
     next: () => advance({ case: "next", value: true }),
-    advanceJob: (topic, group, event) => advanceJob(node, () => client.getJob(topic, group, event)),
+    advanceJob(...job: [TaskHandle] | [string, string, EventRef]) {
+      const [topic, group, event] = job.length === 1 ? [job[0].queue, taskGroup, job[0]] : job;
+      return advanceJob(node, () => client.getJob(topic, group, event));
+    },
     stop,
     [Symbol.asyncDispose]: stop,
   };

@@ -2,9 +2,9 @@ import type { MessageInitShape } from "@bufbuild/protobuf";
 import { type CallOptions, policyOf } from "./call.js";
 import type { Connection } from "./connection.js";
 import { invalid } from "./errors.js";
-import { Events, StartRule } from "./gen/almanac/v1/events_pb.js";
-import { type GroupStartSchema, Groups } from "./gen/almanac/v1/groups_pb.js";
-import { GroupMode } from "./gen/almanac/v1/policy_pb.js";
+import { type CreateTopicRequestSchema, Events, StartRule, type Topic } from "./gen/almanac/v1/events_pb.js";
+import { type GroupStartSchema, Groups, type GroupsCreateRequestSchema } from "./gen/almanac/v1/groups_pb.js";
+import { GroupMode, type GroupPolicy } from "./gen/almanac/v1/policy_pb.js";
 import { type Duration, durationField, type Optional, timeField } from "./values.js";
 import { warnOnce } from "./warnings.js";
 
@@ -40,6 +40,8 @@ export type GroupOptions = Optional<{
   rateEvents: number;
   /** The number of jobs with the same ordering key that may run at a time. */
   keyInFlight: number;
+  /** How long dead letters are kept. The default is until they are purged. */
+  deadRetention: Duration;
   /** The group's first event. The default is "earliest". */
   start: "earliest" | "latest" | Date;
   /** Applies the stated settings if the group exists with others. */
@@ -52,15 +54,31 @@ export async function createTopic(
   options: TopicOptions & CallOptions,
 ): Promise<void> {
   const call = policyOf("idempotent", options);
-  const { partitions = 0 } = options;
-  const settings = { retentionMs: durationField(options.retention), dedupWindowMs: durationField(options.dedupWindow) };
-  const request = { name, partitions, ifNotExists: true, ...settings, retentionMs: settings.retentionMs ?? 0n };
-  const { topic, created } = await connection.call(Events.method.createTopic, request, call);
-  if (created || !topic) return;
-  const fixed = differences({ partitions: partitions || undefined }, topic);
+  const { topic, created } = await connection.call(Events.method.createTopic, topicRequest(name, options), call);
+  if (!created && topic) await updateTopic(connection, topic, options);
+}
+
+export function topicRequest(name: string, options: TopicOptions): MessageInitShape<typeof CreateTopicRequestSchema> {
+  const { retentionMs = 0n, dedupWindowMs } = topicSettings(options);
+  return { name, partitions: options.partitions ?? 0, ifNotExists: true, retentionMs, dedupWindowMs };
+}
+
+/** Applies the stated settings that differ, or warns about them unless `update` is set. */
+export async function updateTopic(
+  connection: Connection,
+  topic: Topic,
+  options: TopicOptions & CallOptions,
+): Promise<void> {
+  const { name } = topic;
+  const settings = topicSettings(options);
+  const fixed = differences({ partitions: options.partitions || undefined }, topic);
   if (needsUpdate(`topic "${name}"`, fixed, differences(settings, topic), options.update)) {
-    await connection.call(Events.method.alterTopic, { name, ...settings }, call);
+    await connection.call(Events.method.alterTopic, { name, ...settings }, policyOf("idempotent", options));
   }
+}
+
+function topicSettings(options: TopicOptions) {
+  return { retentionMs: durationField(options.retention), dedupWindowMs: durationField(options.dedupWindow) };
 }
 
 export async function createGroup(
@@ -70,8 +88,42 @@ export async function createGroup(
   options: GroupOptions & CallOptions,
 ): Promise<void> {
   const call = policyOf("idempotent", options);
+  const response = await connection.call(Groups.method.create, groupRequest(topic, group, options), call);
+  const existing = response.group?.policy;
+  if (response.created || !existing) return;
+  if (options.start !== undefined && response.otherStart) {
+    warnOnce(`group "${group}" of topic "${topic}" exists with another start; to move it, use "almanac group reset"`);
+  }
+  await updateGroup(connection, topic, group, existing, options);
+}
+
+export function groupRequest(
+  topic: string,
+  group: string,
+  options: GroupOptions,
+): MessageInitShape<typeof GroupsCreateRequestSchema> {
   const { ordered, start = "earliest" } = options;
-  const settings = {
+  const policy = { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED, ...groupSettings(options) };
+  return { topic, group, ifNotExists: true, start: encodeStart(start), policy };
+}
+
+/** Applies the stated settings that differ, or warns about them unless `update` is set. */
+export async function updateGroup(
+  connection: Connection,
+  topic: string,
+  group: string,
+  existing: GroupPolicy,
+  options: GroupOptions & CallOptions,
+): Promise<void> {
+  const settings = groupSettings(options);
+  const fixed = differences({ ordered: options.ordered }, { ordered: existing.mode === GroupMode.ORDERED });
+  if (needsUpdate(`group "${group}" of topic "${topic}"`, fixed, differences(settings, existing), options.update)) {
+    await connection.call(Groups.method.alter, { topic, group, policy: settings }, policyOf("idempotent", options));
+  }
+}
+
+function groupSettings(options: GroupOptions) {
+  return {
     ackDeadlineMs: durationField(options.ackDeadline),
     maxAttempts: options.maxAttempts,
     maxDeliveries: options.maxDeliveries,
@@ -80,19 +132,8 @@ export async function createGroup(
     maxInFlight: countField("maxInFlight", options.maxInFlight),
     rateEvents: options.rateEvents,
     keyInFlight: countField("keyInFlight", options.keyInFlight),
+    deadRetentionMs: durationField(options.deadRetention),
   };
-  const policy = { mode: ordered ? GroupMode.ORDERED : GroupMode.SHARED, ...settings };
-  const request = { topic, group, ifNotExists: true, start: encodeStart(start), policy };
-  const response = await connection.call(Groups.method.create, request, call);
-  const existing = response.group?.policy;
-  if (response.created || !existing) return;
-  if (options.start !== undefined && response.otherStart) {
-    warnOnce(`group "${group}" of topic "${topic}" exists with another start; to move it, use "almanac group reset"`);
-  }
-  const fixed = differences({ ordered }, { ordered: existing.mode === GroupMode.ORDERED });
-  if (needsUpdate(`group "${group}" of topic "${topic}"`, fixed, differences(settings, existing), options.update)) {
-    await connection.call(Groups.method.alter, { topic, group, policy: settings }, call);
-  }
 }
 
 function encodeStart(start: "earliest" | "latest" | Date): MessageInitShape<typeof GroupStartSchema> {

@@ -8,6 +8,7 @@ import { type Delivery, DeliveryAction, Events } from "./gen/almanac/v1/events_p
 import { GiveUp, Job, Snooze } from "./job.js";
 import { Lease } from "./lease.js";
 import { checkOptions } from "./options.js";
+import { Pool } from "./pool.js";
 import { backoff, isTransient } from "./retry.js";
 import type { Run, Runner } from "./runners.js";
 import { admit, expectsSuspects, pollPause } from "./suspects.js";
@@ -34,7 +35,7 @@ export type WorkerOptions<T = unknown> = Optional<{
   onError: (error: unknown, job?: Job<T>) => unknown;
 }>;
 
-/** Runs the jobs of a consumer group. */
+/** Runs the jobs of a consumer group, or of several queues. */
 export interface Worker extends AsyncDisposable {
   /**
    * Resolves when the worker has stopped. It rejects if the worker cannot continue, for example
@@ -48,6 +49,24 @@ export interface Worker extends AsyncDisposable {
    * It does not wait for abandoned handlers. In a handler, the call only requests the stop.
    */
   stop(options?: Optional<{ timeout: Duration }>): Promise<void>;
+}
+
+/** A group whose jobs a worker runs. */
+export interface Source<T> {
+  readonly updater: Updater;
+  readonly runner: Runner<T>;
+  /** Creates the group. Without it, the first poll does so. */
+  prepare?(stopping: AbortSignal): Promise<void>;
+  /** Overrides the worker's time limit. */
+  timeout?(job: Job<T>): number | undefined;
+  /** Overrides the group's retry policy. `failures` includes the current one. */
+  retry?(job: Job<T>, failures: number): Update;
+}
+
+interface ActiveSource<T> extends Source<T> {
+  readonly rank: number;
+  /** The number of jobs that are waiting or running, or whose results are being reported. */
+  held: number;
 }
 
 const release: Update = { action: DeliveryAction.RELEASE };
@@ -71,8 +90,8 @@ export function inHandler(): boolean {
 
 export class PollingWorker<T> implements Worker {
   readonly done: Promise<void>;
-  readonly #updater: Updater;
-  readonly #runner: Runner<T>;
+  readonly #sources: ActiveSource<T>[];
+  readonly #pool: Pool;
   readonly #concurrency: number;
   readonly #timeout: number | undefined;
   readonly #member: string;
@@ -80,22 +99,21 @@ export class PollingWorker<T> implements Worker {
   readonly #stopping = new AbortController();
   /** The jobs whose handlers are running. */
   readonly #running = new Set<Lease>();
-  /** The number of jobs that are running, or whose results are being reported. */
-  #held = 0;
   /** The number of abandoned handlers that are still running. */
   #abandoned = 0;
-  #wake = (): void => {};
+  readonly #sleepers: (() => void)[] = [];
 
-  constructor(updater: Updater, runner: Runner<T>, options: WorkerOptions<T>, onEnd: () => void) {
-    const { topic, group } = updater;
+  /** An earlier source has priority over the later ones. */
+  constructor(sources: Source<T>[], options: WorkerOptions<T>, onEnd: () => void) {
+    const groups = sources.map(({ updater }) => `${updater.topic}/${updater.group}`).join(", ");
     const { concurrency = 1, name = `${hostname().slice(0, 100)}:${process.pid}`, onError } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) throw invalid("concurrency must be a positive integer");
-    this.#updater = updater;
-    this.#runner = runner;
+    this.#sources = sources.map((source, rank) => ({ ...source, rank, held: 0 }));
+    this.#pool = new Pool(concurrency, sources.length, () => this.#wake());
     this.#concurrency = concurrency;
     this.#timeout = jobTimeout(options.timeout);
     this.#member = name;
-    this.#onError = onError ?? ((error) => console.error(`almanac: worker of ${topic}/${group}:`, error));
+    this.#onError = onError ?? ((error) => console.error(`almanac: worker of ${groups}:`, error));
     // The worker outlives the span that starts it.
     this.done = withTraceparent(undefined, () => this.#run()).finally(onEnd);
   }
@@ -119,40 +137,45 @@ export class PollingWorker<T> implements Worker {
   }
 
   async #run(): Promise<void> {
+    const loops = this.#sources.map((source) => this.#poll(source));
     try {
-      await this.#poll();
+      await Promise.all(loops);
     } finally {
-      while (this.#held > 0) await this.#change();
+      this.#stopping.abort(); // One source's error ends the others.
+      this.#wake();
+      await Promise.allSettled(loops);
+      while (this.#sources.some(({ held }) => held > 0)) await this.#change();
     }
   }
 
-  async #poll(): Promise<void> {
+  async #poll(source: ActiveSource<T>): Promise<void> {
     const stopping = this.#stopping.signal;
-    let polled = false;
+    let groupExists = false;
     let failures = 0;
     while (!stopping.aborted) {
       if (pollPause()) {
         await Promise.race([pollPause(), this.#change()]);
         continue;
       }
-      const slots = this.#concurrency - this.#abandoned;
-      if (slots === 0) {
+      if (this.#abandoned === this.#concurrency) {
         const remedy = "restart the process, and make the handler end when job.signal aborts";
         throw new AlmanacError("worker_stuck", "all handlers of the worker have ignored their time limit", { remedy });
       }
       // A handler's slot is free while its ack is in flight, but the number of such acks is
       // bounded.
-      const max = Math.min(slots - this.#running.size, 3 * this.#concurrency - this.#held, maxPollEvents);
+      const max = Math.min(this.#pool.available(source.rank), 3 * this.#concurrency - source.held, maxPollEvents);
       try {
-        if (max <= 0) await this.#change();
-        else await this.#receive(max, polled);
-        polled = true;
+        if (!groupExists && source.prepare) await source.prepare(stopping);
+        else if (max <= 0) await this.#change();
+        else await this.#receive(source, max, groupExists);
+        groupExists = true;
         failures = 0;
       } catch (error) {
         if (stopping.aborted) return;
-        // Until a poll has succeeded, an error of TLS or of a proxy suggests a wrong configuration.
-        if (polled ? isFatal(error) : !isTransient(error)) throw error;
+        // Until a call has succeeded, an error of TLS or of a proxy suggests a wrong configuration.
+        if (groupExists ? isFatal(error) : !isTransient(error)) throw error;
         this.#reportError(error);
+        this.#pool.passOver(source.rank);
         await sleep(backoff(failures++), stopping);
       }
       await nextTurn(); // lets more handlers finish, so that the next poll is larger
@@ -160,9 +183,9 @@ export class PollingWorker<T> implements Worker {
   }
 
   /** Polls once, and starts the jobs. Only the first poll may create the group. */
-  async #receive(max: number, mustExist: boolean): Promise<void> {
-    const { connection, topic, group, nodes } = this.#updater;
-    const wait = expectsSuspects() ? 0 : pollWait;
+  async #receive(source: ActiveSource<T>, max: number, mustExist: boolean): Promise<void> {
+    const { connection, topic, group, nodes } = source.updater;
+    const wait = expectsSuspects() || this.#pool.mustProbe(source.rank) ? 0 : pollWait;
     const request = { topic, group, max, waitMs: BigInt(wait), member: this.#member, mustExist };
     const stopping = this.#stopping.signal;
     const policy = {
@@ -180,32 +203,46 @@ export class PollingWorker<T> implements Worker {
       deliveredAt = Math.min(now(), deliveredAt);
       return events;
     });
-    await admit(poll, {
+    const received = admit(poll, {
       run: (delivery, mayStart) =>
-        this.#process(delivery, deliveredAt, (job, lease) => this.#handle(job, lease, mayStart)),
-      skip: (delivery, update) => this.#process(delivery, deliveredAt, async () => update),
+        this.#process(source, delivery, deliveredAt, (job, lease) => this.#handle(source, job, lease, mayStart)),
+      skip: (delivery, update) => this.#process(source, delivery, deliveredAt, async () => update),
     });
+    await this.#pool.observe(source.rank, max, received);
   }
 
   /** Holds a job until it has reported the result of `decide`. */
   async #process(
+    source: ActiveSource<T>,
     delivery: Delivery,
     deliveredAt: number,
     decide: (job: Job<T>, lease: Lease) => Promise<Answer | undefined>,
   ): Promise<void> {
-    const lease = new Lease(this.#updater, delivery, deliveredAt);
+    const lease = new Lease(source.updater, delivery, deliveredAt);
     const job = new Job<T>(delivery, lease.abort);
-    this.#held++;
+    source.held++;
     const stopping = this.#stopping.signal;
     const answer = stopping.aborted ? release : await decide(job, lease);
     if (answer) await lease.report(answer, stopping).catch((error) => this.#reportError(error, job));
     lease.end();
-    this.#held--;
+    source.held--;
     this.#wake();
   }
 
-  async #handle(job: Job<T>, lease: Lease, mayStart?: Promise<unknown>): Promise<Answer | undefined> {
+  async #handle(
+    source: ActiveSource<T>,
+    job: Job<T>,
+    lease: Lease,
+    mayStart?: Promise<unknown>,
+  ): Promise<Answer | undefined> {
     const run: Run = { lease, onError: (error) => this.#reportError(error, job), running: true };
+    const fail = (error: string): Update => ({
+      action: DeliveryAction.NACK,
+      ...source.retry?.(job, lease.failures + 1),
+      error,
+    });
+    const hasSlot = this.#pool.acquire(source.rank);
+    let abandoned: Promise<unknown> | undefined;
     this.#running.add(lease);
     try {
       if (lease.stale && !(await lease.confirm())) {
@@ -214,17 +251,20 @@ export class PollingWorker<T> implements Worker {
         return release;
       }
       lease.start();
-      if (mayStart) {
+      if (mayStart || hasSlot !== true) {
+        if (!(await hasSlot)) return release;
         await mayStart;
         if (job.signal.aborted || this.#stopping.signal.aborted) return release;
       }
-      const result = currentHandler.run(run, this.#runner, job, run);
-      if (this.#timeout === undefined || (await settlesWithin(result, this.#timeout))) return await result;
-      run.timeoutError = new AlmanacError("job_timeout", `the job exceeded its time limit of ${this.#timeout} ms`);
+      const timeout = source.timeout?.(job) ?? this.#timeout;
+      const result = currentHandler.run(run, source.runner, job, run);
+      if (timeout === undefined || (await settlesWithin(result, timeout))) return await result;
+      run.timeoutError = new AlmanacError("job_timeout", `the job exceeded its time limit of ${timeout} ms`);
       lease.abort.abort(run.timeoutError);
       this.#reportError(run.timeoutError, job);
-      await this.#awaitOrAbandon(result);
-      return { action: DeliveryAction.NACK, error: run.timeoutError.message };
+      // The handler gets time to end, so that the job's retry does not overlap with its cleanup.
+      if (!(await settlesWithin(result, abandonDelay))) abandoned = result;
+      return fail(run.timeoutError.message);
     } catch (error) {
       if (error instanceof Snooze) {
         if (error.cause) this.#reportError(error.cause, job);
@@ -232,30 +272,32 @@ export class PollingWorker<T> implements Worker {
       }
       if (job.signal.aborted && !(error instanceof GiveUp)) return release; // The job itself has not failed.
       this.#reportError(error, job);
-      return { action: error instanceof GiveUp ? DeliveryAction.GIVE_UP : DeliveryAction.NACK, error: describe(error) };
+      if (error instanceof GiveUp) return { action: DeliveryAction.GIVE_UP, error: describe(error) };
+      return fail(describe(error));
     } finally {
       run.running = false;
       this.#running.delete(lease);
-      this.#wake();
+      if (abandoned) void this.#abandon(abandoned);
+      else if (await hasSlot) this.#pool.release();
     }
   }
 
-  /** Gives a handler time to end, so that the job's retry does not overlap with its cleanup. */
-  async #awaitOrAbandon(handler: Promise<unknown>): Promise<void> {
-    if (await settlesWithin(handler, abandonDelay)) return;
+  /** Keeps a handler's slot until it ends, but lets the worker stop without it. */
+  async #abandon(handler: Promise<unknown>): Promise<void> {
     this.#abandoned++;
-    const freeSlot = (): void => {
-      this.#abandoned--;
-      this.#wake();
-    };
-    handler.then(freeSlot, freeSlot);
+    this.#wake();
+    await Promise.allSettled([handler]);
+    this.#abandoned--;
+    this.#pool.release();
   }
 
-  /** Waits until a job has made progress, or `stop` has been called. */
+  /** Waits until a job or a poll has made progress, or `stop` has been called. */
   #change(): Promise<void> {
-    return new Promise((resolve) => {
-      this.#wake = resolve;
-    });
+    return new Promise((resolve) => this.#sleepers.push(resolve));
+  }
+
+  #wake(): void {
+    for (const resolve of this.#sleepers.splice(0)) resolve();
   }
 
   #interrupt(): void {
@@ -268,11 +310,11 @@ export class PollingWorker<T> implements Worker {
   }
 }
 
-function jobTimeout(timeout: Duration | undefined): number | undefined {
+export function jobTimeout(timeout: Duration | undefined): number | undefined {
   if (timeout === undefined) return undefined;
   const ms = millis(timeout);
   if (ms > 0 && ms <= maxJobTimeout) return ms;
-  throw invalid("a worker's timeout must be positive, and at most 24 days", "omit it to run jobs without a limit");
+  throw invalid("the timeout of jobs must be positive, and at most 24 days", "omit it to run jobs without a limit");
 }
 
 /** Reports whether the application or an operator must act before a poll can succeed. */

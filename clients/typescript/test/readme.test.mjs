@@ -14,6 +14,8 @@ test("the README's examples run, and the program ends by itself", async (t) => {
     /^digest /m,
     /^carts\/7 deleted$/m,
     /^account 17$/m,
+    /^Hello, Ann!$/m,
+    /^resized 2$/m,
     /^open$/m,
     /^compare_failed /m,
     /^expired 2030-01-15/m,

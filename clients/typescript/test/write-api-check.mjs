@@ -9,7 +9,7 @@ const [released, current, output] = process.argv.slice(2);
 /** Copies declarations in a form in which the compiler compares two copies by their structure. */
 function copyDeclarations(from, to) {
   cpSync(from, to, { recursive: true });
-  for (const name of readdirSync(to).filter((file) => file.endsWith(".d.ts"))) {
+  for (const name of readdirSync(to, { recursive: true }).filter((file) => file.endsWith(".d.ts"))) {
     const path = join(to, name);
     writeFileSync(path, readFileSync(path, "utf8").replace(/^ *(#private;|private .*;)$/gm, ""));
   }

@@ -1,0 +1,39 @@
+import { randomUUID } from "node:crypto";
+import { wallTime } from "../clock.js";
+import { encodeStored } from "../stored.js";
+import { decodeText } from "../values.js";
+
+// The format of tasks, which all clients share. docs/developing/tasks.md specifies it.
+
+export const group = "workers";
+export const taskHeader = "task";
+/** Marks the schedules that tasks own. */
+export const cronHeader = "task-cron";
+export const schedulePrefix = "task.";
+
+/** Returns 32 hexadecimal digits that start with the time, which keeps the index of IDs compact. */
+export function newId(): string {
+  const uuid = randomUUID(); // Unlike randomBytes, it draws from a buffer. Its middle is not random.
+  return wallTime().toString(16).padStart(12, "0") + uuid.slice(0, 8) + uuid.slice(-12);
+}
+
+export function encodeArgs(args: readonly unknown[]): Uint8Array {
+  // JSON would turn an omitted argument into null, which defeats a parameter's default.
+  const stated = args.slice(0, args.findLastIndex((arg) => arg !== undefined) + 1);
+  return encodeStored("the arguments", { args: stated }, Infinity);
+}
+
+/** Keyword arguments become one more argument. */
+export function decodeArgs(payload: Uint8Array): unknown[] {
+  if (payload.length === 0) return [];
+  const call: unknown = JSON.parse(decodeText(payload));
+  if (!isObject(call)) throw new TypeError('the payload must be an object such as {"args": [17]}');
+  const { args = [], kwargs = {} } = call;
+  if (!Array.isArray(args)) throw new TypeError('"args" must be an array');
+  if (!isObject(kwargs)) throw new TypeError('"kwargs" must be an object');
+  return Object.keys(kwargs).length > 0 ? [...args, kwargs] : args;
+}
+
+function isObject(value: unknown): value is Record<string, unknown> {
+  return typeof value === "object" && value !== null && !Array.isArray(value);
+}

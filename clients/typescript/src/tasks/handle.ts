@@ -1,0 +1,93 @@
+import { inspect } from "node:util";
+import { sleep } from "../abort.js";
+import type { Almanac } from "../almanac.js";
+import type { CallOptions } from "../call.js";
+import { now } from "../clock.js";
+import { AlmanacError, hasReason, invalid } from "../errors.js";
+import type { CancelOutcome } from "../events.js";
+import { rejectUnknown } from "../options.js";
+import { JobError, type JobState, type SignalOutcome } from "../records.js";
+import { backoff } from "../retry.js";
+import { millis } from "../values.js";
+import { group } from "./format.js";
+import { cancelInDatabase, checkTransaction, type InTransaction } from "./outbox.js";
+
+/** Refers to one job of a task. `almanac.taskHandle` rebuilds it from its string. */
+export class TaskHandle<Result = unknown> {
+  readonly queue: string;
+  readonly id: string;
+  readonly key: string | undefined;
+  readonly #client: Almanac;
+
+  /** @internal */
+  constructor(client: Almanac, queue: string, id: string, key: string | undefined) {
+    this.#client = client;
+    this.queue = queue;
+    this.id = id;
+    this.key = key;
+  }
+
+  /** The status is "unknown" while the job is in the outbox, after a rollback, and once it has expired. */
+  async state(options?: CallOptions): Promise<JobState<Result>> {
+    try {
+      return await this.#client.getJob(this.queue, group, this, options);
+    } catch (error) {
+      if (!hasReason(error, "not_found")) throw error;
+      return { status: "unknown", progress: undefined, result: undefined, error: "", failures: 0, next: undefined };
+    }
+  }
+
+  /** Like `almanac.result`, but it also waits for a job that does not exist yet. */
+  async result(options: CallOptions = {}): Promise<Result> {
+    rejectUnknown("result", options);
+    const { signal, timeout = this.#client.connection.timeout } = options;
+    const deadline = now() + millis(timeout);
+    for (let retries = 0; ; retries++) {
+      try {
+        return await this.#client.result(this.queue, group, this, { signal, timeout: Math.max(deadline - now(), 0) });
+      } catch (cause) {
+        const missing = cause instanceof JobError ? cause.status === "unknown" : hasReason(cause, "not_found");
+        if (!missing) throw cause;
+        await sleep(Math.min(backoff(retries), deadline - now()), signal, this.#client.connection.closed);
+        if (now() < deadline) continue;
+        const remedy = "it may be in the outbox, rolled back, cancelled before its due time, or expired";
+        throw new AlmanacError("deadline_exceeded", `the job ${this} is still unknown`, { remedy, cause });
+      }
+    }
+  }
+
+  /** In a transaction, it returns no outcome. Only `database` reaches a job that is in the outbox. */
+  async cancel(options: InTransaction | CallOptions = {}): Promise<CancelOutcome | undefined> {
+    const { tx, database, ...call } = options as InTransaction & CallOptions;
+    checkTransaction({ tx, database });
+    rejectUnknown(tx || database ? "a cancel in a transaction" : "cancel", options);
+    if (tx) tx.cancel(this.queue, this, { ifUnfinished: true });
+    else if (database) await cancelInDatabase(database, this.queue, this.id, this.key);
+    else return this.#client.cancel(this.queue, this, call);
+    return undefined;
+  }
+
+  /** It fails with "not_found" while the job is in the outbox. */
+  sendSignal(name: string, value?: unknown, options?: CallOptions): Promise<SignalOutcome> {
+    return this.#client.sendSignal(this.queue, this, name, value, options);
+  }
+
+  toString(): string {
+    const parts = this.key ? [this.queue, this.id, this.key] : [this.queue, this.id];
+    return parts.map(encodeURIComponent).join("/");
+  }
+
+  toJSON(): string {
+    return this.toString();
+  }
+}
+
+export function parseHandle<Result>(client: Almanac, text: string): TaskHandle<Result> {
+  try {
+    const [queue, id, key, ...rest] = text.split("/").map(decodeURIComponent);
+    if (queue && id && rest.length === 0) return new TaskHandle(client, queue, id, key);
+  } catch {
+    // A bad escape gets the same error as a missing part.
+  }
+  throw invalid(`${inspect(text)} is not the handle of a task`, 'it has the form "queue/id" or "queue/id/key"');
+}

@@ -1,0 +1,81 @@
+import type { Almanac } from "../almanac.js";
+import { invalid } from "../errors.js";
+import { rejectUnknown } from "../options.js";
+import { checkName } from "../stored.js";
+import type { Optional } from "../values.js";
+import {
+  checkQueueOptions,
+  checkTaskOptions,
+  type Definition,
+  isScheduled,
+  type QueueOptions,
+  type TaskHandler,
+  type TaskOptions,
+} from "./settings.js";
+import { createQueue, syncQueue } from "./sync.js";
+import { Task } from "./task.js";
+
+/** A topic with the group "workers", and the tasks that this program has declared for it. */
+export class Queue {
+  readonly name: string;
+  /** @internal */
+  readonly client: Almanac;
+  /** @internal */
+  readonly options: QueueOptions;
+  /** @internal */
+  readonly tasks = new Map<string, Definition>();
+  /** @internal */
+  served = false;
+  #created: Promise<void> | undefined;
+
+  /** @internal */
+  constructor(client: Almanac, name: string, options: QueueOptions) {
+    checkQueueOptions(options);
+    this.client = client;
+    this.name = checkName(name);
+    this.options = { ...options };
+  }
+
+  /** Declares a task. Its handler receives the job, and then the arguments of `enqueue`. */
+  task<Args extends unknown[], Result>(
+    name: string,
+    handler: TaskHandler<Args, Result>,
+    options?: TaskOptions<Args>,
+  ): Task<Args, Result>;
+  /** Declares a task without its handler, so that a producer need not import that. */
+  task<Args extends unknown[] = [], Result = unknown>(name: string, options?: TaskOptions<Args>): Task<Args, Result>;
+  task(name: string, second?: TaskHandler<unknown[], unknown> | TaskOptions, third?: TaskOptions): Task<unknown[]> {
+    const hasHandler = typeof second === "function";
+    if (!hasHandler && third !== undefined) throw invalid("a task takes a name, a handler, and then the options");
+    const options = (hasHandler ? third : second) ?? {};
+    checkName(name);
+    checkTaskOptions(options);
+    if (this.tasks.has(name)) throw invalid(`the queue "${this.name}" already has a task "${name}"`);
+    if (this.served && (isScheduled(options) || options.attempts !== undefined)) {
+      throw invalid(`the task "${name}" has settings that a worker applies at its start`, "declare it before serve");
+    }
+    const definition = { options: { ...options } };
+    const task = new Task<unknown[]>(this, name, definition);
+    if (hasHandler) task.implement(second);
+    this.tasks.set(name, definition);
+    return task;
+  }
+
+  /**
+   * Applies the stated settings and cron rules, as a worker does at its start. It warns about the
+   * rules of tasks that no longer state one, or deletes them if `prune` is set.
+   */
+  async sync(options: Optional<{ prune: boolean }> = {}): Promise<void> {
+    rejectUnknown("sync", options);
+    await syncQueue(this, options.prune === true);
+  }
+
+  /** @internal Creates the queue at its first use. */
+  create(): Promise<void> {
+    this.#created ??= createQueue(this).catch((error) => {
+      this.#created = undefined;
+      throw error;
+    });
+    return this.#created;
+  }
+}

@@ -1,0 +1,112 @@
+import type { Almanac } from "../almanac.js";
+import { checkResult } from "../callbacks.js";
+import { AlmanacError, invalid } from "../errors.js";
+import { DeliveryAction } from "../gen/almanac/v1/events_pb.js";
+import { GiveUp, type Job, Snooze } from "../job.js";
+import { rejectUnknown } from "../options.js";
+import { ackOnReturn } from "../runners.js";
+import { type Update, Updater } from "../updater.js";
+import type { Optional } from "../values.js";
+import { jobTimeout, type Source, type WorkerOptions } from "../worker.js";
+import { decodeArgs, group, taskHeader } from "./format.js";
+import type { Queue } from "./queue.js";
+import { backoffRange, defaults, type TaskOptions } from "./settings.js";
+import { syncQueue } from "./sync.js";
+
+export interface TaskCall {
+  readonly queue: string;
+  /** The task's name; empty if the job lacks one. */
+  readonly task: string;
+  readonly job: Job;
+}
+
+/** Wraps each attempt of a job. `next` also throws a Snooze or a Suspension, which is no failure. */
+export type Middleware = <Result>(call: TaskCall, next: () => Promise<Result>) => Promise<Result>;
+
+export type ServeOptions = Omit<WorkerOptions, "results"> &
+  Optional<{
+    /** The first one is the outermost. */
+    middleware: readonly Middleware[];
+  }>;
+
+const maxUnknownDelay = 60_000;
+
+/** Returns what a worker needs to run the tasks of some queues. */
+export function taskSources(
+  client: Almanac,
+  keyspace: string,
+  queues: readonly Queue[],
+  options: ServeOptions,
+): Source<unknown>[] {
+  rejectUnknown("serve", options);
+  const { middleware = [] } = options;
+  if (!Array.isArray(middleware) || middleware.some((wrap) => typeof wrap !== "function")) {
+    throw invalid("middleware must be an array of functions");
+  }
+  if (!Array.isArray(queues) || queues.length === 0 || queues.some((queue) => queue?.client !== client)) {
+    throw invalid("serve needs an array of this client's queues");
+  }
+  if (new Set(queues.map(({ name }) => name)).size < queues.length) {
+    throw invalid("serve has received a queue twice", "declare each queue once, and share that object");
+  }
+  return queues.map((queue) => taskSource(queue, keyspace, middleware));
+}
+
+function taskSource(queue: Queue, keyspace: string, middleware: readonly Middleware[]): Source<unknown> {
+  const run = async (call: TaskCall, depth: number): Promise<unknown> => {
+    const wrap = middleware[depth];
+    return wrap ? wrap(call, () => run(call, depth + 1)) : runTask(queue, call);
+  };
+  const optionsOf = (job: Job): TaskOptions => queue.tasks.get(taskName(job))?.options ?? {};
+  return {
+    updater: new Updater(queue.client.connection, queue.name, group),
+    runner: ackOnReturn(keyspace, (job) => run({ queue: queue.name, task: taskName(job), job }, 0), true),
+    prepare(stopping) {
+      queue.served = true;
+      return syncQueue(queue, false, stopping);
+    },
+    timeout: (job) => jobTimeout(optionsOf(job).timeout),
+    retry: (job, failures) => retry(queue, optionsOf(job), failures),
+  };
+}
+
+function taskName(job: Job): string {
+  try {
+    return job.header(taskHeader) ?? "";
+  } catch {
+    return ""; // It is not UTF-8.
+  }
+}
+
+function runTask(queue: Queue, { task, job }: TaskCall): unknown {
+  if (task === "") throw new GiveUp(`the job has no header "${taskHeader}" with the name of its task`);
+  const { handler, options = {} } = queue.tasks.get(task) ?? {};
+  if (!handler) {
+    // During a deploy, a newer worker may know it.
+    const cause = new AlmanacError("unknown_task", `this worker has no handler for "${task}" in queue "${queue.name}"`);
+    throw Object.assign(new Snooze(Math.min(1000 * 2 ** (job.attempt - 1), maxUnknownDelay)), { cause });
+  }
+  // A crash or a missed deadline is a failure that no worker has answered.
+  if (job.failures >= attempts(queue, options)) {
+    throw new GiveUp(`the task "${task}" has no attempts left: ${job.failures} failed, ${job.unanswered} unanswered`);
+  }
+  let args: unknown[];
+  try {
+    args = decodeArgs(job.payload);
+    if (options.parse) args = options.parse(args);
+  } catch (error) {
+    throw new GiveUp(`cannot decode the arguments of "${task}": ${error}`);
+  }
+  return checkResult(handler(job, ...args));
+}
+
+function attempts(queue: Queue, task: TaskOptions): number {
+  return task.attempts ?? queue.options.attempts ?? defaults.attempts;
+}
+
+function retry(queue: Queue, task: TaskOptions, failures: number): Update {
+  if (failures >= attempts(queue, task)) return { action: DeliveryAction.GIVE_UP };
+  if (task.backoff === undefined && task.maxBackoff === undefined) return { action: DeliveryAction.NACK };
+  const { backoff, maxBackoff } = backoffRange(task, queue.options);
+  return { action: DeliveryAction.NACK, durationMs: BigInt(Math.min(backoff * 2 ** (failures - 1), maxBackoff)) };
+}

@@ -1,0 +1,82 @@
+import { invalid } from "../errors.js";
+import type { Job } from "../job.js";
+import { rejectUnknown } from "../options.js";
+import type { ScheduleDefinition } from "../schedules.js";
+import type { GroupOptions, TopicOptions } from "../topics.js";
+import { type Duration, millis, type Optional } from "../values.js";
+import { jobTimeout } from "../worker.js";
+
+type Retries = Optional<{
+  /** The number of failures after which a job is dead. The default of 36 lasts about a day. */
+  attempts: number;
+  /** The delay after the first failure. It doubles up to `maxBackoff`, by default from 1 s to 1 h. */
+  backoff: Duration;
+  maxBackoff: Duration;
+}>;
+
+export type QueueOptions = Retries &
+  Pick<TopicOptions, "partitions" | "dedupWindow"> &
+  Pick<GroupOptions, "ordered" | "ackDeadline" | "maxInFlight" | "rateEvents" | "keyInFlight"> &
+  Optional<{
+    /** How long finished jobs and their results are kept. The default is 7 days. */
+    retention: Duration;
+    /** How long dead jobs are kept. The default is 30 days. */
+    deadRetention: Duration;
+  }>;
+
+/** The retries default to those of the queue. With `cron` or `every`, the task runs without arguments. */
+export type TaskOptions<Args extends unknown[] = unknown[]> = Retries &
+  Pick<ScheduleDefinition, "cron" | "timeZone" | "every" | "catchUp"> &
+  Optional<{
+    /** The time limit of each attempt. The default is the worker's. */
+    timeout: Duration;
+    /** Validates the arguments in the worker. If it throws, the job becomes a dead letter. */
+    parse: (args: unknown[]) => Args;
+  }>;
+
+export type TaskHandler<Args extends unknown[], Result> = (job: Job, ...args: Args) => Result | PromiseLike<Result>;
+
+/** What a queue knows about one of its tasks. */
+export interface Definition {
+  readonly options: TaskOptions;
+  handler?: TaskHandler<unknown[], unknown>;
+}
+
+export const defaults = { attempts: 36, backoff: "1s", maxBackoff: "1h", retention: "7d", deadRetention: "30d" };
+
+const maxRetryDelay = millis("365d");
+
+export function checkQueueOptions(options: QueueOptions): void {
+  rejectUnknown("queue", options);
+  checkRetries(options);
+  const { retention, deadRetention, dedupWindow, ackDeadline } = options;
+  for (const duration of [retention, deadRetention, dedupWindow, ackDeadline]) millis(duration ?? 0);
+}
+
+export function checkTaskOptions(options: TaskOptions): void {
+  rejectUnknown("task", options);
+  checkRetries(options);
+  jobTimeout(options.timeout);
+  const { cron, every, timeZone, catchUp, parse } = options;
+  if (cron !== undefined && every !== undefined) throw invalid("cron and every must not both be set");
+  if (!isScheduled(options) && (timeZone ?? catchUp) !== undefined) throw invalid("timeZone and catchUp need a rule");
+  if (parse !== undefined && typeof parse !== "function") throw invalid("parse must be a function");
+}
+
+export function isScheduled({ cron, every }: TaskOptions): boolean {
+  return cron !== undefined || every !== undefined;
+}
+
+/** Completes a stated backoff from a fallback, which yields where the two contradict each other. */
+export function backoffRange(stated: Retries, fallback: Retries): { backoff: number; maxBackoff: number } {
+  const backoff = millis(stated.backoff ?? fallback.backoff ?? defaults.backoff);
+  const maxBackoff = millis(stated.maxBackoff ?? Math.max(millis(fallback.maxBackoff ?? defaults.maxBackoff), backoff));
+  return { backoff: Math.min(backoff, maxBackoff), maxBackoff };
+}
+
+function checkRetries({ attempts = 1, backoff = 1, maxBackoff = backoff }: Retries): void {
+  if (!Number.isInteger(attempts) || attempts < 1) throw invalid("attempts must be a positive integer");
+  if (millis(backoff) < 1 || millis(backoff) > millis(maxBackoff) || millis(maxBackoff) > maxRetryDelay) {
+    throw invalid("backoff must be between 1 ms and maxBackoff, which must not exceed 365 days");
+  }
+}

@@ -1,0 +1,101 @@
+import { create, equals } from "@bufbuild/protobuf";
+import { hasReason } from "../errors.js";
+import { Events, type Topic } from "../gen/almanac/v1/events_pb.js";
+import { Groups } from "../gen/almanac/v1/groups_pb.js";
+import type { GroupPolicy } from "../gen/almanac/v1/policy_pb.js";
+import { ScheduleDefinitionSchema } from "../gen/almanac/v1/schedules_pb.js";
+import { encodeDefinition, type ScheduleDefinition } from "../schedules.js";
+import { groupRequest, topicRequest, updateGroup, updateTopic } from "../topics.js";
+import { warnOnce } from "../warnings.js";
+import { cronHeader, group, schedulePrefix, taskHeader } from "./format.js";
+import type { Queue } from "./queue.js";
+import { backoffRange, defaults, isScheduled } from "./settings.js";
+
+// Every change follows a read, so that a program needs no permission to manage if nothing differs.
+
+/** Leaves room for deliveries that end without counting as a failure. */
+const extraDeliveries = 15;
+
+/** Creates what is missing, and alters nothing. */
+export async function createQueue(queue: Queue): Promise<void> {
+  await ensureTopic(queue);
+  try {
+    await ensureGroup(queue);
+  } catch (error) {
+    if (!hasReason(error, "permission_denied")) throw error; // A producer can leave this to the workers.
+  }
+}
+
+export async function syncQueue(queue: Queue, prune: boolean, signal?: AbortSignal): Promise<void> {
+  const { connection } = queue.client;
+  const stated = { ...queue.options, update: true, signal };
+  await updateTopic(connection, await ensureTopic(queue, signal), stated);
+  const policy = await ensureGroup(queue, signal);
+  // The limits only rise, because other programs may have tasks with more attempts.
+  const maxAttempts = Math.max(policy.maxAttempts ?? 0, mostAttempts(queue));
+  const maxDeliveries = Math.max(policy.maxDeliveries ?? 0, mostAttempts(queue) + extraDeliveries);
+  const backoff = backoffRange(stated, { backoff: Number(policy.backoffMs), maxBackoff: Number(policy.backoffMaxMs) });
+  await updateGroup(connection, queue.name, group, policy, { ...stated, ...backoff, maxAttempts, maxDeliveries });
+  await syncRules(queue, prune, signal);
+}
+
+async function ensureTopic({ client, name, options }: Queue, signal?: AbortSignal): Promise<Topic> {
+  try {
+    return (await client.connection.call(Events.method.describeTopic, { name }, { kind: "read", signal }))
+      .topic as Topic;
+  } catch (error) {
+    if (!hasReason(error, "not_found")) throw error;
+  }
+  const request = topicRequest(name, { ...options, retention: options.retention ?? defaults.retention });
+  return (await client.call(Events.method.createTopic, request, { idempotent: true, signal })).topic as Topic;
+}
+
+async function ensureGroup(queue: Queue, signal?: AbortSignal): Promise<GroupPolicy> {
+  const { client, name, options } = queue;
+  const request = groupRequest(name, group, {
+    ...options,
+    ...backoffRange(options, defaults),
+    deadRetention: options.deadRetention ?? defaults.deadRetention,
+    maxAttempts: mostAttempts(queue),
+    maxDeliveries: mostAttempts(queue) + extraDeliveries,
+  });
+  return (await client.call(Groups.method.create, request, { idempotent: true, signal })).group?.policy as GroupPolicy;
+}
+
+function mostAttempts({ options, tasks }: Queue): number {
+  const stated = [...tasks.values()].map((task) => task.options.attempts ?? 0);
+  return Math.max(options.attempts ?? defaults.attempts, ...stated);
+}
+
+async function syncRules({ client, name: topic, tasks }: Queue, prune: boolean, signal?: AbortSignal): Promise<void> {
+  const existing = new Map<string, ScheduleDefinition>();
+  for await (const { name } of client.listSchedules(topic, { signal })) {
+    if (!name.startsWith(schedulePrefix)) continue;
+    const schedule = await client.getSchedule(topic, name, { signal }).catch(ignoreMissing);
+    if (schedule) existing.set(name, schedule.definition);
+  }
+  for (const [task, { options }] of tasks) {
+    if (!isScheduled(options)) continue;
+    const name = schedulePrefix + task;
+    const { cron, timeZone, every, catchUp } = options;
+    const rule = { cron, timeZone, every, catchUp, headers: { [taskHeader]: task, [cronHeader]: "1" } };
+    if (!sameRule(rule, existing.get(name) ?? {})) await client.putSchedule(topic, name, { ...rule, signal });
+    existing.delete(name);
+  }
+  for (const [name, { headers }] of existing) {
+    if (!headers?.[cronHeader]) continue;
+    if (prune) await client.deleteSchedule(topic, name, { signal }).catch(ignoreMissing);
+    else warnOnce(`no task states the rule "${name}" of queue "${topic}"; to delete it, call sync({ prune: true })`);
+  }
+}
+
+function sameRule(a: ScheduleDefinition, b: ScheduleDefinition): boolean {
+  const encode = (rule: ScheduleDefinition) =>
+    create(ScheduleDefinitionSchema, encodeDefinition({ ...rule, timeZone: rule.timeZone ?? "UTC" }));
+  return equals(ScheduleDefinitionSchema, encode(a), encode(b));
+}
+
+/** Another program may prune a rule at the same time. */
+function ignoreMissing(error: unknown): undefined {
+  if (!hasReason(error, "not_found")) throw error;
+}

@@ -1,0 +1,118 @@
+import { checkHandler } from "../callbacks.js";
+import type { Child } from "../children.js";
+import { invalid } from "../errors.js";
+import { decodeHeaders, type EventHeaders, type EventOptions, encodeHeaders } from "../events.js";
+import type { Job } from "../job.js";
+import { rejectUnknown } from "../options.js";
+import type { Stored } from "../stored.js";
+import { checkText, type Optional } from "../values.js";
+import { encodeArgs, group, newId, taskHeader } from "./format.js";
+import { TaskHandle } from "./handle.js";
+import { checkTransaction, type InTransaction, publishInDatabase } from "./outbox.js";
+import type { Queue } from "./queue.js";
+import type { Definition, TaskHandler } from "./settings.js";
+
+export type EnqueueOptions = Omit<EventOptions, "key"> & Optional<{ key: string }> & InTransaction;
+
+/** Rejects arguments that would reach the handler with another type, such as a Date. */
+type Sendable<Args extends unknown[]> = { [I in keyof Args]: Args[I] & Stored<Args[I]> };
+
+/** A kind of job, with the types of its arguments and of its result. */
+export class Task<Args extends unknown[] = [], Result = unknown> {
+  readonly queue: Queue;
+  readonly name: string;
+  readonly #definition: Definition;
+  readonly #transaction: InTransaction;
+  readonly #event: Omit<EnqueueOptions, keyof InTransaction>;
+
+  /** @internal */
+  constructor(queue: Queue, name: string, definition: Definition, { tx, database, ...event }: EnqueueOptions = {}) {
+    this.queue = queue;
+    this.name = name;
+    this.#definition = definition;
+    this.#transaction = { tx, database };
+    this.#event = { ...event, headers: { ...event.headers, [taskHeader]: name } };
+  }
+
+  /** Sets the handler of a task that was declared without one. */
+  implement(handler: TaskHandler<Args, Result>): this {
+    checkHandler(handler);
+    if (this.#definition.handler) throw invalid(`the task "${this.name}" already has a handler`);
+    this.#definition.handler = handler as TaskHandler<unknown[], unknown>;
+    return this;
+  }
+
+  /** Returns a copy of the task that enqueues with these options. */
+  using(options: EnqueueOptions): Task<Args, Result> {
+    rejectUnknown("using", options);
+    const headers: EventHeaders = decodeHeaders(encodeHeaders(options.headers));
+    if (taskHeader in headers) throw invalid(`the header "${taskHeader}" is reserved for the task's name`);
+    if (options.id === "") throw invalid("id must not be empty", "omit it to generate one");
+    checkText("key", options.key ?? "");
+    const merged = {
+      ...this.#transaction,
+      ...this.#event,
+      ...options,
+      headers: { ...this.#event.headers, ...headers },
+    };
+    checkTransaction(merged);
+    return new Task(this.queue, this.name, this.#definition, merged);
+  }
+
+  async enqueue(...args: Sendable<Args>): Promise<TaskHandle<Stored<Result>>> {
+    const { tx, database } = this.#transaction;
+    if (tx || database) return (await this.enqueueMany([args]))[0] as TaskHandle<Stored<Result>>;
+    const payload = encodeArgs(args);
+    const id = this.#nextId();
+    await this.queue.create();
+    await this.queue.client.publish(this.queue.name, payload, { ...this.#event, id });
+    return this.#handle(id);
+  }
+
+  /** Enqueues one job for each array of arguments. Outside a transaction, it fails like `publishMany`. */
+  async enqueueMany(calls: Iterable<Sendable<Args>>): Promise<TaskHandle<Stored<Result>>[]> {
+    const { queue } = this;
+    const { tx, database } = this.#transaction;
+    const events = this.#encode(calls).map((event) => ({ ...event, id: this.#nextId() }));
+    if (events.length > 1 && this.#event.id !== undefined) throw invalid("several jobs cannot share one id");
+    if (database) {
+      // This must work while the cluster is down. The rows wait until a worker creates the queue.
+      await publishInDatabase(database, queue.name, events);
+    } else if (tx) {
+      for (const { payload, ...options } of events) tx.publish(queue.name, payload, options);
+      await queue.create();
+    } else {
+      await queue.create();
+      await queue.client.publishMany(queue.name, events);
+    }
+    return events.map(({ id }) => this.#handle(id));
+  }
+
+  /** Runs one child of `parent` for each array of arguments, like `job.runAll`. */
+  async runAll(
+    parent: Job,
+    name: string,
+    calls: Iterable<Sendable<Args>>,
+  ): Promise<PromiseSettledResult<Stored<Result>>[]> {
+    if (this.#transaction.tx || this.#transaction.database) throw invalid("runAll uses a transaction of its own");
+    const children = this.#encode(calls);
+    await this.queue.create();
+    return parent.runAll(name, this.queue.name, group, children);
+  }
+
+  #encode(calls: Iterable<unknown>): Child[] {
+    return Array.from(calls, (args) => {
+      if (!Array.isArray(args)) throw invalid("each job needs an array of arguments", "pass [[1], [2]], not [1, 2]");
+      return { ...this.#event, payload: encodeArgs(args) };
+    });
+  }
+
+  #nextId(): string {
+    if (this.#event.replace && this.#event.id === undefined) throw invalid("replace needs an id");
+    return this.#event.id ?? newId();
+  }
+
+  #handle(id: string): TaskHandle<Stored<Result>> {
+    return new TaskHandle(this.queue.client, this.queue.name, id, this.#event.key);
+  }
+}

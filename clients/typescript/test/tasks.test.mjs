@@ -1,0 +1,242 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+import { Almanac } from "@almanacdb/client";
+import { DeliveryAction, Events } from "@almanacdb/client/api/events";
+import { Groups } from "@almanacdb/client/api/groups";
+import { aborted, clientThrough, collect, deferred, rejection, sharedNode, until } from "./support.mjs";
+
+const node = sharedNode();
+const group = "workers";
+const day = 86_400_000n;
+const serve = (queues, options) => node.client.serve(queues, { onError() {}, ...options });
+const policyOf = async (topic) => (await node.client.call(Groups.method.describe, { topic, group })).group.policy;
+const awaitStatus = (handle, want) => until(async () => (await handle.state()).status === want);
+const fail = (job) => Promise.reject(new Error(`failure ${job.failures + 1}`));
+const denying = (t, ...methods) =>
+  clientThrough(t, node, ({ method, forward }) =>
+    methods.includes(method) ? rejection("permission_denied") : forward(),
+  );
+
+test("the first enqueue creates a queue with its defaults, and a producer alters nothing", async (t) => {
+  const task = node.client.queue("new").task("a");
+  const describe = () => node.client.call(Events.method.describeTopic, { name: "new" });
+  await assert.rejects(describe(), { reason: "not_found" });
+  const handle = await task.enqueue(17, undefined);
+  assert.match(`${handle}`, /^new\/[\da-f]{32}$/);
+  const event = await node.client.getEvent("new", handle);
+  assert.deepEqual([event.header("task"), event.text()], ["a", '{"args":[17]}']);
+
+  await node.client.queue("new", { attempts: 99, retention: "1d" }).task("a").enqueue();
+  await (await denying(t, "CreateTopic", "Create")).queue("new").task("a").enqueue();
+  const { maxAttempts, maxDeliveries, backoffMaxMs, deadRetentionMs } = await policyOf("new");
+  assert.deepEqual([maxAttempts, maxDeliveries, backoffMaxMs, deadRetentionMs], [36, 51, day / 24n, 30n * day]);
+  assert.equal((await describe()).topic.retentionMs, 7n * day);
+});
+
+test("jobs are enqueued in bulk and in transactions, and run inside their middleware", async () => {
+  const queue = node.client.queue("sums");
+  const add = queue.task("add", (_job, a, b = 10) => a + b);
+  const rollBack = (tx) =>
+    add
+      .using({ tx, id: "never" })
+      .enqueue(0)
+      .then(() => assert.fail("undo"));
+  await assert.rejects(node.client.transaction(rollBack), /undo/);
+  const first = await node.client.transaction((tx) => add.using({ tx }).enqueue(1));
+  const handles = [first, ...(await add.enqueueMany([[2], [3, 4]]))];
+  serve([queue], {
+    middleware: ["queue", "task"].map((field) => async (call, next) => `${call[field]} ${await next()}`),
+  });
+  assert.deepEqual(await Promise.all(handles.map((handle) => handle.result())), [
+    "sums add 11",
+    "sums add 12",
+    "sums add 7",
+  ]);
+  await assert.rejects(node.client.taskHandle("sums/never").result({ timeout: 50 }), { reason: "deadline_exceeded" });
+});
+
+test("a rebuilt handle waits for its job, and reads progress, signals and cancels", async () => {
+  const handle = node.client.taskHandle("handles/a%2Fb/k%20%C3%A4");
+  const result = handle.result();
+  assert.equal((await handle.state()).status, "unknown");
+  const queue = node.client.queue("handles");
+  const task = queue.task("wait", (job) => {
+    job.progress(50);
+    return job.waitFor("go");
+  });
+  serve([queue]);
+  assert.equal(`${await task.using({ id: "a/b", delay: "1h" }).using({ key: "k ä" }).enqueue()}`, `${handle}`);
+  assert.equal((await node.advanceJob(handle)).progress, 50);
+  await handle.sendSignal("go", 7);
+  assert.equal(await result, 7);
+
+  for (const cancel of [(job) => job.cancel(), (job) => node.client.transaction((tx) => job.cancel({ tx }))]) {
+    const job = await task.enqueue();
+    await awaitStatus(job, "snoozed");
+    await cancel(job);
+    await assert.rejects(job.result(), { status: "cancelled" });
+  }
+});
+
+test("a task has its own attempts, backoff and time limit", async () => {
+  const queue = node.client.queue("limits", { attempts: 5, backoff: 1 });
+  const crashed = await queue.task("crashed", () => "ran", { attempts: 1 }).enqueue();
+  const { events } = await node.client.call(Events.method.receive, { topic: "limits", group });
+  const updates = [{ id: events[0].id, action: DeliveryAction.EXTEND, durationMs: 1n }];
+  await node.client.call(Events.method.updateDeliveries, { topic: "limits", group, updates });
+  const stepwise = async (job) => {
+    await job.step(`step ${job.attempt}`, () => {});
+    return job.attempt < 4 ? fail(job) : "done";
+  };
+  const steps = await queue.task("steps", stepwise, { attempts: 2 }).enqueue();
+  const usual = await queue.task("usual", fail).enqueue();
+  const more = await queue.task("more", fail, { attempts: 7 }).enqueue();
+  const hung = await queue
+    .task("hung", (job) => aborted(job.signal).then(() => {}), { attempts: 1, timeout: 20 })
+    .enqueue();
+  const slow = await queue.task("slow", fail, { attempts: 3, backoff: "1d", maxBackoff: "1w" }).enqueue();
+  serve([queue], { concurrency: 5 });
+  assert.equal(await steps.result(), "done");
+  await assert.rejects(crashed.result(), { error: /no attempts left/ });
+  await assert.rejects(usual.result(), { error: /failure 5/ });
+  await assert.rejects(more.result(), { error: /failure 7/ });
+  await assert.rejects(hung.result(), { error: /time limit of 20 ms/ });
+  const { next } = await node.advanceJob(slow);
+  assert.equal(Math.round((next - (await node.now())) / Number(day)), 2);
+  assert.equal((await node.advanceJob(slow)).status, "dead");
+});
+
+test("a worker runs the jobs of other producers, and gives up on malformed ones", async () => {
+  const queue = node.client.queue("format");
+  queue.task("echo", (_job, ...args) => args);
+  queue.task("strict", () => {}, { parse: () => assert.fail("not a number") });
+  await queue.sync();
+  serve([queue]);
+  const run = async (payload, headers = { task: "echo" }) =>
+    node.client.result("format", group, await node.client.publish("format", payload, { headers }));
+  assert.deepEqual(await run(""), []);
+  assert.deepEqual(await run({ args: [1], kwargs: { a: 2 } }), [1, { a: 2 }]);
+  for (const payload of ["{", [1], { args: 1 }, { kwargs: [] }]) await assert.rejects(run(payload), /cannot decode/);
+  await assert.rejects(run("", {}), /no header "task"/);
+  await assert.rejects(run("", { task: "strict" }), /not a number/);
+});
+
+test("an unknown task is reported, and waits for a worker that knows it", async () => {
+  const queue = node.client.queue("deploy");
+  const task = queue.task("later");
+  const handle = await task.enqueue();
+  const reported = deferred();
+  serve([queue], { onError: reported.resolve });
+  assert.equal((await reported.promise).reason, "unknown_task");
+  task.implement((job) => job.failures);
+  await node.advanceJob(handle);
+  assert.equal(await handle.result(), 0);
+});
+
+test("a worker applies what differs, keeps pauses, and prunes only on request", async (t) => {
+  const ran = deferred();
+  const declare = (client, options) => {
+    const queue = client.queue("cron", options);
+    queue.task("daily", () => ran.resolve(), { cron: "@daily", attempts: 40 });
+    queue.task("weekly", () => {}, { every: "1w" });
+    return queue;
+  };
+  const rules = () => collect(node.client.listSchedules("cron"), ({ name, paused }) => `${name} ${paused}`);
+  await node.client.queue("cron").sync();
+  serve([declare(node.client)]);
+  await until(async () => (await rules()).length === 2);
+  await node.advance("1d");
+  await ran.promise;
+
+  await node.client.pauseSchedule("cron", "task.daily");
+  await node.client.putSchedule("cron", "task.manual", { every: "1w" });
+  await node.client.call(Groups.method.alter, { topic: "cron", group, policy: { paused: true } });
+  const settings = { rateEvents: 1 / 3, retention: "1d", backoff: "2h" };
+  await declare(node.client, settings).sync();
+  await declare(await denying(t, "CreateTopic", "AlterTopic", "Alter", "Put"), settings).sync();
+  const warning = once(process, "warning");
+  await node.client.queue("cron").sync();
+  assert.match((await warning)[0].message, /"task.daily"/);
+  const { paused, backoffMs, maxAttempts, maxDeliveries } = await policyOf("cron");
+  assert.deepEqual([paused, backoffMs, maxAttempts, maxDeliveries], [true, day / 12n, 40, 55]);
+  assert.deepEqual(await rules(), ["task.daily true", "task.manual false", "task.weekly false"]);
+  await node.client.queue("cron").sync({ prune: true });
+  assert.deepEqual(await rules(), ["task.manual false"]);
+});
+
+test("a free slot takes a job of the first queue that has one", async () => {
+  const order = [];
+  const [high, low] = ["high", "low"].map((name) => node.client.queue(name, { partitions: 1 }));
+  const urgent = high.task("a", (_job, name) => order.push(name));
+  const bulk = low.task("a", (_job, name) => order.push(name));
+  await urgent.enqueueMany([["a"], ["b"], ["c"]]);
+  const handles = await bulk.enqueueMany([["y"], ["z"]]);
+  serve([high, low]);
+  await Promise.all(handles.map((handle) => handle.result()));
+  assert.deepEqual(order, ["a", "b", "c", "y", "z"]);
+});
+
+test("queues share one pool, and a job without a slot goes to another worker", async () => {
+  const finish = deferred();
+  let running = 0;
+  const block = () => {
+    running++;
+    return finish.promise;
+  };
+  const tasks = ["one", "two"].map((name) => node.client.queue(name).task("a", block));
+  serve(tasks.map(({ queue }) => queue));
+  try {
+    await tasks[1].enqueue();
+    await until(() => running > 0);
+    const handle = await tasks[0].enqueue();
+    serve([node.client.queue("one").task("a", () => "elsewhere").queue]);
+    assert.deepEqual([await handle.result(), running], ["elsewhere", 1]);
+  } finally {
+    finish.resolve();
+  }
+});
+
+test("a queue that cannot be served ends the worker", async () => {
+  const { queue } = node.client.queue("bad").task("a", fail, { cron: "often" });
+  await assert.rejects(serve([node.client.queue("good"), queue]).done, { reason: "invalid_argument" });
+});
+
+test("an enqueue in PostgreSQL is one statement, and needs no cluster", async () => {
+  const closed = new Almanac({ endpoints: [node.endpoint] });
+  await closed.close();
+  const statements = [];
+  const database = { query: async (_text, values) => statements.push(values) };
+  const [handle] = await closed
+    .queue("sql")
+    .task("a")
+    .using({ database, key: "k" })
+    .enqueueMany([[1], [2]]);
+  await handle.cancel({ database });
+  assert.equal(JSON.parse(statements[0][1])[1].payload, '{"args":[2]}');
+  assert.deepEqual(statements.slice(1), [["sql", handle.id, "k"]]);
+});
+
+test("mistakes in tasks are rejected at once", async () => {
+  const queue = node.client.queue("mistakes");
+  const task = queue.task("a", fail);
+  for (const mistake of [
+    () => node.client.queue("q", { rate: 1 }),
+    () => node.client.taskHandle("q/%"),
+    () => queue.task("a"),
+    () => queue.task("b", {}, fail),
+    () => queue.task("b", { attempts: 0 }),
+    () => queue.task("b", { timeZone: "UTC" }),
+    () => task.implement(fail),
+    () => task.using({ attempts: 1 }),
+    () => task.using({ database: null }),
+    () => task.using({ replace: true }).enqueue(),
+    () => task.using({ id: "x" }).enqueueMany([[], []]),
+    () => task.enqueueMany([1]),
+    () => task.enqueue(1n),
+    () => serve(queue),
+    () => serve([queue, queue]),
+  ]) {
+    await assert.rejects(async () => mistake(), { reason: "invalid_argument" }, `${mistake}`);
+  }
+});
