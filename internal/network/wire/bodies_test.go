@@ -252,6 +252,7 @@ func TestBodiesRoundTrip(t *testing.T) {
 				for i := range reply.Status {
 					reply.Status[i].Group.Indexed = false // only the range's replicas need it
 					reply.Status[i].Group.KeptBytes = 0
+					reply.Status[i].Group.RecordBytes = 0
 				}
 			}
 			if err := decode(encode(level, want), got); err != nil {

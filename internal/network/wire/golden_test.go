@@ -32,7 +32,8 @@ var level5 = []string{
 	"HeartbeatReply.LowDisk", "HeartbeatReply.Silent", "GroupLag.LastDeadMS", "SessionOpen.Member",
 	"SessionOpen.Claims", "SessionOpen.Takers", "SessionOpened.Recorded", "SessionClose.Keep", "Replica.Asleep",
 	"HeartbeatReply.Wake", "Heartbeat.Unreachable", "Heartbeat.Disk", "NodeReport.Dead", "SessionOpen.ClientSilent",
-	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes",
+	"GroupLag.ReadyMS", "ResetEffect.WaitingEffect", "Group.KeptBytes", "Group.RecordBytes",
+	"EventRead.Records", "EventReadReply.Records",
 	"Delivery.Unanswered",
 }
 
@@ -75,6 +76,11 @@ func TestBodyEncodingsAreStable(t *testing.T) {
 	fuzztest.Fill(page)
 	encodings["EventRead.Unfinished"] = (&EventRead{Unfinished: query}).Append(nil)
 	encodings["EventReadReply.Unfinished"] = (&EventReadReply{Unfinished: page}).Append(nil)
+	jobs, records := new(timeline.RecordQuery), new(timeline.RecordPage)
+	fuzztest.Fill(jobs)
+	fuzztest.Fill(records)
+	encodings["EventRead.Records"] = (&EventRead{Records: jobs}).Append(nil)
+	encodings["EventReadReply.Records"] = (&EventReadReply{Records: records}).Append(nil)
 	encodings["DeadLetters.Backward"] = (&EventRead{DeadLetters: &DeadLetters{Backward: true}}).Append(nil)
 	open := new(SessionOpen)
 	fuzztest.Fill(open)

@@ -261,6 +261,15 @@ func drawBody(t *rapid.T, k Kind) any {
 			Group: base.GroupID(rapid.Uint64().Draw(t, "group")), Delete: rapid.Bool().Draw(t, "delete"),
 			To: timeline.Start{Behind: drawPosition(t)}, Partitions: several(t, 3, "partitions", drawPartition),
 		}
+	case KindRecords:
+		return &timeline.WriteRecords{Writes: several(t, 3, "writes", func(t *rapid.T) timeline.RecordWrite {
+			return timeline.RecordWrite{
+				Partition: drawPartition(t), Action: timeline.RecordAction(rapid.IntRange(1, 7).Draw(t, "action")),
+				Event: timeline.Ref{Position: drawPosition(t)}, Group: 1, Attempt: rapid.Uint32().Draw(t, "attempt"),
+				Name: rapid.String().Draw(t, "name"), DurationMS: rapid.Int64().Draw(t, "duration"),
+				Awaited: several(t, 2, "awaited", func(t *rapid.T) string { return rapid.StringN(1, 3, -1).Draw(t, "n") }),
+			}
+		})}
 	case KindTombstones:
 		return &Tombstones{Span: drawSpan(t)}
 	case KindAssign:

@@ -40,7 +40,7 @@ func TestCommandEncodingsAreStable(t *testing.T) {
 			body = reflect.New(reflect.TypeOf(body).Elem()).Interface()
 			fuzztest.Fill(body, append(level4, "Prewrite.ReportOutcomes", "Item.Outcome", "DeadLetterOp.Retry",
 				"Write.End", "Policy.RetryLimitSet", "Policy.KeyInFlight", "Policy.MaxInFlight", "Policy.RateEvents",
-				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Move.KeepJobs")...)
+				"Failure.Member", "Item.IfUnfinished", "ChangeGroup.KeepWaiting", "Move.KeepJobs", "Item.Record")...)
 		}
 		if k == KindTxn {
 			put := mvcc.Op{Kind: mvcc.OpPut, Span: base.PointSpan([]byte("k")), Value: []byte("v")}

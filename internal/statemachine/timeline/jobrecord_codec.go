@@ -28,7 +28,7 @@ func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 		wakeMS: readTime(&d), checkMS: readTime(&d), endedMS: readTime(&d),
 		progress: d.Bytes(), outcome: JobStatus(d.Byte()), hasResult: d.Bool(), result: d.Bytes(),
 	}
-	if (r.checkMS == 0) == (r.endedMS == 0) {
+	if (r.checkMS == 0) == (r.endedMS == 0) || r.checkMS < 0 || r.endedMS < 0 {
 		d.Fail("the record must have either the time of its next check or that of its end")
 	}
 	if err := d.End(what); err != nil {
@@ -37,13 +37,7 @@ func decodeRecord(pos base.Position, value []byte) (*jobRecord, error) {
 	return r, nil
 }
 
-func readTime(d *codec.Reader) int64 {
-	ms := int64(d.Uvarint())
-	if ms < 0 {
-		d.Fail("the time %d ms is negative", ms)
-	}
-	return ms
-}
+func readTime(d *codec.Reader) int64 { return int64(d.Uvarint()) }
 
 // appendEntry omits the name, which is part of the key.
 func appendEntry(b []byte, e *Entry) []byte {
@@ -54,19 +48,18 @@ func appendEntry(b []byte, e *Entry) []byte {
 
 func readEntryFields(d *codec.Reader, name string) Entry {
 	d.Format(entryFormat, "a job's step")
-	e := Entry{
+	return Entry{
 		Name: name, State: EntryState(d.Byte()), Number: d.Uint32(), AtMS: readTime(d), UntilMS: readTime(d),
 		Value: d.Bytes(), Sender: readSender(d),
 	}
-	if e.State < EntryValue || e.State > EntryTimedOut {
-		d.Fail("a step has the unknown state %d", e.State)
-	}
-	return e
 }
 
 func decodeEntry(name string, value []byte) (*Entry, error) {
 	d := codec.NewReader(value)
 	e := readEntryFields(&d, name)
+	if e.State < EntryValue || e.State > EntryTimedOut {
+		d.Fail("a step has the unknown state %d", e.State)
+	}
 	if err := d.End("a job's step"); err != nil {
 		return nil, corruptRecord(err, "cannot decode the step %q of a job", name)
 	}

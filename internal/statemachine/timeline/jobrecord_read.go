@@ -155,6 +155,9 @@ func (x *recordReader) findRecord(ref *Ref, pos base.Position, found, taken bool
 	if x.g.RecordBytes == 0 {
 		return nil, nil
 	}
+	if !found && !taken {
+		pos = ref.Position
+	}
 	record, err := x.p.readRecord(x.r, x.Group, pos)
 	certain := taken || (ref.MessageID == "" && (found || record != nil))
 	if certain || err != nil {

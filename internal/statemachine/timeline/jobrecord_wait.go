@@ -71,8 +71,8 @@ func (s *groupWriter) suspensionMS(w pendingWrite) (int64, error) {
 	return delay, nil
 }
 
-// signal stores a signal, and wakes the jobs that wait for it. The outcome is Already if no group
-// is left to read it.
+// signal stores a signal, and wakes the jobs that wait for it. If no group is left to read it, it
+// stores nothing and returns Already.
 func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	ed := editor{v: w.v, clockMS: w.clockMS}
 	if err := ed.open(write.Partition); err != nil {
@@ -82,9 +82,16 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	if held, err := w.locked(ed.p, ed.p.idLockKey(write.Event.MessageID)); held || err != nil {
 		return Locked, err
 	}
+	groups, err := ed.p.liveGroups(w.v)
+	if err != nil {
+		return 0, err
+	}
 	event, err := ed.p.findEvent(w.v, w.clockMS, &write.Event)
+	if err != nil {
+		return 0, err
+	}
 	if event == nil {
-		return NotFound, err
+		return w.missingOutcome(ed.p, groups, &write.Event)
 	}
 	if held, err := w.locked(ed.p, ed.p.recordLockKey(noGroup, event.Handle)); held || err != nil {
 		return Locked, err
@@ -105,32 +112,39 @@ func (w *recordWriter) signal(write *RecordWrite) (Outcome, error) {
 	case first != nil:
 		return Duplicate, nil
 	}
+	if mayRun, err := ed.p.mayRun(w.v, groups, event); !mayRun {
+		return Already, err
+	}
 	outcome, err := ed.signals().add(r, write.newEntry(cmp.Or(w.committed.Millis(), w.clockMS)))
 	if err := cmp.Or(err, ed.close()); outcome != Done || err != nil {
 		return outcome, err
 	}
-	return w.wakeAll(ed.p, event, write.Name)
+	return Done, w.wakeAll(ed.p, groups, event.Position, write.Name)
 }
 
-func (w *recordWriter) wakeAll(p *partition, event *Event, name string) (Outcome, error) {
-	groups, err := p.liveGroups(w.v)
-	if err != nil {
-		return 0, err
+// missingOutcome tells an event that has ended and left a trace from one that is unknown.
+func (w *recordWriter) missingOutcome(p *partition, groups []Group, ref *Ref) (Outcome, error) {
+	for _, g := range groups {
+		x := recordReader{RecordQuery: &RecordQuery{Group: g.Group}, r: w.v, clockMS: w.clockMS, p: p, g: g}
+		if job, err := x.view(ref); job.Status != StatusUnknown || err != nil {
+			return Already, err
+		}
 	}
-	if mayRun, err := p.mayRun(w.v, groups, event); !mayRun {
-		return Already, err
-	}
+	return NotFound, nil
+}
+
+func (w *recordWriter) wakeAll(p *partition, groups []Group, pos base.Position, name string) error {
 	for _, g := range groups {
 		s := w.forGroup(p, g)
-		err := s.wake(event.Position, name)
+		err := s.wake(pos, name)
 		if err == nil && s.g != g {
 			err = w.v.Set(p.groupKey(g.Group), appendGroup(nil, &s.g))
 		}
 		if err != nil {
-			return 0, err
+			return err
 		}
 	}
-	return Done, nil
+	return nil
 }
 
 // wake ends a job's wait for a signal that has arrived, and its suspension.

@@ -56,7 +56,7 @@ func (w *waitingWorld) publish(events ...NewEvent) []Published {
 func (w *waitingWorld) answer(p base.Position, kind FailureKind) {
 	e, _, err := ReadRetry(w.v, testPartition, 1, p)
 	w.check(err)
-	b := SettleBatch{Partition: testPartition, Group: 1, Generation: w.group().Generation}
+	b := SettleBatch{Partition: testPartition, Group: 1, Generation: InRound(w.group().Generation, e.Round)}
 	if kind == 0 {
 		b.Acks, b.Attempts = []base.Position{p}, []uint32{e.Deliveries + 1}
 	} else {
