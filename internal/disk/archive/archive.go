@@ -29,8 +29,8 @@ import (
 // Format is the highest format version of manifests and chunks that this binary reads. Format 2
 // adds schedules, push groups and key leases. Format 3 adds the prefixes of webhook IDs, the
 // flow limits of groups, and the rounds and indexes of retry lists. Format 4 adds the details of
-// retry entries, and the indexes of jobs by ID. A backup has the lowest format that can describe
-// it, so that earlier releases can restore it if possible.
+// retry entries, the indexes of jobs by ID, and the records of jobs. A backup has the lowest format
+// that can describe it, so that earlier releases can restore it if possible.
 const Format = 4
 
 // format returns the lowest format version that can describe the backup.
@@ -40,7 +40,7 @@ func (m *Manifest) format() int {
 	format := 1
 	for _, o := range m.Owners {
 		switch {
-		case slices.ContainsFunc(o.Groups, extendedTwice):
+		case extendedTwice(o.Record):
 			return 4
 		case slices.ContainsFunc(o.Groups, extended):
 			format = 3

@@ -97,15 +97,14 @@ func BackupOwner(o *backups.Owner) *almanacv1.BackupOwner {
 	m := &almanacv1.BackupOwner{
 		Topic: o.Topic.Name, Id: uint64(o.Topic.ID), Record: catalogue.TopicTable.Encode(&topic),
 	}
-	if o.Extended {
+	if o.IndexedJobs {
+		m.Record = append([]byte{catalogue.Extended, catalogue.Extended}, m.Record...)
+	} else if o.Extended {
 		m.Record = append([]byte{catalogue.Extended}, m.Record...)
 	}
 	for i := range o.Groups {
 		record := catalogue.GroupTable.Encode(&o.Groups[i])
 		if o.NeedsLevel5(&o.Groups[i]) {
-			record = append([]byte{catalogue.Extended}, record...)
-		}
-		if o.IndexedJobs {
 			record = append([]byte{catalogue.Extended}, record...)
 		}
 		m.Groups = append(m.Groups, record)

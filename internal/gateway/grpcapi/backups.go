@@ -68,12 +68,12 @@ func ownerOf(m *almanacv1.BackupOwner) (o backups.Owner, err error) {
 		o.Keyspace, o.Made = &k, base.Timestamp(m.GetMade())
 		return o, err
 	}
+	record, o.IndexedJobs = bytes.CutPrefix(record, []byte{catalogue.Extended})
 	t, err := catalogue.TopicTable.Decode(record)
 	o.Topic = &t
 	for i := 0; i < len(m.GetGroups()) && err == nil; i++ {
 		var g catalogue.Group
 		record, marked := bytes.CutPrefix(m.GetGroups()[i], []byte{catalogue.Extended})
-		record, o.IndexedJobs = bytes.CutPrefix(record, []byte{catalogue.Extended})
 		g, err = catalogue.GroupTable.Decode(record)
 		o.Retrying = o.Retrying || marked && !o.NeedsLevel5(&g)
 		o.Groups = append(o.Groups, g)

@@ -27,7 +27,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	var mu sync.Mutex
 	scheduled, leased := make(map[base.TopicID]bool), make(map[base.KeyspaceID]bool)
 	retrying, level5 := make(map[base.TopicID]bool), b.opts.Store.Level() >= command.FlowLevel
-	dead, level6 := make(map[base.TopicID]bool), b.opts.Store.Level() >= timeline.WaitingLevel
+	indexed, level6 := make(map[base.TopicID]bool), b.opts.Store.Level() >= timeline.WaitingLevel
 	probes, ctx := errgroup.WithContext(ctx)
 	probes.SetLimit(maxParallelProbes)
 	for _, r := range s.Ranges {
@@ -53,7 +53,8 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 		case r.Topic == 0:
 			probe(keys.FamilyLease, func() { leased[r.Keyspace] = true })
 		case level6:
-			probe(keys.FamilyDead, func() { dead[r.Topic] = true })
+			probe(keys.FamilyJob, func() { indexed[r.Topic] = true })
+			probe(keys.FamilyDead, func() { indexed[r.Topic] = true })
 			fallthrough
 		case level5:
 			probe(keys.FamilyRetry, func() { retrying[r.Topic] = true })
@@ -66,7 +67,7 @@ func (b *Backups) MarkExtended(ctx context.Context, s *Snapshot, owners []Owner)
 	for i := range owners {
 		o := &owners[i]
 		o.Retrying = level5 && o.Topic != nil && (failed || retrying[o.Topic.ID])
-		o.IndexedJobs = level6 && o.Topic != nil && (o.Retrying || dead[o.Topic.ID])
+		o.IndexedJobs = level6 && o.Topic != nil && (o.Retrying || indexed[o.Topic.ID])
 		o.Extended = failed || o.Keyspace != nil && leased[o.Keyspace.ID] || o.Topic != nil && scheduled[o.Topic.ID] ||
 			slices.ContainsFunc(o.Groups, func(g catalogue.Group) bool { return g.Push.URL != "" })
 	}

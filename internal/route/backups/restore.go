@@ -40,8 +40,8 @@ type Owner struct {
 	// Retrying is set if the topic had retry entries at feature level 5, which may have rounds and
 	// indexes.
 	Retrying bool
-	// IndexedJobs is set if the topic had retry entries or dead letters at timeline.WaitingLevel.
-	// The backup then has format 4.
+	// IndexedJobs is set if the topic had retry entries, dead letters or records of jobs at
+	// timeline.WaitingLevel. The backup then has format 4.
 	IndexedJobs bool
 	// Automatic holds the logical keys of the keyspace's boundaries that automatic splits created.
 	Automatic map[string]bool
@@ -309,7 +309,7 @@ func (b *Backups) Check(ctx context.Context, t *Target, resumes bool) error {
 			"%s %q has schedules, push groups or key leases, but not all nodes have reported that they support them",
 			t.Owner.kind(), t.Owner.Name()).WithRemedy("upgrade all nodes to this version")
 	case t.Owner.IndexedJobs && b.opts.Store.Level() < timeline.WaitingLevel:
-		return command.NotEnabled(timeline.WaitingLevel, "the waiting and dead jobs in this backup")
+		return command.NotEnabled(timeline.WaitingLevel, "the jobs in this backup")
 	case t.Owner.hasLevel5Group() && b.opts.Store.Level() < command.FlowLevel:
 		return fault.New(fault.Unimplemented,
 			"topic %q has a group that requires feature level %d, but the cluster has level %d",
