@@ -158,7 +158,7 @@ func (w *World) found() {
 			catalogue.SettingTable.Encode(&catalogue.Setting{Name: name, Value: value})))
 	}
 	// The other runs stay at the previous release's feature level.
-	if w.cfg.Damage || w.cfg.Jobs != 0 || w.cfg.Sleeps || w.cfg.Seed%4 != 3 {
+	if w.cfg.Damage || w.cfg.Jobs != 0 || w.cfg.Sleeps || w.cfg.Workflows || w.cfg.Seed%4 != 3 {
 		txn.Then = append(txn.Then, put(catalogue.ConvertedKey(command.Level), nil))
 	}
 	if w.cfg.Grow {

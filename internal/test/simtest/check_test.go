@@ -30,6 +30,7 @@ func (w *World) check() {
 	w.checkKeys()
 	w.checkTransactions()
 	w.checkEffects()
+	w.checkWorkflows()
 	w.checkWatches()
 	w.checkLeases()
 }

@@ -509,6 +509,8 @@ func (m *member) answer(d *wire.Delivery) {
 		m.refuse(id, d, timeline.FailureGiveUp, false)
 	case w.chance(0.05):
 		m.refuse(id, d, timeline.FailureNack, false)
+	case m.isWorkflow(id):
+		m.runWorkflow(d)
 	default:
 		m.ack(id, d, false)
 	}

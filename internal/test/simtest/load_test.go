@@ -54,8 +54,9 @@ type load struct {
 	letters    letterBook
 	guards     guardBook
 	jobs       jobBook
-	versions   *versionLog // nil unless clients watch keys
-	shop       *shopClient // nil: there is none
+	versions   *versionLog          // nil unless clients watch keys
+	workflows  map[string]*workflow // by message ID
+	shop       *shopClient          // nil: there is none
 	acked      []ackedWrite
 	denied     map[string]bool // transfers that were not done, as their clients were told
 	shots      []*snapshot
@@ -78,6 +79,7 @@ func (l *load) init(w *World) {
 	l.restless.init()
 	l.letters.init()
 	l.jobs.init(w)
+	l.workflows = map[string]*workflow{}
 	l.guards = guardBook{w: w, all: make(map[string]*guarded)}
 	l.clients = append(l.clients, &l.guards)
 	l.denied = make(map[string]bool)

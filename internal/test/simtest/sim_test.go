@@ -31,7 +31,7 @@ func configure(seed uint64) Config {
 	return Config{
 		Seed: seed, Faults: *simtime, Grow: *grow, Protocol: chosen(), Transfers: *moves, Backups: *saves,
 		Switch: *changes, Watches: *watching, Leases: *leasing, Merges: *merging, Jobs: jobFaults(*working),
-		Keyed: *keyed, Limited: *limited,
+		Keyed: *keyed, Limited: *limited, Workflows: *stepping,
 	}
 }
 
@@ -89,7 +89,7 @@ func replay(t *testing.T, cfg Config) string {
 	byFlags := Config{
 		Seed: cfg.Seed, Faults: cfg.Faults, Grow: cfg.Grow, Protocol: cfg.Protocol, Transfers: cfg.Transfers,
 		Backups: cfg.Backups, Switch: cfg.Switch, Watches: cfg.Watches, Leases: cfg.Leases, Merges: cfg.Merges,
-		Jobs: cfg.Jobs, Keyed: cfg.Keyed, Limited: cfg.Limited,
+		Jobs: cfg.Jobs, Keyed: cfg.Keyed, Limited: cfg.Limited, Workflows: cfg.Workflows,
 	}
 	if !reflect.DeepEqual(cfg, byFlags) {
 		if cfg.Seed == *oneSeed {
@@ -121,6 +121,9 @@ func replay(t *testing.T, cfg Config) string {
 	}
 	if cfg.Limited {
 		s += " -limited"
+	}
+	if cfg.Workflows {
+		s += " -stepping"
 	}
 	if cfg.Keyed {
 		s += " -keyed"

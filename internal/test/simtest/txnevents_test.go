@@ -121,7 +121,13 @@ func (m *member) consume(id string, d *wire.Delivery) {
 		w.load.events.settled(id, m.group)
 		w.rec.Acked(lincheck.Ack{EventID: eventID(id), Group: groupName(m.group), At: w.rec.Now()})
 	}
-	gw := w.anyNode() // tells what time it is, because nobody else may do so any more
+	w.commitNow(t, again)
+}
+
+// commitNow is like commit, but first learns the time, because all other clients may have stopped.
+// It calls `again` if that fails.
+func (w *World) commitNow(t *wanted, again func()) {
+	gw := w.anyNode()
 	inside(w, gw, routerTime, func(answer func(base.Timestamp, error)) {
 		gw.store.Timestamps().FetchTimestamps(1, answer)
 	}, func(at base.Timestamp, err error) {

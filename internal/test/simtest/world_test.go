@@ -54,6 +54,8 @@ type Config struct {
 	Keyed bool
 	// Limited gives the shared group of such a run a rate and a limit of events in flight.
 	Limited bool
+	// Workflows gives some jobs of the first group steps, waits and signals.
+	Workflows bool
 	// Liveness is set by the tests of lasting faults. Queues are then large enough for all
 	// requests, and nodes do not learn that a cut has broken their connections.
 	Liveness bool
@@ -173,6 +175,7 @@ type Counts struct {
 	// extensions; jobs that were cancelled while they ran; events of dead workers that came back
 	Jobs, JobsKept, Extensions, JobsCancelled, Orphans int
 	JobsAtLimit                                        int // jobs that took the last slot of a limited group
+	Workflows, Suspensions                             int
 	Stops, Drains                                      int // of nodes, both planned
 }
 
