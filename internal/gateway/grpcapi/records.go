@@ -145,7 +145,8 @@ func recordMessage(r *events.Record, q *events.RecordQuery, nowMS int64) *almana
 }
 
 // jobKey derives the start of a job's idempotency keys. Outside services store them, so this must
-// never change. It uses no IDs, which a restore replaces. The event's revision tells clusters apart.
+// never change. It uses no IDs, which a restore replaces. The event's revision tells clusters
+// apart.
 func jobKey(r *events.Record, q *events.RecordQuery) string {
 	b := codec.AppendNumbers(nil, uint64(r.Revision), uint64(r.Partition))
 	b = codec.AppendBytes(codec.AppendPosition(b, r.Position), q.Topic)

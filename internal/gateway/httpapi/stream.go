@@ -100,7 +100,7 @@ var watchMethods = map[string]bool{
 func (x *exchange) acquireStreamSlot(method string) (release func(), err error) {
 	if method == almanacv1.Records_Await_FullMethodName {
 		// Callers must not exclude the workers that they wait for.
-		return x.acquireSlot(&x.openAwaits, x.opts.Streams/2, "for the results of jobs")
+		return x.acquireSlot(&x.openAwaits, (x.opts.Streams+1)/2, "for the results of jobs")
 	}
 	// A worker gives up its slot after each poll, and a watch never does. Without a lower limit,
 	// watches would end up with every slot.

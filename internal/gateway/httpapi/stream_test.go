@@ -168,3 +168,27 @@ func TestWatchesLeaveSlotsForPollsAndScans(t *testing.T) {
 		do(t, s, "GET", "/v1/topics/t/tail", "").wants(t, 501, "Replay not implemented")
 	})
 }
+
+type idleAwaits struct {
+	almanacv1.UnimplementedRecordsServer
+	end chan struct{}
+}
+
+func (a idleAwaits) Await(context.Context, *almanacv1.RecordsAwaitRequest) (*almanacv1.RecordsAwaitResponse, error) {
+	<-a.end
+	return &almanacv1.RecordsAwaitResponse{}, nil
+}
+
+func TestPollsForResultsTakeNoSlotsOfWorkers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		records := idleAwaits{end: make(chan struct{})}
+		defer close(records.end)
+		s := newServer(&store{}, Options{Streams: 1})
+		almanacv1.RegisterRecordsServer(s, records)
+		almanacv1.RegisterEventsServer(s, almanacv1.UnimplementedEventsServer{})
+		go do(t, s, "POST", "/almanac.v1.Records/Await", "{}", isJSON)
+		synctest.Wait()
+		do(t, s, "POST", "/almanac.v1.Records/Await", "{}", isJSON).wants(t, 429, "results of jobs")
+		do(t, s, "POST", "/almanac.v1.Events/Receive", "{}", isJSON).wants(t, 501, "Receive not implemented")
+	})
+}

@@ -1,0 +1,135 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/statemachine/timeline"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+const (
+	stepAction    = almanacv1.RecordAction_RECORD_ACTION_STEP
+	sleepAction   = almanacv1.RecordAction_RECORD_ACTION_SLEEP
+	suspendAction = almanacv1.RecordAction_RECORD_ACTION_SUSPEND
+	finishAction  = almanacv1.RecordAction_RECORD_ACTION_FINISH
+)
+
+func (p *polled) records() almanacv1.RecordsClient {
+	return almanacv1.NewRecordsClient(p.Conn())
+}
+
+func (p *polled) write(writes ...*almanacv1.RecordWrite) []*almanacv1.RecordWritten {
+	r, err := p.records().Write(p.ctx, &almanacv1.RecordsWriteRequest{Topic: "t", Group: "g", Writes: writes})
+	p.check(r, err)
+	return r.Results
+}
+
+// awaitAll returns the ended jobs with the IDs from 0 to count-1.
+func (p *polled) awaitAll(count int) (map[string]*almanacv1.JobRecord, error) {
+	request := &almanacv1.RecordsAwaitRequest{Topic: "t", Group: "g"}
+	for i := range count {
+		request.Events = append(request.Events, &almanacv1.EventRef{MessageId: fmt.Sprint(i)})
+	}
+	ended := map[string]*almanacv1.JobRecord{}
+	for len(request.Events) > 0 {
+		r, err := p.records().Await(p.ctx, request)
+		if err != nil {
+			return nil, err
+		}
+		for _, record := range r.Records {
+			ended[request.Events[record.Index].MessageId] = record
+		}
+		request.Events = slices.DeleteFunc(request.Events,
+			func(e *almanacv1.EventRef) bool { return ended[e.MessageId] != nil })
+	}
+	return ended, nil
+}
+
+// Together, the results exceed both one command and one response.
+func TestRecordsAwaitReturnsEveryEndAcrossSplit(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 24, 1, &almanacv1.GroupPolicy{})
+	var ended map[string]*almanacv1.JobRecord
+	done := make(chan error)
+	go func() {
+		var err error
+		ended, err = p.awaitAll(len(p.deliveries))
+		done <- err
+	}()
+	p.check(p.cluster.Split(p.ctx, &almanacv1.SplitRequest{Topic: "t", Partition: 1}))
+	p.update(p.deliveries[0], "GIVE_UP", 0)
+	p.update(p.deliveries[1], "ACK", 0)
+	p.check(p.Events.Cancel(p.ctx, "t", client.EventRef{MessageID: p.deliveries[2].MessageId}))
+	var writes []*almanacv1.RecordWrite
+	for _, d := range p.deliveries {
+		value := fmt.Appendf(nil, "%*s", timeline.MaxValueBytes, d.MessageId)
+		writes = append(writes, &almanacv1.RecordWrite{DeliveryId: d.Id, Action: finishAction, Value: value})
+	}
+	written := p.write(writes...)
+	p.check(nil, <-done)
+	for i, d := range p.deliveries {
+		want := "RECORD_OUTCOME_DONE JOB_STATUS_SUCCEEDED " + d.MessageId
+		if i < 3 {
+			want = "RECORD_OUTCOME_LATE JOB_STATUS_" + []string{"DEAD ", "FINISHED ", "CANCELLED "}[i]
+		}
+		r := ended[d.MessageId]
+		if got := fmt.Sprint(written[i].Outcome, r.Status, " ", strings.TrimSpace(string(r.Result))); got != want {
+			t.Errorf("job %d: %s, want %s", i, got, want)
+		}
+	}
+}
+
+func TestRecordsWriteRejectsEachBadWriteAlone(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+	other, err := p.events.Receive(p.ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "other"})
+	p.check(other, err)
+	id := p.deliveries[0].Id
+	for cause, bad := range map[string]*almanacv1.RecordWrite{
+		"delivery ID":     {Action: finishAction},
+		"different topic": {DeliveryId: other.Events[0].Id, Action: finishAction},
+		"valid action":    {DeliveryId: id, Action: almanacv1.RecordAction(timeline.ActionSignal), Name: "a"},
+		"1 to 256":        {DeliveryId: id, Action: stepAction},
+		"256 KiB":         {DeliveryId: id, Action: finishAction, Value: make([]byte, timeline.MaxValueBytes+1)},
+		"does not use":    {DeliveryId: id, Action: finishAction, Name: "a"},
+		"365 days":        {DeliveryId: id, Action: sleepAction, Name: "a", DurationMs: new(int64(-1))},
+		"sleep needs":     {DeliveryId: id, Action: sleepAction, Name: "a"},
+		"that it awaits":  {DeliveryId: id, Action: suspendAction},
+	} {
+		got := p.write(bad, &almanacv1.RecordWrite{DeliveryId: id, Action: stepAction, Name: cause})
+		if !strings.Contains(got[0].GetError().GetMessage(), cause) || got[1].Error != nil {
+			t.Errorf("%s: %v", cause, got)
+		}
+	}
+}
+
+func TestRecordsFollowRecreatedGroup(t *testing.T) {
+	t.Parallel()
+	p := startPolled(t, 1, 1, &almanacv1.GroupPolicy{})
+	p.write(&almanacv1.RecordWrite{DeliveryId: p.deliveries[0].Id, Action: finishAction})
+	p.check(p.awaitAll(1))
+	groups := almanacv1.NewGroupsClient(p.Conn())
+	p.check(groups.Delete(p.ctx, &almanacv1.GroupsDeleteRequest{Topic: "t", Group: "g"}))
+	request := &almanacv1.RecordsDescribeRequest{Topic: "t", Group: "g", Event: &almanacv1.EventRef{MessageId: "0"}}
+	if r, err := p.records().Describe(p.ctx, request); grpcstatus.Code(err) != codes.NotFound {
+		t.Fatalf("the deleted group has %v, %v", r, err)
+	}
+	p.receive(60_000)
+	poll.Until(t, time.Minute, "the new group's job", func(ctx context.Context) error {
+		r, err := p.records().Describe(ctx, request)
+		if r.GetRecord().GetStatus() != almanacv1.JobStatus_JOB_STATUS_RUNNING {
+			return fmt.Errorf("%v, %v", r, err)
+		}
+		return nil
+	})
+}
