@@ -111,6 +111,7 @@ type Client struct {
 	Schedules   *Schedules
 	DeadLetters *DeadLetters
 	Jobs        *Jobs
+	Records     *Records
 	Access      *Access
 	Backups     *Backups
 
@@ -164,6 +165,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	c.KV, c.Events, c.Cluster, c.Keyspaces = &KV{c: c}, &Events{c: c}, &Cluster{c: c}, &Keyspaces{c: c}
 	c.Groups, c.DeadLetters, c.Schedules = &Groups{c: c}, &DeadLetters{c: c}, &Schedules{c: c}
 	c.Jobs = &Jobs{c: c}
+	c.Records = &Records{c: c}
 	c.Access, c.Backups = &Access{c: c}, &Backups{c: c}
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)
