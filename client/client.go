@@ -120,6 +120,7 @@ type Client struct {
 	requests    *requestIDs
 	routes      routes
 	partitioner partitioner
+	results     resultPolls
 	ctx         context.Context // cancelled when the client is closed
 	end         context.CancelFunc
 	following   sync.Once
@@ -166,6 +167,7 @@ func Open(ctx context.Context, opts Options) (*Client, error) {
 	c.Groups, c.DeadLetters, c.Schedules = &Groups{c: c}, &DeadLetters{c: c}, &Schedules{c: c}
 	c.Jobs = &Jobs{c: c}
 	c.Records = &Records{c: c}
+	c.results = resultPolls{c: c, groups: map[groupName]*groupPolls{}}
 	c.Access, c.Backups = &Access{c: c}, &Backups{c: c}
 	for _, endpoint := range opts.Endpoints {
 		address, bad := parseEndpoint(endpoint)

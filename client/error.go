@@ -45,7 +45,7 @@ const (
 // reasonStopped means that the node is shutting down.
 const reasonStopped Reason = "stopped"
 
-// Error is the type of all errors that this package returns.
+// Error is the type of the errors of all calls to the cluster.
 type Error struct {
 	Reason  Reason
 	Message string // a sentence that describes the failure
@@ -113,6 +113,10 @@ func ReasonOf(err error) Reason {
 // the object.
 func errClosed(what string) *Error {
 	return &Error{Reason: ReasonClosed, Message: what + " is closed"}
+}
+
+func errInvalid(format string, args ...any) *Error {
+	return &Error{Reason: ReasonInvalid, Message: fmt.Sprintf(format, args...)}
 }
 
 // fromStatus converts a gRPC error to an *Error.

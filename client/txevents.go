@@ -13,7 +13,7 @@ import (
 // Refusal identifies the event operation that caused a transaction to be rejected.
 type Refusal struct {
 	// Call identifies the rejected operation by its position in the transaction. The transaction
-	// numbers its calls of Publish, Reschedule, Ack and all cancels in order, starting
+	// numbers its calls of Publish, Reschedule, Ack, SendSignal and all cancels in order, starting
 	// at 0. Calls without events get no number.
 	Call  int
 	Event int // zero-based index of the rejected event among the events passed to that call
@@ -33,7 +33,7 @@ func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
 		return nil
 	}
 	answer := r.GetAnswer()
-	for _, kind := range [...]string{"PUBLISH_OUTCOME_", "EVENT_ANSWER_", "ACK_OUTCOME_"} {
+	for _, kind := range [...]string{"PUBLISH_OUTCOME_", "EVENT_ANSWER_", "ACK_OUTCOME_", "RECORD_OUTCOME_"} {
 		answer = strings.TrimPrefix(answer, kind)
 	}
 	return &Refusal{
@@ -45,7 +45,7 @@ func refusalFromProto(r *almanacv1.RefusedItem) *Refusal {
 	}
 }
 
-// txEventOp is one buffered call of Publish, Cancel, Reschedule or Ack.
+// txEventOp is one buffered operation on events or jobs.
 type txEventOp struct {
 	item  *almanacv1.TxnItem
 	from  *Subscription // for an ack: the subscription that delivered the events

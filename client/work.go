@@ -44,12 +44,33 @@ var ErrWorkerStuck = errors.New("all handlers of the worker have ignored their t
 // The handler's context ends with the cause [ErrEventLost] if the event is cancelled or lost. It
 // does not end with ctx. An error that the handler returns after that counts as no failure.
 //
+// With that context, the handler can call [Step], [TxStep], [Sleep], [WaitFor], [RunAll] and
+// [SetProgress].
+//
 // An event whose [Event.Unanswered] is at least 2 may be crashing its workers. A process runs one
 // such event at a time, and snoozes the others.
 //
 // When ctx ends, Work takes no further events, waits for the running handlers and for their acks,
 // and returns nil. It returns an error if the subscription fails, or [ErrWorkerStuck].
 func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.Context, *Event) error) error {
+	return e.work(ctx, o, false, func(j *job) ([]byte, error) { return nil, handler(j, j.event) })
+}
+
+// WorkWithResults is like [Events.Work], but stores the handler's value together with the ack, for
+// [Result] to return. The value may have 256 KiB as JSON.
+func WorkWithResults[R any](
+	ctx context.Context, c *Client, o WorkOptions, handler func(context.Context, *Event) (R, error),
+) error {
+	return c.Events.work(ctx, o, true, func(j *job) ([]byte, error) {
+		result, err := handler(j, j.event)
+		if err != nil {
+			return nil, err
+		}
+		return encodeValue("the job's result", &result, maxValueBytes)
+	})
+}
+
+func (e *Events) work(ctx context.Context, o WorkOptions, results bool, handler func(*job) ([]byte, error)) error {
 	if o.Concurrency < 0 || o.StopTimeout < 0 || o.Timeout < 0 {
 		return &Error{Reason: ReasonInvalid, Message: "the concurrency and the timeouts must not be negative"}
 	}
@@ -61,6 +82,10 @@ func (e *Events) Work(ctx context.Context, o WorkOptions, handler func(context.C
 		if ctx.Err() != nil {
 			return nil
 		}
+		return err
+	}
+	if err := s.requireRecords(); results && err != nil {
+		_ = s.Close(ctx) // It has no acks to confirm.
 		return err
 	}
 	lasting := context.WithoutCancel(ctx)

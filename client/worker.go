@@ -16,7 +16,7 @@ const abandonDelay = 5 * time.Second
 type worker struct {
 	sub        *Subscription
 	options    WorkOptions
-	handler    func(context.Context, *Event) error
+	handler    func(*job) (result []byte, err error)
 	stopTaking context.CancelCauseFunc
 	stuck      atomic.Int64 // number of slots that wait for an abandoned handler
 }
@@ -64,56 +64,59 @@ func (w *worker) handle(ctx context.Context, e *Event) (abandoned <-chan error) 
 
 // run calls the handler, and acks or nacks the event. Its result is that of handle.
 func (w *worker) run(ctx context.Context, e *Event) (abandoned <-chan error) {
-	held, stop := w.sub.Hold(ctx, e)
-	finish := func(err error) {
-		interrupted := held.Err() != nil
-		stop()
-		w.sub.reportResult(e, err, interrupted)
-	}
+	j := startJob(ctx, w.sub, e)
 	w.sub.announceStart(e)
 	if e.suspect() {
 		awaitSuspectSnoozes()
 	}
 	switch {
-	case held.Err() != nil:
-		finish(held.Err())
+	case j.Err() != nil:
+		j.answer(nil, j.Err())
 	case w.options.Timeout == 0:
-		w.call(held, e, finish)
+		w.call(j, j.answer)
 	default:
-		return w.callWithTimeout(held, e, finish)
+		return w.callWithTimeout(j)
 	}
 	return nil
 }
 
-// call passes the handler's result to `finish`, however the handler ends.
-func (w *worker) call(ctx context.Context, e *Event, finish func(error)) {
+// call passes the handler's result to `finish`, however the handler ends. It first waits for the
+// steps that are still in flight.
+func (w *worker) call(j *job, finish func([]byte, error)) {
+	var result []byte
 	err := errors.New("the handler ended its goroutine")
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("the handler panicked: %v", p)
 		}
-		finish(err)
+		j.calls.close(j)
+		finish(result, err)
 	}()
-	err = w.handler(ctx, e)
+	result, err = w.handler(j)
 }
 
 // callWithTimeout is like call, but enforces the time limit. Its result is that of handle.
-func (w *worker) callWithTimeout(ctx context.Context, e *Event, finish func(error)) (abandoned <-chan error) {
+func (w *worker) callWithTimeout(j *job) (abandoned <-chan error) {
 	deadline := time.Now().Add(w.options.Timeout)
-	ctx, cancel := context.WithDeadlineCause(ctx, deadline, ErrJobTimeout)
+	limited, cancel := context.WithDeadlineCause(j.held, deadline, ErrJobTimeout)
 	defer cancel()
-	result := make(chan error, 1)
-	go w.call(ctx, e, func(err error) { result <- err })
+	j.Context = limited
+	var result []byte
+	returned := make(chan error, 1)
+	go w.call(j, func(value []byte, err error) {
+		result = value
+		returned <- err
+	})
 	select {
-	case err := <-result:
+	case err := <-returned:
 		if time.Now().Before(deadline) {
-			finish(err)
+			j.answer(result, err)
 			return nil
 		}
 	case <-time.After(time.Until(deadline.Add(abandonDelay))):
-		abandoned = result
+		abandoned = returned
 	}
-	finish(&verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, w.options.Timeout)})
+	j.answer(nil, &verdict{error: fmt.Errorf("%w of %v", ErrJobTimeout, w.options.Timeout)})
 	return abandoned
 }
 

@@ -1,0 +1,89 @@
+package almanactest_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+func TestResultReportsWhyThereIsNone(t *testing.T) {
+	j := startJobs(t)
+	j.work(1, func(_ context.Context, e *client.Event) (string, error) {
+		if e.MessageID == "dead" {
+			return "", client.GiveUp(errors.New("broken"))
+		}
+		return strings.Repeat("x", 256<<10), nil
+	})
+	j.publish("dead", "large")
+	wantJobError(t, errorOf(j.result("dead")), dead)
+	wantError(t, errorOf(j.result("dead")), "broken")
+	wantJobError(t, errorOf(j.result("missing")), almanacv1.JobStatus_JOB_STATUS_UNKNOWN)
+	wantError(t, errors.New(j.awaitStatus("large", backoff).Error), "256 KiB")
+
+	short, cancel := context.WithTimeout(j.ctx, 10*time.Millisecond)
+	defer cancel()
+	_, err := client.Result[string](short, j.c, "jobs", "run", byID("large"))
+	equal(t, errors.Is(err, context.DeadlineExceeded), true)
+
+	other := connect(t, j.Server, client.Options{})
+	time.AfterFunc(10*time.Millisecond, func() { _ = other.Close() })
+	_, err = client.Result[string](j.ctx, other, "jobs", "run", byID("large"))
+	equal(t, client.ReasonOf(err), client.ReasonClosed)
+}
+
+func TestResultSharesAFewPolls(t *testing.T) {
+	j := startJobs(t)
+	var open sync.Map
+	j.intercept(func(_ context.Context, request any, send func() error) error {
+		if r, ok := request.(*almanacv1.RecordsAwaitRequest); ok {
+			open.Store(r, len(r.Events))
+			defer open.Delete(r)
+		}
+		return send()
+	})
+	ids := make([]string, 1200)
+	for i := range ids {
+		ids[i] = fmt.Sprint(i)
+	}
+	j.publish(ids...)
+	var callers sync.WaitGroup
+	defer callers.Wait()
+	for i, id := range ids {
+		callers.Go(func() { j.wantResult(id, id) })
+		if i == len(ids)-100 {
+			callers.Go(func() { equal(t, client.ReasonOf(errorOf(j.result("\xff"))), client.ReasonInvalid) })
+		}
+	}
+	poll.True(t, "a few polls with all jobs", func() bool {
+		polls, jobs := 0, 0
+		for _, n := range open.Range {
+			polls++
+			jobs += n.(int)
+		}
+		return polls <= 5 && jobs == len(ids)
+	})
+	for range 20 { // These would exceed the test's time if each waited for an open poll.
+		wantJobError(t, errorOf(j.result("missing")), almanacv1.JobStatus_JOB_STATUS_UNKNOWN)
+	}
+	j.work(32, func(_ context.Context, e *client.Event) (string, error) { return e.MessageID, nil })
+}
+
+func TestResultFindsAJobThatATransactionHasJustPublished(t *testing.T) {
+	j := startJobs(t)
+	j.work(1, func(context.Context, *client.Event) (string, error) { return "done", nil })
+	for i := range 30 {
+		must(j.c.Update(j.ctx, func(tx *client.Tx) error {
+			tx.Put([]byte("key"), nil)
+			return tx.Publish("jobs", client.NewEvent{MessageID: fmt.Sprint(i)})
+		}))(t)
+		j.wantResult(fmt.Sprint(i), "done")
+	}
+}

@@ -1,0 +1,195 @@
+package client
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// A parent checks its children after half of their age, within these bounds.
+const (
+	minChildrenDelay = 100 * time.Millisecond
+	maxChildrenDelay = time.Minute
+)
+
+// ChildResult is the outcome of one child of [RunAll], as [Result] would return it.
+type ChildResult[R any] struct {
+	Value R
+	Err   error
+}
+
+// RunAll publishes up to 1,000 child jobs in a [TxStep], and returns their outcomes in the group,
+// in order. Until all have ended, it suspends the job as [Sleep] does, for up to a minute at a
+// time. It assigns the children's message IDs. Cancelling the parent does not cancel them.
+//
+// The outcomes are stored in further steps, and count against the parent's limit of 4 MiB.
+func RunAll[R any](ctx context.Context, name, topic, group string, children []NewEvent) ([]ChildResult[R], error) {
+	if err := checkChildren(name, children); err != nil {
+		return nil, err
+	}
+	outcomes, err := withStep(ctx, kindStep, name, func(s *step) ([]childOutcome, error) {
+		batch, err := transact(ctx, s, func(_ context.Context, tx *Tx) (childBatch, error) {
+			return publishChildren(tx, topic, group, children)
+		})
+		if err != nil {
+			return nil, err
+		}
+		return batch.outcomes(ctx, s)
+	})
+	if err != nil {
+		return nil, err
+	}
+	results := make([]ChildResult[R], len(outcomes))
+	for i, o := range outcomes {
+		switch r := &results[i]; {
+		case o.Status != almanacv1.JobStatus_JOB_STATUS_SUCCEEDED:
+			r.Err = &JobError{Status: o.Status, Message: o.Error}
+		case o.Error != "":
+			r.Err = errInvalid("%s", o.Error)
+		default:
+			r.Value, r.Err = decodeValue[R]("the child's result", o.Result)
+		}
+	}
+	return results, nil
+}
+
+func checkChildren(name string, children []NewEvent) error {
+	maxNameBytes := maxStepNameBytes - len(chunkName("", maxJobsPerRequest))
+	switch {
+	case len(children) > maxJobsPerRequest:
+		return errInvalid("%d children exceed the limit of %d", len(children), maxJobsPerRequest)
+	case len(name) > maxNameBytes:
+		return errInvalid("the name %q must have at most %d bytes", name, maxNameBytes)
+	case slices.ContainsFunc(children, func(e NewEvent) bool { return e.MessageID != "" || e.Replace }):
+		return errInvalid("a child must not set an ID or Replace, because RunAll assigns the IDs")
+	}
+	return nil
+}
+
+// childBatch is the value of the step that publishes children. Later attempts find them by it,
+// whatever arguments they pass.
+type childBatch struct {
+	Topic  string         `json:"topic"`
+	Group  string         `json:"group"`
+	Prefix string         `json:"prefix"`
+	Count  int            `json:"count"`
+	Keys   map[int][]byte `json:"keys,omitempty"`
+}
+
+// childOutcome is an element of a chunk: a step that stores the outcomes of consecutive children.
+type childOutcome struct {
+	Status almanacv1.JobStatus `json:"status"`
+	Result json.RawMessage     `json:"result,omitempty"`
+	Error  string              `json:"error,omitempty"` // that of a dead child, or why a result was not stored
+}
+
+func (b *childBatch) id(i int) string { return fmt.Sprintf("%s-%d", b.Prefix, i) }
+
+func chunkName(name string, n int) string { return fmt.Sprintf("%s/outcomes/%d", name, n) }
+
+func publishChildren(tx *Tx, topic, group string, children []NewEvent) (childBatch, error) {
+	b := childBatch{Topic: topic, Group: group, Prefix: newJobID(), Count: len(children), Keys: map[int][]byte{}}
+	children = slices.Clone(children)
+	for i := range children {
+		children[i].MessageID = b.id(i)
+		if key := children[i].OrderingKey; len(key) > 0 {
+			b.Keys[i] = key
+		}
+	}
+	return b, tx.Publish(topic, children...)
+}
+
+// newJobID returns 32 hexadecimal digits: the time in milliseconds, and 80 random bits.
+func newJobID() string {
+	return fmt.Sprintf("%012x%04x%016x", time.Now().UnixMilli(), rand.N(1<<16), rand.Uint64())
+}
+
+// outcomes returns the children's outcomes from their chunks, and first stores the missing chunks.
+func (b *childBatch) outcomes(ctx context.Context, parent *step) (all []childOutcome, _ error) {
+	var records []*almanacv1.JobRecord
+	for n := 0; len(all) < b.Count; n++ {
+		s, err := parent.job.openStep(ctx, kindStep, chunkName(parent.name, n))
+		if err != nil {
+			return nil, err
+		}
+		if s.stored == nil && records == nil {
+			records, err = b.await(ctx, parent)
+			if err != nil {
+				return nil, err
+			}
+		}
+		if s.stored == nil {
+			if err := s.store(encodeChunk(records[len(all):])); err != nil {
+				return nil, err
+			}
+		}
+		chunk, err := decodeValue[[]childOutcome](s.valueName(), s.stored.Value)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, chunk...)
+	}
+	return all, nil
+}
+
+// await returns the records of all children, or suspends the job if one is unfinished.
+func (b *childBatch) await(ctx context.Context, parent *step) ([]*almanacv1.JobRecord, error) {
+	j := parent.job
+	records := make([]*almanacv1.JobRecord, b.Count)
+	for incomplete := true; slices.Contains(records, nil); {
+		if !incomplete {
+			delay := min(max(parent.age()/2, minChildrenDelay), maxChildrenDelay)
+			return nil, j.calls.suspend(ctx, parent.name, delay)
+		}
+		var indexes []int
+		var events []*almanacv1.EventRef
+		for i, record := range records {
+			if record == nil {
+				indexes = append(indexes, i)
+				events = append(events, &almanacv1.EventRef{MessageId: b.id(i), OrderingKey: b.Keys[i]})
+			}
+		}
+		response, err := j.sub.c.await(j, groupName{b.Topic, b.Group}, events, 0)
+		if err != nil {
+			return nil, err
+		}
+		for _, record := range response.Records {
+			records[indexes[record.Index]] = record
+		}
+		incomplete = response.Incomplete
+	}
+	return records, nil
+}
+
+// age returns how long before this attempt the step was stored.
+func (s *step) age() time.Duration {
+	if s.stored.AtMs == 0 {
+		return 0
+	}
+	return duration(s.record.NowMs - s.stored.AtMs)
+}
+
+// encodeChunk encodes as many of the first outcomes as fit into a step, and at least one.
+func encodeChunk(records []*almanacv1.JobRecord) []byte {
+	var elements [][]byte
+	size := len("[")
+	for _, r := range records {
+		outcome := childOutcome{Status: r.Status, Result: r.Result, Error: r.Error}
+		element, err := encodeValue("the child's outcome", outcome, maxValueBytes-len("[]"))
+		if err != nil {
+			element, _ = json.Marshal(childOutcome{Status: r.Status, Error: err.Error()}) // This cannot fail.
+		}
+		size += len(element) + len(",")
+		if size > maxValueBytes {
+			break
+		}
+		elements = append(elements, element)
+	}
+	return fmt.Appendf(nil, "[%s]", bytes.Join(elements, []byte(",")))
+}

@@ -1,0 +1,97 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// job is one attempt of a worker to process an event. It is also the handler's context, which is
+// how steps find it.
+type job struct {
+	context.Context // `held`, with the job's time limit
+
+	sub     *Subscription
+	event   *Event
+	held    context.Context // ends when the event is lost, or at the worker's stop timeout
+	cancel  context.CancelCauseFunc
+	release func() // stops extending the ack deadline
+
+	calls    callGate
+	record   recordCache
+	progress progressWriter
+	advanced atomic.Bool // the attempt has stored a new name, which resets the count of failures
+}
+
+// startJob holds an event until job.answer is called.
+func startJob(ctx context.Context, s *Subscription, e *Event) *job {
+	j := &job{sub: s, event: e}
+	j.held, j.cancel = context.WithCancelCause(ctx)
+	j.Context = j.held
+	j.release = s.hold([]*Event{e}, func() { j.cancel(ErrEventLost) })
+	return j
+}
+
+type jobKey struct{}
+
+// Value implements context.Context.
+func (j *job) Value(key any) any {
+	if key == (jobKey{}) {
+		return j
+	}
+	return j.Context.Value(key)
+}
+
+func jobOf(ctx context.Context) (*job, error) {
+	j, ok := ctx.Value(jobKey{}).(*job)
+	if !ok {
+		return nil, errInvalid("steps, sleeps, waits and progress need the context that a worker passes to its handler")
+	}
+	return j, nil
+}
+
+// lose ends the handler's context, and returns the cause.
+func (j *job) lose() error {
+	j.cancel(ErrEventLost)
+	return ErrEventLost
+}
+
+// answer ends the delivery with the handler's result, which may be nil, or with its error.
+func (j *job) answer(result []byte, err error) {
+	hasProgress := j.progress.flush()
+	hasSteps, halt := j.calls.summary()
+	if halt != nil && !errors.Is(err, ErrJobTimeout) {
+		err = halt
+	}
+	if s, ok := errors.AsType[*suspension](err); ok {
+		err = j.writeAnswer(s.write)
+	} else if err == nil && (result != nil || hasSteps || hasProgress) {
+		err = j.writeAnswer(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: result})
+	}
+	interrupted := j.held.Err() != nil
+	j.release()
+	j.cancel(nil)
+	j.sub.reportResult(j.event, err, interrupted)
+}
+
+// writeAnswer finishes or suspends the job, and returns what to report on the stream.
+//
+// Both ends of the stream track a delivery until the stream has carried its answer, so the worker
+// repeats the write there as an ack or a snooze. The cluster ignores the second answer to a
+// delivery. If a suspended job has already returned, and the inbox has merged the two deliveries,
+// the snooze applies to the new one, and makes it run at once.
+func (j *job) writeAnswer(w *almanacv1.RecordWrite) error {
+	// Like an ack, the write is still worth sending after an interruption.
+	ctx, cancel := context.WithCancel(j.sub.life)
+	defer cancel()
+	stop := context.AfterFunc(j.held, func() { time.AfterFunc(confirmationTimeout, cancel) })
+	defer stop()
+	_, err := j.write(ctx, w)
+	if err == nil && w.Action == almanacv1.RecordAction_RECORD_ACTION_SUSPEND {
+		return Snooze(0)
+	}
+	return err
+}

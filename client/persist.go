@@ -1,0 +1,40 @@
+package client
+
+import (
+	"context"
+	"time"
+)
+
+// persistTimeout is how long persist first waits for a node. The time doubles with each retry, so
+// that a slow cluster is reached in the end.
+const persistTimeout = 2 * time.Second
+
+// persist retries an idempotent call through any outage, until ctx ends or the client is closed. A
+// long poll passes the time for which a healthy node may delay its response.
+func (c *Client) persist(ctx context.Context, wait time.Duration, call func(context.Context, *server) *Error) error {
+	c.followSoon() // discovers the other nodes
+	for n := 0; ; n++ {
+		a := attempts{c: c}
+		limited, cancel := context.WithTimeout(ctx, wait+persistTimeout<<min(n, 4))
+		s, e := a.reach(limited, c.current())
+		if e == nil {
+			e = call(limited, s)
+		}
+		cancel()
+		switch {
+		case e == nil:
+			return nil
+		case c.ctx.Err() != nil:
+			return errClosed("the client")
+		case ctx.Err() != nil:
+			return fromContext(ctx.Err())
+		case !transient(e) && !clusterDown(e) && !e.brokenStream() && !c.opts.auth.shouldRelogin(e, n):
+			return e
+		case e.shouldFailOver() || e.Reason == ReasonDeadline:
+			c.failOver(s)
+		}
+		if ended := sleep(ctx, c.opts.pause(n)+e.RetryAfter, e); ended != nil {
+			return ended
+		}
+	}
+}

@@ -1,0 +1,51 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// SignalOutcome is the result of sending a signal.
+type SignalOutcome string
+
+// These are the outcomes of [Events.SendSignal].
+const (
+	SignalSent      SignalOutcome = "sent"
+	SignalDuplicate SignalOutcome = "duplicate" // the event has a signal with this name, which keeps its value
+	SignalLate      SignalOutcome = "late"      // the event is cancelled, or all groups have finished it
+)
+
+var signalOutcomes = map[almanacv1.RecordOutcome]SignalOutcome{
+	almanacv1.RecordOutcome_RECORD_OUTCOME_DONE:      SignalSent,
+	almanacv1.RecordOutcome_RECORD_OUTCOME_DUPLICATE: SignalDuplicate,
+	almanacv1.RecordOutcome_RECORD_OUTCOME_LATE:      SignalLate,
+}
+
+// SendSignal stores a value as JSON for the jobs of an event. [WaitFor] returns it, whether the
+// wait begins before or after the signal. It fails with ReasonNotFound if the event does not exist.
+func (e *Events) SendSignal(
+	ctx context.Context, topic string, event EventRef, name string, value any,
+) (SignalOutcome, error) {
+	request, err := signalRequest(topic, &event, name, value)
+	if err != nil {
+		return "", err
+	}
+	outcome, err := e.c.Records.Signal(ctx, request)
+	return signalOutcomes[outcome], err
+}
+
+// SendSignal does what [Events.SendSignal] does, when the transaction commits. If the event does
+// not exist, Update fails with ReasonItemRefused. A duplicate or late signal is no failure.
+func (tx *Tx) SendSignal(topic string, event EventRef, name string, value any) error {
+	r, err := signalRequest(topic, &event, name, value)
+	return tx.addEventOp(1, cmp.Or(fromStatus(err), checkText(r)),
+		txEventOp{item: &almanacv1.TxnItem{Item: &almanacv1.TxnItem_Signal{Signal: r}}})
+}
+
+func signalRequest(topic string, event *EventRef, name string, value any) (*almanacv1.RecordsSignalRequest, error) {
+	data, err := encodeValue(fmt.Sprintf("the value of signal %q", name), value, maxValueBytes)
+	return &almanacv1.RecordsSignalRequest{Topic: topic, Event: event.proto(), Name: name, Value: data}, err
+}

@@ -1,0 +1,41 @@
+package client
+
+import (
+	"encoding/json"
+	"fmt"
+)
+
+// These are the cluster's limits on the records of jobs.
+const (
+	maxStepNameBytes  = 256
+	maxValueBytes     = 256 << 10
+	maxProgressBytes  = 4 << 10
+	maxJobsPerRequest = 1000
+)
+
+// encodeValue encodes v as JSON. The argument `what` names the value in errors.
+func encodeValue(what string, v any, maxBytes int) ([]byte, error) {
+	data, err := json.Marshal(v)
+	if err != nil {
+		return nil, errInvalid("cannot encode %s as JSON: %v", what, err)
+	}
+	if len(data) > maxBytes {
+		return nil, &Error{
+			Reason:  ReasonTooLarge,
+			Message: fmt.Sprintf("%s has %d bytes, which exceeds the limit of %d KiB", what, len(data), maxBytes>>10),
+			Remedy:  "store the value elsewhere, and keep only a reference to it",
+		}
+	}
+	return data, nil
+}
+
+// decodeValue decodes JSON. Empty data stands for no value, and yields the zero value.
+func decodeValue[T any](what string, data []byte) (v T, _ error) {
+	if len(data) == 0 {
+		return v, nil
+	}
+	if err := json.Unmarshal(data, &v); err != nil {
+		return v, errInvalid("cannot decode %s: %v", what, err)
+	}
+	return v, nil
+}

@@ -1,0 +1,74 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+)
+
+// Sleep pauses a job for up to 365 days, counted from the first call with this name. Until then, it
+// returns [ErrSuspended], and the job occupies no worker. Afterwards, the handler runs again from
+// its start, and Sleep returns nil. The rules for ctx and the name are those of [Step].
+//
+// While other goroutines of the handler are in steps, Sleep blocks. It suspends the job once no
+// step has run for 100 ms, so those goroutines must do all slow work inside steps.
+func Sleep(ctx context.Context, name string, d time.Duration) error {
+	w := &almanacv1.RecordWrite{
+		Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, DurationMs: new(wholeMillis(max(d, 0))),
+	}
+	_, err := withStep(ctx, kindSleep, name, func(s *step) (bool, error) { return s.wait(ctx, w) })
+	return err
+}
+
+// WaitFor returns the value of the job's signal with this name; see [Events.SendSignal]. Until the
+// signal arrives, it suspends the job as [Sleep] does. If the timeout passes first, `received` is
+// false. A timeout of 0 means none, and a negative one has already passed.
+func WaitFor[T any](ctx context.Context, name string, timeout time.Duration) (value T, received bool, err error) {
+	w := &almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_WAIT}
+	if timeout != 0 {
+		w.DurationMs = new(wholeMillis(max(timeout, 0)))
+	}
+	signal, err := withStep(ctx, kindWait, name, func(s *step) (*almanacv1.JobStep, error) {
+		if signalled, err := s.wait(ctx, w); !signalled || err != nil {
+			return nil, err
+		}
+		return s.signal()
+	})
+	if signal == nil {
+		return value, false, err
+	}
+	value, err = decodeValue[T](fmt.Sprintf("the value of signal %q", name), signal.Value)
+	return value, true, err
+}
+
+// wait starts or checks a sleep or a wait, and suspends the job unless that is over.
+func (s *step) wait(ctx context.Context, w *almanacv1.RecordWrite) (signalled bool, err error) {
+	switch s.stored.GetState() {
+	case almanacv1.StepState_STEP_STATE_SIGNALLED:
+		return true, nil
+	case almanacv1.StepState_STEP_STATE_SLEPT, almanacv1.StepState_STEP_STATE_TIMED_OUT:
+		return false, nil
+	}
+	outcome, err := s.write(w)
+	if outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_WAITING {
+		return false, s.job.calls.suspend(ctx, s.name, 0)
+	}
+	return outcome == almanacv1.RecordOutcome_RECORD_OUTCOME_SIGNALLED, err
+}
+
+// signal returns the signal that has ended a wait.
+func (s *step) signal() (*almanacv1.JobStep, error) {
+	if signal, err := findStep(s.record.Signals, kindStep, s.name); signal != nil || err != nil {
+		return signal, err
+	}
+	record, err := s.job.reload()
+	if err != nil {
+		return nil, err
+	}
+	if signal, err := findStep(record.Signals, kindStep, s.name); signal != nil || err != nil {
+		return signal, err
+	}
+	return nil, &Error{Reason: ReasonInternal, Message: fmt.Sprintf("the job's record lacks its signal %q", s.name)}
+}
