@@ -58,13 +58,7 @@ func (s shell) doErr(code int, args ...string) (objects []object, failure object
 	if code == 0 && a.err != "" {
 		s.t.Errorf("%v: stderr says %q", args, a.err)
 	}
-	for line := range strings.Lines(a.out) {
-		var o object
-		if err := json.Unmarshal([]byte(line), &o); err != nil {
-			s.t.Fatalf("%v: %q: %v", args, line, err)
-		}
-		objects = append(objects, o)
-	}
+	objects = s.decode(a.out, args)
 	if code != 0 {
 		if err := json.Unmarshal([]byte(a.err), &failure); err != nil {
 			s.t.Fatalf("%v: stderr %q: %v", args, a.err, err)
@@ -75,6 +69,33 @@ func (s shell) doErr(code int, args ...string) (objects []object, failure object
 		}
 	}
 	return objects, failure
+}
+
+// decode parses the lines of JSON that a command has printed.
+func (s shell) decode(printed string, args []string) (objects []object) {
+	s.t.Helper()
+	for line := range strings.Lines(printed) {
+		var o object
+		if err := json.Unmarshal([]byte(line), &o); err != nil {
+			s.t.Fatalf("%v: %q: %v", args, line, err)
+		}
+		objects = append(objects, o)
+	}
+	return objects
+}
+
+// warns checks that a command succeeds with this warning, and returns the lines of stdout.
+func (s shell) warns(want string, args ...string) []object {
+	s.t.Helper()
+	a := s.cli(append([]string{"-o", "json"}, args...)...)
+	warned := slices.ContainsFunc(s.decode(a.err, args), func(o object) bool {
+		warning, _ := o["warning"].(string)
+		return strings.Contains(warning, want)
+	})
+	if a.code != 0 || !warned {
+		s.t.Fatalf("%v: exit %d, stderr %q; want the warning %q", args, a.code, a.err, want)
+	}
+	return s.decode(a.out, args)
 }
 
 // fails checks that a command fails with exit code 1 and this reason.
@@ -246,7 +267,9 @@ func shellTopics(s shell) {
 		s.t.Errorf("made %v", made)
 	}
 	s.fails("already_exists", "topic", "create", "orders")
-	again := s.wants(s.do(0, "topic", "create", "orders", "--partitions", "4", "--if-not-exists"), 1, topicFields)[0]
+	repeated := s.warns("exists with partitions 4 instead of 9",
+		"topic", "create", "orders", "--partitions", "9", "--if-not-exists")
+	again := s.wants(repeated, 1, topicFields)[0]
 	if again.num("partitions") != 4 {
 		s.t.Errorf("--if-not-exists changed the topic: %v", again)
 	}
