@@ -38,8 +38,13 @@ func TestOutboxNeverPrintsPassword(t *testing.T) {
 		"password = 'hunter2",
 	} {
 		t.Setenv("DATABASE_URL", address)
-		for _, args := range [][]string{{}, {"--database", address}, {"--databse=" + address}, {address}, {"--help"}} {
-			r := s.run(append([]string{"outbox", "relay"}, args...)...)
+		for _, args := range [][]string{
+			{"relay"}, {"relay", "--database", address}, {"relay", "--databse=" + address}, {"relay", address},
+			{"relay", "--help"}, {"relay", "-database=" + address}, {"status", "-d" + address},
+			{"adopt", "---database=" + address}, {"relay", "--poll-interval", address},
+			{address}, {address, "relay", "-o", "json"}, {"-database=" + address}, {"-database", address},
+		} {
+			r := s.run(append([]string{"outbox"}, args...)...)
 			if printed := r.out + r.err; printed == "" || strings.Contains(printed, "hunter2") {
 				t.Errorf("%s with %q prints %q", address, args, printed)
 			}
@@ -55,6 +60,8 @@ func TestOutboxRejectsBadUsage(t *testing.T) {
 	s := newShell(t)
 	for line, want := range map[string]string{
 		"outbox status":                   "pass --database",
+		"outbox rely":                     "did you mean almanac outbox relay",
+		"outbox relay --databse=x":        "did you mean --database",
 		"outbox adopt":                    "keep or discard",
 		"outbox relay --poll-interval 0s": "at least 1ms",
 	} {

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -24,8 +25,13 @@ func NewCommand(a *cli.App) *cobra.Command {
 		Short:   "Publish and cancel events in PostgreSQL transactions",
 		Example: "  almanac outbox relay --database postgres://shop@localhost/shop",
 		Args:    cobra.ArbitraryArgs,
-		RunE:    cli.Group,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withoutPassword(cli.Group(cmd, args), "unknown command")
+		},
 	}
+	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		return withoutPassword(cmd.Root().FlagErrorFunc()(cmd, err), "invalid flag")
+	})
 	cmd.AddCommand(newSchemaCommand(a), newRelayCommand(a), newStatusCommand(a), newAdoptCommand(a))
 	return cmd
 }
@@ -47,6 +53,16 @@ func (d *database) open(ctx context.Context) (*outbox.Database, error) {
 			"pass --database, or set DATABASE_URL, PGHOST, PGDATABASE or PGSERVICE")
 	}
 	return outbox.Open(ctx, address)
+}
+
+// withoutPassword replaces a usage error with its summary if it may quote a URL or a connection
+// string. Masking only the password would require the mistyped argument to be well-formed.
+func withoutPassword(err error, summary string) error {
+	if !strings.ContainsAny(err.Error(), "/@=") {
+		return err
+	}
+	return cli.Usage(errors.New(summary+", which is not shown because it may contain a password"),
+		"pass the database after the subcommand, as --database URL with two dashes")
 }
 
 // noArgs does not quote an unexpected argument, which is probably a URL with a password.
