@@ -43,9 +43,9 @@ The command then prints one of these results:
 
 The message ID of a cancelled event stays reserved. Publishing that ID again has no effect.
 
-To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key and
---header. To cancel every pending event, pass --all. If the command is interrupted, run it again
-to cancel the remaining events.
+To cancel many pending events, select them with the filters --from, --to, --id-prefix, --key,
+--header and --task. To cancel every pending event, pass --all. If the command is interrupted, run
+it again to cancel the remaining events.
 
 To also cancel events that are due, select a consumer group's jobs with --group and --state. The
 group only selects: the events are cancelled for all groups. A running job may still finish.`,
@@ -85,7 +85,7 @@ func (f *cancelFlags) cancelOne(cmd *cobra.Command, a *cli.App, topic string) er
 	if err != nil {
 		return err
 	}
-	bulkOnly := []string{"from", "to", "id-prefix", "header", "all", "dry-run", "group", "state"}
+	bulkOnly := []string{"from", "to", "id-prefix", "header", "task", "all", "dry-run", "group", "state"}
 	for _, name := range slices.Concat(bulkOnly, failureFilters) {
 		if cmd.Flags().Changed(name) {
 			return cli.Usagef(

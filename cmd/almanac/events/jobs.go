@@ -96,6 +96,13 @@ func describeJob(topic string, j *almanacv1.Job, zone *time.Location, showState 
 		Num("attempt", int64(j.GetAttempt())).Num("failures", int64(j.GetFailures())).Str("error", j.GetError())
 	text = fmt.Sprintf("%s/%d %s%s attempt=%d failures=%d", topic, e.GetPartition(), at,
 		idAndKeyText(e.GetMessageId(), e.GetOrderingKey()), j.GetAttempt(), j.GetFailures())
+	for _, h := range e.GetHeaders() {
+		if h.GetName() == taskHeader {
+			r.Bytes("task", h.GetValue())
+			text += " task=" + cli.Printable(h.GetValue())
+			break
+		}
+	}
 	if showState {
 		text += " state=" + state
 	}
@@ -152,7 +159,7 @@ almanac event retry reminders --group mail --state dead,backoff --key customer-1
 almanac event retry reminders --group mail --older-than 1h --rate 100`,
 		Args: cli.CheckArgs,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			filtered := anyGiven(cmd, "state", "dry-run", "from", "to", "id-prefix", "header") ||
+			filtered := anyGiven(cmd, "state", "dry-run", "from", "to", "id-prefix", "header", "task") ||
 				anyGiven(cmd, failureFilters...)
 			switch one := anyGiven(cmd, "id", "key", "at-position"); {
 			case filtered && anyGiven(cmd, "id", "at-position"):

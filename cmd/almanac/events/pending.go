@@ -80,6 +80,7 @@ func parsePosition(s string) (p client.Position, err error) {
 type filterFlags struct {
 	from, to, idPrefix, key, tz string
 	headers                     []string
+	task                        taskFlag
 }
 
 func (f *filterFlags) add(flags *pflag.FlagSet) {
@@ -98,6 +99,7 @@ func (f *filterFlags) addOthers(flags *pflag.FlagSet) {
 	flags.StringArrayVar(&f.headers, "header", nil,
 		"select events that have this header, written as NAME=VALUE. If you repeat the flag, an event must have all "+
 			"the headers")
+	flags.Var(&f.task, "task", "select the jobs of the task with this name; short for --header task=NAME")
 }
 
 // filter returns the event filter that the flags describe, and the time zone that --tz selects. The
@@ -124,6 +126,9 @@ func (f *filterFlags) filter(parse cli.TimeParser) (filter client.EventFilter, z
 		}
 	}
 	filter.Headers, err = parseHeaders(f.headers)
+	if f.task != "" {
+		filter.Headers = append(filter.Headers, client.Header{Name: taskHeader, Value: []byte(f.task)})
+	}
 	return filter, zone, err
 }
 
@@ -163,8 +168,8 @@ With --group, the command lists that consumer group's jobs in the given states, 
   dead      the event is in the dead-letter queue; shows its number there
   retrying  the job waits for another attempt, for any reason; cannot be combined with others
 
-Each job also shows its attempt number, its number of failures and its last error. To run a
-retrying or dead job now, use "almanac event retry".`,
+Each job also shows its task, its attempt number, its number of failures and its last error. To
+run a retrying or dead job now, use "almanac event retry".`,
 		Example: `almanac event list reminders --to 'tomorrow 9:00'
 almanac event list reminders --id-prefix order-17/ --state all
 almanac event list reminders --group mail --state dead,backoff --error-contains 'timed out'`,
@@ -282,7 +287,7 @@ func storedText(topic string, e *client.StoredEvent, zone *time.Location) string
 	if e.State == client.EventCancelled || e.State == client.EventSkipped {
 		text += " " + string(e.State)
 	}
-	text += idAndKeyText(e.MessageID, e.OrderingKey)
+	text += idAndKeyText(e.MessageID, e.OrderingKey) + taskText(e.Headers)
 	if len(e.OnlyIf.Compares) > 0 {
 		text += " only if " + cli.Printable([]byte(e.OnlyIf.String()))
 	} else if e.OnlyIfHidden {

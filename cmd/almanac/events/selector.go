@@ -30,7 +30,7 @@ const jobStatesText = "a comma-separated list of pending, ready, running, backof
 
 // These are the names of the flags that narrow a selection.
 var (
-	eventFilters   = []string{"from", "to", "id-prefix", "key", "header"}
+	eventFilters   = []string{"from", "to", "id-prefix", "key", "header", "task"}
 	failureFilters = []string{"error-contains", "error-pattern", "failed-after", "failed-before"}
 	jobFilters     = slices.Concat(eventFilters, failureFilters)
 )

@@ -1,0 +1,35 @@
+package events
+
+import (
+	"errors"
+
+	"github.com/almanacdb/almanac/client"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+)
+
+// taskHeader is the header that has the name of a job's task.
+const taskHeader = "task"
+
+// taskFlag is the value of --task. It rejects an empty name, which would select all tasks.
+type taskFlag string
+
+func (f *taskFlag) String() string { return string(*f) }
+func (f *taskFlag) Type() string   { return "string" }
+
+func (f *taskFlag) Set(name string) error {
+	if name == "" {
+		return errors.New("the name must not be empty")
+	}
+	*f = taskFlag(name)
+	return nil
+}
+
+// taskText formats an event's task for a line of text output. It returns "" if there is none.
+func taskText(headers []client.Header) string {
+	for _, h := range headers {
+		if h.Name == taskHeader {
+			return " task=" + cli.Printable(h.Value)
+		}
+	}
+	return ""
+}
