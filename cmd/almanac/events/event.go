@@ -25,7 +25,7 @@ every consumer group of the topic.`,
 		RunE: cli.Group,
 	}
 	event.AddCommand(newEventPublishCommand(a), newEventSubscribeCommand(a), newEventListCommand(a),
-		newEventGetCommand(a), newEventCountCommand(a), newEventRetryCommand(a),
+		newEventGetCommand(a), newEventCountCommand(a), newEventRetryCommand(a), newEventSignalCommand(a),
 		newEventCancelCommand(a), newEventRescheduleCommand(a), newEventReplayCommand(a), newEventTailCommand(a))
 	return event
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
 	"github.com/almanacdb/almanac/client"
 	"github.com/almanacdb/almanac/cmd/almanac/cli"
 )
@@ -51,6 +52,15 @@ func (f *refFlags) ref(cmd *cobra.Command) (client.EventRef, error) {
 	}
 	at, err := parsePosition(f.position)
 	return client.EventRef{Partition: f.partition, Handle: at}, err
+}
+
+// refMessage converts a reference to its form in the API.
+func refMessage(ref client.EventRef) *almanacv1.EventRef {
+	if ref.MessageID != "" {
+		return &almanacv1.EventRef{MessageId: ref.MessageID, OrderingKey: ref.OrderingKey}
+	}
+	handle := &almanacv1.Position{DueMs: ref.Handle.DueMS, Sequence: ref.Handle.Sequence}
+	return &almanacv1.EventRef{Partition: ref.Partition, Handle: handle}
 }
 
 // noteMissingKey explains the answer not_found if the cause may be a forgotten ordering key, which
@@ -205,68 +215,6 @@ almanac event list reminders --group mail --state dead,backoff --error-contains 
 	f.addForReading(cmd, "list")
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of events to list (default: all)")
 	return cmd
-}
-
-func newEventGetCommand(a *cli.App) *cobra.Command {
-	var f refFlags
-	cmd := &cobra.Command{
-		Use:   "get TOPIC --id ID",
-		Short: "Show one event and its delivery state in each consumer group",
-		Long: `Show one event and its delivery state in each consumer group.
-
-Identify the event in one of two ways:
-  - By message ID: pass --id. If the event has an ordering key, also pass --key.
-  - By position (its place in a partition): pass --partition and --at-position. Both values
-    are printed by "almanac event publish" and "almanac event list".
-
-Rescheduling gives an event a new position. You can still find the event by its original
-position.`,
-		Example: "almanac event get reminders --id order-17/call",
-		Args:    cli.CheckArgs,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			ref, err := f.ref(cmd)
-			if err != nil {
-				return err
-			}
-			return a.With(cmd.Context(), func(c *client.Client) error {
-				e, groups, err := c.Events.Get(cmd.Context(), args[0], ref)
-				if err != nil {
-					return err
-				}
-				r := storedRecord(args[0], &e)
-				texts, objects := make([]string, len(groups)), make([]*cli.Record, len(groups))
-				for i, g := range groups {
-					texts[i], objects[i] = groupStatus(&g)
-				}
-				return a.Details(r.Objects("groups", strings.Join(texts, ", "), objects))
-			})
-		},
-	}
-	f.add(cmd.Flags())
-	return cmd
-}
-
-// groupStatus formats the delivery state of an event in one consumer group, as text and as a record
-// for JSON.
-func groupStatus(g *client.EventGroup) (text string, r *cli.Record) {
-	text = cli.Printable([]byte(g.Group)) + " " + g.State
-	times := []struct {
-		name, label string
-		at          time.Time
-	}{{"since_ms", "since", g.Since}, {"until_ms", "until", g.Until}, {"next_ms", "again", g.Next}}
-	r = (&cli.Record{}).Str("group", g.Group).Str("state", g.State).Num("failures", int64(g.Failures))
-	if g.Failures > 0 {
-		text += fmt.Sprintf(" failures=%d", g.Failures)
-	}
-	for _, t := range times {
-		ms := int64(0)
-		if !t.at.IsZero() {
-			ms = t.at.UnixMilli()
-			text += " " + t.label + " " + cli.ClockText(ms, time.Local)
-		}
-		r.Num(t.name, ms)
-	}
-	return text, r
 }
 
 func storedRecord(topic string, e *client.StoredEvent) *cli.Record {

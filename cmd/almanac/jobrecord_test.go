@@ -1,0 +1,123 @@
+package main
+
+import (
+	"context"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	almanacv1 "github.com/almanacdb/almanac/api/almanac/v1"
+	"github.com/almanacdb/almanac/cmd/almanac/cli"
+	"github.com/almanacdb/almanac/internal/test/poll"
+)
+
+// recordShell has a topic "t" whose group "g" has the ready job "j".
+func recordShell(t *testing.T) *shell {
+	s := newShell(t)
+	s.ok("topic", "create", "t", "--partitions", "1", "--retention", "7d")
+	s.ok("group", "create", "t", "--group", "g")
+	s.ok("event", "publish", "t", "x", "--id", "j")
+	return s
+}
+
+// attempt receives a job, and applies the writes to its record in order.
+func (s *shell) attempt(writes ...*almanacv1.RecordWrite) {
+	s.t.Helper()
+	ctx, conn := s.t.Context(), s.node().Client().Conn()
+	received, err := almanacv1.NewEventsClient(conn).Receive(ctx, &almanacv1.ReceiveRequest{Topic: "t", Group: "g"})
+	if len(received.GetEvents()) != 1 {
+		s.t.Fatalf("received %v, %v", received, err)
+	}
+	for _, w := range writes {
+		w.DeliveryId = received.Events[0].Id
+		written, err := almanacv1.NewRecordsClient(conn).Write(ctx,
+			&almanacv1.RecordsWriteRequest{Topic: "t", Group: "g", Writes: []*almanacv1.RecordWrite{w}})
+		if err != nil || written.Results[0].Error != nil {
+			s.t.Fatalf("%v: %v, %v", w, written, err)
+		}
+	}
+}
+
+// wantJob checks that the output of `event get` matches the patterns.
+func (s *shell) wantJob(format string, patterns ...string) {
+	s.t.Helper()
+	out := s.ok("event", "get", "t", "--id", "j", "-o", format)
+	for _, pattern := range patterns {
+		if !regexp.MustCompile(pattern).MatchString(out) || strings.Contains(out, "\x1b") {
+			s.t.Errorf("%q must match %s, and have no escape character", out, pattern)
+		}
+	}
+}
+
+func TestEventGetFollowsJobRecord(t *testing.T) {
+	t.Parallel()
+	s := recordShell(t)
+	s.wantJob("text", `\ngroups .*\n$`)
+	s.wantJob("json", `"groups":\[[^]]*\]}\n$`)
+
+	const name = "ok\x1b"
+	long := []byte(strings.Repeat("7", 100))
+	s.attempt([]*almanacv1.RecordWrite{
+		{Action: almanacv1.RecordAction_RECORD_ACTION_STEP, Name: "create", Value: long},
+		{Action: almanacv1.RecordAction_RECORD_ACTION_PROGRESS, Value: []byte("half\x1b")},
+		{Action: almanacv1.RecordAction_RECORD_ACTION_SLEEP, Name: "nap", DurationMs: new(int64(3_600_000))},
+		{Action: almanacv1.RecordAction_RECORD_ACTION_WAIT, Name: name},
+		{Action: almanacv1.RecordAction_RECORD_ACTION_SUSPEND, Awaited: []string{name}},
+	}...)
+	s.wantJob("text", `status +snoozed`, `waits for +sleep nap until .*, signal "ok`, `progress +"half`,
+		`step +create +done +- +7{60}\.\.\.`)
+	s.wantJob("json", `"waits_for":\["nap","ok\\u001b"\]`, `"value":"7{100}"`)
+
+	s.node().Advance(6 * 24 * time.Hour)
+	s.want(s.input("true\n", "event", "signal", "t", name, "-", "--id", "j").out, "sent\n")
+	s.want(s.ok("event", "signal", "t", name, "false", "--id", "j", "-o", "json"), `{"answer":"duplicate"}`+"\n")
+	s.wantJob("text", `status +\w+\nprogress`, `nap +slept`, `wait .* signalled .*\n.* signal .* true\n`)
+
+	s.attempt(&almanacv1.RecordWrite{Action: almanacv1.RecordAction_RECORD_ACTION_FINISH, Value: []byte("42")})
+	s.want(s.ok("event", "signal", "t", "other", "--id", "j"), "late\n")
+	s.node().Advance(3 * 24 * time.Hour)
+	poll.Until(t, time.Minute, "the event's deletion", func(context.Context) string {
+		s.node().Advance(time.Minute)
+		if out := s.ok("event", "get", "t", "--id", "j"); !strings.Contains(out, "deleted") {
+			return out
+		}
+		return ""
+	})
+	s.wantJob("text", `status +succeeded`, `result +42`, `step +create`)
+}
+
+func TestEventSignalRejectsBadInput(t *testing.T) {
+	t.Parallel()
+	s := recordShell(t)
+	for line, code := range map[string]int{
+		"ok yes --id j": cli.ExitUsage, "ok": cli.ExitUsage, "--id j": cli.ExitUsage, "ok --id other": cli.ExitError,
+	} {
+		if r := s.run(strings.Fields("event signal t " + line)...); r.code != code {
+			t.Errorf("%s: %+v", line, r)
+		}
+	}
+}
+
+func TestEventGetWorksWithoutRecordsService(t *testing.T) {
+	t.Parallel()
+	s := recordShell(t)
+	s.ok("event", "signal", "t", "ok", "--id", "j")
+	s.dial = append(s.dial, grpc.WithChainUnaryInterceptor(func(
+		ctx context.Context, method string, in, out any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
+		options ...grpc.CallOption,
+	) error {
+		if method == almanacv1.Records_Describe_FullMethodName || method == almanacv1.Cluster_Level_FullMethodName {
+			return status.Error(codes.Unimplemented, "unknown method")
+		}
+		return invoke(ctx, method, in, out, conn, options...)
+	}))
+	s.wantJob("text", `\ngroups .*\n$`)
+	if r := s.run("event", "get", "t", "--id", "other"); !strings.Contains(r.err, "(not_found)") {
+		t.Errorf("%+v", r)
+	}
+}
